@@ -140,7 +140,7 @@ async fn bench_loses_and_duplicates_nothing() {
         let printed = dev.cli(&[&bench[..], &["--topics", topics]].concat());
         let [row] = &rows(&printed)[..] else { panic!("one object: {printed}") };
         let number = |name: &str| row[name].as_u64().unwrap_or_else(|| panic!("{name}: {printed}"));
-        assert_eq!((number("lost"), number("duplicated")), (0, 0), "{printed}");
+        assert_eq!((number("lost"), number("duplicated"), number("redelivered")), (0, 0, 0), "{printed}");
         assert_eq!((number("sent"), number("acked")), (300, 300), "{printed}");
         assert_eq!(row["visible_by_pair"].as_array().map(Vec::len), Some(9), "{printed}");
         for name in ["wan_bytes", "raft_bytes", "cpu_seconds", "disk_append_fsync_p50_ms", "replicated_rate"]

@@ -241,7 +241,7 @@ impl Shared {
             latency: latency(histogram, pushed_for),
         });
         // Two IDs for one message show alike in every datacenter; two deliveries show where they were popped.
-        let twice = board.read.iter().map(|seen| seen.again).max().unwrap_or(0);
+        let duplicated = board.read.iter().map(|seen| seen.again).max().unwrap_or(0);
         let redelivered: u64 = board.popped.iter().map(|seen| seen.again).sum();
         let pop = sum(&board.pop);
         let failed = board.sent.saturating_sub(acked) + board.pops_failed;
@@ -263,7 +263,8 @@ impl Shared {
             popped_rate: per_second(popped, popped_for),
             failed_share: share(failed, board.sent + pop.len() + board.pops_failed),
             lost: lost.len(),
-            duplicated: twice + redelivered,
+            duplicated,
+            redelivered,
             replicated_rate: replicated_for.map(|time| per_second(acked, time)),
             wrong: board.contradictions(datacenters),
             surroundings,
@@ -375,6 +376,9 @@ mod tests {
         assert!(board.complete());
         let last = report(&board);
         assert_eq!((last.lost, last.acked, last.duplicated), (0, 5, 1), "4 was read twice at sea");
+        board.popped(0, 0, &[mark(0, 1), mark(0, 2)], None);
+        let again = report(&board);
+        assert_eq!((last.redelivered, again.redelivered, again.duplicated), (0, 2, 1));
         assert!((last.popped_rate - 6.0).abs() < 0.1, "not of the time before");
     }
 

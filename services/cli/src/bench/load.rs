@@ -222,7 +222,7 @@ async fn measure(
         disk: disk.speed(),
         processor,
         figures: Figures::between(before, after),
-        memory_slope: memory.slope(),
+        memory,
     };
     Ok(bench.board.report(&bench.datacenters, pushed, replicated_for, surroundings))
 }

@@ -15,7 +15,7 @@ const WARM_UP: f64 = 1.0 / 3.0;
 const SAMPLES_MIN: usize = 6;
 
 /// Seconds since the begin, and resident bytes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Memory(Vec<(f64, f64)>);
 
 impl Memory {
@@ -30,6 +30,12 @@ impl Memory {
                 self.0.push((begun.elapsed().as_secs_f64(), bytes));
             }
         }
+    }
+
+    /// The most bytes of each minute.
+    pub(super) fn by_minute(&self) -> Vec<f64> {
+        let minutes = self.0.chunk_by(|(one, _), (next, _)| (one / 60.0).floor() == (next / 60.0).floor());
+        minutes.map(|samples| samples.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max)).collect()
     }
 
     /// Bytes a minute by which it grows, once it has warmed up: the least-squares line.
@@ -64,5 +70,11 @@ mod tests {
         assert!((grows.slope().expect("enough samples") - 60_000.0).abs() < 1.0);
         assert_eq!(Memory(vec![(0.0, 1.0); 3]).slope(), None);
         assert_eq!(Memory::default().slope(), None);
+    }
+
+    #[test]
+    fn each_minute_is_told_by_its_peak() {
+        let memory = Memory(vec![(0.0, 1.0), (30.0, 5.0), (59.9, 2.0), (60.0, 3.0), (125.0, 4.0)]);
+        assert_eq!(memory.by_minute(), [5.0, 3.0, 4.0]);
     }
 }

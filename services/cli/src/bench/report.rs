@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::disk::Speed;
 use super::figures::Figures;
+use super::memory::Memory;
 use super::processor::Shares;
 use crate::context::Context;
 use crate::output;
@@ -40,8 +41,8 @@ pub(super) struct Surroundings {
     /// While it was pushed.
     pub(super) processor: Option<Shares>,
     pub(super) figures: Figures,
-    /// Bytes a minute by which the cluster's memory grew, once it had warmed up; absent after a short run.
-    pub(super) memory_slope: Option<f64>,
+    /// The cluster's, while it was pushed.
+    pub(super) memory: Memory,
 }
 
 /// Everything that a run has shown.
@@ -67,7 +68,10 @@ pub(super) struct Report {
     /// Of all pushes, and pops that gave something.
     pub(super) failed_share: f64,
     pub(super) lost: u64,
+    /// Messages that have more than one ID.
     pub(super) duplicated: u64,
+    /// Deliveries of what their subscription had got before.
+    pub(super) redelivered: u64,
     /// Acknowledged per second, until every store had everything on disk.
     pub(super) replicated_rate: Option<f64>,
     /// What the counts themselves contradict, and what is left behind.
@@ -91,6 +95,7 @@ pub(super) struct Line<'a> {
     pops_failed: u64,
     lost: u64,
     duplicated: u64,
+    redelivered: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     first_failure: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -113,6 +118,8 @@ pub(super) struct Line<'a> {
     figures: &'a Figures,
     #[serde(skip_serializing_if = "Option::is_none")]
     resident_bytes_per_minute: Option<f64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    resident_bytes_by_minute: Vec<f64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<String>,
 }
@@ -158,11 +165,11 @@ impl Report {
             return output::json(context, &self.line(cores()));
         }
         self.table(context)?;
-        let Self { sent, acked, failed, popped, lost, duplicated, .. } = self;
-        let Surroundings { commit, disk, processor, figures, memory_slope } = &self.surroundings;
+        let Self { sent, acked, failed, popped, lost, duplicated, redelivered, .. } = self;
+        let Surroundings { commit, disk, processor, figures, memory } = &self.surroundings;
         let out = &mut context.stdout;
         writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
-        writeln!(out, "lost {lost}  duplicated {duplicated}")?;
+        writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
         if let Some(why) = &self.first_failure {
             writeln!(out, "first failure: {why}")?;
         }
@@ -191,7 +198,7 @@ impl Report {
                 write!(out, ", {value:.0} {what}")?;
             }
         }
-        if let Some(slope) = memory_slope {
+        if let Some(slope) = memory.slope() {
             write!(out, ", memory {:+.1} MB a minute", slope / 1e6)?;
         }
         writeln!(out)
@@ -213,6 +220,7 @@ impl Report {
             pops_failed: self.pops_failed,
             lost: self.lost,
             duplicated: self.duplicated,
+            redelivered: self.redelivered,
             first_failure: self.first_failure.as_deref(),
             first_pop_failure: self.first_pop_failure.as_deref(),
             replicated_rate: self.replicated_rate,
@@ -224,7 +232,8 @@ impl Report {
             disk_bytes_per_second: self.surroundings.disk.bytes_per_second.map(f64::round),
             processor: self.surroundings.processor,
             figures: &self.surroundings.figures,
-            resident_bytes_per_minute: self.surroundings.memory_slope.map(f64::round),
+            resident_bytes_per_minute: self.surroundings.memory.slope().map(f64::round),
+            resident_bytes_by_minute: self.surroundings.memory.by_minute(),
             errors: self.complaints(),
         }
     }
@@ -290,6 +299,7 @@ pub(super) mod tests {
             failed_share: 0.1,
             lost: 0,
             duplicated: 0,
+            redelivered: 0,
             replicated_rate: None,
             wrong: vec![],
             surroundings: Surroundings {
@@ -297,7 +307,7 @@ pub(super) mod tests {
                 disk: Speed { append_fsync_p50: Some(Duration::from_micros(500)), ..Speed::default() },
                 processor: Some(Shares { busy: 75.0, withheld: 2.5 }),
                 figures: Figures { cpu_seconds: Some(1.5), ..Figures::default() },
-                memory_slope: None,
+                memory: Memory::default(),
             },
         }
     }
@@ -315,7 +325,7 @@ pub(super) mod tests {
              \"push_by_datacenter\":{{\"nyc\":{{{push}}}}},\"pop_by_datacenter\":{{}},\
              \"visible_by_pair\":[{{\"from\":\"nyc\",\"to\":\"sea\",{visible}}}],\
              \"sent\":5,\"acked\":4,\"failed\":1,\"unanswered\":0,\"popped\":4,\"pops_failed\":0,\"lost\":0,\"duplicated\":0,\
-             \"cores\":2,\"commit\":\"unknown\",\"disk_append_fsync_p50_ms\":0.5,\
+             \"redelivered\":0,\"cores\":2,\"commit\":\"unknown\",\"disk_append_fsync_p50_ms\":0.5,\
              \"processor_busy_percent\":75.0,\"processor_withheld_percent\":2.5,\"cpu_seconds\":1.5}}"
         );
         assert_eq!(json, expected);

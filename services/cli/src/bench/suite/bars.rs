@@ -184,6 +184,8 @@ const FIGURES: &[Figure] = &[
     own("planet-real", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
     own("planet-real", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),
     own("planet-real", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
+    own("planet-real", "delivered again", "", "redelivered", AtMost(0.0)),
+    own("planet-real", "memory, at most", "MB", "memory_peak_mb", Bar::None),
     own("planet-real", "memory grows by", "MB/min", "memory_mb_per_min", Bar::None),
     own("planet-real", "CPU / message", "µs", "cpu_us_per_message", Bar::None),
     own("planet-real", "the machine's processor, in use", "%", "processor_busy_percent", Bar::None),
@@ -191,9 +193,22 @@ const FIGURES: &[Figure] = &[
     own("planet-150ms", "push p99", "ms", "push_p99_ms", AtMost(25.0)),
     own("planet-150ms", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
     own("planet-150ms", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),
+    own("planet-150ms", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
+    own("planet-150ms", "delivered again", "", "redelivered", AtMost(0.0)),
+    own("planet-150ms", "memory grows by", "MB/min", "memory_mb_per_min", Bar::None),
     own("planet-outage", "push p99", "ms", "push_p99_ms", AtMost(500.0)),
     own("planet-outage", "pop p99", "ms", "pop_p99_ms", AtMost(500.0)),
+    own(
+        "planet-outage",
+        "visible p99 in the other two",
+        "ms",
+        "visible_in_the_others_p99_ms",
+        AtMost(1_000.0),
+    ),
+    own("planet-outage", "messages popped", "/s", "popped_rate", AtLeast(7_000.0)),
+    own("planet-outage", "delivered again", "", "redelivered", Bar::None),
     own("planet-outage", "calls that failed", "%", "failed_percent", AtMost(1.0)),
+    own("planet-unpopped", "CPU / message", "µs", "cpu_us_per_message", Bar::None),
 ];
 
 /// The figures of all cases that were run, in the order of the list. One that lacks its other case is left out.

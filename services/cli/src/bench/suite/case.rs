@@ -112,6 +112,10 @@ pub(super) async fn run(
             let outage = away(&network, site, nodes, duration / 2..duration);
             let report = load::run_beside(&load, context, interrupted, outage).await?;
             outcome.take(&report, shape.sizes)?;
+            let others = report.visible_by_pair.iter().filter(|pair| pair.to != datacenter);
+            if let Some(ms) = others.map(|pair| pair.latency.p99_ms).reduce(f64::max) {
+                outcome.put("visible_in_the_others_p99_ms", ms);
+            }
             cluster.stop().await?;
         }
         Work::Idle => {
@@ -238,6 +242,7 @@ async fn idle(
 fn values(report: &Report, size: usize) -> impl Iterator<Item = (String, f64)> {
     let pairs = || report.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0);
     let figures = &report.surroundings.figures;
+    let memory = &report.surroundings.memory;
     let (acked, size) = (report.acked as f64, size as f64);
     let speed = &report.surroundings.disk;
     let disk = speed.bytes_per_second;
@@ -257,9 +262,11 @@ fn values(report: &Report, size: usize) -> impl Iterator<Item = (String, f64)> {
         ("replicated_rate", report.replicated_rate),
         ("popped_rate", Some(report.popped_rate)),
         ("failed_percent", Some(report.failed_share * 100.0)),
-        ("memory_mb_per_min", report.surroundings.memory_slope.map(|slope| slope / 1e6)),
+        ("memory_mb_per_min", memory.slope().map(|slope| slope / 1e6)),
+        ("memory_peak_mb", memory.by_minute().into_iter().reduce(f64::max).map(|bytes| bytes / 1e6)),
         ("lost", Some(report.lost as f64)),
         ("duplicated", Some(report.duplicated as f64)),
+        ("redelivered", Some(report.redelivered as f64)),
         ("processor_busy_percent", report.surroundings.processor.map(|shares| shares.busy)),
         ("processor_withheld_percent", report.surroundings.processor.map(|shares| shares.withheld)),
         ("disk_append_fsync_p50_ms", f),

@@ -222,6 +222,13 @@ pub(super) const PLANET: &[Case] = &[
         duration: LONG,
         work: Work::Outage(PLANNED, "sea"),
     },
+    load(
+        "planet-unpopped",
+        "the same pushes without a subscription, real distances",
+        "real",
+        MINUTE,
+        Shape { subscribers: Subscribers::Prompt(0), ..PLANNED },
+    ),
 ];
 
 pub(super) fn all() -> impl Iterator<Item = &'static Case> {
