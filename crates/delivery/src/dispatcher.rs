@@ -108,7 +108,7 @@ pub struct Dispatcher<M> {
 impl<M: Payload> Dispatcher<M> {
     pub fn new(lease: Lease) -> Self {
         let start_id = lease.start_id.max(1);
-        let ledger = Ledger::new(start_id, lease.acknowledged);
+        let ledger = Ledger::new(lease.token, start_id, lease.acknowledged);
         let shelf = Shelf::new(ledger.lowest());
         Self {
             check: lease.check,
@@ -151,6 +151,7 @@ impl<M: Payload> Dispatcher<M> {
                 self.expire_below(earliest);
                 self.read(now_ms, number, (first_id..).zip(messages), more);
             }
+            Event::Lost { number, id } => self.lost(now_ms, number, id),
             Event::ReadFailed { number, retry_ms, damaged } => {
                 self.read_failed(now_ms, number, retry_ms, damaged);
             }

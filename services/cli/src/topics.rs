@@ -36,7 +36,7 @@ pub enum Command {
         topic: String,
         #[command(flatten)]
         acks: Acks,
-        /// The largest payload, in bytes [default: 1048576]
+        /// The largest payload, in bytes [default: 100000000]
         #[arg(long, value_name = "BYTES", default_value_t = 0, hide_default_value = true)]
         message_bytes_max: u64,
         /// A label; may be given several times
@@ -58,6 +58,9 @@ pub enum Command {
         /// The largest payload, in bytes; 0: the maximum
         #[arg(long, value_name = "BYTES")]
         message_bytes_max: Option<u64>,
+        /// Readers go past messages below this ID that are corrupt on every replica, and are told so; 0: none
+        #[arg(long, value_name = "ID")]
+        declare_lost_below: Option<u64>,
         /// A label, instead of all that there are; may be given several times
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
@@ -128,6 +131,8 @@ struct Line<'a> {
     retain_until_acknowledged_seconds: u64,
     labels: &'a BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    declared_lost_below: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     earliest: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     watermark: Option<u64>,
@@ -153,7 +158,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let topic = context.client(&connection)?.create_topic(&topic, options).await?;
             describe(context, &connection, &topic, None)
         }
-        Command::Update { topic, acks, message_bytes_max, labels, kept, connection } => {
+        Command::Update { topic, acks, message_bytes_max, declare_lost_below, labels, kept, connection } => {
             let (mut options, mut paths) = (TopicOptions::default(), Vec::new());
             if acks.ack.is_some() {
                 options.default_ack_level = acks.level().into();
@@ -162,6 +167,10 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             if let Some(bytes) = message_bytes_max {
                 options.message_bytes_max = bytes;
                 paths.push("message_bytes_max");
+            }
+            if let Some(id) = declare_lost_below {
+                options.declared_lost_below = id;
+                paths.push("declared_lost_below");
             }
             if !labels.is_empty() {
                 options.labels = labels.into_iter().collect();
@@ -247,6 +256,9 @@ fn describe(
     if line.retain_until_acknowledged_seconds > 0 {
         rows.push(("unacknowledged kept for", time(line.retain_until_acknowledged_seconds)));
     }
+    if let Some(id) = line.declared_lost_below {
+        rows.push(("declared lost", format!("what is corrupt below message {id}")));
+    }
     if let Some((earliest, watermark)) = ends {
         rows.push(("readable from message", earliest.to_string()));
         rows.push(("readable up to message", watermark.to_string()));
@@ -281,6 +293,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, ends: Option<(u64, u64)
         retention_bytes: options.retention_bytes,
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
         labels: &options.labels,
+        declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
         earliest: ends.map(|(earliest, _)| earliest),
         watermark: ends.map(|(_, watermark)| watermark),
     }

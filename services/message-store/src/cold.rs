@@ -39,6 +39,7 @@ pub(crate) async fn read(
     mut response: ReadResponse,
     known: Vec<IndexRun>,
 ) -> Result<ReadResponse, Status> {
+    let (topic, asked) = (TopicId(request.topic_id), request.from);
     // Below the earliest there is nothing to read.
     let request = &ReadRequest { from: response.first_id, ..request };
     let watermark = response.watermark;
@@ -53,13 +54,20 @@ pub(crate) async fn read(
         && let Some((log, seqs)) = places.first()
     {
         // Trimmed since the worker has answered: the next read hears of it.
-        let earliest = repairs.earliest(TopicId(request.topic_id)).await;
+        let earliest = repairs.earliest(topic).await;
         if earliest.is_none_or(|earliest| request.from < earliest) {
             return Ok(response);
         }
-        let record = repairs.repair(*log, seqs.start).await;
-        let what = format!("message {} of topic {}", request.from, request.topic_id);
-        response.records.push(record.map_err(|error| not_repaired(error, &what))?);
+        match repairs.repair(*log, seqs.start).await {
+            Ok(record) => response.records.push(record),
+            // What is expired before it is told first.
+            Err(RepairError::Lost) if asked < request.from => {}
+            Err(RepairError::Lost) if repairs.is_declared_lost(topic, asked).await => response.lost = true,
+            Err(error) => {
+                let what = format!("message {} of topic {}", request.from, request.topic_id);
+                return Err(not_repaired(error, &what));
+            }
+        }
     }
     Ok(response)
 }

@@ -53,6 +53,7 @@ pub(crate) enum Input {
     CopySnapshot { group: u16, buckets: BTreeSet<Bucket>, reply: oneshot::Sender<Result<Snapshot, Status>> },
     CopyPart { group: u16, stream: u64, part: CopiedPart, permit: OwnedSemaphorePermit },
     CopyEnded { group: u16, facts_index: u64 },
+    DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<u64> },
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<u64>> },
     GoneUntil { from: u64, orders: Orders, reply: oneshot::Sender<u64> },
     PassOver { log: LogNo, until: u64, orders: Orders, reply: oneshot::Sender<u64> },

@@ -5,6 +5,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
 use trunkline_ordering::store::LogNo;
+use trunkline_types::TopicId;
 use trunkline_wire::internal::Record;
 
 /// What a record costs beside its body.
@@ -88,15 +89,19 @@ impl RecentRecords {
         }
     }
 
-    /// Drops the oldest records until the rest fits.
-    pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> u64) {
+    /// Drops the oldest records until the rest fits. Returns their topics.
+    pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> u64) -> Vec<TopicId> {
+        let mut topics = Vec::new();
         while self.bytes > self.max {
             let Some(slice) = self.slices.front().filter(|slice| durable(slice.log) >= slice.end) else {
-                return;
+                break;
             };
             if let Entry::Occupied(mut shelf) = self.shelves.entry(slice.log) {
                 let records = shelf.get_mut();
-                while records.base < slice.end && records.records.pop_front().is_some() {
+                while records.base < slice.end
+                    && let Some(record) = records.records.pop_front()
+                {
+                    topics.push(TopicId(record.topic_id));
                     records.base += 1;
                 }
                 if records.records.is_empty() {
@@ -106,6 +111,8 @@ impl RecentRecords {
             self.bytes -= slice.bytes;
             self.slices.pop_front();
         }
+        topics.dedup();
+        topics
     }
 }
 
@@ -124,10 +131,10 @@ mod tests {
             recent.push(LogNo(1), seq, record(100 << 10), Duration::from_secs(seq));
             recent.push(LogNo(2), seq + 10, record(10), Duration::from_secs(seq));
         }
-        recent.evict(|_| 1);
+        assert_eq!(recent.evict(|_| 1), []);
         assert_eq!(recent.since(), Some(Duration::from_secs(1)));
         assert!(recent.get(LogNo(1), 1).is_some(), "not on disk");
-        recent.evict(|_| 99);
+        assert_eq!(recent.evict(|_| 99), [TopicId(1)]);
         assert!(recent.get(LogNo(1), 1).is_none() && recent.get(LogNo(1), 2).is_none());
         assert!(recent.since() > Some(Duration::from_secs(1)));
         assert_eq!(recent.get(LogNo(1), 4).map(|record| record.body.len()), Some(100 << 10));

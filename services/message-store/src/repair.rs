@@ -106,6 +106,12 @@ impl Repairs {
         self.0.handle.ask(|reply| Input::Earliest { topic, reply }).await.ok().flatten()
     }
 
+    /// Whether an operator has said that readers go past this message, should no replica have it sound.
+    pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: u64) -> bool {
+        let below = self.0.handle.ask(|reply| Input::DeclaredLostBelow { topic, reply }).await;
+        below.is_ok_and(|below| id < below)
+    }
+
     /// Repairs a record that nobody waits for.
     pub(crate) fn in_background(&self, log: LogNo, seq: u64) {
         let repairs = self.clone();

@@ -257,6 +257,7 @@ impl Worker {
             Input::CopySnapshot { group, buckets, reply } => self.copy_snapshot(group, &buckets, reply),
             Input::CopyPart { group, stream, part, permit } => self.copy_part(group, stream, part, permit),
             Input::CopyEnded { group, facts_index } => self.copy_ended(group, facts_index),
+            Input::DeclaredLostBelow { topic, reply } => drop(reply.send(self.declared_lost_below(topic))),
             Input::Earliest { topic, reply } => drop(reply.send(self.earliest(topic))),
             Input::GoneUntil { from, orders, reply } => {
                 let _ = reply.send(self.catalog.gone_until(from, &orders.runs, &orders.voids));
@@ -340,6 +341,7 @@ impl Worker {
                     Effect::Readable(topic) => {
                         self.commit.mark(topic);
                         self.readable(topic);
+                        self.forget_cold_runs(topic);
                         let group = self.catalog.group_of(topic.bucket());
                         self.sessions.topic_changed(group, topic);
                     }
@@ -371,8 +373,9 @@ impl Worker {
         if replicating || self.sessions.want_tick() {
             self.pace.want();
         }
-        let catalog = &self.catalog;
-        self.recent.evict(|log| catalog.durable(log));
+        for topic in self.recent.evict(|log| self.catalog.durable(log)) {
+            self.forget_cold_runs(topic);
+        }
         self.figures.set_waiting(self.coordinator.waiting());
         if self.fast_at.is_none() && self.wants_fast() {
             self.fast_at = Some(Instant::now() + FAST_INTERVAL);

@@ -84,14 +84,15 @@ pub(crate) enum Command {
 /// Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
-    commands: mpsc::Sender<Command>,
+    /// Boxed, for a channel keeps room for 32 to 64 of them even while it is empty, and there are tens of thousands.
+    commands: mpsc::Sender<Box<Command>>,
     gone: Arc<Notify>,
 }
 
 /// Where the worker hears of calls.
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    pub(crate) commands: mpsc::Receiver<Command>,
+    pub(crate) commands: mpsc::Receiver<Box<Command>>,
     /// Told when a caller is gone before its answer.
     pub(crate) gone: Arc<Notify>,
 }
@@ -126,7 +127,7 @@ impl Handle {
     /// `None` when it has ended or is too busy to say.
     pub(crate) async fn describe(&self) -> Option<Situation> {
         let (reply, situation) = oneshot::channel();
-        self.commands.try_send(Command::Describe { reply }).ok()?;
+        self.commands.try_send(Box::new(Command::Describe { reply })).ok()?;
         situation.await.ok()
     }
 
@@ -134,19 +135,19 @@ impl Handle {
     pub(crate) async fn changed(&self, change: Change) {
         let (reply, done) = oneshot::channel();
         // It has ended already where nobody listens.
-        let _ = self.commands.send(Command::Changed { change, reply }).await;
+        let _ = self.commands.send(Box::new(Command::Changed { change, reply })).await;
         let _ = done.await;
     }
 
     /// Commit what there is and end.
     pub(crate) async fn release(&self) {
         // It has ended already where nobody listens.
-        let _ = self.commands.send(Command::Release).await;
+        let _ = self.commands.send(Box::new(Command::Release)).await;
     }
 
     async fn ask<A>(&self, command: impl FnOnce(oneshot::Sender<Reply<A>>) -> Command) -> Reply<A> {
         let (reply, answer) = oneshot::channel();
-        match self.commands.try_send(command(reply)) {
+        match self.commands.try_send(Box::new(command(reply))) {
             Ok(()) => {
                 let mut caller = Caller(Some(&self.gone));
                 let answer = answer.await;

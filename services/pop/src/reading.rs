@@ -51,8 +51,7 @@ impl Reading {
                 Err(_) => return Err(error::out_of_time("no store could be read")),
             };
             // What is committed and on its way ends a store's wait early.
-            let is_empty = batch.messages.is_empty() && batch.earliest <= from;
-            if !is_empty || Instant::now() >= until {
+            if !batch.is_empty(from) || Instant::now() >= until {
                 // Whoever asks for the earliest there is misses nothing.
                 let asked = if request.from == 0 { from.max(batch.earliest) } else { from };
                 return Ok(response(topic, batch, asked));
@@ -62,12 +61,10 @@ impl Reading {
 }
 
 fn response(topic: TopicId, batch: Batch, from: u64) -> v1::ReadResponse {
-    let first = if batch.messages.is_empty() { from } else { batch.first_id };
+    let first = if batch.messages.is_empty() { batch.first_kept(from) } else { batch.first_id };
     let next = first + batch.messages.len() as u64;
-    let next = if batch.messages.is_empty() { next.max(batch.earliest) } else { next };
-    let gap_to = if batch.messages.is_empty() { next } else { batch.first_id };
-    let expired = if from < gap_to {
-        vec![v1::ExpiredRange { from, to: gap_to, token: bytes::Bytes::new() }]
+    let expired = if from < first {
+        vec![v1::ExpiredRange { from, to: first, token: bytes::Bytes::new() }]
     } else {
         Vec::new()
     };

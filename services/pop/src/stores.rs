@@ -48,6 +48,20 @@ pub(crate) struct Batch {
     pub(crate) messages: Vec<v1::ReceivedMessage>,
     pub(crate) watermark: u64,
     pub(crate) earliest: u64,
+    /// Message `first_id` is declared lost; there are no others.
+    pub(crate) lost: bool,
+}
+
+impl Batch {
+    /// The first ID from `from` on that is neither expired nor lost, as far as this tells.
+    pub(crate) fn first_kept(&self, from: u64) -> u64 {
+        if self.lost { self.first_id + 1 } else { from.max(self.earliest) }
+    }
+
+    /// Whether it has nothing to tell who reads from there.
+    pub(crate) fn is_empty(&self, from: u64) -> bool {
+        self.messages.is_empty() && self.first_kept(from) == from
+    }
 }
 
 #[derive(Debug, Error)]
@@ -292,12 +306,8 @@ impl Stores {
             };
             messages.push(message);
         }
-        let batch = Batch { first_id, messages, watermark, earliest };
-        if batch.messages.is_empty() && earliest <= span.from {
-            Said::Nothing(batch)
-        } else {
-            Said::Batch(batch)
-        }
+        let batch = Batch { first_id, messages, watermark, earliest, lost: response.lost };
+        if batch.is_empty(span.from) { Said::Nothing(batch) } else { Said::Batch(batch) }
     }
 
     fn count_elsewhere(&self, candidate: &Candidate) {

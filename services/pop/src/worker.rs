@@ -155,7 +155,7 @@ impl Worker {
                 (_, deleted) = finished(&mut self.asking) => self.has_asked(deleted),
                 Some((id, outcome)) = self.moving.next() => self.was_moved(id, outcome),
                 command = self.inbox.commands.recv() => match command {
-                    Some(command) => self.take(command),
+                    Some(command) => self.take(*command),
                     None => break,
                 },
                 // Who is gone is found in each step.
@@ -239,10 +239,10 @@ impl Worker {
 
     fn was_read(&mut self, number: u64, result: Result<Batch, ReadError>) {
         let event = match result {
-            Ok(batch) => {
+            Ok(Batch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
+            Ok(Batch { lost: false, first_id, messages, watermark, earliest }) => {
                 self.read_backoff.reset();
                 self.heard = Instant::now();
-                let Batch { first_id, messages, watermark, earliest } = batch;
                 let more = first_id + (messages.len() as u64) <= watermark;
                 let messages = messages.into_iter().map(Held::from).collect();
                 Event::Read { number, first_id, messages, more, earliest }
@@ -429,7 +429,7 @@ impl Worker {
     fn end(mut self) {
         self.inbox.commands.close();
         while let Ok(command) = self.inbox.commands.try_recv() {
-            match command {
+            match *command {
                 Command::Pop { reply, .. } => drop(self.callers.pop(reply)),
                 Command::Ack { reply, .. } => drop(self.callers.ack(reply)),
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}

@@ -77,6 +77,11 @@ pub enum Event<M> {
         id: u64,
         retry_ms: u64,
     },
+    /// The first message that a read asked for is declared lost.
+    Lost {
+        number: u64,
+        id: u64,
+    },
     /// What a read brought: consecutive messages, or none.
     Read {
         number: u64,

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use trunkline_types::IntervalSet;
 use trunkline_types::limits::{COMMIT_INTERVAL, HANDED_OUT_COMMIT_AT, HANDED_OUT_MAX, WAITING_ACKS_MAX};
+use trunkline_types::{FencingToken, IntervalSet};
 
 use super::Effect;
 use super::effect::{AckRefusal, Expired};
+use super::token::DeliveryToken;
 use crate::position::Counts;
 
 const COMMIT_INTERVAL_MS: u64 = 200;
@@ -25,6 +26,13 @@ pub(super) struct WaitingAck {
 /// Acknowledged IDs of which it is remembered whose acknowledgement it was.
 const ACKED_BY_MAX: usize = 20_000;
 
+/// The deliveries of a message that were one client's.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Deliveries {
+    pub(super) dispatcher: FencingToken,
+    pub(super) attempts: RangeInclusive<u32>,
+}
+
 #[derive(Debug)]
 struct InFlight {
     number: u64,
@@ -37,6 +45,8 @@ struct InFlight {
 
 #[derive(Debug)]
 pub(super) struct Ledger {
+    /// All that this dispatcher makes of a message: whose it was unless `acked_by` says otherwise.
+    all: Deliveries,
     start_id: u64,
     /// Committed or accepted here.
     acknowledged: IntervalSet,
@@ -47,10 +57,10 @@ pub(super) struct Ledger {
     counts: BTreeMap<u64, Counts>,
     /// Reserved, committed, and not to be handed out any more.
     given_back: IntervalSet,
-    /// By tokens of this dispatcher.
+    /// While this one dispatches.
     acked_here: IntervalSet,
-    /// Of those, the attempts of the client whose it was, where others had it before or after. Bounded.
-    acked_by: BTreeMap<u64, RangeInclusive<u32>>,
+    /// Of those, whose it was, where others may have had it before or after. Bounded.
+    acked_by: BTreeMap<u64, Deliveries>,
     /// For the next commit.
     acks: Vec<WaitingAck>,
     in_flight: Option<InFlight>,
@@ -63,8 +73,9 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new(start_id: u64, acknowledged: IntervalSet) -> Self {
+    pub(super) fn new(dispatcher: FencingToken, start_id: u64, acknowledged: IntervalSet) -> Self {
         Self {
+            all: Deliveries { dispatcher, attempts: 1..=u32::MAX },
             start_id,
             acknowledged,
             fresh: IntervalSet::new(),
@@ -109,25 +120,26 @@ impl Ledger {
         }
     }
 
-    /// By a token of this dispatcher: of these attempts it is told again that it is acknowledged, of others not.
-    pub(super) fn acknowledge_by(&mut self, id: u64, attempts: RangeInclusive<u32>, now_ms: u64) {
+    /// Tokens of these deliveries are told again that it is acknowledged, others not.
+    pub(super) fn acknowledge_by(&mut self, id: u64, by: Deliveries, now_ms: u64) {
         self.acknowledge(id..id + 1, now_ms);
         self.acked_here.insert(id..id + 1);
-        if attempts != (1..=u32::MAX) {
-            self.acked_by.insert(id, attempts);
+        if by != self.all {
+            self.acked_by.insert(id, by);
             if self.acked_by.len() > ACKED_BY_MAX {
                 self.acked_by.pop_first();
             }
         }
     }
 
-    /// Whether a token's client is the one that has acknowledged the message. `attempt`: of this dispatcher, if it is.
-    pub(super) fn was_acknowledged_by(&self, id: u64, attempt: Option<u32>) -> bool {
-        if !self.acked_here.contains(id) {
+    /// Whether a token's client is the one that has acknowledged the message. Of what earlier dispatchers have committed
+    /// that is not known, and taken for so: docs/adr/0015-who-has-acknowledged-is-not-committed.md.
+    pub(super) fn was_acknowledged_by(&self, token: &DeliveryToken) -> bool {
+        if !self.acked_here.contains(token.id) {
             return true;
         }
-        let attempts = self.acked_by.get(&id);
-        attempt.is_some_and(|attempt| attempts.is_none_or(|attempts| attempts.contains(&attempt)))
+        let by = self.acked_by.get(&token.id).unwrap_or(&self.all);
+        by.dispatcher == token.token && by.attempts.contains(&token.attempt)
     }
 
     /// Delivered in vain, so often.

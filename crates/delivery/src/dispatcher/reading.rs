@@ -143,6 +143,31 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
+    /// It is told as expired, at its place in the order.
+    pub(super) fn lost(&mut self, now_ms: u64, number: u64, id: u64) {
+        if self.reading.finish(number).is_none() {
+            return;
+        }
+        self.reading.damaged = None;
+        if self.outstanding.knows(id) {
+            self.give_up(id);
+        } else if id == self.shelf.next() {
+            self.give_up(id);
+            self.shelf.advance(id + 1);
+        } else {
+            // What was read ahead of it goes first; then it is asked for again.
+            self.reading.more = false;
+            self.reading.failed(now_ms, AGAIN_RETRY_MS);
+        }
+    }
+
+    /// A message will never be read: clients are told so instead.
+    pub(super) fn give_up(&mut self, id: u64) {
+        self.outstanding.remove(id);
+        self.shelf.remove(id);
+        self.notices.add(id..id + 1);
+    }
+
     pub(super) fn read_failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, damaged: Option<u64>) {
         if self.reading.finish(number).is_some() {
             self.reading.damaged = damaged.map(|id| (number, id));

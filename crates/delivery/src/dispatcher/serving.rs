@@ -253,9 +253,7 @@ impl<M: Payload> Dispatcher<M> {
         answer: &mut Answer<M>,
     ) -> Result<(), Option<Blocked>> {
         if id < self.earliest {
-            self.outstanding.remove(id);
-            self.shelf.remove(id);
-            self.notices.add(id..id + 1);
+            self.give_up(id);
             return Ok(());
         }
         if answer.deliveries.len() as u64 >= pop.messages_max {

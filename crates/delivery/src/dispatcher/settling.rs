@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use trunkline_types::FencingToken;
 use trunkline_types::limits::{DELIVERY_WINDOW_MAX, HANDED_OUT_MAX};
 
 use super::Dispatcher;
 use super::effect::{AckRefusal, Effect, Expired};
-use super::ledger::WaitingAck;
+use super::ledger::{Deliveries, WaitingAck};
 use super::outstanding::{Client, Standing};
 use super::shelf::Payload;
 use super::tale::Tale;
@@ -134,8 +135,7 @@ impl<M: Payload> Dispatcher<M> {
             }
             Token::Delivery(token) => match self.judge(token) {
                 Judgment::Valid { .. } => {
-                    let attempt = Some(token.attempt).filter(|_| token.token == self.token);
-                    self.acknowledge(token.id, attempt, now_ms);
+                    self.acknowledge(token.id, token.token, token.attempt, now_ms);
                     Ok(token.id)
                 }
                 Judgment::Already => Ok(token.id),
@@ -150,7 +150,7 @@ impl<M: Payload> Dispatcher<M> {
         }
         let attempt = Some(token.attempt).filter(|_| token.token == self.token);
         if self.ledger.is_acknowledged(token.id) {
-            let is_theirs = self.ledger.was_acknowledged_by(token.id, attempt);
+            let is_theirs = self.ledger.was_acknowledged_by(token);
             return if is_theirs { Judgment::Already } else { Judgment::Refuse };
         }
         if token.token > self.token {
@@ -178,20 +178,18 @@ impl<M: Payload> Dispatcher<M> {
         (notice.check, notice.instance, notice.generation) == (self.check, self.instance, self.generation)
     }
 
-    /// `attempt`: of this dispatcher's token, if it was by one.
-    fn acknowledge(&mut self, id: u64, attempt: Option<u32>, now_ms: u64) {
+    /// By the client that had this attempt of that dispatcher.
+    fn acknowledge(&mut self, id: u64, dispatcher: FencingToken, attempt: u32, now_ms: u64) {
         let since = self.outstanding.remove(id);
-        match attempt {
-            Some(attempt) if attempt < since => self.ledger.acknowledge_by(id, attempt..=attempt, now_ms),
-            Some(_) => self.ledger.acknowledge_by(id, since..=u32::MAX, now_ms),
-            None => self.ledger.acknowledge(id..id + 1, now_ms),
-        }
+        let had_it_last = dispatcher == self.token && attempt >= since;
+        let attempts = if had_it_last { since..=u32::MAX } else { attempt..=attempt };
+        self.ledger.acknowledge_by(id, Deliveries { dispatcher, attempts }, now_ms);
         self.forget(id);
     }
 
     pub(super) fn acknowledge_all_of(&mut self, client: &Client, now_ms: u64) {
         let given: Vec<u64> = self.outstanding.of(client).collect();
-        given.into_iter().for_each(|id| self.acknowledge(id, Some(u32::MAX), now_ms));
+        given.into_iter().for_each(|id| self.acknowledge(id, self.token, u32::MAX, now_ms));
         for range in self.notices.of(client) {
             self.acknowledge_notice(&self.notice(range), now_ms);
         }
@@ -234,7 +232,7 @@ impl<M: Payload> Dispatcher<M> {
     pub(super) fn moved(&mut self, id: u64, now_ms: u64) {
         self.outstanding.remove(id);
         self.outstanding.release_postponed();
-        self.ledger.acknowledge_by(id, 0..=0, now_ms);
+        self.ledger.acknowledge_by(id, Deliveries { dispatcher: self.token, attempts: 0..=0 }, now_ms);
         self.forget(id);
     }
 

@@ -35,6 +35,8 @@ struct Bench {
     dispatcher: Dispatcher<Message>,
     now_ms: u64,
     last: u64,
+    /// Declared lost.
+    lost: Option<u64>,
     pops: u64,
     reads: Vec<Wanted>,
     /// Held back until `commit`.
@@ -89,6 +91,7 @@ impl Bench {
             dispatcher: Dispatcher::new(lease),
             now_ms: 1_000,
             last,
+            lost: None,
             pops: 0,
             reads: Vec::new(),
             commit: None,
@@ -122,7 +125,11 @@ impl Bench {
         let has_answer = |wanted: &Wanted| !wanted.wait || wanted.from <= self.last;
         if let Some(at) = self.reads.iter().position(has_answer) {
             let wanted = self.reads.remove(at);
-            let until = (wanted.from + wanted.messages_max).min(self.last + 1);
+            let lost = self.lost.filter(|&id| id >= wanted.from);
+            if lost == Some(wanted.from) {
+                return self.step(Event::Lost { number: wanted.number, id: wanted.from });
+            }
+            let until = (wanted.from + wanted.messages_max).min(lost.unwrap_or(self.last + 1));
             let messages = (wanted.from..until).map(|id| self.message(id)).collect();
             self.step(Event::Read {
                 number: wanted.number,

@@ -372,6 +372,13 @@ impl Catalog {
         }
     }
 
+    /// Lets a topic's index leave memory as its records have; `is_in_memory` says it of a log's sequence.
+    pub fn forget_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, u64) -> bool) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.forget_cold_runs(is_in_memory);
+        }
+    }
+
     /// The answer to [`Effect::LoadIndex`]: runs from the one that has the ID on, consecutive.
     pub fn index_loaded(&mut self, id: TopicId, runs: Vec<IndexRun>, effects: &mut Vec<Effect>) {
         let written_since = self.index_loading.remove(&id).unwrap_or(false);

@@ -4,8 +4,13 @@ use std::collections::VecDeque;
 
 use super::log::LogNo;
 
-/// Index runs of a topic kept in memory; older ones are read from disk.
-pub const RECENT_RUNS_MAX: usize = 256;
+/// Index runs of a topic stay in memory for as long as their records do, but so many at most: more than ten minutes of
+/// the planned load, were all of it one topic's. The others are read from disk.
+const RECENT_RUNS_MAX: usize = 1 << 19;
+/// So many stay without their records: rows of the last ones may still be on their way to disk.
+const RECENT_RUNS_MIN: usize = 8;
+/// So many may wait for their records. A watermark that is further behind goes by the index on disk.
+pub const UNREADABLE_RUNS_MAX: usize = 256;
 
 /// IDs `first` … `first + count - 1` are the records `seq` … of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,10 +147,32 @@ impl Topic {
                 self.recent.clear();
                 self.recent.push_back(run);
             }
-            _ => self.recent.push_back(run),
+            _ => {
+                self.make_room();
+                self.recent.push_back(run);
+            }
         }
-        if self.recent.len() > RECENT_RUNS_MAX {
+    }
+
+    /// For one more run.
+    fn make_room(&mut self) {
+        let far_back = self.recent.len().checked_sub(UNREADABLE_RUNS_MAX);
+        if let Some(at) = far_back.filter(|&at| self.recent[at].end() > self.readable) {
+            self.recent.drain(..=at);
+        } else if self.recent.len() == RECENT_RUNS_MAX {
             self.recent.pop_front();
+        }
+    }
+
+    /// Forgets the oldest runs that are readable and whose records have left memory: who reads those needs the disk anyway.
+    pub(super) fn forget_cold_runs(&mut self, is_in_memory: impl Fn(LogNo, u64) -> bool) {
+        let is_cold =
+            |run: &IndexRun| run.end() <= self.readable && !is_in_memory(run.log, run.seq_of(run.end() - 1));
+        while self.recent.len() > RECENT_RUNS_MIN && self.recent.front().is_some_and(is_cold) {
+            self.recent.pop_front();
+        }
+        if self.recent.capacity() > 4 * self.recent.len() {
+            self.recent.shrink_to(2 * self.recent.len());
         }
     }
 
@@ -253,6 +280,37 @@ mod tests {
         assert_eq!(topic.recent_order_time(13), None, "it has not been given yet");
         topic.forget_order_time();
         assert_eq!(topic.recent_order_time(12), None);
+    }
+
+    /// So many runs of two messages; ID 2 n is record 3 n, and those below `durable` are on disk.
+    fn with_runs(count: u64, durable: u64) -> Topic {
+        let mut topic = Topic::new("t".to_owned(), Vec::new());
+        for n in 1..=count {
+            topic.index(run(2 * n - 1, 1, 3 * n - 1, 2));
+            topic.advance(|_| durable);
+        }
+        topic
+    }
+
+    #[test]
+    fn runs_leave_memory_with_their_records() {
+        for (durable, in_memory_from, first_kept, why) in [
+            (u64::MAX, 0, 1, "all records are in memory"),
+            (u64::MAX, 1_500, 999, "one record of its run is"),
+            (u64::MAX, u64::MAX, 1_985, "the last ones stay"),
+            (2_700, u64::MAX, 1_799, "the watermark needs it"),
+        ] {
+            let mut topic = with_runs(1_000, durable);
+            topic.forget_cold_runs(|_, seq| seq >= in_memory_from);
+            assert_eq!((1..=2_000).find(|&id| topic.find(id).is_some()), Some(first_kept), "{why}");
+            assert!(topic.recent.capacity() <= 4 * topic.recent.len(), "{why}");
+        }
+    }
+
+    #[test]
+    fn runs_in_memory_are_bounded_whatever_their_records_do() {
+        assert_eq!(with_runs(RECENT_RUNS_MAX as u64 + 9, u64::MAX).recent.len(), RECENT_RUNS_MAX);
+        assert_eq!(with_runs(1_000, 1_500).recent.len(), UNREADABLE_RUNS_MAX);
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub(super) fn merge(
             "retain_until_acknowledged" => {
                 merged.retain_until_acknowledged = asked.retain_until_acknowledged;
             }
+            "declared_lost_below" => merged.declared_lost_below = asked.declared_lost_below,
             other => return Err(invalid("update_mask", format!("names {other:?}, which is no option"))),
         }
     }
@@ -48,6 +49,8 @@ mod tests {
         assert_eq!(merged(&["message_bytes_max"]).unwrap(), one);
         let two = TopicOptions { retention_bytes: 0, default_ack_level: 2, ..there.clone() };
         assert_eq!(merged(&["retention_bytes", "default_ack_level"]).unwrap(), two);
+        let lost = TopicOptions { declared_lost_below: 9, ..there.clone() };
+        assert_eq!(merge(there.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
         let refused = merged(&["retention"]).expect_err("no such option");
         assert_eq!(refused.message(), "update_mask names \"retention\", which is no option");
     }

@@ -13,7 +13,9 @@ use tokio::sync::oneshot;
 use trunkline_ordering::store::{LogNo, Topic};
 use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{LogName, TopicId};
+use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, Record};
+use trunkline_wire::v1::TopicOptions;
 
 use super::Worker;
 use crate::handle::{Location, ReadAnswer};
@@ -25,6 +27,13 @@ impl Worker {
     /// The first ID of a topic that is still there; `None` where the topic is not.
     pub(super) fn earliest(&self, topic: TopicId) -> Option<u64> {
         self.catalog.topic(topic).filter(|topic| !topic.deleted).map(Topic::earliest)
+    }
+
+    /// As the topic's options say; 0 where the topic is not.
+    pub(super) fn declared_lost_below(&self, topic: TopicId) -> u64 {
+        let options =
+            self.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
+        options.map_or(0, |options| options.declared_lost_below)
     }
 
     /// What there is, now.
@@ -62,6 +71,12 @@ impl Worker {
         }
         self.metrics.reads.inc();
         ReadAnswer::Ready(response)
+    }
+
+    /// The index in memory reaches as far back as the records there. Due when some of a topic leave, and when some
+    /// become readable, which may have left before.
+    pub(super) fn forget_cold_runs(&mut self, topic: TopicId) {
+        self.catalog.forget_cold_runs(topic, |log, seq| self.recent.get(log, seq).is_some());
     }
 
     /// Who else may have a record, the nearest first; `None` if it was dropped here.

@@ -122,8 +122,11 @@ impl Orderer {
 
     /// The topic keeps so many bytes.
     pub(crate) fn limit_bytes(&self, topic: TopicId, retention_bytes: u64) {
-        let options = Some(TopicOptions { retention_bytes, ..TopicOptions::default() });
-        let configured = TopicConfigured { topic_id: topic.0, options };
+        self.configure(topic, TopicOptions { retention_bytes, ..TopicOptions::default() });
+    }
+
+    pub(crate) fn configure(&self, topic: TopicId, options: TopicOptions) {
+        let configured = TopicConfigured { topic_id: topic.0, options: Some(options) };
         self.group_tells(topic, fact::What::TopicConfigured(configured));
     }
 

@@ -38,11 +38,13 @@ async fn unknown_topics_are_told_apart() {
     assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
 }
 
-#[tokio::test(start_paused = true)]
-async fn older_messages_come_from_disk_in_the_same_order() {
-    let options = Options { recent_records_bytes: 20_000, ..Options::default() };
+/// Two topics take turns in one log, so that each message is a run of its own; then all are read, in order.
+async fn cold_reads_of_topics_that_take_turns(recent_records_bytes: usize) -> f64 {
+    let options = Options { recent_records_bytes, ..Options::default() };
     let cluster = Cluster::with(MapBuilder::of(&["nyc"]), options, Duration::from_millis(1)).await;
-    let topics = [cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u")];
+    let first = cluster.orderer.create_topic("t");
+    let mut others = (0..).map(|n| cluster.orderer.create_topic(&format!("u{n}")));
+    let topics = [first, others.find(|other| other.bucket() == first.bucket()).unwrap()];
     let mut pusher = cluster.pusher(ONE).await;
     for n in 0..600 {
         pusher.push(topics[n as usize % 2], &bodies("a", n..n + 1)).await;
@@ -54,7 +56,20 @@ async fn older_messages_come_from_disk_in_the_same_order() {
         assert_eq!(cluster.all(store, topics[1], 300).await.len(), 300);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(cluster.figure(TWO, "cold_reads") > 0.0, "not all of it can have been in memory");
+    cluster.figure(TWO, "cold_reads")
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_messages_come_from_disk_in_the_same_order() {
+    assert!(
+        cold_reads_of_topics_that_take_turns(20_000).await > 0.0,
+        "not all of it can have been in memory"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_in_memory_is_read_from_there_however_many_runs_it_is() {
+    assert_eq!(cold_reads_of_topics_that_take_turns(1 << 20).await, 0.0);
 }
 
 #[tokio::test(start_paused = true)]

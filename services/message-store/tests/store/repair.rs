@@ -9,6 +9,7 @@ use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::TopicId;
 use trunkline_wire::Code;
 use trunkline_wire::internal::ReadResponse;
+use trunkline_wire::v1::TopicOptions;
 
 use crate::cluster::{Cluster, LONG, bodies};
 
@@ -93,6 +94,21 @@ async fn only_what_is_corrupt_on_every_replica_is_lost() {
             assert_eq!(cluster.read(store, topic, 6, Duration::ZERO).await.records.len(), 5);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_declared_lost_is_told_so_unless_some_replica_has_it() {
+    let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
+    spoil(&mut cluster, ONE, &["a-4", "a-5"], Damage::Flipped).await;
+    spoil(&mut cluster, TWO, &["a-3", "a-4", "a-5"], Damage::Flipped).await;
+    cluster.orderer.configure(topic, TopicOptions { declared_lost_below: 6, ..TopicOptions::default() });
+    let read = async |from| cluster.try_read(TWO, topic, from, Duration::ZERO).await;
+    let lost =
+        eventually(LONG, "the declaration", async || read(5).await.ok().filter(|read| read.lost)).await;
+    assert_eq!((lost.first_id, lost.records.len()), (5, 0));
+    let mended = read(4).await.unwrap();
+    assert_eq!((told(&mended), mended.lost), (vec!["a-3"], false));
+    assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "nobody has declared that one");
 }
 
 #[tokio::test(start_paused = true)]

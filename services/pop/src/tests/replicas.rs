@@ -25,6 +25,30 @@ async fn a_corrupt_record_comes_from_another_replica_and_only_if_all_are_bad_is_
 }
 
 #[tokio::test(start_paused = true)]
+async fn readers_and_subscribers_are_told_of_a_message_that_is_declared_lost_and_go_on() {
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push("t", 3);
+    world.declare_lost(2);
+    let patience = Duration::from_secs(10);
+    let told = |expired: &[v1::ExpiredRange]| expired.iter().flat_map(|one| one.from..one.to).collect();
+    let pop = v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+    let mut read = v1::ReadRequest { topic: "t".to_owned(), from: 1, ..Default::default() };
+    let (mut popped, mut lost): (Vec<u64>, Vec<u64>) = Default::default();
+    for expected in [(vec![1], vec![]), (vec![], vec![2]), (vec![3], vec![]), (vec![], vec![])] {
+        let page = world.call("nyc", pop_service::READ, &read, patience).await.unwrap();
+        let messages: Vec<u64> = page.messages.iter().map(|one| one.message_id).collect();
+        assert_eq!((messages, told(&page.expired)), expected);
+        read.from = page.next;
+        let answer = world.call("nyc", pop_service::POP, &pop, patience).await.unwrap();
+        popped.extend(ids(&answer.deliveries));
+        lost.append(&mut told(&answer.expired));
+    }
+    assert_eq!((popped, lost), (vec![1, 3], vec![2]));
+    assert_eq!(world.describe("nyc").await.unwrap().1.position, 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_local_stores_messages_come_from_another_datacenter() {
     let world = World::new().await;
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();

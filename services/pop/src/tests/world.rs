@@ -46,6 +46,8 @@ struct Data {
     behind: BTreeMap<String, u64>,
     /// (store, ID) whose record's checksum is wrong.
     corrupt: BTreeSet<(String, u64)>,
+    /// The ID that all stores say it of.
+    declared_lost: Option<u64>,
     reads: BTreeMap<String, u64>,
     /// How often voters were asked for a topic by its name.
     finds: u64,

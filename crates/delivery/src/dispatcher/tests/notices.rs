@@ -48,3 +48,29 @@ fn what_is_expired_holds_up_nothing_while_nobody_has_acknowledged_it() {
     let Some(Effect::Deliver { deliveries, expired, .. }) = bench.effects.pop() else { panic!("no answer") };
     assert_eq!((ids(&deliveries), expired[0].to), (vec![(first_id, 1)], first_id));
 }
+
+/// The IDs that a Pop for one message is given, and those that it is told to be expired.
+fn given_and_told(bench: &mut Bench, client: &str) -> (Vec<u64>, Vec<u64>) {
+    bench.begin(named(client), &[], 1, 5_000);
+    bench.advance(100);
+    let Some(Effect::Deliver { deliveries, expired, .. }) = bench.effects.pop() else { panic!("no answer") };
+    let given = deliveries.iter().map(|handed| handed.token.id).collect();
+    (given, expired.iter().flat_map(|notice| notice.from..notice.to).collect())
+}
+
+#[test]
+fn a_lost_message_is_told_at_its_place_and_those_around_it_are_delivered() {
+    let mut bench = Bench { lost: Some(3), ..Bench::new(1, &[], 4) };
+    let answers = ["a", "b", "c", "d"].map(|client| given_and_told(&mut bench, client));
+    assert_eq!(answers, [(vec![1], vec![]), (vec![2], vec![]), (vec![], vec![3]), (vec![4], vec![])]);
+}
+
+#[test]
+fn a_message_that_is_lost_before_it_comes_again_is_told_instead() {
+    let mut bench = Bench::new(1, &[], 1);
+    assert_eq!(given_and_told(&mut bench, "a"), (vec![1], vec![]));
+    bench.lost = Some(1);
+    bench.dispatcher.shed();
+    assert_eq!(given_and_told(&mut bench, "a"), (vec![], vec![1]));
+    assert_eq!((bench.dispatcher.outstanding(), bench.dispatcher.position()), (0, 0));
+}

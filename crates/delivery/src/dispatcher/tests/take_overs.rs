@@ -18,6 +18,20 @@ fn a_take_over_starts_from_what_was_committed_and_honors_tokens_until_it_hands_o
 }
 
 #[test]
+fn of_two_clients_that_had_a_message_from_the_dispatcher_before_only_one_acknowledges_it() {
+    let mut old = Bench::new(1, &[], 1);
+    let slow = tokens(&old.pop(named("a"), &[], 1));
+    old.advance(31_000);
+    let next = tokens(&old.pop(named("b"), &[], 1));
+    let mut new = Bench::new(2, &[], 1);
+    for (tokens, is_ok) in [(&next, true), (&slow, false), (&next, true)] {
+        let ack = new.ack(tokens);
+        new.commit_all();
+        assert_eq!(new.acked(ack).map(|answer| answer.is_ok()), Some(is_ok), "{tokens:?}");
+    }
+}
+
+#[test]
 fn a_token_of_an_earlier_dispatcher_counts_only_within_its_reach() {
     let mut bench = Bench::new(5, &[], 9);
     let token = |id| DeliveryToken {

@@ -1,6 +1,6 @@
 //! What facts and records make of each other, whichever come first.
 
-use super::super::topic::RECENT_RUNS_MAX;
+use super::super::topic::UNREADABLE_RUNS_MAX;
 use super::*;
 
 #[test]
@@ -24,7 +24,7 @@ fn a_message_is_readable_once_its_record_and_its_id_are_on_disk() {
 #[test]
 fn index_rows_that_come_to_disk_while_they_are_being_read_are_read_again() {
     let mut store = Store::new();
-    let count = 2 * RECENT_RUNS_MAX as u64;
+    let count = 2 * UNREADABLE_RUNS_MAX as u64;
     // Runs that do not continue each other, more than stay in memory.
     let runs = (1..=count).flat_map(|id| [run(1, id, 1), run(2, id, 1)]).collect();
     let no = store.accept(name(1, 1), &[topic(1), topic(2)].repeat(index(count)));

@@ -25,17 +25,19 @@ impl Truth {
             let earliest = data.earliest.get(&topic).copied().unwrap_or(1);
             let from = request.from.max(earliest);
             let until = (watermark + 1).min(from + u64::from(request.max_messages));
+            let lost = data.declared_lost.filter(|id| (from..until).contains(id));
             let record = |id: u64| {
                 let mut record = records[usize::try_from(id).unwrap() - 1].clone();
                 record.checksum ^= u64::from(data.corrupt.contains(&(store.to_owned(), id)));
                 record
             };
             ReadResponse {
-                records: (from..until).map(record).collect(),
+                records: (from..lost.unwrap_or(until)).map(record).collect(),
                 first_id: from,
                 watermark,
                 indexed,
                 earliest,
+                lost: lost == Some(from),
                 unknown_topic: false,
                 topic_deleted: data.deleted.contains(&topic),
             }
@@ -95,7 +97,7 @@ impl Truth {
                     ordered_at.get_or_insert(Instant::now());
                 }
                 let late = ordered_at.is_some_and(|at| at.elapsed() >= READ_THROUGH_AFTER);
-                let is_over = found.unknown_topic || found.topic_deleted || late;
+                let is_over = found.unknown_topic || found.topic_deleted || found.lost || late;
                 let is_answered = !asked.wait || !found.records.is_empty() || is_over;
                 if is_answered {
                     let counted_bytes = found.records.iter().map(|record| record.body.len() as u64).sum();

@@ -99,6 +99,10 @@ impl World {
         self.truth.with(|data| data.corrupt.insert((store.to_owned(), id)));
     }
 
+    pub(in crate::tests) fn declare_lost(&self, id: u64) {
+        self.truth.with(|data| data.declared_lost = Some(id));
+    }
+
     /// The store knows what is committed and can give nothing above `watermark`.
     pub(in crate::tests) fn hold_back(&self, store: &str, watermark: u64) {
         self.truth.with(|data| data.behind.insert(store.to_owned(), watermark));
