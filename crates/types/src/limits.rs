@@ -193,6 +193,8 @@ pub const READ_WAITERS_MAX: usize = 100_000;
 /// Closed logs that a store copies at the same time, and that it looks up for that before it looks again.
 pub const LOGS_COPIED_AT_ONCE: usize = 8;
 pub const LOGS_COPIED_LISTED: usize = 1_024;
+/// How long the copy of a closed log waits, at records that are gone, for the payloads of those before them.
+pub const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// What one answer of a Reads stream carries, unless a single message is larger.
 pub const READ_ANSWER_BYTES_MAX: u64 = MIB as u64;
 /// Answers on their way to one pop server: beyond it a store answers that one no more until it has taken some.

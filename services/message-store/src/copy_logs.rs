@@ -9,10 +9,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use trunkline_ordering::store::{Accepted, LogNo, Run};
 use trunkline_ports::{CallOptions, Class, Host, Peer, Responder, ScanLimit, Storage};
-use trunkline_types::limits::{CONNECT_TIMEOUT, LOGS_COPIED_AT_ONCE, LOGS_COPIED_LISTED, SILENCE_MAX};
+use trunkline_runtime::Backoff;
+use trunkline_types::limits::{
+    CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE, LOGS_COPIED_LISTED, SILENCE_MAX,
+};
 use trunkline_types::{Lane, LogName, TopicId, checksum};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::follow_service::COPY_LOG;
@@ -29,6 +32,8 @@ use crate::{cold, convert};
 const FRAME: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
 /// After a turn in which nobody had any of it.
 const PAUSE: Duration = Duration::from_secs(5);
+/// Between two looks at whether payloads have come.
+const LOOK_AGAIN: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
 
 /// A log that ends short here.
 #[derive(Debug)]
@@ -47,6 +52,15 @@ pub(crate) struct CopiedRecords {
     log: LogName,
     from: u64,
     records: Vec<Record>,
+}
+
+/// Where a log stands after it was to pass over records that are gone.
+#[derive(Debug)]
+pub(crate) struct Passed {
+    /// Short of what has come where there was no room for more records that await payloads.
+    pub(crate) accepted: u64,
+    /// Nothing is passed over before they are here.
+    pub(crate) awaits_payloads: bool,
 }
 
 impl Worker {
@@ -163,12 +177,23 @@ impl Fetching {
 
     /// What lies before the next record is kept no more there. Nor is it here, by the facts that this store has itself.
     async fn pass_over(&self, log: &mut Lacking, until: u64) -> Result<(), Status> {
+        let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, LOOK_AGAIN);
         while log.next < until {
             let orders = load::orders(&*self.storage, log.log, log.next, false).await;
             let orders = orders.map_err(|error| cold::failed(&error))?;
             let (log_no, before) = (log.log, log.next);
-            log.next = self.handle.ask(|reply| Input::PassOver { log: log_no, until, orders, reply }).await?;
-            if log.next <= before {
+            let passed =
+                self.handle.ask(|reply| Input::PassOver { log: log_no, until, orders, reply }).await?;
+            // That is no fault of the source: with any other it would be the same.
+            if passed.awaits_payloads && Instant::now() < deadline {
+                backoff.wait(&self.host.process).await;
+                continue;
+            }
+            log.next = passed.accepted;
+            if passed.awaits_payloads || log.next < before {
+                return Err(Status::unavailable("here payloads of earlier records are still to come"));
+            }
+            if log.next == before {
                 return Err(Status::unavailable("here nothing says that records are kept no more"));
             }
         }

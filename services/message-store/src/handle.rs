@@ -16,7 +16,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::copy_index::{CopiedPart, Snapshot};
-use crate::copy_logs::CopiedRecords;
+use crate::copy_logs::{CopiedRecords, Passed};
 use crate::keys::PayloadNo;
 use crate::outlet::{Inlet, Outlet, outlet};
 use crate::payloads::serve::PayloadAt;
@@ -56,7 +56,7 @@ pub(crate) enum Input {
     DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<u64> },
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<u64>> },
     GoneUntil { from: u64, orders: Orders, reply: oneshot::Sender<u64> },
-    PassOver { log: LogNo, until: u64, orders: Orders, reply: oneshot::Sender<u64> },
+    PassOver { log: LogNo, until: u64, orders: Orders, reply: oneshot::Sender<Passed> },
     Reclaimed { bytes: u64 },
     UploadBegin { announced: Announced, reply: oneshot::Sender<Result<PayloadNo, Status>> },
     UploadDone { upload: PayloadNo, chunks: Vec<u64> },

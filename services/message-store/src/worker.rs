@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
-use trunkline_ordering::store::{Boots, Catalog, Effect, Log, LogNo, Row, Settled, UnknownTopics};
+use trunkline_ordering::store::{Boots, Catalog, Effect, LogNo, Row, Settled, UnknownTopics};
 use trunkline_ports::{Host, Storage};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::HELD_INTERVAL;
@@ -263,8 +263,7 @@ impl Worker {
                 let _ = reply.send(self.catalog.gone_until(from, &orders.runs, &orders.voids));
             }
             Input::PassOver { log, until, orders, reply } => {
-                self.skip(log, until, &orders);
-                let _ = reply.send(self.catalog.get(log).map_or(until, Log::accepted));
+                let _ = reply.send(self.pass_over_in_copy(log, until, &orders));
             }
             Input::Reclaimed { bytes } => self.reclaimed(bytes),
             Input::UploadBegin { announced, reply } => drop(reply.send(self.upload_begin(announced))),

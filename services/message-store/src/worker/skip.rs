@@ -4,7 +4,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_ordering::store::LogNo;
+use trunkline_ordering::store::{Log, LogNo};
 use trunkline_types::NodeId;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{LogSkip, Want};
@@ -12,6 +12,7 @@ use trunkline_wire::internal::{LogSkip, Want};
 use super::Worker;
 use super::load::{Orders, OrdersFor};
 use crate::convert;
+use crate::copy_logs::Passed;
 
 /// What is said to be gone of each log.
 pub(super) type Skips = BTreeMap<LogNo, Skip>;
@@ -78,6 +79,13 @@ impl Worker {
         self.go_on_behind(log);
     }
 
+    /// The same for the copy of a closed log, which is told what came of it.
+    pub(super) fn pass_over_in_copy(&mut self, log: LogNo, until: u64, orders: &Orders) -> Passed {
+        self.skip(log, until, orders);
+        let accepted = self.catalog.get(log).map_or(until, Log::accepted);
+        Passed { accepted, awaits_payloads: self.awaits_payloads(log) }
+    }
+
     /// Asks for what follows once all that is said to be gone was passed over.
     fn go_on_behind(&mut self, log: LogNo) {
         let known = self.catalog.log(log);
@@ -97,7 +105,7 @@ impl Worker {
         let skips: Vec<(LogNo, u64)> =
             self.following.skips.iter().map(|(&log, skip)| (log, skip.until)).collect();
         for (log, until) in skips {
-            match self.catalog.get(log).map(trunkline_ordering::store::Log::accepted) {
+            match self.catalog.get(log).map(Log::accepted) {
                 Some(accepted) if accepted < until => {
                     self.loads.orders(log, accepted, OrdersFor::Skip { until });
                 }

@@ -410,3 +410,44 @@ async fn a_message_that_is_small_or_not_there_is_not_fetched() {
         Code::NotFound
     );
 }
+
+/// Pushes three chunks at the first store, and waits for their ID.
+async fn push_ordered(cluster: &Cluster, pusher: &mut Pusher, topic: TopicId, name: u8) {
+    let tag = pusher.next();
+    let _upload = push(cluster, ONE, pusher, topic, &payload(name, 3 * CHUNK), AckLevel::Ordered).await;
+    ordered(pusher, tag).await;
+}
+
+async fn has_chunks(cluster: &Cluster, store: &str, count: usize) {
+    let what = format!("{count} chunks at {store}");
+    eventually(LONG, &what, async || (chunks(cluster, store) == count).then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_store_copies_a_closed_log_of_large_payloads_without_a_pause_at_each_hole() {
+    const HOLES: u8 = 40;
+    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let kept = cluster.orderer.create_topic("t");
+    let create = |n: u32| cluster.orderer.create_topic(&format!("u{n}"));
+    let trimmed = (0..1_000).map(create).find(|topic| topic.bucket() == kept.bucket()).unwrap();
+    let mut pusher = cluster.pusher(ONE).await;
+    for id in 1..=HOLES {
+        push_ordered(&cluster, &mut pusher, kept, id).await;
+        push_ordered(&cluster, &mut pusher, trimmed, HOLES + id).await;
+    }
+    cluster.orderer.close_all();
+    cluster.orderer.trim(trimmed, u64::from(HOLES) + 1);
+    has_chunks(&cluster, ONE, 3 * usize::from(HOLES)).await;
+    cluster.crash(TWO);
+    cluster.replace(TWO).await;
+    let begun = tokio::time::Instant::now();
+    readable(&cluster, TWO, kept, HOLES.into()).await;
+    assert!(begun.elapsed() < Duration::from_secs(10), "{:?} for {HOLES} holes", begun.elapsed());
+    let skipped = async || (cluster.figure(TWO, "records_skipped") >= f64::from(HOLES)).then_some(());
+    eventually(LONG, "every hole to be passed over", skipped).await;
+    assert_eq!(chunks(&cluster, TWO), 3 * usize::from(HOLES));
+    for id in 1..=HOLES {
+        assert_eq!(readable(&cluster, TWO, kept, id.into()).await, payload(id, 3 * CHUNK), "{id}");
+    }
+    cluster.assert_nobody_gave_up();
+}
