@@ -451,3 +451,27 @@ async fn a_new_store_copies_a_closed_log_of_large_payloads_without_a_pause_at_ea
     }
     cluster.assert_nobody_gave_up();
 }
+
+#[tokio::test(start_paused = true)]
+async fn payloads_leave_the_disks_when_they_are_trimmed_and_when_their_topic_is_deleted() {
+    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher(ONE).await;
+    for id in 1..=3 {
+        push_ordered(&cluster, &mut pusher, topic, id).await;
+    }
+    for store in [ONE, TWO] {
+        has_chunks(&cluster, store, 9).await;
+    }
+    cluster.orderer.trim(topic, 3);
+    for store in [ONE, TWO] {
+        has_chunks(&cluster, store, 3).await;
+        assert_eq!(readable(&cluster, store, topic, 3).await, payload(3, 3 * CHUNK), "{store}");
+    }
+    let deleted = cluster.orderer.delete_topic(topic);
+    cluster.orderer.everywhere(topic, deleted);
+    for store in [ONE, TWO] {
+        nothing_left(&cluster, store).await;
+    }
+    cluster.assert_nobody_gave_up();
+}
