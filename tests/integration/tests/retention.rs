@@ -59,6 +59,19 @@ async fn watermark(dev: &Dev, topic: &str, least: u64) {
     }
 }
 
+/// 500 messages, on six stores some 190 MB: more than what they gather in memory before it goes to payload files.
+async fn fill_payload_files(dev: &Dev, topic: &str) {
+    fill(dev, topic, 500).await;
+    watermark(dev, topic, 500).await;
+    let is_much = async || (payload_bytes(&dev.data()) > 80 << 20).then_some(());
+    eventually(WAIT, "80 MiB in payload files", is_much).await;
+}
+
+async fn room_is_back(dev: &Dev) {
+    let is_little = async || (payload_bytes(&dev.data()) < 20 << 20).then_some(());
+    eventually(WAIT, "the disks to have their room back", is_little).await;
+}
+
 /// All of that topic is far older than it keeps messages by then.
 async fn what_is_not_acknowledged_has_stayed(dev: &Dev) {
     for datacenter in DATACENTERS {
@@ -78,7 +91,7 @@ async fn what_is_not_acknowledged_has_stayed(dev: &Dev) {
 #[tokio::test]
 async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_their_room_back() {
     let mut dev = Dev::start("none").await;
-    dev.cli(&["topics", "create", "brief", "--retention-age", "20s"]);
+    dev.cli(&["topics", "create", "brief"]);
     let waits = ["--retention-age", "5s", "--retain-until-acknowledged", "1h"];
     dev.cli(&[&["topics", "create", "waits"][..], &waits].concat());
     dev.at("nyc").subscribe("waits", "reader").await.expect("subscribed");
@@ -87,12 +100,12 @@ async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_t
     }
     dev.at("nyc").subscribe("brief", "behind").await.expect("subscribed");
     dev.at("nyc").push("kept", "stays", AckLevel::Everywhere, WITHIN).await.expect("everywhere");
-    // On six stores some 190 MB: more than what they gather in memory before it goes to payload files.
-    fill(&dev, "brief", 500).await;
-    watermark(&dev, "brief", 500).await;
+    fill_payload_files(&dev, "brief").await;
     let first = dev.at("sea").pop("brief", "behind", Vec::new()).await.expect("popped");
     let got = first.deliveries.iter().map(|delivery| delivery.token.clone()).collect::<Vec<_>>();
     assert!(!got.is_empty() && first.expired.is_empty());
+    // Only now, so that nothing goes before it was seen on disk, however slow the machine is.
+    dev.cli(&["topics", "update", "brief", "--retention-age", "20s"]);
 
     for datacenter in DATACENTERS {
         let read = eventually(WAIT, &format!("all to expire at {datacenter}"), async || {
@@ -119,12 +132,7 @@ async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_t
     }
     assert_eq!(expired.last().map(|range| range.to), Some(501), "{expired:?}");
 
-    let left = eventually(WAIT, "the disks to have their room back", async || {
-        let left = payload_bytes(&dev.data());
-        (left < 20 << 20).then_some(left)
-    })
-    .await;
-    assert!(left < 20 << 20);
+    room_is_back(&dev).await;
     for datacenter in DATACENTERS {
         let kept = dev.at(datacenter).read("kept", 1).await.expect("read");
         assert_eq!(kept.messages.len(), 1, "{datacenter}");
@@ -168,7 +176,6 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
     assert!(earliest <= 101 - 16, "at least 16 of 64 KiB are kept, from {earliest} on");
 
     dev.at("mci").subscribe("orders", "reader").await.expect("subscribed");
-    let before = payload_bytes(&dev.data());
     dev.cli(&["topics", "delete", "orders"]);
     let refused = dev.at("nyc").pop("orders", "reader", Vec::new()).await;
     assert!(refused.is_err(), "its subscriptions have ended: {refused:?}");
@@ -184,10 +191,15 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
         })
         .await;
     }
-    eventually(WAIT, "the disks to have their room back", async || {
-        let left = payload_bytes(&dev.data());
-        (left < 4 << 20 || left < before / 4).then_some(())
-    })
-    .await;
+    dev.stop().await;
+}
+
+#[tokio::test]
+async fn a_deleted_topic_gives_the_disks_their_room_back() {
+    let mut dev = Dev::start("none").await;
+    dev.cli(&["topics", "create", "bulk"]);
+    fill_payload_files(&dev, "bulk").await;
+    dev.cli(&["topics", "delete", "bulk"]);
+    room_is_back(&dev).await;
     dev.stop().await;
 }
