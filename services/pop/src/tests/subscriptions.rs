@@ -211,3 +211,16 @@ async fn subscriptions_are_listed_by_topic_then_consumer_in_pages() {
         .for_each(|node| node.process.crash());
     assert_eq!(list("b", 0).await, "b/x b/x b/y", "nobody says that they are deleted");
 }
+
+#[tokio::test(start_paused = true)]
+async fn without_auto_creation_a_subscription_is_refused_until_its_topic_is_created() {
+    let world = World::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
+    // The second would find what the first had created.
+    for at in ["nyc", "sea"] {
+        let missing = world.subscribe(at, "t", "c", EARLIEST).await.unwrap_err();
+        assert_eq!(missing.code(), Code::NotFound, "{missing}");
+    }
+    world.push("t", 1);
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 1, 1_000).await.unwrap()), [1]);
+}

@@ -100,12 +100,17 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<String, SimulatedNode>,
     pub(super) pops: BTreeMap<String, PopServer>,
     pub(super) caller: Network,
+    options: Options,
     starts: u64,
     _positions: Vec<Service>,
 }
 
 impl World {
     pub(super) async fn new() -> Self {
+        Self::with(Options::default()).await
+    }
+
+    pub(super) async fn with(options: Options) -> Self {
         let map = MapBuilder::three_datacenters().build();
         let network = SimulatedNetwork::new(&Random::new(7));
         network.follow(&map);
@@ -122,6 +127,7 @@ impl World {
             map,
             network,
             caller,
+            options,
         };
         for node in world.map.nodes.clone() {
             world.start_node(&node).await;
@@ -161,9 +167,10 @@ impl World {
         let id = NodeId(hash64(format!("{} {}", place.name, self.starts).as_bytes()));
         let started = SimulatedNode::start(&self.network, &self.map, &Node { id, ..place }, 0);
         let (shutdown, mut metrics) = (Shutdown::new(), Registry::default());
-        let service = crate::start(started.host.clone(), Options::default(), shutdown.clone(), &mut metrics)
-            .await
-            .unwrap();
+        let service =
+            crate::start(started.host.clone(), self.options.clone(), shutdown.clone(), &mut metrics)
+                .await
+                .unwrap();
         started.listen(service.internal.clone().merge(service.public.clone()));
         self.pops.insert(datacenter.to_owned(), PopServer { node: started, shutdown, service, metrics });
     }

@@ -16,6 +16,7 @@ use trunkline_wire::v1::{AckLevel, GetReceiptRequest, ReceiptState, push_service
 
 use super::fakes::Conduct;
 use super::{Cluster, code, only};
+use crate::Options;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TEN: Duration = Duration::from_secs(10);
@@ -33,6 +34,17 @@ async fn a_missing_topic_is_created_once_however_many_push_to_it() {
     assert_eq!(cluster.table.created.load(Ordering::Relaxed), 1);
     let [first, second] = cluster.ranked("orders");
     assert_eq!((first.taken(), second.taken()), (100, 0), "the first-ranked store coordinates");
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_auto_creation_a_push_is_refused_until_its_topic_is_created() {
+    let cluster = Cluster::with(Options { auto_create_topics: false, ..Options::default() }).await;
+    let error = cluster.push("orders", AckLevel::Local, TEN).await.expect_err("no topic");
+    assert!(error.code() == Code::NotFound && is_not_stored(&error), "{error:?}");
+    assert_eq!(cluster.table.created.load(Ordering::Relaxed), 0);
+    cluster.table.create("orders", cluster.map.buckets);
+    let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
+    assert_eq!((code(&response), cluster.ranked("orders")[0].taken()), (None, 1));
 }
 
 #[tokio::test(start_paused = true)]
