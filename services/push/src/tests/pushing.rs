@@ -12,7 +12,7 @@ use trunkline_types::{Receipt, TopicId};
 use trunkline_wire::Code;
 use trunkline_wire::internal::ResolveResponse;
 use trunkline_wire::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
-use trunkline_wire::v1::{AckLevel, GetReceiptRequest, ReceiptState, push_service};
+use trunkline_wire::v1::{AckLevel, GetReceiptRequest, ReceiptState, TopicOptions, push_service};
 
 use super::fakes::Conduct;
 use super::{Cluster, code, only};
@@ -58,6 +58,17 @@ async fn each_level_is_answered_with_what_it_promises() {
     assert_eq!(only(&everywhere).0.datacenters, ["mci", "nyc", "sea"]);
     let default = cluster.push("orders", AckLevel::Unspecified, TEN).await.expect("pushed");
     assert_eq!(only(&default).0.reached(), AckLevel::Local);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_push_that_names_no_level_has_that_of_its_topic() {
+    let cluster = Cluster::start().await;
+    let options = TopicOptions { default_ack_level: AckLevel::Ordered.into(), ..TopicOptions::default() };
+    cluster.table.has_options(Some(options));
+    for (named, reached) in [(AckLevel::Unspecified, AckLevel::Ordered), (AckLevel::Local, AckLevel::Local)] {
+        let response = cluster.push("orders", named, TEN).await.expect("pushed");
+        assert_eq!((code(&response), only(&response).0.reached()), (None, reached), "{named:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
