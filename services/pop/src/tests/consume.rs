@@ -70,6 +70,30 @@ async fn deliveries_come_as_far_as_there_is_credit_and_acks_are_told_when_they_a
 }
 
 #[tokio::test(start_paused = true)]
+async fn deliveries_stop_where_the_credit_of_bytes_ends_and_what_was_overdrawn_is_paid_first() {
+    let world = World::new().await;
+    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    world.push_keys("t", &["key"; 9]);
+    let mut consumer = world.consume("nyc", start(), 1).await;
+    let first = consumer.deliveries().await.remove(0);
+    let each = crate::memory::size(&first.message.unwrap().message.unwrap());
+    // Takes back the bytes that the stream was opened with.
+    consumer.say(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
+    consumer.credit(100).await;
+    for (credit_bytes, expected) in
+        [(0, vec![]), (3 * each, vec![2_u64, 3, 4]), (1, vec![5]), (each - 1, vec![]), (each, vec![6])]
+    {
+        consumer.say(v1::ConsumeRequest { credit_bytes, ..Default::default() }).await;
+        let mut got: Vec<u64> = Vec::new();
+        while got.len() < expected.len() {
+            got.extend(ids(&consumer.deliveries().await));
+        }
+        assert_eq!(got, expected, "for {credit_bytes} bytes");
+        assert!(consumer.is_silent().await, "{credit_bytes} bytes are spent");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn two_clients_share_the_keys_and_one_that_vanishes_leaves_its_own_to_the_other() {
     let world = World::new().await;
     world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
