@@ -194,12 +194,18 @@ async fn a_call_brings_its_answer_or_its_error_with_details() {
 #[tokio::test]
 async fn deadlines_travel_and_end_calls_on_both_sides() {
     for mut world in World::both().await {
-        let in_2s = CallOptions::until(Instant::now() + Duration::from_secs(2));
-        let said = world.network.call(&world.peer(), DEADLINE, &frame(""), in_2s).await.expect("an answer");
-        let left: u64 = std::str::from_utf8(&said.map).expect("digits").parse().expect("digits");
-        assert!((1_000..=2_000).contains(&left), "{left}");
-        let said = world.network.call(&world.peer(), DEADLINE, &frame(""), CallOptions::default()).await;
-        assert!(said.expect("an answer").map.len() <= 5, "the default is 10 s");
+        // As it is asked for, the default, and the most there is.
+        for (asked_seconds, given_ms) in [(Some(2), 2_000_u128), (None, 10_000), (Some(600), 60_000)] {
+            let began = Instant::now();
+            let deadline = asked_seconds.map(|seconds| began + Duration::from_secs(seconds));
+            let options = CallOptions { deadline, ..CallOptions::default() };
+            let said =
+                world.network.call(&world.peer(), DEADLINE, &frame(""), options).await.expect("an answer");
+            let left: u128 = std::str::from_utf8(&said.map).expect("digits").parse().expect("digits");
+            // Less by what the call took, and by rounding.
+            let least = given_ms.saturating_sub(began.elapsed().as_millis() + 10);
+            assert!((least..=given_ms).contains(&left), "{left} ms of {given_ms}");
+        }
         let soon = CallOptions::until(Instant::now() + Duration::from_millis(50));
         let error =
             world.network.call(&world.peer(), HANG, &frame(""), soon).await.expect_err("nobody answers");
