@@ -38,6 +38,10 @@ async fn next(consumer: &mut Consumer) -> Option<Delivery> {
     }
 }
 
+async fn poison_has_ended(dev: &Dev) -> bool {
+    dev.at("nyc").read("orders-dead", 1).await.is_ok_and(|read| !read.messages.is_empty())
+}
+
 /// Works until all is done: what each client has acknowledged, in the order in which it got it.
 async fn work(
     mut consumers: [Consumer; 2],
@@ -61,11 +65,13 @@ async fn work(
         got.push((client, delivery.message().key.clone(), delivery.id()));
         done.insert(text(&delivery));
         drop(delivery.ack());
-        if done.len() == 150 && !stopped {
+        // A delivery of the poison that is lost with the server would be one more attempt.
+        if done.len() >= 150 && !stopped && poison_has_ended(dev).await {
             stopped = true;
             dev.cli(&["stop", "sea-pop"]);
         }
     }
+    assert!(stopped, "the server went while there was work");
     (got, nacks)
 }
 
@@ -73,15 +79,18 @@ async fn work(
 async fn two_clients_share_the_keys_of_a_subscription_while_a_server_goes_and_poison_ends_elsewhere() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
+    // On one machine all are alike near: this one goes to Seattle first, and elsewhere when that fails.
+    let sea_first = ["sea", "mci", "nyc"].map(|datacenter| dev.at(datacenter).clone());
+    let sea = rust_client(&sea_first, Options { as_configured: true, ..Options::default() });
     client.subscribe(TOPIC, "workers", options()).await.expect("subscribed");
-    let (nyc, sea) = (client.only("nyc").expect("an endpoint"), client.clone());
+    let nyc = client.only("nyc").expect("an endpoint");
     let few = ConsumeOptions { messages_max: 10, ..ConsumeOptions::default() };
     let consumers = [nyc.consume(TOPIC, "workers", few), sea.consume(TOPIC, "workers", few)];
     for number in 0..MESSAGES {
         let (payload, key) = (number.to_string().into(), format!("key {}", number % KEYS));
         let message = Message { payload, key, ..Message::default() };
         client.push_one(TOPIC, message, AckLevel::Local).await.expect("pushed");
-        if number == 100 {
+        if number == 10 {
             let message = Message { payload: POISON.into(), ..Message::default() };
             client.push_one(TOPIC, message, AckLevel::Local).await.expect("pushed");
         }
