@@ -29,6 +29,8 @@ struct State {
     taken: Vec<Vec<u8>>,
     /// Producer ids and sequences of the same.
     names: Vec<(Bytes, u64)>,
+    /// How many messages each request of a stream had.
+    batches: Vec<usize>,
     previous: Vec<Vec<Bytes>>,
     acked: Vec<Bytes>,
     next_token: u8,
@@ -112,6 +114,10 @@ impl Server {
 
     pub(super) fn payloads(&self) -> Vec<String> {
         self.state().taken.iter().map(|payload| String::from_utf8_lossy(payload).into_owned()).collect()
+    }
+
+    pub(super) fn batches(&self) -> Vec<usize> {
+        self.state().batches.clone()
     }
 
     /// Sequences, and how many producers they are of.
@@ -263,6 +269,7 @@ async fn streams(
                 index += 1;
             }
         }
+        state.lock().expect("not poisoned").batches.push(request.messages.len());
         let mut ended = None;
         for message in request.messages {
             let mut state = state.lock().expect("not poisoned");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_wire::status::{is_not_stored, not_stored, reason, unavailable, with_metadata};
 use trunkline_wire::v1::Message;
 use trunkline_wire::{Code, Status};
@@ -41,6 +42,9 @@ async fn messages_arrive_in_order_and_in_batches() {
     let all = outcomes(send(&stream, 0..5_000).await).await;
     assert!(all.iter().all(Result::is_ok));
     assert_eq!(world.server("nyc").payloads(), numbers(0..5_000));
+    let batches = world.server("nyc").batches();
+    assert!(batches.len() <= 50, "a hundred and more travel together: {batches:?}");
+    assert!(batches.iter().all(|&messages| messages <= BATCH_MESSAGES_MAX), "{batches:?}");
 }
 
 #[tokio::test(start_paused = true)]
