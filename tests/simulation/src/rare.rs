@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use trunkline_types::NodeId;
+use trunkline_types::{NodeId, Role};
 
 use crate::cluster::Cluster;
 use crate::heard::Said;
@@ -30,10 +30,12 @@ pub enum State {
     Sought,
     KeyPassedOn,
     AtMostOnce,
+    VoterReplaced,
+    StoreReplaced,
 }
 
 impl State {
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::RelaySwitched,
         Self::IndexCopied,
         Self::DeadOriginFinished,
@@ -51,6 +53,8 @@ impl State {
         Self::Sought,
         Self::KeyPassedOn,
         Self::AtMostOnce,
+        Self::VoterReplaced,
+        Self::StoreReplaced,
     ];
 
     pub fn name(self) -> &'static str {
@@ -72,6 +76,8 @@ impl State {
             Self::Sought => "subscription taken back while it is popped",
             Self::KeyPassedOn => "key passed on to another client",
             Self::AtMostOnce => "messages committed before they leave",
+            Self::VoterReplaced => "voter replaced",
+            Self::StoreReplaced => "store replaced",
         }
     }
 }
@@ -131,6 +137,15 @@ impl Rare {
             _ => None,
         };
         self.count(state);
+    }
+
+    /// A new node has taken the place of one whose disk is lost.
+    pub fn replaced(&self, role: Role) {
+        self.count(Some(if role == Role::MessageStore {
+            State::StoreReplaced
+        } else {
+            State::VoterReplaced
+        }));
     }
 
     /// What only the whole record shows.

@@ -90,6 +90,7 @@ impl Injector {
         // Nothing else is done to it before it has caught up: until then it is its siblings that count.
         self.cluster().begin(name);
         self.replace(old, &new).await;
+        self.rare.replaced(new.role);
         if let Some(place) = self.place(&new) {
             self.oracle.disks().replaced(place, self.oracle.now());
         }
