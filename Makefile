@@ -14,7 +14,7 @@ WAN ?= real
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build run install image up smoke drill down test bench plan measure verify-plan verify clean \
-	test-workspace test-simulation sim mutants planet faults picture format lint lint-simulation tidy wire manifests rules deny alerts
+	test-workspace test-simulation sim mutants planet profile faults picture format lint lint-simulation tidy wire manifests rules deny alerts
 
 help: ## Show this
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -74,6 +74,10 @@ planet: build ## Measure the whole load that the service is planned for, 40 minu
 	$(BINARY) bench planet --data $(CARGO_TARGET_DIR) \
 		$(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
 		$(if $(DURATION)$(RATE),,--figures docs/planet.json --readme docs/planet.md)
+
+profile: build ## Say what a push and a pop cost at that load, by function, and draw docs/planet.svg (perf must be allowed: as root)
+	@deploy/setup linux-perf libdevel-nytprof-perl procps python3
+	tests/profile/run $(BINARY) $(CARGO_TARGET_DIR)
 
 faults: ## Say how soon a probe sees what is wrong, and write it into docs/operations/slo.md
 	TRUNKLINE_WRITE_FAULTS=1 cargo test --release --locked --workspace --lib each_fault
