@@ -6,12 +6,14 @@
 //! - [`alerts`]: each has a runbook.
 //! - [`manifests`]: which crate may depend on which, and who may name what.
 //! - [`sources`]: Rust files.
+//! - [`promises`]: each names tests that exist.
 //! - [`protos`]: protocol files.
 //! - [`words`]: all text.
 //! - [`tree`]: the files of this repository.
 
 pub mod alerts;
 pub mod manifests;
+pub mod promises;
 pub mod protos;
 pub mod sources;
 pub mod tree;

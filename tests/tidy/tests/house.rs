@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use trunkline_tidy::tree::{self, File};
-use trunkline_tidy::{Complaint, alerts, manifests, protos, sources, words};
+use trunkline_tidy::{Complaint, alerts, manifests, promises, protos, sources, words};
 
 #[track_caller]
 fn assert_none(complaints: Vec<Complaint>) {
@@ -115,6 +115,11 @@ fn every_alert_says_what_to_do() {
         text: fs::read_to_string(tree::root().join(path)).expect(path),
     };
     assert_none(alerts::check(&read("deploy/alerts/trunkline.yml"), &read("docs/operations/alerts.md")));
+}
+
+#[test]
+fn every_promise_names_tests_that_exist() {
+    assert_none(promises::check(&files(&["promises.md"])[0], &files(&[".rs"])));
 }
 
 #[test]

@@ -1,0 +1,29 @@
+//! Promises: a test that is renamed or removed does not go on standing for one.
+
+use crate::Complaint;
+use crate::tree::File;
+
+/// Each link of a page in docs/ whose text is code leads to a file that has a function of that name.
+pub fn check(page: &File, sources: &[File]) -> Vec<Complaint> {
+    let links = page.text.split("[`").filter_map(|link| link.split_once(')')?.0.split_once("`](../"));
+    let is_there = |name: &str, path: &str| {
+        sources.iter().any(|file| file.path == path && file.text.contains(&format!("fn {name}(")))
+    };
+    let broken = links.filter(|(name, path)| !is_there(name, path));
+    broken.map(|(name, path)| format!("{}: {path} has no test {name}", page.path)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_that_was_renamed_or_moved_is_found() {
+        let page = File { path: "docs/a.md".into(), text: "| so (mostly) | [`it_holds`](../a.rs) |".into() };
+        let found =
+            |path: &str, text: &str| check(&page, &[File { path: path.into(), text: text.into() }]).len();
+        assert_eq!(found("a.rs", "fn it_holds() {}"), 0);
+        assert_eq!(found("a.rs", "fn it_holds_no_more() {}"), 1);
+        assert_eq!(found("b.rs", "fn it_holds() {}"), 1);
+    }
+}
