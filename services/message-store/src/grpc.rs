@@ -229,7 +229,9 @@ impl Doors {
         let (log, seq) = (convert::log_name(request.log)?, number(request.sequence, "sequence")?);
         let location = self.locate(log).await?.filter(|location| seq < location.durable);
         let record = match location {
-            Some(location) => repair::on_disk(&*self.storage, location.log, seq).await,
+            Some(location) => repair::on_disk(&*self.storage, location.log, seq)
+                .await
+                .map_err(|error| cold::failed(&error))?,
             None => None,
         };
         Ok(FetchRecordResponse { record })

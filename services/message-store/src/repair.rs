@@ -10,7 +10,7 @@ use thiserror::Error;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{CallOptions, Class, Host, Peer, ScanLimit, Storage};
+use trunkline_ports::{CallOptions, Class, Host, Peer, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::{REPAIRS_WAITING_MAX, SILENCE_MAX};
 use trunkline_types::{LogName, TopicId, checksum};
 use trunkline_wire::internal::follow_service::FETCH_RECORD;
@@ -70,7 +70,7 @@ impl Repairs {
         let _room = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let mut lost = inner.lost.lock().await;
         // Somebody may have repaired it meanwhile.
-        if let Some(record) = on_disk(&*inner.storage, log, seq).await {
+        if let Ok(Some(record)) = on_disk(&*inner.storage, log, seq).await {
             return Ok(record);
         }
         let name = inner.name(log).await.ok_or(RepairError::Gone)?;
@@ -163,8 +163,12 @@ fn is_sound(record: &Record, log: LogName) -> bool {
     checksum(&record.body) == record.checksum && TopicId(record.topic_id).bucket() == log.bucket
 }
 
-/// A record, if it is sound on disk here.
-pub(crate) async fn on_disk(storage: &dyn Storage, log: LogNo, seq: u64) -> Option<Record> {
-    let read = load::records(storage, log, seq, seq + 1, ScanLimit::rows(1)).await;
-    read.ok().and_then(|(records, _)| records.into_iter().next())
+/// A record, if it is sound on disk here. A read that fails is an error: it does not say that the record is corrupt.
+pub(crate) async fn on_disk(
+    storage: &dyn Storage,
+    log: LogNo,
+    seq: u64,
+) -> Result<Option<Record>, StorageError> {
+    let (records, _) = load::records(storage, log, seq, seq + 1, ScanLimit::rows(1)).await?;
+    Ok(records.into_iter().next())
 }

@@ -238,11 +238,13 @@ impl Worker {
     }
 
     fn was_read(&mut self, number: u64, result: Result<Batch, ReadError>) {
+        if result.is_ok() {
+            self.read_backoff.reset();
+            self.heard = Instant::now();
+        }
         let event = match result {
             Ok(Batch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
             Ok(Batch { lost: false, first_id, messages, watermark, earliest }) => {
-                self.read_backoff.reset();
-                self.heard = Instant::now();
                 let more = first_id + (messages.len() as u64) <= watermark;
                 let messages = messages.into_iter().map(Held::from).collect();
                 Event::Read { number, first_id, messages, more, earliest }

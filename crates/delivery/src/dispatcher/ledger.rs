@@ -57,7 +57,7 @@ pub(super) struct Ledger {
     counts: BTreeMap<u64, Counts>,
     /// Reserved, committed, and not to be handed out any more.
     given_back: IntervalSet,
-    /// While this one dispatches.
+    /// While this one dispatches, as far back as it is remembered by whom.
     acked_here: IntervalSet,
     /// Of those, whose it was, where others may have had it before or after. Bounded.
     acked_by: BTreeMap<u64, Deliveries>,
@@ -126,8 +126,10 @@ impl Ledger {
         self.acked_here.insert(id..id + 1);
         if by != self.all {
             self.acked_by.insert(id, by);
-            if self.acked_by.len() > ACKED_BY_MAX {
-                self.acked_by.pop_first();
+            if self.acked_by.len() > ACKED_BY_MAX
+                && let Some((oldest, _)) = self.acked_by.pop_first()
+            {
+                self.acked_here.remove(0..oldest + 1);
             }
         }
     }

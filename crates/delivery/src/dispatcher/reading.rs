@@ -143,7 +143,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// It is told as expired, at its place in the order.
+    /// It is told as expired, when its turn has come.
     pub(super) fn lost(&mut self, now_ms: u64, number: u64, id: u64) {
         if self.reading.finish(number).is_none() {
             return;

@@ -9,7 +9,8 @@ use super::log::LogNo;
 const RECENT_RUNS_MAX: usize = 1 << 19;
 /// So many stay without their records: rows of the last ones may still be on their way to disk.
 const RECENT_RUNS_MIN: usize = 8;
-/// So many may wait for their records. A watermark that is further behind goes by the index on disk.
+/// So many may wait for their records, or as many as are readable in memory: a moment's stall must not cost a busy topic
+/// those. A watermark that is further behind goes by the index on disk.
 pub const UNREADABLE_RUNS_MAX: usize = 256;
 
 /// IDs `first` … `first + count - 1` are the records `seq` … of a log.
@@ -156,10 +157,11 @@ impl Topic {
 
     /// For one more run.
     fn make_room(&mut self) {
-        let far_back = self.recent.len().checked_sub(UNREADABLE_RUNS_MAX);
-        if let Some(at) = far_back.filter(|&at| self.recent[at].end() > self.readable) {
-            self.recent.drain(..=at);
-        } else if self.recent.len() == RECENT_RUNS_MAX {
+        let runs = self.recent.len();
+        let far_back = runs.checked_sub(UNREADABLE_RUNS_MAX.max(runs / 2));
+        if far_back.is_some_and(|at| self.recent[at].end() > self.readable) {
+            self.recent.drain(..=runs - UNREADABLE_RUNS_MAX);
+        } else if runs == RECENT_RUNS_MAX {
             self.recent.pop_front();
         }
     }
@@ -296,6 +298,7 @@ mod tests {
     fn runs_leave_memory_with_their_records() {
         for (durable, in_memory_from, first_kept, why) in [
             (u64::MAX, 0, 1, "all records are in memory"),
+            (1_800, 0, 1, "a stall of 400 runs costs none"),
             (u64::MAX, 1_500, 999, "one record of its run is"),
             (u64::MAX, u64::MAX, 1_985, "the last ones stay"),
             (2_700, u64::MAX, 1_799, "the watermark needs it"),
@@ -310,7 +313,7 @@ mod tests {
     #[test]
     fn runs_in_memory_are_bounded_whatever_their_records_do() {
         assert_eq!(with_runs(RECENT_RUNS_MAX as u64 + 9, u64::MAX).recent.len(), RECENT_RUNS_MAX);
-        assert_eq!(with_runs(1_000, 1_500).recent.len(), UNREADABLE_RUNS_MAX);
+        assert_eq!(with_runs(2_000, 1_500).recent.len(), UNREADABLE_RUNS_MAX);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use trunkline_message_store::SPACES;
 use trunkline_ports::Space;
 use trunkline_testkit::storage::Damage;
-use trunkline_testkit::{MapBuilder, eventually};
+use trunkline_testkit::{MapBuilder, Random, eventually};
 use trunkline_types::TopicId;
 use trunkline_wire::Code;
 use trunkline_wire::internal::ReadResponse;
@@ -109,6 +109,17 @@ async fn what_is_declared_lost_is_told_so_unless_some_replica_has_it() {
     let mended = read(4).await.unwrap();
     assert_eq!((told(&mended), mended.lost), (vec!["a-3"], false));
     assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "nobody has declared that one");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_whose_reads_fail_has_not_said_that_its_record_is_corrupt() {
+    let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
+    spoil(&mut cluster, TWO, &["a-4"], Damage::Flipped).await;
+    // Until it has nothing more to write, which would end it.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    cluster.disk(ONE).crash(&Random::new(1));
+    let unknown = cluster.try_read(TWO, topic, 5, Duration::ZERO).await.unwrap_err();
+    assert_eq!((unknown.code(), cluster.is_alive(ONE)), (Code::Unavailable, true), "{unknown}");
 }
 
 #[tokio::test(start_paused = true)]
