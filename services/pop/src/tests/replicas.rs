@@ -45,7 +45,7 @@ async fn readers_and_subscribers_are_told_of_a_message_that_is_declared_lost_and
         lost.append(&mut told(&answer.expired));
     }
     assert_eq!((popped, lost), (vec![1, 3], vec![2]));
-    assert_eq!(world.describe("nyc").await.unwrap().1.position, 3);
+    assert_eq!(world.describe("nyc").await.unwrap().0.position, 3);
 }
 
 #[tokio::test(start_paused = true)]
