@@ -99,8 +99,8 @@ async fn only_what_is_corrupt_on_every_replica_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn what_is_declared_lost_is_told_so_unless_some_replica_has_it() {
     let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
-    spoil(&mut cluster, ONE, &["a-4", "a-5"], Damage::Flipped).await;
-    spoil(&mut cluster, TWO, &["a-3", "a-4", "a-5"], Damage::Flipped).await;
+    spoil(&mut cluster, ONE, &["a-4", "a-5"], Damage::Unreadable).await;
+    spoil(&mut cluster, TWO, &["a-3", "a-4", "a-5"], Damage::Unreadable).await;
     cluster.orderer.configure(topic, TopicOptions { declared_lost_below: 6, ..TopicOptions::default() });
     let read = async |from| cluster.try_read(TWO, topic, from, Duration::ZERO).await;
     let lost =
