@@ -225,6 +225,11 @@ impl<M: Payload> Dispatcher<M> {
             && self.ledger.is_settled()
     }
 
+    /// Whether a Pop has no answer yet.
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Bytes of messages in memory.
     pub fn held_bytes(&self) -> u64 {
         self.shelf.bytes()

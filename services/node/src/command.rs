@@ -83,6 +83,20 @@ struct Add {
 }
 
 impl Trunkline {
+    /// What the command is to run on: a thread for each core. A bench has half as many, for it shares its machine with the
+    /// cluster that it measures, and threads that have little to do wake each other for nothing.
+    ///
+    /// # Panics
+    /// Where the system gives it no threads.
+    pub fn runtime(&self) -> tokio::runtime::Runtime {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        if matches!(self.command, Command::Client(trunkline_cli::Command::Bench(_))) {
+            let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+            runtime.worker_threads(cores.div_ceil(2));
+        }
+        runtime.enable_all().build().expect("a process that has just begun gets threads")
+    }
+
     /// Runs the command; says on standard error, in one line, what went wrong.
     pub async fn run(self) -> ExitCode {
         let outcome = match self.command {

@@ -10,7 +10,7 @@ use trunkline_node::Trunkline;
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-#[tokio::main]
-async fn main() -> ExitCode {
-    Trunkline::parse().run().await
+fn main() -> ExitCode {
+    let trunkline = Trunkline::parse();
+    trunkline.runtime().block_on(trunkline.run())
 }

@@ -87,6 +87,8 @@ pub(crate) struct Worker {
     move_backoff: Backoff,
     effects: Vec<Effect<Held>>,
     last_call: Instant,
+    /// The last call came after [`SHED_AFTER`] or more. So will the next: what is kept until then is kept in vain.
+    is_seldom: bool,
     share: Share,
     newer: Option<Route>,
     /// The topic is: nobody else will dispatch the subscription.
@@ -133,6 +135,7 @@ impl Worker {
             move_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
             effects: Vec::new(),
             last_call: now,
+            is_seldom: false,
             newer: None,
             deleted: false,
             ended: false,
@@ -170,6 +173,7 @@ impl Worker {
     }
 
     fn take(&mut self, command: Command) {
+        self.is_seldom = self.last_call.elapsed() >= SHED_AFTER;
         self.last_call = Instant::now();
         self.used.get_or_insert(self.last_call);
         match command {
@@ -418,7 +422,8 @@ impl Worker {
         self.look_if_due();
         self.ask_if_due();
         let unused = self.last_call.elapsed();
-        if self.dispatcher.held_bytes() > 0 && (unused >= SHED_AFTER || self.tools.memory.is_full()) {
+        let is_of_no_use = unused >= SHED_AFTER || (self.is_seldom && !self.dispatcher.has_waiting());
+        if self.dispatcher.held_bytes() > 0 && (is_of_no_use || self.tools.memory.is_full()) {
             self.dispatcher.shed();
         }
         self.share.set(self.dispatcher.held_bytes());

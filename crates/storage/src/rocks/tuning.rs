@@ -12,7 +12,7 @@ const BLOB_BYTES_MIN: u64 = 1 << 10;
 const BLOCK_BYTES: usize = 16 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// So many new table files are merged with older ones together.
-const NEW_FILES: i32 = 8;
+const NEW_FILES: i32 = 16;
 /// The same of payloads: these files are many, and tiny, for they hold places only.
 const NEW_FILES_OF_PLACES: i32 = 32;
 /// With so many, writes are slowed down until some are merged; with a third more, they wait for it.

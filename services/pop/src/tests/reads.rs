@@ -5,6 +5,7 @@ use std::time::Duration;
 use trunkline_wire::v1::{self, pop_service};
 
 use super::world::World;
+use super::{EARLIEST, ids, tokens};
 
 #[tokio::test(start_paused = true)]
 async fn those_who_wait_for_the_same_message_share_one_wait_at_the_store() {
@@ -34,6 +35,23 @@ async fn those_who_wait_for_the_same_message_share_one_wait_at_the_store() {
     let ids: Vec<Vec<u64>> = answers.iter().map(|answer| ids(answer.as_ref().unwrap())).collect();
     assert_eq!(ids, [vec![4, 5], vec![4], vec![4, 5]], "each as much as it asked for");
     assert_eq!(world.reads(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_was_delivered_stays_in_memory_only_for_who_pops_often() {
+    for (pause_s, is_read_again) in [(1, false), (20, true)] {
+        let world = World::new().await;
+        world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+        world.push("t", 1);
+        let first = world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+        world.push("t", 1);
+        tokio::time::sleep(Duration::from_secs(pause_s)).await;
+        let second = async || ids(&world.pop("nyc", "a", tokens(&first), 1, 0).await.unwrap());
+        assert_eq!(second().await, [2]);
+        let reads = world.reads();
+        assert_eq!(second().await, [2], "its answer may have been lost");
+        assert_eq!(world.reads() > reads, is_read_again, "after {pause_s} s");
+    }
 }
 
 #[tokio::test(start_paused = true)]

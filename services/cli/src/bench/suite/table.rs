@@ -73,9 +73,9 @@ fn caption(outcomes: &BTreeMap<String, Outcome>) -> String {
 /// As many digits as say something.
 fn number(value: f64) -> String {
     match value.abs() {
-        size if size >= 100.0 => format!("{value:.0}"),
+        size if size >= 100.0 || size == 0.0 => format!("{value:.0}"),
         size if size >= 10.0 => format!("{value:.1}"),
-        size if size >= 0.01 || size == 0.0 => format!("{value:.2}"),
+        size if size >= 0.01 => format!("{value:.2}"),
         _ => format!("{value:.3}"),
     }
 }
