@@ -9,6 +9,8 @@ use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 const WRITE_BUFFER_MIN: ByteSize = ByteSize::mib(1);
 /// With less, few readers are enough for each to wait for seconds.
 const REPLAYED_PER_SECOND_MIN: ByteSize = ByteSize::mib(4);
+/// With less, a step is hardly more than a page.
+const FLUSHED_PER_SECOND_MIN: ByteSize = ByteSize::mib(1);
 const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// How index spaces are compressed. Payloads never are: their owners compress better.
@@ -51,6 +53,9 @@ pub struct Options {
     pub replayed_per_second: ByteSize,
     /// Flushes and compactions of one store at a time.
     pub background_jobs: u32,
+    /// Flushes and compactions of one store write so much in a second at most, in small steps and past the system's page
+    /// cache (`O_DIRECT`): no fsync waits behind a burst. A store takes no more than that for long. By default, no limit.
+    pub flushed_per_second: Option<ByteSize>,
     /// Read past the system's page cache. For measurements: as if the data were far larger than memory.
     pub direct_reads: bool,
 }
@@ -71,6 +76,7 @@ impl Default for Options {
             parallel_replays: 8,
             replayed_per_second: ByteSize::mib(64),
             background_jobs: 4,
+            flushed_per_second: None,
             direct_reads: false,
         }
     }
@@ -112,6 +118,9 @@ impl Options {
         }
         if self.replayed_per_second < REPLAYED_PER_SECOND_MIN {
             return Err(format!("storage.replayed-per-second must be at least {REPLAYED_PER_SECOND_MIN}"));
+        }
+        if self.flushed_per_second.is_some_and(|bytes| bytes < FLUSHED_PER_SECOND_MIN) {
+            return Err(format!("storage.flushed-per-second must be at least {FLUSHED_PER_SECOND_MIN}"));
         }
         if self.write_buffers < self.write_buffer {
             return Err("storage.write-buffers must be at least storage.write-buffer".into());
@@ -159,6 +168,10 @@ mod tests {
             (
                 Options { replayed_per_second: ByteSize(0), ..Options::default() },
                 "storage.replayed-per-second",
+            ),
+            (
+                Options { flushed_per_second: Some(ByteSize(0)), ..Options::default() },
+                "storage.flushed-per-second",
             ),
             (Options { write_buffer: ByteSize(1), ..Options::default() }, "storage.write-buffer"),
             (Options { write_buffers: ByteSize::mib(1), ..Options::default() }, "storage.write-buffers"),

@@ -71,6 +71,9 @@ pub struct Dev {
     /// Bytes of recent records that each store keeps in memory at least. For measurements whose readers come late.
     #[arg(long, hide = true, default_value_t = 0)]
     recent_records: usize,
+    /// `storage.flushed-per-second`, in bytes. For measurements whose load is known.
+    #[arg(long, hide = true)]
+    flushed_per_second: Option<u64>,
     /// Send traces there, by OTLP over gRPC: http://127.0.0.1:4317
     #[arg(long, env = "TRUNKLINE_OTLP_ENDPOINT")]
     otlp_endpoint: Option<String>,
@@ -100,6 +103,8 @@ impl Dev {
         let _telemetry = trunkline_telemetry::init(&telemetry, "trunkline")?;
         let mut signals = Signals::listen();
         let mut options = options(self.small_caches, self.recent_records);
+        options.storage.flushed_per_second = self.flushed_per_second.map(ByteSize);
+        options.storage.validate().map_err(Refusal::new)?;
         options.probe.endpoints = layout.endpoints();
         let cluster = tokio::select! {
             biased;

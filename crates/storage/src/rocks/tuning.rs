@@ -21,6 +21,10 @@ const NEW_FILES_MAX: i32 = 96;
 const ARENA_BLOCK_BYTES: usize = 256 << 10;
 /// Written back in steps, so that a flush does not pile up dirty pages that the next fsync of the log waits for.
 const BYTES_PER_SYNC: u64 = 1 << 20;
+/// Flushes that have a limit write a step so often.
+const FLUSH_STEP_MICROS: i64 = 8_000;
+/// Of so many steps that both want, a compaction gets one. As RocksDB advises.
+const FLUSH_FAIRNESS: i32 = 10;
 const LOG_FILE_BYTES: usize = 4 << 20;
 const LOG_FILES: usize = 2;
 
@@ -41,6 +45,12 @@ pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::
     database.set_max_open_files(i32::try_from(options.open_files_max).unwrap_or(i32::MAX));
     database.set_max_background_jobs(i32::try_from(options.background_jobs).unwrap_or(i32::MAX));
     database.set_bytes_per_sync(BYTES_PER_SYNC);
+    if let Some(limit) = options.flushed_per_second {
+        let bytes = i64::try_from(limit.bytes()).unwrap_or(i64::MAX);
+        database.set_ratelimiter(bytes, FLUSH_STEP_MICROS, FLUSH_FAIRNESS);
+        // The page cache would gather the steps into bursts again.
+        database.set_use_direct_io_for_flush_and_compaction(true);
+    }
     // A compaction keeps a core busy for most of a second, and can wait; whoever pushes and pops cannot. (A flush cannot
     // either: writes may wait for it.) Where no core is ever free, writes are slowed down until it has had its turn.
     let mut environment = Env::new().expect("the system's own");

@@ -145,13 +145,18 @@ pub(super) async fn run(
     Ok(outcome)
 }
 
-/// Production keeps ten minutes of records in memory: here it is what subscribers come late for, and half as much again.
 fn caches(work: Work) -> Caches {
     match work {
         Work::Replay { .. } => Caches::Small,
         Work::Load(shape) | Work::Outage(shape, _) => match (shape.subscribers, shape.rate) {
             (Subscribers::Polling { every, .. }, Some(rate)) => {
-                Caches::Recent(rate * shape.sizes.mean() as u64 * every.as_secs() * 3 / 2)
+                let bytes_per_second = rate * shape.sizes.mean() as u64;
+                Caches::Planned {
+                    // Production keeps ten minutes: here it is what subscribers come late for, and half as much again.
+                    recent_bytes: bytes_per_second * every.as_secs() * 3 / 2,
+                    // Six stores take turns at one thread, which is so at work for a third of the time.
+                    flushed_per_second: bytes_per_second.max(1 << 20) * 6 * 3,
+                }
             }
             _ => Caches::Usual,
         },

@@ -68,14 +68,21 @@ impl Site {
     }
 }
 
+/// For our allocator, and for RocksDB's.
+const HUGE_PAGES: [(&str, &str); 2] =
+    [("MIMALLOC_ALLOW_THP", "2"), ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")];
+
 /// What its stores keep in memory.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Caches {
     Usual,
     /// As if its data were far larger than memory.
     Small,
-    /// So many bytes of recent records.
-    Recent(u64),
+    /// Set up for a known load, see docs/planet.md.
+    Planned {
+        recent_bytes: u64,
+        flushed_per_second: u64,
+    },
 }
 
 /// A running cluster. Killed when dropped.
@@ -104,7 +111,11 @@ impl Cluster {
         match caches {
             Caches::Usual => {}
             Caches::Small => drop(command.arg("--small-caches")),
-            Caches::Recent(bytes) => drop(command.args(["--recent-records", &bytes.to_string()])),
+            Caches::Planned { recent_bytes, flushed_per_second } => {
+                command.args(["--recent-records", &recent_bytes.to_string()]);
+                command.args(["--flushed-per-second", &flushed_per_second.to_string()]);
+                command.envs(HUGE_PAGES);
+            }
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let begun = Instant::now();
