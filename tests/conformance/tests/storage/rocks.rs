@@ -272,8 +272,12 @@ async fn a_log_that_is_missing_refuses_to_open() {
 
 /// A store whose rows are in table and blob files, closed.
 async fn in_files() -> TempDir {
+    flushed_at(None).await
+}
+
+async fn flushed_at(flushed_per_second: Option<ByteSize>) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let options = Options { write_buffer: ByteSize::mib(1), ..Options::small() };
+    let options = Options { write_buffer: ByteSize::mib(1), flushed_per_second, ..Options::small() };
     let store = open_with(directory.path(), &options).unwrap();
     for number in 0..600 {
         let mut batch = put(INDEX, &numbered(number), noise(number, 3_000));
@@ -294,6 +298,20 @@ fn noise(seed: u32, length: usize) -> Vec<u8> {
         state.to_be_bytes()[0]
     };
     (0..length).map(|_| next()).collect()
+}
+
+/// Past the page cache, files are written in whole pages, and cut to their length.
+#[tokio::test]
+async fn what_was_flushed_in_steps_is_read_as_any_other() {
+    let directory = flushed_at(Some(ByteSize::mib(16))).await;
+    let settings =
+        fs::read_dir(&directory).unwrap().filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
+    assert!(settings.collect::<String>().contains("use_direct_io_for_flush_and_compaction=true"));
+    let store = open(directory.path()).unwrap();
+    assert_eq!(count(&store).await, 600);
+    for number in 0..600 {
+        assert_eq!(get(&*store, PAYLOADS, &numbered(number)).await.unwrap(), noise(number, 5_000));
+    }
 }
 
 #[tokio::test]
