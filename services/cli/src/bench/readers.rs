@@ -13,8 +13,8 @@ use super::load::{Bench, Phase, TOPICS_FOLLOWED_MAX};
 const WAIT: Duration = Duration::from_secs(5);
 /// After a failure; the client has retried by then.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Topics that are read at the same time at the end.
-const SWEPT_AT_ONCE: usize = 64;
+/// Topics that are read at the same time at the end. More only wait for the disk, until a pop server asks another datacenter.
+const SWEPT_AT_ONCE: usize = 16;
 
 pub(super) fn start(bench: &Bench, phase: &watch::Receiver<Phase>) -> Vec<TaskGuard> {
     let mut tasks = Vec::new();

@@ -227,7 +227,8 @@ pub(super) const PLANET: &[Case] = &[
         "the same pushes without a subscription, real distances",
         "real",
         MINUTE,
-        Shape { subscribers: Subscribers::Prompt(0), ..PLANNED },
+        // Its cluster is set up as if there were some: the difference is what pops cost.
+        Shape { subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: MINUTE }, ..PLANNED },
     ),
 ];
 
