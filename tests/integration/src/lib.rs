@@ -33,3 +33,14 @@ pub use trunkline_testkit::{Client, Load, eventually};
 
 /// The datacenters of every cluster here, in the order of their ports.
 pub const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
+
+/// Says why a test cannot run on this machine.
+///
+/// # Panics
+///
+/// Where `TRUNKLINE_SKIP_NOTHING` is set, as in the gate: it installs what tests need.
+#[allow(clippy::print_stderr, reason = "for who runs the tests")]
+pub fn skip(why: &str) {
+    assert!(std::env::var_os("TRUNKLINE_SKIP_NOTHING").is_none(), "this test cannot run: {why}");
+    eprintln!("skipped: {why}");
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, interval};
 use trunkline_integration::child::Child;
 use trunkline_integration::prometheus::hastened;
-use trunkline_integration::{Dev, Meddler, Prometheus, Trouble, eventually, ports};
+use trunkline_integration::{Dev, Meddler, Prometheus, Trouble, eventually, ports, skip};
 
 const RULES: &str = include_str!("../../../deploy/alerts/trunkline.yml");
 /// On a machine with two busy cores.
@@ -79,7 +79,7 @@ async fn each_fault_raises_its_own_alert() {
     let meddler = Meddler::start(dev.clients()).await;
     let (mut probe, admin) = probe(&dev, &meddler);
     let Some(prometheus) = Prometheus::start(&[admin], &hastened(RULES)).await else {
-        eprintln!("skipped: prometheus is not installed");
+        skip("prometheus is not installed");
         dev.stop().await;
         return;
     };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use serde_json::Value;
-use trunkline_integration::{Dev, Prometheus, eventually};
+use trunkline_integration::{Dev, Prometheus, eventually, skip};
 
 const ROOT: &str = "../..";
 const RULES: &str = include_str!("../../../deploy/alerts/trunkline.yml");
@@ -46,7 +46,7 @@ async fn no_panel_is_empty() {
             .await;
         }
     } else {
-        eprintln!("skipped: prometheus is not installed");
+        skip("prometheus is not installed");
     }
     dev.stop().await;
 }
@@ -60,7 +60,7 @@ const BYTES_MIN: u64 = 30_000;
 async fn a_browser_renders_the_page_of_a_probe() {
     let is_installed = Command::new("chromium").arg("--version").output().is_ok();
     if !is_installed {
-        eprintln!("skipped: chromium is not installed");
+        skip("chromium is not installed");
         return;
     }
     let mut dev = Dev::start_with("real", &["--probe"]).await;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use trunkline_integration::Dev;
+use trunkline_integration::{Dev, skip};
 
 const ROOT: &str = "../..";
 const PACKAGES: [&str; 4] = ["grpcio", "grpcio-reflection", "grpcio-tools", "googleapis-common-protos"];
@@ -49,7 +49,7 @@ fn make_stubs(python: &Path, stubs: &Path) {
 async fn python_clients_made_from_reflection_and_from_generated_stubs_do_their_work() {
     let mut dev = Dev::start("none").await;
     let Some(python) = python(dev.directory()) else {
-        eprintln!("skipped: no Python with grpcio, and pip does not reach one");
+        skip("no Python with grpcio, and pip does not reach one");
         dev.stop().await;
         return;
     };

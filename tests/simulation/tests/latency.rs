@@ -136,3 +136,31 @@ async fn measured(world: World) {
 fn a_message_waits_for_the_wan_no_more_often_than_it_must_at_the_measured_round_trips() {
     Simulation::check(1, measured);
 }
+
+/// Nothing else is proposed meanwhile, which would tell followers of the commit by the way.
+async fn listed(world: World) {
+    let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
+    let cluster = Cluster::start(&world, &map).await;
+    let clients = cluster.clients_everywhere();
+    let lists =
+        async |client: &Client, topic| client.list_topics().await.expect("all is well").contains(&topic);
+    for (number, creator) in (0..TOPICS).zip(clients.iter().cycle()) {
+        let topic = format!("topic-{number}");
+        creator.create_topic(&topic).await.expect("all is well");
+        let created = Instant::now();
+        assert!(lists(creator, topic.clone()).await, "{topic} at {}, where it was created", creator.name());
+        for client in &clients {
+            let mut is_listed = false;
+            while !is_listed {
+                sleep(PACE).await;
+                is_listed = lists(client, topic.clone()).await;
+                assert!(created.elapsed() < Duration::from_secs(1), "{topic} at {}", client.name());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_topic_is_listed_at_once_where_it_was_created_and_anywhere_within_a_second() {
+    Simulation::check(1, listed);
+}
