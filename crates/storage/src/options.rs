@@ -9,8 +9,8 @@ use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 const WRITE_BUFFER_MIN: ByteSize = ByteSize::mib(1);
 /// With less, few readers are enough for each to wait for seconds.
 const REPLAYED_PER_SECOND_MIN: ByteSize = ByteSize::mib(4);
-/// With less, a step is hardly more than a page.
-const FLUSHED_PER_SECOND_MIN: ByteSize = ByteSize::mib(1);
+/// Of one write buffer. The stores of a process share the threads that flush, and writes wait where their buffers are full.
+const FLUSH_SECONDS_MAX: u64 = 4;
 const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// How index spaces are compressed. Payloads never are: their owners compress better.
@@ -119,8 +119,11 @@ impl Options {
         if self.replayed_per_second < REPLAYED_PER_SECOND_MIN {
             return Err(format!("storage.replayed-per-second must be at least {REPLAYED_PER_SECOND_MIN}"));
         }
-        if self.flushed_per_second.is_some_and(|bytes| bytes < FLUSHED_PER_SECOND_MIN) {
-            return Err(format!("storage.flushed-per-second must be at least {FLUSHED_PER_SECOND_MIN}"));
+        let slowest = ByteSize(self.write_buffer.bytes() / FLUSH_SECONDS_MAX);
+        if self.flushed_per_second.is_some_and(|bytes| bytes < slowest) {
+            return Err(format!(
+                "storage.flushed-per-second must be at least {slowest}: a write buffer in {FLUSH_SECONDS_MAX} s"
+            ));
         }
         if self.write_buffers < self.write_buffer {
             return Err("storage.write-buffers must be at least storage.write-buffer".into());
@@ -170,7 +173,7 @@ mod tests {
                 "storage.replayed-per-second",
             ),
             (
-                Options { flushed_per_second: Some(ByteSize(0)), ..Options::default() },
+                Options { flushed_per_second: Some(ByteSize::mib(15)), ..Options::default() },
                 "storage.flushed-per-second",
             ),
             (Options { write_buffer: ByteSize(1), ..Options::default() }, "storage.write-buffer"),

@@ -3,7 +3,8 @@
 //! A letter is pushed as any message is, to the bucket's coordinator, but under a producer id and sequence that follow from
 //! the subscription and the message's ID: whoever repeats the push, be it another dispatcher, repeats the same one.
 //! It counts as moved when it has its ID, for then it is as safe as it was where it came from. A dead letter topic that
-//! has as many producers as it may have gets letters without one: they must not stop, and may be there twice.
+//! has as many producers as it may have gets letters without one: they must not stop, and may be there twice
+//! (docs/adr/0016-a-dead-letter-is-named-by-its-message-id.md).
 
 mod large;
 

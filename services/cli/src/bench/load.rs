@@ -203,6 +203,8 @@ async fn measure(
     phase.send_replace(Phase::Settle);
     sending.finish().await;
     let Some(pushed) = pushed else { return Err(Failure::Interrupted) };
+    // A load with a rate leaves no backlog: what takes processor time from here on is the check of all topics.
+    let used = if is_closed { None } else { Figures::read(&context.network, &load.admin).await.cpu_seconds };
     let settled = async {
         settle(&bench, &bar, load.stragglers).await;
         let until = Instant::now() + load.stragglers;
@@ -213,7 +215,8 @@ async fn measure(
         () = &mut *interrupted => return Err(Failure::Interrupted),
         replicated_for = settled => replicated_for,
     };
-    let after = Figures::read(&context.network, &load.admin).await;
+    let mut after = Figures::read(&context.network, &load.admin).await;
+    after.cpu_seconds = used.or(after.cpu_seconds);
     bar.finish_and_clear();
     drop::<Vec<TaskGuard>>(tasks);
     probe(&mut disk, is_closed, context).await;

@@ -140,6 +140,9 @@ impl Report {
         if self.lost > 0 {
             complaints.push(format!("{} acknowledged messages were lost", self.lost));
         }
+        if self.duplicated > 0 {
+            complaints.push(format!("{} messages have more than one ID", self.duplicated));
+        }
         if self.unanswered > 0 {
             complaints.push(format!("{} messages have no result", self.unanswered));
         }
@@ -348,6 +351,7 @@ pub(super) mod tests {
         for (change, says) in [
             ((|_| {}) as fn(&mut Report), "light"),
             (|report| report.lost = 1, "lost"),
+            (|report| report.duplicated = 1, "more than one ID"),
             (|report| report.sent = 6, "sent"),
             (|report| report.unanswered = 1, "no result"),
             (|report| report.wrong = vec!["odd".to_owned()], "odd"),

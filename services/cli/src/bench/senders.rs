@@ -165,7 +165,9 @@ async fn open_loop(bench: Bench, origin: usize, rate: u64, until: Instant, phase
         Duration::from_nanos(number.saturating_mul(1_000_000_000) / rate)
     };
     let mut beats = metronome::start(bench.begun, until, at);
-    for lane in (0..lanes.len()).cycle() {
+    // Each begins at another topic: messages that reach one together would share work that real ones do not.
+    let first = origin * lanes.len() / bench.datacenters.len();
+    for lane in (0..lanes.len()).cycle().skip(first) {
         let Some(at) = beats.recv().await.filter(|_| *phase.borrow() != Phase::Settle) else { break };
         lanes[lane].send(at).await;
     }

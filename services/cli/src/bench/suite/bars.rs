@@ -18,6 +18,9 @@ enum Bar {
     None,
 }
 
+/// MB/s of what must not disturb a load: five times the load's own. What does not happen disturbs nobody.
+const BESIDE: Bar = AtLeast(5.0);
+
 impl Bar {
     /// By how much `value` misses it.
     fn missed_by(self, value: f64) -> Option<f64> {
@@ -176,10 +179,10 @@ const FIGURES: &[Figure] = &[
     own("start", "bytes on disk / payload byte, in each store", "", "disk_per_payload", Bar::None),
     own("replay", "visible p99 beside replays, of that without", "×", "visible_p99_slowdown", AtMost(1.5)),
     own("replay", "pop p99 beside replays, of that without", "×", "pop_p99_slowdown", AtMost(1.5)),
-    own("replay", "replayed meanwhile", "MB/s", "replayed_mb_per_s", Bar::None),
+    own("replay", "replayed meanwhile", "MB/s", "replayed_mb_per_s", BESIDE),
     own("large", "push p99 beside large payloads, of that without", "×", "push_p99_slowdown", AtMost(2.0)),
     own("large", "visible p99 beside them, of that without", "×", "visible_p99_slowdown", Bar::None),
-    own("large", "large payloads, everywhere", "MB/s", "large_mb_per_s", Bar::None),
+    own("large", "large payloads, everywhere", "MB/s", "large_mb_per_s", BESIDE),
     own("planet-real", "push p99", "ms", "push_p99_ms", AtMost(25.0)),
     own("planet-real", "pop p99", "ms", "pop_p99_ms", AtMost(20.0)),
     own("planet-real", "visible p99, slowest pair", "ms", "visible_p99_ms", AtMost(450.0)),

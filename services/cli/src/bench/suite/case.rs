@@ -69,7 +69,10 @@ impl Outcome {
     pub(super) fn take(&mut self, report: &Report, sizes: Sizes) -> Result<(), Failure> {
         self.values.extend(values(report, sizes.mean()));
         self.bench = serde_json::to_value(report.line(self.cores)).map_err(std::io::Error::from)?;
-        let complaints = report.complaints();
+        let mut complaints = report.complaints();
+        if report.replicated_rate.is_none() {
+            complaints.push("not every store says that it has everything on disk".to_owned());
+        }
         self.error = (!complaints.is_empty()).then(|| complaints.join("; "));
         Ok(())
     }
@@ -292,6 +295,17 @@ mod tests {
     use super::*;
     use crate::bench::disk::Speed;
     use crate::bench::report::tests::report;
+
+    #[test]
+    fn a_case_fails_unless_every_store_has_everything_in_the_end() {
+        let error = |replicated_rate| {
+            let mut outcome = Outcome::default();
+            outcome.take(&Report { replicated_rate, ..report() }, FILL.sizes).expect("serializable");
+            outcome.error
+        };
+        assert_eq!(error(Some(100.0)), None);
+        assert!(error(None).is_some_and(|error| error.contains("every store")));
+    }
 
     #[test]
     fn values_follow_from_the_report() {
