@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, interval, sleep};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
-use trunkline_testkit::{Client, MapBuilder};
+use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::ClusterMap;
 use trunkline_wire::v1::{AckLevel, ReadRequest, pop_service};
 
@@ -150,12 +150,9 @@ async fn listed(world: World) {
         let created = Instant::now();
         assert!(lists(creator, topic.clone()).await, "{topic} at {}, where it was created", creator.name());
         for client in &clients {
-            let mut is_listed = false;
-            while !is_listed {
-                sleep(PACE).await;
-                is_listed = lists(client, topic.clone()).await;
-                assert!(created.elapsed() < Duration::from_secs(1), "{topic} at {}", client.name());
-            }
+            let (within, what) = (Duration::from_secs(1), format!("{topic} at {}", client.name()));
+            eventually(within, &what, async || lists(client, topic.clone()).await.then_some(())).await;
+            assert!(created.elapsed() < within, "{what}");
         }
     }
 }
