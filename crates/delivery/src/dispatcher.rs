@@ -207,6 +207,11 @@ impl<M: Payload> Dispatcher<M> {
         self.ledger.lowest() - 1
     }
 
+    /// IDs whose [`Effect::Move`] waits for a commit.
+    pub fn about_to_move(&self) -> impl Iterator<Item = u64> {
+        self.dead.iter().map(|(_, dead)| dead.id)
+    }
+
     /// Handed out and not acknowledged.
     pub fn outstanding(&self) -> usize {
         self.outstanding.len()

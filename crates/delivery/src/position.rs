@@ -29,7 +29,9 @@ use trunkline_types::{ConsumerName, FencingToken, IntervalSet, TopicId, TopicNam
 pub use answer::Answer;
 pub use entry::{Acquire, Commit, Create, Delete, Entry, Seek, Update};
 pub use format::Unreadable;
-pub use subscription::{AckMode, Counts, DeadLetter, DispatcherNode, Options, Retry, Start, Subscription};
+pub use subscription::{
+    AckMode, Counts, DeadLetter, DispatcherNode, LetterNames, Options, Retry, Start, Subscription,
+};
 
 /// Names one subscription: a topic that was deleted and created again is another topic.
 pub type Key = (TopicId, ConsumerName);
@@ -168,6 +170,7 @@ impl Positions {
                 commit.given_back.iter().for_each(|range| acknowledged.remove(range));
                 subscription.acknowledged = acknowledged;
                 subscription.count(commit.counts);
+                subscription.name_letters(commit.letter_names);
                 Answer::Committed
             }
             None => Answer::TooManyRanges,

@@ -3,10 +3,12 @@
 
 pub mod chunked_payload;
 mod envelope;
+mod letter_names;
 mod log_name;
 mod produced;
 pub mod timestamp;
 
+pub use letter_names::{from_letter_names, letter_names};
 pub use produced::{from_produced, produced, produced_run, producer};
 use thiserror::Error;
 use trunkline_types::limits::PEER_NUMBER_MAX;

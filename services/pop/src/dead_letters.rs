@@ -1,21 +1,23 @@
 //! Messages that nobody could process, on their way to another topic.
 //!
-//! A letter is pushed as any message is, to the bucket's coordinator, but under a producer id and sequence that follow from
-//! the subscription and the message's ID: whoever repeats the push, be it another dispatcher, repeats the same one.
+//! A letter is pushed as any message is, to the bucket's coordinator, under a producer id and sequence that were
+//! committed before (`names`): whoever repeats the push, be it another dispatcher, repeats the same one.
 //! It counts as moved when it has its ID, for then it is as safe as it was where it came from. A dead letter topic that
 //! has as many producers as it may have gets letters without one: they must not stop, and may be there twice
-//! (docs/adr/0016-a-dead-letter-is-named-by-its-message-id.md).
+//! (docs/adr/0016-the-name-of-a-dead-letter-is-committed.md).
 
 mod large;
+mod names;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_delivery::position::Counts;
 use trunkline_ports::CallOptions;
 use trunkline_types::limits::SILENCE_MAX;
-use trunkline_types::{TopicId, TopicName, checksum, hash64};
+use trunkline_types::{Produced, ProducerId, TopicId, TopicName, checksum};
+use trunkline_wire::convert::from_produced;
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, ChunkedPayload, MessagePlace, Record, RecordBody, appended,
@@ -23,22 +25,19 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{from_message, reason, reason_of};
 use trunkline_wire::{Message, Status, v1};
 
+use self::names::Names;
 use crate::error;
 use crate::memory::Held;
 use crate::nearest::{Candidate, Nearest};
-use crate::positions::{Key, Tenure};
+use crate::positions::Key;
 use crate::topics::Topics;
-
-/// Message IDs that share a producer id: so many that one which moves every other of them has no more gaps than a producer
-/// may have.
-const IDS_PER_PRODUCER: u64 = 2_048;
 
 /// One message to be moved.
 pub(crate) struct Letter {
     pub(crate) to: TopicName,
+    pub(crate) name: Produced,
     pub(crate) key: Key,
     pub(crate) topic: TopicName,
-    pub(crate) tenure: Tenure,
     pub(crate) id: u64,
     pub(crate) counts: Counts,
     pub(crate) message: Held,
@@ -47,11 +46,19 @@ pub(crate) struct Letter {
 pub(crate) struct DeadLetters {
     nearest: Nearest,
     topics: Arc<Topics>,
+    names: Mutex<Names>,
 }
 
 impl DeadLetters {
     pub(crate) fn new(nearest: Nearest, topics: Arc<Topics>) -> Arc<Self> {
-        Arc::new(Self { nearest, topics })
+        Arc::new(Self { nearest, topics, names: Mutex::default() })
+    }
+
+    /// A name that no other letter has.
+    pub(crate) fn name(&self, to: &TopicName) -> Produced {
+        let half = || u128::from(self.nearest.host().process.random());
+        let draw = || ProducerId((half() << 64 | half()).to_be_bytes());
+        self.names.lock().unwrap_or_else(PoisonError::into_inner).next(to, draw)
     }
 
     /// Resolves when it has its ID in the dead letter topic. After an error it may have it yet.
@@ -162,24 +169,10 @@ impl DeadLetters {
             large,
         };
         let body: bytes::Bytes = body.encode_to_vec().into();
-        let (producer_id, producer_sequence) = if named { producer(letter) } else { (Vec::new(), 0) };
+        let (producer_id, producer_sequence) = from_produced(named.then_some(letter.name));
         let checksum = checksum(&body);
-        Record { topic_id: topic.0, checksum, body, producer_id: producer_id.into(), producer_sequence }
+        Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence }
     }
-}
-
-/// Producer id and sequence: those of this message in this generation of this subscription, and of no other: one that is
-/// replayed, and fails again, is news.
-fn producer(letter: &Letter) -> (Vec<u8>, u64) {
-    let block = letter.id / IDS_PER_PRODUCER;
-    let consumer = letter.key.consumer.as_str();
-    let half = |half: u8| {
-        let Tenure { instance, generation, .. } = letter.tenure;
-        let name =
-            format!("dead letters {half} {} {consumer} {instance} {generation} {block}", letter.key.topic);
-        hash64(name.as_bytes()).to_be_bytes()
-    };
-    ([half(0), half(1)].concat(), letter.id % IDS_PER_PRODUCER + 1)
 }
 
 fn why(letter: &Letter) -> BTreeMap<String, String> {

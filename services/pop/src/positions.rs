@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_delivery::position::Counts;
+use trunkline_delivery::position::{Counts, LetterNames};
 use trunkline_types::{ConsumerName, GroupId, IntervalSet, TopicId, TopicName};
+use trunkline_wire::convert::from_letter_names;
 use trunkline_wire::internal::position_service::{
     ACQUIRE, CREATE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
 };
@@ -50,6 +51,7 @@ pub(crate) struct Done {
     pub(crate) acknowledged: IntervalSet,
     pub(crate) counts: BTreeMap<u64, Counts>,
     pub(crate) given_back: IntervalSet,
+    pub(crate) letter_names: LetterNames,
 }
 
 /// What came of a commit.
@@ -192,6 +194,7 @@ impl Positions {
             acknowledged: done.acknowledged.iter().map(range).collect(),
             delivery_counts: done.counts.iter().map(count).collect(),
             given_back: done.given_back.iter().map(range).collect(),
+            letter_names: from_letter_names(&done.letter_names),
         };
         match self.commits.commit(self.group(key), commit).await {
             Ok(answer) if answer.committed => Commit::Committed { revision: answer.revision },

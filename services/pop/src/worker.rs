@@ -1,7 +1,9 @@
 //! The task that owns one dispatched subscription: carries calls to the [`Dispatcher`], and what it wants to stores
-//! and position group. Decides nothing but when to give the subscription up. `changes`: what it hears of it.
+//! and position group. Decides nothing but when to give the subscription up. `changes`: what it hears of it; `letters`:
+//! what goes to the dead letter topic.
 
 mod changes;
+mod letters;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,18 +15,18 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::debug;
 use trunkline_delivery::dispatcher::{
-    Client, Dead, Dispatcher, Effect, Event, Handed, Locality, NoticeToken, Pop, PopRefusal, Wanted,
+    Client, Dispatcher, Effect, Event, Handed, Locality, NoticeToken, Pop, PopRefusal, Wanted,
 };
+use trunkline_delivery::position::LetterNames;
 use trunkline_ports::Host;
 use trunkline_runtime::Backoff;
 use trunkline_types::TopicName;
-use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_wire::convert::letter_names;
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{Status, v1};
 
 use crate::callers::Callers;
 use crate::change::Change;
-use crate::dead_letters::Letter;
 use crate::error;
 use crate::handle::{AckCall, Command, Inbox, PopCall, Situation, What};
 use crate::lease::{dead_letter_topic, lease};
@@ -42,8 +44,6 @@ use crate::under_way::{UnderWay, finished};
 const POLL: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// A message takes at most so long to the dead letter topic; then it is pushed there again.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Without a Pop for so long, nothing is kept in memory.
 const SHED_AFTER: Duration = Duration::from_secs(15);
 /// What cannot be tidied away yet is looked at again after so long.
@@ -63,6 +63,8 @@ pub(crate) struct Worker {
     /// Of the options.
     revision: u64,
     dead_letter_topic: Option<TopicName>,
+    /// Given here or by a dispatcher before; kept until the position has passed them.
+    letter_names: LetterNames,
     ack_deadline: Duration,
     inbox: Inbox,
     dispatcher: Dispatcher<Held>,
@@ -116,6 +118,8 @@ impl Worker {
             tenure,
             revision: acquired.revision,
             dead_letter_topic: acquired.options.as_ref().and_then(dead_letter_topic),
+            // The voter has checked them before they were committed.
+            letter_names: letter_names(&acquired.letter_names).unwrap_or_default(),
             ack_deadline: Duration::from_millis(lease.policy.ack_deadline_ms),
             inbox,
             dispatcher: Dispatcher::new(lease),
@@ -294,22 +298,6 @@ impl Worker {
         }
     }
 
-    fn was_moved(&mut self, id: u64, outcome: Result<(), Status>) {
-        let event = match outcome {
-            Ok(()) => {
-                self.move_backoff.reset();
-                self.tools.metrics.moved("moved");
-                Event::Moved { id }
-            }
-            Err(error) => {
-                debug!(topic = %self.key.topic, id, %error, "not in the dead letter topic, trying again");
-                self.tools.metrics.moved("failed");
-                Event::MoveFailed { id, retry_ms: delay_ms(&mut self.move_backoff, &self.tools.host) }
-            }
-        };
-        self.step(event);
-    }
-
     fn step(&mut self, event: Event<Held>) {
         // Who is gone is to get nothing of what the event brings.
         let pops = self.callers.abandoned();
@@ -340,9 +328,10 @@ impl Worker {
             }
             Effect::Read(wanted) => self.begin_read(wanted),
             Effect::Commit { number, acknowledged, counts, given_back } => {
-                self.begin_commit(number, Done { acknowledged, counts, given_back });
+                let letter_names = self.name_letters();
+                self.begin_commit(number, Done { acknowledged, counts, given_back, letter_names });
             }
-            Effect::Move(dead) => self.begin_move(dead),
+            Effect::Move(dead) => return self.begin_move(dead),
             Effect::Ended => self.ended = true,
         }
         None
@@ -390,17 +379,6 @@ impl Worker {
         let reading = trace::under(trace::current(), async move { stores.read(span).await });
         let read = UnderWay::new(wanted.number, reading);
         *(if wanted.wait { &mut self.waiting_read } else { &mut self.read }) = Some(read);
-    }
-
-    fn begin_move(&mut self, dead: Dead<Held>) {
-        let Some(to) = self.dead_letter_topic.clone() else { return };
-        let Dead { id, counts, message } = dead;
-        let (key, topic, tenure) = (self.key.clone(), self.topic.clone(), self.tenure);
-        let letter = Letter { to, key, topic, tenure, id, counts, message };
-        // A large payload has a long way to go.
-        let within = if letter.message.received().large.is_some() { DEADLINE_MAX } else { MOVE_TIMEOUT };
-        let (dead_letters, until) = (self.tools.dead_letters.clone(), Instant::now() + within);
-        self.moving.push(Box::pin(async move { (id, dead_letters.push(&letter, until).await) }));
     }
 
     fn begin_commit(&mut self, number: u64, done: Done) {

@@ -12,7 +12,7 @@ use trunkline_types::limits::{
     DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, NodeId, TopicName};
-use trunkline_wire::convert::{Malformed, timestamp};
+use trunkline_wire::convert::{Malformed, from_letter_names, timestamp};
 use trunkline_wire::{internal, v1};
 
 /// `HOST:PORT`: a DNS name and a port.
@@ -140,7 +140,12 @@ pub(crate) fn stored(subscription: &Subscription) -> internal::StoredSubscriptio
     let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
     let acknowledged = subscription.acknowledged.iter().map(range).collect();
     let delivery_counts = said_counts(&subscription.counts);
-    internal::StoredSubscription { delivery_counts, ..with_acknowledged(subscription, acknowledged) }
+    let letter_names = from_letter_names(&subscription.letter_names);
+    internal::StoredSubscription {
+        delivery_counts,
+        letter_names,
+        ..with_acknowledged(subscription, acknowledged)
+    }
 }
 
 /// For lists: acknowledged IDs only up to the position.
@@ -167,6 +172,7 @@ fn with_acknowledged(
         dispatcher,
         fencing_token: subscription.token.0,
         delivery_counts: Vec::new(),
+        letter_names: Vec::new(),
         revision: subscription.revision,
         last_seek: subscription.last_seek,
     }

@@ -132,6 +132,7 @@ impl Cluster {
             acknowledged: vec![Range { from, to }],
             delivery_counts: vec![DeliveryCount { message_id: to, deliveries: 2, nacks: 1 }],
             given_back: Vec::new(),
+            letter_names: Vec::new(),
         }
     }
 

@@ -42,13 +42,23 @@ pub enum Answer {
 }
 
 impl Answer {
+    /// Names of dead letters are told only to who wants to dispatch.
     pub fn encode(&self) -> Vec<u8> {
-        format::encode(self)
+        match self {
+            Self::Acquired(it) | Self::Overtaken(it) => {
+                format::append(format::encode(self), &it.letter_names)
+            }
+            _ => format::encode(self),
+        }
     }
 
     /// # Errors
     /// [`Unreadable`] for what [`Answer::encode`] of this version did not make.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
-        format::decode(bytes)
+        let (mut answer, appendix) = format::decode(bytes)?;
+        if let Self::Acquired(it) | Self::Overtaken(it) = &mut answer {
+            it.letter_names = appendix;
+        }
+        Ok(answer)
     }
 }

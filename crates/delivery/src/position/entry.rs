@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, TopicId, TopicName};
 
 use super::format::{self, Unreadable};
-use super::subscription::{Counts, DispatcherNode, Options};
+use super::subscription::{Counts, DispatcherNode, LetterNames, Options};
 
 /// One entry. Kinds to come are appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +55,9 @@ pub struct Commit {
     pub counts: BTreeMap<u64, Counts>,
     /// Reserved for ack mode IMMEDIATE and not handed out: acknowledged no more. Only in the last commit under a token.
     pub given_back: IntervalSet,
+    /// Of messages that are spent. Encoded as an appendix.
+    #[serde(skip)]
+    pub letter_names: LetterNames,
 }
 
 /// Begins a new generation at an ID, if the present one is still the one that was seen. Idempotent by its number.
@@ -91,12 +94,19 @@ pub struct Delete {
 
 impl Entry {
     pub fn encode(&self) -> Vec<u8> {
-        format::encode(self)
+        match self {
+            Self::Commit(commit) => format::append(format::encode(self), &commit.letter_names),
+            _ => format::encode(self),
+        }
     }
 
     /// # Errors
     /// [`Unreadable`] for what [`Entry::encode`] of this version did not make.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
-        format::decode(bytes)
+        let (mut entry, appendix) = format::decode(bytes)?;
+        if let Self::Commit(commit) = &mut entry {
+            commit.letter_names = appendix;
+        }
+        Ok(entry)
     }
 }

@@ -1,4 +1,9 @@
-//! One byte of version, then postcard.
+//! One byte of version, then postcard, then perhaps an appendix.
+//!
+//! The appendix has the names of dead letters. Earlier builds of this version do not read that far and do without them, so
+//! both can be voters of one group (docs/adr/0016-the-name-of-a-dead-letter-is-committed.md).
+
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,11 +33,24 @@ pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
     postcard::to_extend(value, encoded).expect("plain data in memory always encodes")
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
+/// An empty one takes no byte.
+pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<u64, impl Serialize>) -> Vec<u8> {
+    if appendix.is_empty() {
+        return encoded;
+    }
+    postcard::to_extend(appendix, encoded).expect("plain data in memory always encodes")
+}
+
+/// A value and its appendix.
+pub(super) fn decode<T: DeserializeOwned, A: DeserializeOwned + Default>(
+    bytes: &[u8],
+) -> Result<(T, A), Unreadable> {
+    let malformed = |error: postcard::Error| Unreadable::Malformed(error.to_string());
     match bytes.split_first() {
-        Some((&VERSION, body)) => {
-            postcard::from_bytes(body).map_err(|error| Unreadable::Malformed(error.to_string()))
-        }
+        Some((&VERSION, body)) => match postcard::take_from_bytes(body).map_err(malformed)? {
+            (value, []) => Ok((value, A::default())),
+            (value, appendix) => Ok((value, postcard::from_bytes(appendix).map_err(malformed)?)),
+        },
         Some((&version, _)) => Err(Unreadable::Version(version)),
         None => Err(Unreadable::Malformed("empty".to_owned())),
     }

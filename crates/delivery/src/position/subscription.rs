@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
-use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, NodeId, TopicId, TopicName};
+use trunkline_types::{
+    ConsumerName, FencingToken, Generation, IntervalSet, NodeId, Produced, TopicId, TopicName,
+};
 
 use super::entry::Create;
 
@@ -54,6 +56,9 @@ pub struct Counts {
     pub nacks: u32,
 }
 
+/// By message ID: under what it is pushed to the dead letter topic, by whichever dispatcher.
+pub type LetterNames = BTreeMap<u64, Produced>;
+
 /// As asked for at creation, or since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
@@ -99,6 +104,9 @@ pub struct Subscription {
     pub revision: u64,
     /// Which seek began this generation; 0 before the first.
     pub last_seek: u64,
+    /// Of messages in `counts`. Encoded as an appendix.
+    #[serde(skip)]
+    pub letter_names: LetterNames,
 }
 
 impl Subscription {
@@ -117,6 +125,7 @@ impl Subscription {
             counts: BTreeMap::new(),
             revision: 0,
             last_seek: 0,
+            letter_names: LetterNames::new(),
         }
     }
 
@@ -126,6 +135,7 @@ impl Subscription {
         (self.start_id, self.last_seek) = (start_id.max(1), seek);
         self.acknowledged = IntervalSet::new();
         self.counts = BTreeMap::new();
+        self.letter_names = LetterNames::new();
         self.token = FencingToken(self.token.0 + 1);
         self.dispatcher.take()
     }
@@ -143,6 +153,12 @@ impl Subscription {
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
         }
+    }
+
+    /// A name is kept for as long as the count that says its message is spent.
+    pub(super) fn name_letters(&mut self, more: LetterNames) {
+        self.letter_names.extend(more);
+        self.letter_names.retain(|id, _| self.counts.contains_key(id));
     }
 
     pub(super) fn is_current(&self, instance: u64, generation: Generation, token: FencingToken) -> bool {

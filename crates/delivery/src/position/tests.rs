@@ -1,4 +1,5 @@
 mod administration;
+mod letter_names;
 
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{Generation, NodeId};
@@ -56,6 +57,7 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
         acknowledged: ranges.iter().cloned().collect(),
         counts: BTreeMap::new(),
         given_back: IntervalSet::new(),
+        letter_names: LetterNames::new(),
     })
 }
 

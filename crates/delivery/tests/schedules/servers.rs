@@ -93,6 +93,7 @@ impl World {
                     acknowledged,
                     counts,
                     given_back,
+                    letter_names: [].into(),
                 };
                 here.commit = Some((number, commit));
             }

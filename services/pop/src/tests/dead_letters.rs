@@ -103,6 +103,22 @@ async fn what_is_not_known_to_be_spent_is_not_moved_for_its_client_may_yet_ackno
 }
 
 #[tokio::test(start_paused = true)]
+async fn letters_are_one_producers_without_gaps_whatever_their_ids_are() {
+    let world = World::new().await;
+    world.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    world.push("t", 5);
+    let given = tokens(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap());
+    modes::ack(&world, "nyc", &given[1..4]).await.unwrap();
+    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [1, 5]);
+    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), []);
+    let mut letters = world.records("dead");
+    letters.sort_by_key(|letter| letter.producer_sequence);
+    let [first, second] = &letters[..] else { panic!("two letters") };
+    assert_eq!(first.producer_id, second.producer_id);
+    assert_eq!((first.producer_sequence, second.producer_sequence), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_topic_with_too_many_producers_takes_dead_letters_all_the_same() {
     let world = World::new().await;
     world.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
@@ -165,6 +181,27 @@ async fn a_dead_letter_topic_can_come_and_go_under_way() {
     let itself = v1::SubscriptionOptions { dead_letter: itself, ..Default::default() };
     let refused = world.update_to("sea", itself).await.unwrap_err();
     assert_eq!(refused.message(), "options.dead_letter.topic is the topic itself");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_was_about_to_be_moved_is_delivered_again_when_the_dead_letter_topic_is_taken_away() {
+    let world = World::new().await;
+    world.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    world.push("t", 1);
+    fail_twice(&world, "nyc").await;
+    world.set_quorum(false);
+    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), []);
+    world.set_quorum(true);
+    let without = v1::UpdateSubscriptionRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        options: Some(v1::SubscriptionOptions::default()),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["dead_letter".to_owned()] }),
+    };
+    world.call("nyc", v1::pop_service::UPDATE_SUBSCRIPTION, &without, Duration::from_secs(10)).await.unwrap();
+    let given = world.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap();
+    assert_eq!((ids(&given), world.bodies("dead").len()), (vec![1], 0));
+    modes::ack(&world, "nyc", &tokens(&given)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use tokio::time::Instant;
 use trunkline_delivery::position::{Answer, Commit, Entry};
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
 use trunkline_types::{FencingToken, Generation, TopicId};
+use trunkline_wire::convert::letter_names;
 use trunkline_wire::internal::commit_outcome::Outcome;
 use trunkline_wire::internal::{
     CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest, CommitResponse,
@@ -59,6 +60,7 @@ impl Calls {
             acknowledged: convert::ranges(&request.acknowledged)?,
             counts: convert::counts(&request.delivery_counts)?,
             given_back: convert::ranges(&request.given_back)?,
+            letter_names: letter_names(&request.letter_names)?,
         });
         let subscription = match self.groups.propose(member, "commit", &entry, until).await? {
             Answer::Committed => None,

@@ -19,11 +19,11 @@ impl World {
 
     /// What a topic's messages carry.
     pub(in crate::tests) fn bodies(&self, topic: &str) -> Vec<RecordBody> {
-        self.truth.with(|data| {
-            let records = data.ids.get(topic).and_then(|id| data.records.get(id));
-            let bodies = records.into_iter().flatten();
-            bodies.map(|record| RecordBody::decode(record.body.clone()).unwrap()).collect()
-        })
+        self.records(topic).into_iter().map(|record| RecordBody::decode(record.body).unwrap()).collect()
+    }
+
+    pub(in crate::tests) fn records(&self, topic: &str) -> Vec<Record> {
+        self.truth.with(|data| data.records.get(data.ids.get(topic)?).cloned()).unwrap_or_default()
     }
 
     /// More messages in a topic, which it creates: "1", "2", …

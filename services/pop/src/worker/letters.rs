@@ -1,0 +1,64 @@
+//! A dead letter gets its name with the commit that says it is spent, and is pushed after that commit. So a dispatcher that
+//! takes over finds the name of whatever may have been pushed.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::debug;
+use trunkline_delivery::dispatcher::{Dead, Event};
+use trunkline_delivery::position::LetterNames;
+use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_wire::Status;
+
+use super::{Worker, delay_ms};
+use crate::dead_letters::Letter;
+use crate::memory::Held;
+
+/// A message takes at most so long to the dead letter topic; then it is pushed there again.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Worker {
+    /// For a commit that begins: the names of the letters that wait for it.
+    pub(super) fn name_letters(&mut self) -> LetterNames {
+        let position = self.dispatcher.position();
+        self.letter_names.retain(|&id, _| id > position);
+        if let Some(to) = &self.dead_letter_topic {
+            for id in self.dispatcher.about_to_move() {
+                self.letter_names.entry(id).or_insert_with(|| self.tools.dead_letters.name(to));
+            }
+        }
+        self.dispatcher.about_to_move().filter_map(|id| Some((id, *self.letter_names.get(&id)?))).collect()
+    }
+
+    /// Returns what came of it, where that is known at once.
+    pub(super) fn begin_move(&mut self, dead: Dead<Held>) -> Option<Event<Held>> {
+        let Dead { id, counts, message } = dead;
+        let (Some(to), Some(&name)) = (self.dead_letter_topic.clone(), self.letter_names.get(&id)) else {
+            // The options have changed since it was spent: the present ones decide anew.
+            return Some(Event::MoveFailed { id, retry_ms: 0 });
+        };
+        let letter =
+            Letter { to, name, key: self.key.clone(), topic: self.topic.clone(), id, counts, message };
+        // A large payload has a long way to go.
+        let within = if letter.message.received().large.is_some() { DEADLINE_MAX } else { MOVE_TIMEOUT };
+        let (dead_letters, until) = (self.tools.dead_letters.clone(), Instant::now() + within);
+        self.moving.push(Box::pin(async move { (id, dead_letters.push(&letter, until).await) }));
+        None
+    }
+
+    pub(super) fn was_moved(&mut self, id: u64, outcome: Result<(), Status>) {
+        let event = match outcome {
+            Ok(()) => {
+                self.move_backoff.reset();
+                self.tools.metrics.moved("moved");
+                Event::Moved { id }
+            }
+            Err(error) => {
+                debug!(topic = %self.key.topic, id, %error, "not in the dead letter topic, trying again");
+                self.tools.metrics.moved("failed");
+                Event::MoveFailed { id, retry_ms: delay_ms(&mut self.move_backoff, &self.tools.host) }
+            }
+        };
+        self.step(event);
+    }
+}
