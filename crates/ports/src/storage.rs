@@ -17,24 +17,42 @@ pub struct Space {
     /// big-endian) and what tells its chunks apart. They are read one by one (`get`), and deleted by one range for all of a
     /// payload, which is written no more from then on. See [`Storage::write`] for their order.
     pub chunks: bool,
+    pub usage: Usage,
+}
+
+/// How a space is mostly used. That is made cheaper; all else still works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Usage {
+    Any,
+    /// Keys that begin with the same so many bytes are written in ascending order.
+    Appended {
+        prefix: u8,
+    },
+    /// Written all the time, and read when the store is opened: a later read is slow.
+    ReadAtStart,
 }
 
 impl Space {
     pub const fn new(name: &'static str) -> Self {
-        Self { name, blobs: false, prefix: 0, chunks: false }
+        Self { name, blobs: false, prefix: 0, chunks: false, usage: Usage::Any }
     }
 
     pub const fn of_payloads(name: &'static str) -> Self {
-        Self { name, blobs: true, prefix: 0, chunks: false }
+        Self { blobs: true, ..Self::new(name) }
     }
 
     pub const fn of_chunks(name: &'static str) -> Self {
-        Self { name, blobs: true, prefix: 0, chunks: true }
+        Self { chunks: true, ..Self::of_payloads(name) }
     }
 
     #[must_use]
     pub const fn with_prefix(self, bytes: u8) -> Self {
         Self { prefix: bytes, ..self }
+    }
+
+    #[must_use]
+    pub const fn with_usage(self, usage: Usage) -> Self {
+        Self { usage, ..self }
     }
 }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{Chunk, IndexRun, LogNo, Run, Void};
 use trunkline_ports::Space;
+use trunkline_ports::storage::Usage;
 use trunkline_types::{
     Boot, Bucket, IntervalSet, Lane, LogName, NodeId, Ordinal, Produced, ProducerId, TopicId,
 };
@@ -19,22 +20,25 @@ pub(crate) use meta::*;
 /// The version of everything below.
 pub(crate) const FORMAT: u32 = 6;
 
+/// Of keys that are a [`place`]: each log grows at its end.
+const BY_PLACE: Usage = Usage::Appended { prefix: 4 };
+
 /// log no, seq → record.
-pub(crate) const RECORDS: Space = Space::of_payloads("records");
+pub(crate) const RECORDS: Space = Space::of_payloads("records").with_usage(BY_PLACE);
 /// log no → name, predecessor, end.
 pub(crate) const LOGS: Space = Space::new("logs");
 /// name of a log that is closed and complete here → log no, end.
 pub(crate) const CLOSED: Space = Space::new("closed");
 /// log no, first seq → runs of one write: what records are, without reading them.
-pub(crate) const RUNS: Space = Space::new("runs");
+pub(crate) const RUNS: Space = Space::new("runs").with_usage(BY_PLACE);
 /// topic, first id → log no, first seq, count. Rows of a topic are looked for only where there are some.
 pub(crate) const INDEX: Space = Space::new("index").with_prefix(8);
 /// log no, first seq → topic, first id, count; of duplicates, also what the first of them is called.
-pub(crate) const ORDERS: Space = Space::new("orders");
+pub(crate) const ORDERS: Space = Space::new("orders").with_usage(BY_PLACE);
 /// topic, producer, first sequence → first id, count.
 pub(crate) const SEQUENCES: Space = Space::new("sequences");
 /// topic, producer → ranges of its sequences that have IDs.
-pub(crate) const PRODUCERS: Space = Space::new("producers");
+pub(crate) const PRODUCERS: Space = Space::new("producers").with_usage(Usage::ReadAtStart);
 /// log no, seq → payload no, and what its record says of it. Of records of large payloads.
 pub(crate) const PAYLOADS: Space = Space::new("payloads");
 /// payload no, chunk → its bytes.
@@ -42,7 +46,7 @@ pub(crate) const CHUNKS: Space = Space::of_chunks("chunks");
 /// topic → name, options, whether it is deleted, and nothing of it left.
 pub(crate) const TOPICS: Space = Space::new("topics");
 /// topic → next id, first id that is not readable (at least; a restart finds the rest).
-pub(crate) const MARKS: Space = Space::new("marks");
+pub(crate) const MARKS: Space = Space::new("marks").with_usage(Usage::ReadAtStart);
 /// topic, first id → order time: of this ID and those that follow, up to the next row.
 pub(crate) const TIMES: Space = Space::new("times");
 /// topic → first ID that is still there, first ID that has not left the disk.

@@ -1,8 +1,11 @@
 //! How RocksDB is set up, and why.
 
 use rocksdb::statistics::StatsLevel;
-use rocksdb::{BlockBasedOptions, DBCompressionType, DBRecoveryMode, Env, LogLevel, SliceTransform};
+use rocksdb::{
+    BlockBasedOptions, DBCompressionType, DBRecoveryMode, Env, LogLevel, MemtableFactory, SliceTransform,
+};
 use trunkline_ports::Space;
+use trunkline_ports::storage::Usage;
 
 use crate::memory::SharedMemory;
 use crate::options::{Compression, Options};
@@ -76,7 +79,7 @@ pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::
 
 /// `space` is `None` for what is not one of ours: the store's own keys, and spaces of another version.
 pub(super) fn of_space(space: Option<Space>, options: &Options, memory: &SharedMemory) -> rocksdb::Options {
-    let mut family = rocksdb::Options::default();
+    let mut family = of_write_buffer(space.map_or(Usage::Any, |space| space.usage));
     let write_buffer = options.write_buffer.as_usize();
     family.set_write_buffer_size(write_buffer);
     family.set_arena_block_size(ARENA_BLOCK_BYTES.min(write_buffer / 4));
@@ -108,6 +111,22 @@ pub(super) fn of_space(space: Option<Space>, options: &Options, memory: &SharedM
     family
 }
 
+/// A write buffer is a skip list, and the search for a key's place in it misses the processor's cache at each step.
+fn of_write_buffer(usage: Usage) -> rocksdb::Options {
+    let mut family = rocksdb::Options::default();
+    match usage {
+        Usage::Any => {}
+        // The search begins where the last key of that prefix went. The bindings have no setter for it.
+        Usage::Appended { prefix } => {
+            let hint = format!("memtable_insert_with_hint_prefix_extractor=fixed:{prefix}");
+            family = family.get_options_from_string(hint).expect("an option that RocksDB has");
+        }
+        // No search: keys are sorted when they are flushed, or read.
+        Usage::ReadAtStart => family.set_memtable_factory(MemtableFactory::Vector),
+    }
+    family
+}
+
 fn of_tables(memory: &SharedMemory) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&memory.cache);
@@ -118,4 +137,56 @@ fn of_tables(memory: &SharedMemory) -> BlockBasedOptions {
     tables.set_cache_index_and_filter_blocks_with_high_priority(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
     tables
+}
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::IteratorMode;
+    use rocksdb::statistics::Ticker;
+    use trunkline_types::ByteSize;
+
+    use super::*;
+    use crate::rocks::open::open;
+
+    #[test]
+    fn a_space_that_is_used_otherwise_than_it_says_holds_the_same_rows() {
+        for usage in [Usage::Any, Usage::Appended { prefix: 2 }, Usage::ReadAtStart] {
+            let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
+            let space = Space::new("space").with_usage(usage);
+            let (database, _) =
+                open(directory.path(), &[space], &options, &SharedMemory::new(&options)).unwrap();
+            let family = database.cf_handle(space.name).unwrap();
+            for key in ["aa7", "bb1", "aa3", "a", "aa5", "aa4"] {
+                database.put_cf(&family, key, " old").unwrap();
+            }
+            database.delete_range_cf(&family, "aa4", "aa6").unwrap();
+            database.delete_cf(&family, "bb1").unwrap();
+            for key in ["aa5", "aa3"] {
+                database.put_cf(&family, key, " new").unwrap();
+            }
+            for place in ["in the write buffer", "in a table"] {
+                let rows = database.iterator_cf(&family, IteratorMode::Start).map(Result::unwrap);
+                let rows: Vec<_> = rows.map(|(key, value)| [key, value].concat()).collect();
+                assert_eq!(
+                    rows,
+                    ["a old", "aa3 new", "aa5 new", "aa7 old"].map(str::as_bytes),
+                    "{usage:?} {place}"
+                );
+                database.flush_cf(&family).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn a_flush_keeps_to_a_pace_where_it_is_given_one() {
+        for flushed_per_second in [None, Some(ByteSize::mib(64))] {
+            let directory = tempfile::tempdir().unwrap();
+            let options = Options { flushed_per_second, ..Options::small() };
+            let (database, counted) =
+                open(directory.path(), &[], &options, &SharedMemory::new(&options)).unwrap();
+            database.flush().unwrap();
+            let paced = counted.get_ticker_count(Ticker::RateLimiterBytesWrite);
+            assert_eq!(paced > 0, flushed_per_second.is_some());
+        }
+    }
 }
