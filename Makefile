@@ -4,7 +4,8 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/trunkline/target
 # The simulator has flags of its own (tests/simulation/.cargo), so it has a directory of its own.
 SIMULATION_TARGET_DIR ?= $(HOME)/.cache/trunkline/simulation
 SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(SIMULATION_TARGET_DIR)
-BINARY := $(CARGO_TARGET_DIR)/dist/trunkline
+# With PGO=1 every target builds and runs a binary that is optimized by a profile of its own work (deploy/build).
+BINARY := $(CARGO_TARGET_DIR)/$(if $(PGO),pgo,dist)/trunkline
 # Integration tests start the binary that was built here.
 export TRUNKLINE_BIN := $(BINARY)
 PREFIX ?= $(HOME)/.local
@@ -22,8 +23,8 @@ help: ## Show this
 setup: ## Install what the build needs (clang for RocksDB's bindings)
 	@deploy/setup
 
-build: setup ## Build the binary that ships
-	deploy/build
+build: setup ## Build the binary that ships (PGO=1, here and wherever it is used: optimized by a profile, 25 minutes more)
+	deploy/build $(if $(PGO),--pgo)
 
 run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none)
 	@exec $(BINARY) dev --data $(DATA) --wan $(WAN)
