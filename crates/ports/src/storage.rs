@@ -4,8 +4,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use thiserror::Error;
 
-/// A named keyspace (a column family of RocksDB). Each role names its own; all exist from the first open on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// A named keyspace (a column family of RocksDB). Each role names its own; all exist from the first open on. Its name alone
+/// says which one it is: the rest is how it is kept.
+#[derive(Clone, Copy, Debug)]
 pub struct Space {
     pub name: &'static str,
     /// Values are payloads: kept in blob files, written once, and cached by nobody below the service.
@@ -20,15 +21,15 @@ pub struct Space {
     pub usage: Usage,
 }
 
-/// How a space is mostly used. That is made cheaper; all else still works.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// How a space is used: that is made cheaper.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
     Any,
-    /// Keys that begin with the same so many bytes are written in ascending order.
+    /// Keys that begin with the same so many bytes are mostly written in ascending order.
     Appended {
         prefix: u8,
     },
-    /// Written all the time, and read when the store is opened: a later read is slow.
+    /// Written all the time, and read when the store is opened: a later read is slow. Never read backward.
     ReadAtStart,
 }
 
@@ -55,6 +56,14 @@ impl Space {
         Self { usage, ..self }
     }
 }
+
+impl PartialEq for Space {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for Space {}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -152,6 +161,9 @@ pub trait Storage: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>>;
 
     /// Rows with keys in [from, to), descending from `to`.
+    ///
+    /// # Panics
+    /// For a space of [`Usage::ReadAtStart`], where RocksDB would silently leave out what is not flushed.
     fn scan_back(
         &self,
         space: Space,

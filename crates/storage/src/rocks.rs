@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use rocksdb::DB;
-use trunkline_ports::storage::{Change, Row};
+use trunkline_ports::storage::{Change, Row, Usage};
 use trunkline_ports::{Batch, Part, Process, ScanLimit, Space, Storage, StorageError};
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
@@ -209,6 +209,7 @@ impl Storage for RocksStorage {
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
+        assert_ne!(space.usage, Usage::ReadAtStart, "{} cannot be read backward", space.name);
         self.rows(space, Range { from, to }, limit, Direction::Descending)
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_ports::storage::{Change, Row};
+use trunkline_ports::storage::{Change, Row, Usage};
 use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
 
 use crate::process::SimulatedProcess;
@@ -62,7 +62,7 @@ struct Pending {
 struct Disk {
     /// What reads see: where that is at once, what is pending, too.
     rows: Rows,
-    unreadable: BTreeSet<(Space, Bytes)>,
+    unreadable: BTreeSet<(&'static str, Bytes)>,
     /// Written and not yet on disk, in call order.
     pending: VecDeque<Pending>,
     visibility: Visibility,
@@ -204,15 +204,15 @@ impl MemoryStorage {
         let mut disk = self.disk();
         disk.settle(Instant::now());
         let has = |value: &Bytes| value.windows(part.len()).any(|window| window == part);
-        let rows = disk.rows.get(&space).into_iter().flatten();
+        let rows = disk.rows.get(space.name).into_iter().flatten();
         let keys: Vec<Bytes> = rows.filter(|(_, value)| has(value)).map(|(key, _)| key.clone()).collect();
         for key in &keys {
             let Disk { rows, unreadable, .. } = &mut *disk;
-            let rows = rows.entry(space).or_default();
+            let rows = rows.entry(space.name).or_default();
             match damage {
                 Damage::Flipped => drop(rows.get_mut(key).map(|value| *value = flipped(value))),
                 Damage::Lost => drop(rows.remove(key)),
-                Damage::Unreadable => drop(unreadable.insert((space, key.clone()))),
+                Damage::Unreadable => drop(unreadable.insert((space.name, key.clone()))),
             }
         }
         keys.len()
@@ -227,7 +227,7 @@ impl MemoryStorage {
     pub fn len(&self, space: Space) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
-        disk.rows.get(&space).map_or(0, BTreeMap::len)
+        disk.rows.get(space.name).map_or(0, BTreeMap::len)
     }
 
     pub fn is_empty(&self, space: Space) -> bool {
@@ -244,7 +244,7 @@ impl MemoryStorage {
         if unreadable.is_empty() {
             return Ok(rows);
         }
-        match rows.iter().find(|(key, _)| unreadable.contains(&(space, key.clone()))) {
+        match rows.iter().find(|(key, _)| unreadable.contains(&(space.name, key.clone()))) {
             Some((key, _)) => Err(StorageError::Corrupt(format!("{} {key:x}", space.name))),
             None => Ok(rows),
         }
@@ -309,7 +309,7 @@ impl Storage for MemoryStorage {
         if !disk.unreadable.is_empty() {
             for change in &batch.changes {
                 if let Change::Put(space, key, _) = change {
-                    disk.unreadable.remove(&(*space, key.clone()));
+                    disk.unreadable.remove(&(space.name, key.clone()));
                 }
             }
         }
@@ -332,7 +332,7 @@ impl Storage for MemoryStorage {
     }
 
     fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        let row = |rows: &Rows| Some((key.clone(), rows.get(&space)?.get(&key)?.clone()));
+        let row = |rows: &Rows| Some((key.clone(), rows.get(space.name)?.get(&key)?.clone()));
         let found = self.read(|rows| Vec::from_iter(row(rows))).and_then(|rows| self.met(space, rows));
         std::future::ready(found.map(|rows| rows.into_iter().next().map(|(_, value)| value))).boxed()
     }
@@ -345,7 +345,7 @@ impl Storage for MemoryStorage {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         let found = self.read(|rows| {
-            rows.get(&space).map(|rows| take(between(rows, &from, &to), limit)).unwrap_or_default()
+            rows.get(space.name).map(|rows| take(between(rows, &from, &to), limit)).unwrap_or_default()
         });
         std::future::ready(found.and_then(|rows| self.met(space, rows))).boxed()
     }
@@ -357,8 +357,9 @@ impl Storage for MemoryStorage {
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
+        assert_ne!(space.usage, Usage::ReadAtStart, "{} cannot be read backward", space.name);
         let found = self.read(|rows| {
-            rows.get(&space).map(|rows| take(between(rows, &from, &to).rev(), limit)).unwrap_or_default()
+            rows.get(space.name).map(|rows| take(between(rows, &from, &to).rev(), limit)).unwrap_or_default()
         });
         std::future::ready(found.and_then(|rows| self.met(space, rows))).boxed()
     }

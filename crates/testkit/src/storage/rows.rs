@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use trunkline_ports::storage::{Change, Row};
-use trunkline_ports::{Batch, ScanLimit, Space};
+use trunkline_ports::{Batch, ScanLimit};
 
 /// What a change has replaced.
 #[derive(Clone, Debug)]
@@ -15,14 +15,15 @@ pub(super) enum Undo {
     Range(Vec<Row>),
 }
 
-pub(super) type Rows = FxHashMap<Space, BTreeMap<Bytes, Bytes>>;
+/// By the names of their spaces.
+pub(super) type Rows = FxHashMap<&'static str, BTreeMap<Bytes, Bytes>>;
 
 /// Takes a batch back that was applied last; without `undo` it was not applied.
 pub(super) fn take_back(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
     for (change, before) in batch.changes.iter().zip(undo).rev() {
         let (Change::Put(space, key, _) | Change::Delete(space, key) | Change::DeleteRange(space, key, _)) =
             change;
-        let rows = rows.entry(*space).or_default();
+        let rows = rows.entry(space.name).or_default();
         match before {
             Undo::Row(Some(value)) => drop(rows.insert(key.clone(), value)),
             Undo::Row(None) => drop(rows.remove(key)),
@@ -35,11 +36,11 @@ pub(super) fn take_back(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
 pub(super) fn apply(rows: &mut Rows, batch: &Batch) -> Vec<Undo> {
     let apply = |change: &Change| match change {
         Change::Put(space, key, value) => {
-            Undo::Row(rows.entry(*space).or_default().insert(key.clone(), value.clone()))
+            Undo::Row(rows.entry(space.name).or_default().insert(key.clone(), value.clone()))
         }
-        Change::Delete(space, key) => Undo::Row(rows.entry(*space).or_default().remove(key)),
+        Change::Delete(space, key) => Undo::Row(rows.entry(space.name).or_default().remove(key)),
         Change::DeleteRange(space, from, to) => {
-            let rows = rows.entry(*space).or_default();
+            let rows = rows.entry(space.name).or_default();
             let keys: Vec<Bytes> = between(rows, from, to).map(|(key, _)| key.clone()).collect();
             Undo::Range(keys.iter().filter_map(|key| rows.remove_entry(key)).collect())
         }

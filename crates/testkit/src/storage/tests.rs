@@ -17,6 +17,14 @@ async fn keys(storage: &MemoryStorage) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_space_is_known_by_its_name_as_in_rocksdb() {
+    let storage = MemoryStorage::new();
+    storage.write(put(1)).await.unwrap();
+    let tuned = SPACE.with_prefix(1);
+    assert_eq!((tuned, storage.len(tuned), storage.len(Space::new("another"))), (SPACE, 1, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn writers_that_wait_together_share_one_sync() {
     let storage = MemoryStorage::new().with_sync_latency(Duration::from_millis(5));
     let start = Instant::now();

@@ -15,10 +15,10 @@ use trunkline_wire::internal::{ChunkedPayload, Record, RecordBody};
 use super::number_of;
 use super::record::Message;
 
-/// The space of a store that holds messages, as `services/message-store/src/keys.rs` has it.
-const RECORDS: Space = Space::of_payloads("records");
-const PAYLOADS: Space = Space::new("payloads");
-const CHUNKS: Space = Space::of_chunks("chunks");
+/// The spaces of a store that hold messages, as `services/message-store/src/keys.rs` names them.
+const RECORDS: &str = "records";
+const PAYLOADS: &str = "payloads";
+const CHUNKS: &str = "chunks";
 
 /// A set of stores, each at its (datacenter, number).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,13 +73,13 @@ struct Payloads {
 impl Payloads {
     fn see(&mut self, change: &Change) {
         match change {
-            Change::Put(CHUNKS, key, _) => {
+            Change::Put(Space { name: CHUNKS, .. }, key, _) => {
                 self.chunks.insert(key.clone());
             }
-            Change::DeleteRange(CHUNKS, from, to) => {
+            Change::DeleteRange(Space { name: CHUNKS, .. }, from, to) => {
                 self.chunks.retain(|key| key < from || key >= to);
             }
-            Change::Put(PAYLOADS, place, value)
+            Change::Put(Space { name: PAYLOADS, .. }, place, value)
                 if chunk_keys(value).is_some_and(|mut keys| keys.all(|key| self.chunks.contains(&key))) =>
             {
                 self.complete.insert(place.clone());
@@ -115,7 +115,7 @@ impl Disks {
         disk.watch_disk(move |change| {
             let mut payloads = payloads.lock().unwrap_or_else(PoisonError::into_inner);
             payloads.see(change);
-            if let Change::Put(RECORDS, place, value) = change
+            if let Change::Put(Space { name: RECORDS, .. }, place, value) = change
                 && let Some((message, is_large)) = message_of(value.clone())
                 && (!is_large || payloads.complete.contains(place))
             {
@@ -193,7 +193,7 @@ impl Disks {
         let disks: Vec<MemoryStorage> = self.disks().iter().map(|(_, disk)| disk.reopen()).collect();
         for (at, disk) in disks.iter().enumerate() {
             let (from, to) = (Bytes::new(), Bytes::from_static(&[u8::MAX; 16]));
-            let rows = disk.scan(RECORDS, from, to, ScanLimit::rows(usize::MAX)).await;
+            let rows = disk.scan(Space::new(RECORDS), from, to, ScanLimit::rows(usize::MAX)).await;
             for (key, value) in rows.expect("a disk in memory") {
                 let Some((message, is_large)) = message_of(value) else { continue };
                 if !is_large || has_payload(disk, &key).await {
@@ -207,10 +207,10 @@ impl Disks {
 
 /// Whether all chunks of the large record at a place are there.
 async fn has_payload(disk: &MemoryStorage, place: &Bytes) -> bool {
-    let row = disk.get(PAYLOADS, place.clone()).await.expect("a disk in memory");
+    let row = disk.get(Space::new(PAYLOADS), place.clone()).await.expect("a disk in memory");
     let Some(keys) = row.as_ref().and_then(chunk_keys) else { return false };
     for key in keys {
-        if disk.get(CHUNKS, key).await.expect("a disk in memory").is_none() {
+        if disk.get(Space::new(CHUNKS), key).await.expect("a disk in memory").is_none() {
             return false;
         }
     }
