@@ -198,7 +198,7 @@ async fn what_was_about_to_be_moved_is_delivered_again_when_the_dead_letter_topi
         options: Some(v1::SubscriptionOptions::default()),
         update_mask: Some(prost_types::FieldMask { paths: vec!["dead_letter".to_owned()] }),
     };
-    world.call("nyc", v1::pop_service::UPDATE_SUBSCRIPTION, &without, Duration::from_secs(10)).await.unwrap();
+    world.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &without, Duration::from_secs(10)).await.unwrap();
     let given = world.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap();
     assert_eq!((ids(&given), world.bodies("dead").len()), (vec![1], 0));
     modes::ack(&world, "nyc", &tokens(&given)).await.unwrap();

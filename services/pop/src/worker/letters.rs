@@ -20,14 +20,16 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 impl Worker {
     /// For a commit that begins: the names of the letters that wait for it.
     pub(super) fn name_letters(&mut self) -> LetterNames {
-        let position = self.dispatcher.position();
-        self.letter_names.retain(|&id, _| id > position);
+        let (position, waiting) =
+            (self.dispatcher.position(), Vec::from_iter(self.dispatcher.about_to_move()));
+        // The position may pass one that waits, if it expires.
+        self.letter_names.retain(|id, _| *id > position || waiting.contains(id));
         if let Some(to) = &self.dead_letter_topic {
-            for id in self.dispatcher.about_to_move() {
+            for &id in &waiting {
                 self.letter_names.entry(id).or_insert_with(|| self.tools.dead_letters.name(to));
             }
         }
-        self.dispatcher.about_to_move().filter_map(|id| Some((id, *self.letter_names.get(&id)?))).collect()
+        waiting.into_iter().filter_map(|id| Some((id, *self.letter_names.get(&id)?))).collect()
     }
 
     /// Returns what came of it, where that is known at once.
