@@ -5,7 +5,7 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/trunkline/target
 SIMULATION_TARGET_DIR ?= $(HOME)/.cache/trunkline/simulation
 SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(SIMULATION_TARGET_DIR)
 # With PGO=1 every target builds and runs a binary that is optimized by a profile of its own work (deploy/build).
-BINARY := $(CARGO_TARGET_DIR)/$(if $(PGO),pgo,dist)/trunkline
+BINARY := $(CARGO_TARGET_DIR)/$(if $(filter 1,$(PGO)),pgo,dist)/trunkline
 # Integration tests start the binary that was built here.
 export TRUNKLINE_BIN := $(BINARY)
 PREFIX ?= $(HOME)/.local
@@ -24,7 +24,7 @@ setup: ## Install what the build needs (clang for RocksDB's bindings)
 	@deploy/setup
 
 build: setup ## Build the binary that ships (PGO=1, here and wherever it is used: optimized by a profile, 25 minutes more)
-	deploy/build $(if $(PGO),--pgo)
+	deploy/build $(if $(filter 1,$(PGO)),--pgo)
 
 run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none)
 	@exec $(BINARY) dev --data $(DATA) --wan $(WAN)
