@@ -8,7 +8,6 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
@@ -19,7 +18,9 @@ use trunkline_types::limits::{
 };
 use trunkline_wire::status::{self, reason};
 
-use crate::executor::ProcessExecutor;
+use crate::executor::CallerExecutor;
+use crate::socket::Socket;
+use crate::turns::gather;
 
 /// Larger frames than HTTP/2's 16 KiB, since most of what moves between stores is larger.
 pub(crate) const FRAME_SIZE: u32 = 64 * 1024;
@@ -36,12 +37,14 @@ pub(crate) fn unreachable(address: &str, why: impl std::fmt::Display) -> Status 
 }
 
 impl Connection {
-    /// Speaks HTTP/2 over `io`; the connection's tasks belong to `process`.
-    pub(crate) async fn over<I>(io: I, address: Arc<str>, process: &Process) -> Result<Self, Status>
-    where
-        I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
-        let mut builder = Builder::new(ProcessExecutor(process.clone()));
+    /// Speaks HTTP/2 over `socket`; the connection's tasks belong to `process`.
+    pub(crate) async fn over(
+        socket: Box<dyn Socket>,
+        address: Arc<str>,
+        process: &Process,
+    ) -> Result<Self, Status> {
+        let (socket, turns) = gather(socket);
+        let mut builder = Builder::new(CallerExecutor::new(process.clone(), turns));
         builder
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -52,7 +55,7 @@ impl Connection {
             .keep_alive_while_idle(true)
             .max_concurrent_reset_streams(STREAMS_PER_CONNECTION_MAX as usize);
         let (requests, connection) =
-            builder.handshake(TokioIo::new(io)).await.map_err(|error| unreachable(&address, error))?;
+            builder.handshake(TokioIo::new(socket)).await.map_err(|error| unreachable(&address, error))?;
         let to = address.clone();
         process.spawn("connection", async move {
             if let Err(error) = connection.await {
@@ -94,4 +97,51 @@ impl GrpcService<Body> for Connection {
 /// A body whose errors say whose connection it was.
 fn named(body: Incoming, address: Arc<str>) -> Body {
     Body::new(body.map_err(move |error| unreachable(&address, error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use bytes::Bytes;
+    use http_body_util::{Empty, StreamBody};
+    use hyper::body::Frame;
+    use hyper::server::conn::http2;
+    use hyper::service::service_fn;
+    use tokio::io::duplex;
+    use tokio_util::io::InspectWriter;
+    use trunkline_runtime::OsProcess;
+
+    use super::*;
+    use crate::executor::ProcessExecutor;
+
+    async fn read_all(request: http::Request<Incoming>) -> hyper::Result<http::Response<Empty<Bytes>>> {
+        request.into_body().collect().await.map(|_| http::Response::default())
+    }
+
+    /// As tonic's: its end is known only after its last bytes.
+    fn request() -> http::Request<Body> {
+        let frames = futures::stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from(vec![7; 5_000])))]);
+        http::Request::post("http://peer/").body(Body::new(StreamBody::new(frames))).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn head_body_and_end_of_a_request_leave_as_one_piece() {
+        let (process, (near, far)) = (OsProcess::new(|_| ()).process(), duplex(1 << 20));
+        let server = http2::Builder::new(ProcessExecutor(process.clone()));
+        let served = server.serve_connection(TokioIo::new(far), service_fn(read_all));
+        process.spawn("server", async move { served.await.unwrap() });
+        let pieces = Arc::new(AtomicUsize::new(0));
+        let counted = pieces.clone();
+        let near = InspectWriter::new(near, move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
+        let mut connection = Connection::over(Box::new(near), "peer".into(), &process).await.unwrap();
+        // Settings go back and forth beside the first.
+        connection.call(request()).await.unwrap();
+        pieces.store(0, Ordering::Relaxed);
+        for _ in 0..10 {
+            connection.call(request()).await.unwrap();
+        }
+        assert_eq!(pieces.load(Ordering::Relaxed), 10);
+    }
 }

@@ -73,7 +73,10 @@ impl Direction {
                 }
                 read = from.read_buf(&mut buffer), if takes_more => {
                     self.take(read.map_or_else(|_| Bytes::new(), |_| buffer.split().freeze()));
-                    buffer.reserve(CHUNK_BYTES);
+                    // Most chunks are small, and share a buffer.
+                    if buffer.capacity() < CHUNK_BYTES / 4 {
+                        buffer.reserve(CHUNK_BYTES);
+                    }
                 }
             }
         }

@@ -1,9 +1,17 @@
 //! hyper's tasks are the node's tasks: they end with its process.
 
 use std::future::Future;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use hyper::rt::Executor;
 use trunkline_ports::Process;
+
+use crate::socket::Socket;
+use crate::turns::Turns;
+
+type SocketTurns = Turns<Box<dyn Socket>>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ProcessExecutor(pub(crate) Process);
@@ -16,5 +24,37 @@ where
         self.0.spawn("http2", async move {
             task.await;
         });
+    }
+}
+
+/// The same for a connection to a peer, which is driven in [`Turns`]. hyper does not hand that connection out: it is the task
+/// that the handshake begins. All later ones are of requests.
+#[derive(Clone)]
+pub(crate) struct CallerExecutor {
+    tasks: ProcessExecutor,
+    turns: Arc<Mutex<Option<SocketTurns>>>,
+    has_new_request: Arc<AtomicBool>,
+}
+
+impl CallerExecutor {
+    pub(crate) fn new(process: Process, turns: SocketTurns) -> Self {
+        let turns = Arc::new(Mutex::new(Some(turns)));
+        Self { tasks: ProcessExecutor(process), turns, has_new_request: Arc::default() }
+    }
+}
+
+impl<F> Executor<F> for CallerExecutor
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    fn execute(&self, task: F) {
+        let Some(turns) = self.turns.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+            self.has_new_request.store(true, Ordering::Relaxed);
+            return self.tasks.execute(task);
+        };
+        let has_new_request = self.has_new_request.clone();
+        // A request's body is given to the connection only after the turn in which its head was written.
+        let more_comes = move || has_new_request.swap(false, Ordering::Relaxed);
+        self.tasks.execute(async move { turns.run_expecting(pin!(task), more_comes).await });
     }
 }

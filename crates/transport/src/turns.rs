@@ -1,8 +1,8 @@
-//! What a caller's connection writes in one turn leaves as one piece.
+//! What a connection writes in one turn leaves as one piece.
 //!
-//! h2 flushes after every DATA frame above 256 bytes. The trailers of an answer would follow as a segment of their own:
-//! a system call more here, and a wake-up more at the caller. So a flush only notes what is written, and the end of the
-//! turn sends it. (Requests have no trailers.)
+//! h2 flushes after every DATA frame above 256 bytes. The trailers of an answer, or the end of a request, would follow as a
+//! segment of their own: a system call more here, and a wake-up more at the other end. So a flush only notes what is
+//! written, and the end of the turn sends it.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -44,9 +44,25 @@ fn lock<S>(gathered: &Mutex<Gathered<S>>) -> MutexGuard<'_, Gathered<S>> {
 
 impl<S: Socket> Turns<S> {
     /// Drives the connection, turn by turn.
-    pub(crate) async fn run<F: Future>(&self, mut connection: Pin<&mut F>) -> F::Output {
+    pub(crate) async fn run<F: Future>(&self, connection: Pin<&mut F>) -> F::Output {
+        self.run_expecting(connection, || false).await
+    }
+
+    /// The same, but what a turn has written waits for the next where `more_comes`: once, and only behind the tasks that
+    /// are ready.
+    pub(crate) async fn run_expecting<F: Future>(
+        &self,
+        mut connection: Pin<&mut F>,
+        more_comes: impl Fn() -> bool,
+    ) -> F::Output {
+        let mut waits = false;
         poll_fn(|context| {
             let polled = connection.as_mut().poll(context);
+            waits = more_comes() && !waits && polled.is_pending();
+            if waits {
+                context.waker().wake_by_ref();
+                return polled;
+            }
             let mut gathered = lock(&self.0);
             if let Poll::Ready(Err(error)) = gathered.poll_send(context) {
                 gathered.failed = Some(error);
