@@ -153,6 +153,7 @@ impl<S: Socket> AsyncWrite for Gathering<S> {
 mod tests {
     use std::pin::pin;
 
+    use futures::FutureExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, join};
     use tokio_util::io::InspectWriter;
 
@@ -179,6 +180,21 @@ mod tests {
         };
         let (answer, ()) = tokio::join!(turns.run(connection), caller);
         assert_eq!((answer, &written.lock().unwrap()[..]), (7, &[b"data and trailers".to_vec()][..]));
+    }
+
+    #[tokio::test]
+    async fn what_is_written_waits_for_one_turn_however_much_more_is_said_to_come() {
+        let (near, mut far) = duplex(1_000);
+        let (mut socket, turns) = gather(near);
+        let connection = pin!(async move {
+            socket.write_u8(7).await.expect("room");
+            std::future::pending::<()>().await;
+        });
+        let mut running = pin!(turns.run_expecting(connection, || true));
+        for arrived in [None, Some(7)] {
+            assert_eq!(running.as_mut().now_or_never(), None);
+            assert_eq!(far.read_u8().now_or_never().map(Result::unwrap), arrived);
+        }
     }
 
     #[tokio::test]
