@@ -23,7 +23,7 @@ help: ## Show this
 setup: ## Install what the build needs (clang for RocksDB's bindings)
 	@deploy/setup
 
-build: setup ## Build the binary that ships (PGO=1, here and wherever it is used: optimized by a profile, 25 minutes more)
+build: setup ## Build the binary that ships (PGO=1, here and wherever it is used: optimized by a profile, 35 minutes more)
 	deploy/build $(if $(filter 1,$(PGO)),--pgo)
 
 run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none)
