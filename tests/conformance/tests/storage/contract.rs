@@ -1,9 +1,10 @@
 //! The contract of `Storage`, as one suite for every implementation.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use trunkline_ports::storage::Row;
+use trunkline_ports::storage::{Row, Usage};
 use trunkline_ports::{Batch, Part, ScanLimit, Space, Storage};
 
 pub(crate) const INDEX: Space = Space::new("index");
@@ -11,7 +12,8 @@ pub(crate) const OTHER: Space = Space::new("other");
 pub(crate) const PAYLOADS: Space = Space::of_payloads("payloads");
 pub(crate) const PREFIXED: Space = Space::new("prefixed").with_prefix(1);
 pub(crate) const CHUNKS: Space = Space::of_chunks("chunks");
-pub(crate) const SPACES: [Space; 5] = [INDEX, OTHER, PAYLOADS, PREFIXED, CHUNKS];
+const MARKS: Space = Space::new("marks").with_usage(Usage::ReadAtStart);
+pub(crate) const SPACES: [Space; 6] = [INDEX, OTHER, PAYLOADS, PREFIXED, CHUNKS, MARKS];
 
 const ALL: ScanLimit = ScanLimit { rows: usize::MAX, bytes: usize::MAX };
 
@@ -55,6 +57,7 @@ pub(crate) async fn holds(make: impl Fn() -> Arc<dyn Storage>) {
     a_range_that_ends_before_it_begins_is_empty(&*make()).await;
     a_scan_is_half_open_and_ascending(&*make()).await;
     a_scan_back_is_half_open_and_descending(&*make()).await;
+    what_is_read_at_a_start_is_never_read_backward(&*make()).await;
     a_scan_ends_at_its_limits_with_at_least_one_row(&*make()).await;
     parts_are_replayed_one_after_the_other_within_one_limit(&*make()).await;
     a_scan_among_keys_with_one_prefix_finds_them_all(&*make()).await;
@@ -161,6 +164,13 @@ async fn a_scan_back_is_half_open_and_descending(store: &dyn Storage) {
         assert_eq!(keys(&scan_back(store, from, to, ALL).await), expected, "[{from}, {to})");
     }
     assert_eq!(keys(&scan_back(store, "a", "k", ScanLimit::rows(1)).await), "i", "the last key below `to`");
+}
+
+async fn what_is_read_at_a_start_is_never_read_backward(store: &dyn Storage) {
+    store.write(put(MARKS, "b", "1")).await.unwrap();
+    assert_eq!(keys(&store.scan(MARKS, "a".into(), "c".into(), ALL).await.unwrap()), "b");
+    let backward = || drop(store.scan_back(MARKS, "a".into(), "c".into(), ALL));
+    assert!(catch_unwind(AssertUnwindSafe(backward)).is_err(), "RocksDB would leave the row out");
 }
 
 async fn a_scan_ends_at_its_limits_with_at_least_one_row(store: &dyn Storage) {
