@@ -108,9 +108,9 @@ impl Log {
         for entry in entries {
             let index = entry.log_id.index();
             let bytes = entry::encode(&entry);
-            batch.put(keys::LOG, keys::entry(self.0.group, index), bytes.clone());
             shape_changed |= inner.shape.push(&entry.log_id);
-            inner.tail.push(index, bytes, number);
+            inner.tail.push(index, &bytes, number);
+            batch.put(keys::LOG, keys::entry(self.0.group, index), bytes);
         }
         if shape_changed {
             self.put_shape(&inner.shape, &mut batch);

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
@@ -96,9 +97,8 @@ impl Commit {
         }
     }
 
-    /// A record that was accepted, and what it is. `near`: pushed in this datacenter.
-    pub(crate) fn record(&mut self, log: LogNo, seq: u64, record: &Record, kind: Run, near: bool) {
-        let value = keys::record_value(record);
+    /// A record that was accepted, as [`keys::record_value`], and what it is. `near`: pushed in this datacenter.
+    pub(crate) fn record(&mut self, log: LogNo, seq: u64, value: Bytes, kind: Run, near: bool) {
         let gathering = &mut self.gathering;
         gathering.urgent |= near;
         gathering.far |= !near;

@@ -26,7 +26,7 @@ use crate::follow_stream::silent;
 use crate::grpc::Doors;
 use crate::handle::{Handle, Input};
 use crate::worker::{Worker, load};
-use crate::{cold, convert};
+use crate::{cold, convert, keys};
 
 /// Records of one message, in bytes; a single larger record goes alone.
 const FRAME: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
@@ -115,7 +115,7 @@ impl Worker {
                 if log.lane == Lane::LARGE {
                     self.await_payload(me, no, seq, record, kind);
                 } else {
-                    self.commit.record(no, seq, &record, kind, false);
+                    self.commit.record(no, seq, keys::record_value(&record), kind, false);
                 }
             }
         }

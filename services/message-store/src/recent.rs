@@ -4,9 +4,12 @@ use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
+use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
 use trunkline_types::TopicId;
 use trunkline_wire::internal::Record;
+
+use crate::keys;
 
 /// What a record costs beside its body.
 const RECORD_BYTES: usize = 96;
@@ -54,8 +57,13 @@ impl RecentRecords {
         self.slices.front().map(|slice| slice.since)
     }
 
-    /// Adds the record that follows the last one of this log.
-    pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: Record, now: Duration) {
+    /// Adds the record that follows the last one of this log. Returns it as it goes to disk.
+    ///
+    /// What is kept is a part of that value. `record` itself is a part of the buffer in which it came, and would keep all of
+    /// that in memory, uncounted.
+    pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: &Record, now: Duration) -> Bytes {
+        let value = keys::record_value(record);
+        let record = keys::record(value.clone()).expect("it has just been encoded");
         let bytes = record.body.len() + RECORD_BYTES;
         let shelf = self.shelves.entry(log).or_default();
         if shelf.base + shelf.records.len() as u64 != seq {
@@ -73,6 +81,7 @@ impl RecentRecords {
             }
             _ => self.slices.push_back(Slice { log, end: seq + 1, bytes, since: now }),
         }
+        value
     }
 
     pub(crate) fn get(&self, log: LogNo, seq: u64) -> Option<&Record> {
@@ -125,11 +134,22 @@ mod tests {
     }
 
     #[test]
+    fn a_record_does_not_keep_the_buffer_in_which_it_came() {
+        let buffer = Bytes::from(vec![7; 64 << 10]);
+        let came = Record { producer_id: buffer.slice(..16), body: buffer.slice(16..100), ..record(0) };
+        let mut recent = RecentRecords::new(1 << 20);
+        let value = recent.push(LogNo(1), 1, &came, Duration::ZERO);
+        assert_eq!((recent.get(LogNo(1), 1), keys::record(value).as_ref()), (Some(&came), Some(&came)));
+        drop(came);
+        assert!(buffer.is_unique());
+    }
+
+    #[test]
     fn the_oldest_go_first_and_nothing_goes_before_it_is_on_disk() {
         let mut recent = RecentRecords::new(3 * (100 << 10));
         for seq in 1..=4 {
-            recent.push(LogNo(1), seq, record(100 << 10), Duration::from_secs(seq));
-            recent.push(LogNo(2), seq + 10, record(10), Duration::from_secs(seq));
+            recent.push(LogNo(1), seq, &record(100 << 10), Duration::from_secs(seq));
+            recent.push(LogNo(2), seq + 10, &record(10), Duration::from_secs(seq));
         }
         assert_eq!(recent.evict(|_| 1), []);
         assert_eq!(recent.since(), Some(Duration::from_secs(1)));
@@ -141,7 +161,7 @@ mod tests {
         assert_eq!(recent.get(LogNo(2), 14).map(|record| record.body.len()), Some(10));
         recent.drop_from(LogNo(2), 14);
         assert!(recent.get(LogNo(2), 14).is_none());
-        recent.push(LogNo(3), 1, record(4 * (100 << 10)), Duration::from_secs(9));
+        recent.push(LogNo(3), 1, &record(4 * (100 << 10)), Duration::from_secs(9));
         recent.evict(|_| 99);
         assert!(
             (recent.shelves.is_empty(), recent.bytes()) == (true, 0),

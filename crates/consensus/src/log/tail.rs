@@ -30,7 +30,9 @@ impl Tail {
     }
 
     /// Adds an entry that write number `write` brings to disk. One that does not follow begins anew.
-    pub(crate) fn push(&mut self, index: u64, entry: Bytes, write: u64) {
+    ///
+    /// It is copied: a follower's entries are small parts of the buffers in which they came, and would keep those in memory.
+    pub(crate) fn push(&mut self, index: u64, entry: &[u8], write: u64) {
         if index != self.next() {
             self.truncate(index);
             if index != self.next() {
@@ -38,7 +40,7 @@ impl Tail {
             }
         }
         self.bytes += entry.len();
-        self.entries.push_back((entry, write));
+        self.entries.push_back((Bytes::copy_from_slice(entry), write));
     }
 
     /// Entry `index`, if it is here.
@@ -93,7 +95,7 @@ mod tests {
     fn tail(indexes: std::ops::Range<u64>) -> Tail {
         let mut tail = Tail::new(indexes.start, 30);
         for index in indexes {
-            tail.push(index, Bytes::from_static(&[0; 10]), index);
+            tail.push(index, &[0; 10], index);
         }
         tail
     }
@@ -114,7 +116,7 @@ mod tests {
         let mut tail = tail(5..15);
         tail.truncate(7);
         for index in 7..15 {
-            tail.push(index, Bytes::from_static(&[1; 10]), 20);
+            tail.push(index, &[1; 10], 20);
         }
         tail.written(14);
         assert_eq!((tail.first(), tail.get(7).map(|entry| entry[0])), (7, Some(1)));
@@ -129,7 +131,7 @@ mod tests {
         assert_eq!((tail.first(), tail.get(7).is_some()), (7, true));
         tail.truncate(3);
         assert_eq!((tail.first(), tail.next(), tail.bytes), (3, 3, 0));
-        tail.push(20, Bytes::from_static(b"x"), 1);
+        tail.push(20, b"x", 1);
         assert_eq!((tail.first(), tail.next(), tail.bytes), (20, 21, 1));
         tail.purge(30);
         assert_eq!((tail.first(), tail.next()), (31, 31));

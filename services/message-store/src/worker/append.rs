@@ -157,8 +157,8 @@ impl Worker {
         let kind = convert::kind(&record)?;
         self.admit(kind.topic, kind.produced)?;
         let (log, seq) = match append.upload {
-            0 => self.append_small(record, kind),
-            upload => self.append_large(record, kind, upload)?,
+            0 => self.append_small(&record, kind),
+            upload => self.append_large(&record, kind, upload)?,
         };
         let duplicate =
             kind.produced.is_some_and(|of| self.catalog.producers_mut().appended(kind.topic, &of));
@@ -178,7 +178,7 @@ impl Worker {
         Ok(())
     }
 
-    fn append_small(&mut self, record: Record, kind: Run) -> (LogNo, u64) {
+    fn append_small(&mut self, record: &Record, kind: Run) -> (LogNo, u64) {
         let (now, bucket) = (self.now(), kind.topic.bucket());
         let log = self.current_log(bucket, now);
         let seq = self.catalog.log(log).accepted();
@@ -190,8 +190,8 @@ impl Worker {
         (log, seq)
     }
 
-    fn append_large(&mut self, record: Record, kind: Run, upload: u64) -> Result<(LogNo, u64), Status> {
-        let kept = self.uploaded(upload, &record)?;
+    fn append_large(&mut self, record: &Record, kind: Run, upload: u64) -> Result<(LogNo, u64), Status> {
+        let kept = self.uploaded(upload, record)?;
         let log = self.current_large_log(kind.topic.bucket());
         let seq = self.catalog.log(log).accepted();
         self.catalog.accept(log, seq, &[kind]);
@@ -239,11 +239,10 @@ impl Worker {
     }
 
     /// Takes an accepted record into memory and into the next write.
-    pub(super) fn store(&mut self, log: LogNo, seq: u64, record: Record, kind: Run) {
+    pub(super) fn store(&mut self, log: LogNo, seq: u64, record: &Record, kind: Run) {
         let name = self.catalog.log(log).name;
-        self.commit.record(log, seq, &record, kind, self.layout.is_near(name.node));
-        let now = self.now();
-        self.recent.push(log, seq, record, now);
+        let value = self.recent.push(log, seq, record, self.now());
+        self.commit.record(log, seq, value, kind, self.layout.is_near(name.node));
         self.grown.insert(log);
     }
 

@@ -288,7 +288,7 @@ impl Worker {
                     if name.lane == Lane::LARGE {
                         self.await_payload(node, log, seq, record, kind);
                     } else {
-                        self.store(log, seq, record, kind);
+                        self.store(log, seq, &record, kind);
                     }
                 }
                 self.delivered(node, log, new.is_empty());

@@ -159,7 +159,7 @@ impl Worker {
     }
 
     /// A record whose payload is on disk here: written with what ties the two together.
-    pub(super) fn store_large(&mut self, log: LogNo, seq: u64, record: Record, kind: Run, kept: Kept) {
+    pub(super) fn store_large(&mut self, log: LogNo, seq: u64, record: &Record, kind: Run, kept: Kept) {
         self.commit.payload(log, seq, &kept);
         self.store(log, seq, record, kind);
         let have = Arc::new(watch::Sender::new(kept.what.count()));
@@ -273,7 +273,7 @@ impl Worker {
             if let Some(under_way) = self.large.under_way.get(&(log, seq)) {
                 let kept = under_way.kept.clone();
                 self.metrics.payloads_followed.inc();
-                self.store_large(log, seq, taken.record, taken.kind, kept);
+                self.store_large(log, seq, &taken.record, taken.kind, kept);
             }
         }
         self.ask_for_passed_over();
