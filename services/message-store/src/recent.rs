@@ -11,8 +11,8 @@ use trunkline_wire::internal::Record;
 
 use crate::keys;
 
-/// What a record costs beside its body.
-const RECORD_BYTES: usize = 96;
+/// What a record costs beside its encoded bytes: its place on a shelf, a slice at worst, and the count of who shares the bytes.
+const RECORD_BYTES: usize = size_of::<Record>() + size_of::<Slice>() + 32;
 /// Consecutive records of a log leave memory together, up to so many bytes.
 const SLICE_BYTES_MAX: usize = 256 << 10;
 
@@ -64,7 +64,7 @@ impl RecentRecords {
     pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: &Record, now: Duration) -> Bytes {
         let value = keys::record_value(record);
         let record = keys::record(value.clone()).expect("it has just been encoded");
-        let bytes = record.body.len() + RECORD_BYTES;
+        let bytes = value.len() + RECORD_BYTES;
         let shelf = self.shelves.entry(log).or_default();
         if shelf.base + shelf.records.len() as u64 != seq {
             shelf.records.clear();
