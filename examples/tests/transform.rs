@@ -12,9 +12,9 @@ const MESSAGES: u64 = 3_000;
 const KILLS: u64 = 6;
 const WAIT: Duration = Duration::from_millis(100);
 
-fn start(dev: &Dev) -> Child {
+fn start(dev: &Dev, from: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_transform"))
-        .args(["sentences", "headlines"])
+        .args([from, "headlines"])
         .env("TRUNKLINE_ENDPOINTS", dev.endpoints())
         .stdout(Stdio::null())
         .spawn()
@@ -55,17 +55,35 @@ async fn whenever_it_is_killed_each_message_makes_one_in_the_same_order() {
     push(&client).await;
     let mut killed_at = Vec::new();
     for kill in 1..=KILLS {
-        let mut child = start(&dev);
+        let mut child = start(&dev, "sentences");
         killed_at.push(headlines(&client, kill * MESSAGES / (KILLS + 2)).await.len() as u64);
         child.kill().expect("killed");
         child.wait().expect("it has ended");
     }
     assert!(killed_at.iter().any(|made| *made < MESSAGES), "it was never killed at work: {killed_at:?}");
-    let mut child = start(&dev);
+    let mut child = start(&dev, "sentences");
     let made = headlines(&client, MESSAGES).await;
     let expected: Vec<String> = (1..=MESSAGES).map(|n| format!("IT IS {n}")).collect();
     assert_eq!(made, expected);
     child.kill().expect("killed");
     child.wait().expect("it has ended");
+    dev.stop().await;
+}
+
+#[tokio::test]
+async fn large_messages_of_two_topics_are_made_whole_and_not_taken_for_each_other() {
+    const BYTES: usize = 2 << 20;
+    let mut dev = Dev::start("none").await;
+    let client = rust_client(dev.clients(), Options::default());
+    for (id, from) in [(1, "a"), (2, "b")] {
+        let message = Message { payload: from.repeat(BYTES).into(), ..Message::default() };
+        client.push_one(from, message, AckLevel::Ordered).await.expect("pushed");
+        let mut child = start(&dev, from);
+        headlines(&client, id).await;
+        child.kill().expect("killed");
+        child.wait().expect("it has ended");
+        let made = client.fetch("headlines", id).all().await.expect("it is a large one");
+        assert!(made == from.to_uppercase().repeat(BYTES));
+    }
     dev.stop().await;
 }

@@ -44,7 +44,9 @@ async fn each_message_is_worked_on_in_the_order_of_its_key_and_what_fails_is_set
     let mut pools = [start(&dev), start(&dev)];
     push(&client, "impossible\n".to_owned(), "nobody".to_owned()).await;
     for number in 0..MESSAGES {
-        push(&client, format!("{number}\n"), format!("key-{}", number % KEYS)).await;
+        // One is too large to come with its delivery.
+        let rest = ".".repeat(if number == MESSAGES / 2 { 2 << 20 } else { 0 });
+        push(&client, format!("{number}\n{rest}"), format!("key-{}", number % KEYS)).await;
     }
     let done = dev.directory().join("done");
     let lines = eventually(Duration::from_secs(60), "all work to be done", async || {

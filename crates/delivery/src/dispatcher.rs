@@ -254,7 +254,7 @@ impl<M: Payload> Dispatcher<M> {
         if self.ended {
             return;
         }
-        self.releasing |= self.moves && self.outstanding.is_empty();
+        self.releasing |= self.moves && self.outstanding.is_empty() && !self.outstanding.has_delayed();
         // What others' tokens have acknowledged needs no reading.
         self.shelf.advance(self.ledger.first_missing(self.shelf.next()));
         let missing = self.serve(now_ms, effects);

@@ -33,6 +33,8 @@ pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
 /// What a client may call a seek.
 pub const SEEK_ID_BYTES_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 1_000;
+/// What a Pop may echo: all that the response before it can hold.
+pub const ECHOED_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 pub const PRODUCER_ID_BYTES: usize = 16;
 /// The last sequence of a producer.
 pub const PRODUCER_SEQUENCE_MAX: u64 = (1 << 63) - 1;

@@ -8,15 +8,15 @@
 //! cargo run --release --bin transform -- sentences headlines
 //! ```
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use trunkline_client::api::{AckLevel, AckMode, Earliest, Message, Start, SubscriptionOptions, start};
 use trunkline_client::{ConsumeOptions, Event, StreamOptions};
-use trunkline_examples::client;
+use trunkline_examples::{client, whole};
 
-/// Of this program, chosen once. Another one that pushes to the same topic has its own.
-const PRODUCER: &[u8; 16] = b"upper-case maker";
+/// The first half of its producer id, chosen once. Another program that pushes to the same topic has its own.
+const PROGRAM: [u8; 8] = *b"capitals";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
@@ -31,6 +31,9 @@ async fn main() -> anyhow::Result<()> {
         ..SubscriptionOptions::default()
     };
     client.subscribe(&from, &name, options).await?;
+    // Each topic counts its messages from 1, also a new one of the same name: so each has a producer of its own.
+    let topic = client.topic(&from).await?.topic.context("the server has not said which topic")?;
+    let producer = [PROGRAM, topic.topic_id.to_be_bytes()].concat();
     let mut sources = client.consume(&from, &name, ConsumeOptions::default());
     // What was ordered stays before what is pushed later, also where that goes to another datacenter.
     let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
@@ -41,9 +44,9 @@ async fn main() -> anyhow::Result<()> {
             event = sources.next() => match event {
                 Some(Ok(Event::Message(source))) => {
                     let message = Message {
-                        producer_id: PRODUCER.as_slice().into(),
+                        producer_id: producer.clone().into(),
                         producer_sequence: source.id(),
-                        ..transform(source.message())
+                        ..transform(&whole(&client, &from, &source).await?)
                     };
                     let pending = made.send(message).await?;
                     under_way.push_back(async { (source, pending.outcome().await) });

@@ -1,7 +1,8 @@
 //! Runs a command for each message of a topic, several at a time. The payload is its input, the key is in `KEY`.
 //!
-//! Messages with the same key are worked on one after the other, also by several pools on several machines. What fails
-//! is tried again a second later, then two; after three attempts it goes to the topic `TOPIC-failed`, with the reason.
+//! Messages with the same key are worked on one after the other, also by several pools on several machines (but when
+//! a pop server stops, what is being worked on may go to another worker as well). What fails is tried again a second later,
+//! then two; after three attempts it goes to the topic `TOPIC-failed`, with the reason.
 //!
 //! ```text
 //! trunkline push photos holiday.jpg --key alice
@@ -17,8 +18,8 @@ use tokio::task::JoinSet;
 use trunkline_client::api::{
     AckMode, DeadLetter, Earliest, Message, Retry, Start, SubscriptionOptions, start,
 };
-use trunkline_client::{ConsumeOptions, Consumer, Event};
-use trunkline_examples::client;
+use trunkline_client::{Client, ConsumeOptions, Event};
+use trunkline_examples::{client, whole};
 
 /// Pools with the same name share the work.
 const NAME: &str = "worker-pool";
@@ -35,11 +36,9 @@ async fn main() -> anyhow::Result<()> {
     }
     let client = client()?;
     client.subscribe(&topic, NAME, options(&topic)).await?;
-    // Each worker has one message at a time. So nobody has the next one of a key before the one before it is done.
-    let one = ConsumeOptions { messages_max: 1, ..ConsumeOptions::default() };
     let mut pool = JoinSet::new();
     for _ in 0_usize..workers {
-        pool.spawn(work(client.consume(&topic, NAME, one), command.clone()));
+        pool.spawn(work(client.clone(), topic.clone(), command.clone()));
     }
     while let Some(ended) = pool.join_next().await {
         ended??;
@@ -58,7 +57,10 @@ fn options(topic: &str) -> SubscriptionOptions {
     }
 }
 
-async fn work(mut messages: Consumer, command: Vec<String>) -> anyhow::Result<()> {
+async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Result<()> {
+    // One message at a time. So nobody has the next one of a key before the one before it is done.
+    let one = ConsumeOptions { messages_max: 1, ..ConsumeOptions::default() };
+    let mut messages = client.consume(&topic, NAME, one);
     while let Some(event) = messages.next().await {
         let delivery = match event? {
             Event::Message(delivery) => delivery,
@@ -67,10 +69,16 @@ async fn work(mut messages: Consumer, command: Vec<String>) -> anyhow::Result<()
                 continue;
             }
         };
-        match run(command.clone(), delivery.message().clone()).await {
-            Ok(()) => delivery.ack().await?,
+        let id = delivery.id();
+        let outcome = async { run(command.clone(), whole(&client, &topic, &delivery).await?).await };
+        match outcome.await {
+            Ok(()) => {
+                if let Err(why) = delivery.ack().await {
+                    eprintln!("message {id} is done, but may be worked on again: {}", why.message());
+                }
+            }
             Err(why) => {
-                eprintln!("message {}, attempt {}: {why:#}", delivery.id(), delivery.attempt());
+                eprintln!("message {id}, attempt {}: {why:#}", delivery.attempt());
                 delivery.nack();
             }
         }

@@ -65,7 +65,7 @@ impl DeadLetters {
     pub(crate) async fn push(&self, letter: &Letter, deadline: Instant) -> Result<(), Status> {
         let topic = match self.topics.resolve(&letter.to, deadline).await? {
             Some(topic) => topic,
-            None => self.topics.create(&letter.to, deadline).await?.0,
+            None => self.topics.wanted(&letter.to, deadline).await?.0,
         };
         let mut outcome = self.push_to(letter, topic, true, deadline).await;
         let is_limit =

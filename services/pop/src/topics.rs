@@ -125,11 +125,7 @@ impl Topics {
     }
 
     /// Creates it with the defaults, or finds it. True if it is new.
-    pub(crate) async fn create(
-        &self,
-        name: &TopicName,
-        deadline: Instant,
-    ) -> Result<(TopicId, bool), Status> {
+    async fn create(&self, name: &TopicName, deadline: Instant) -> Result<(TopicId, bool), Status> {
         let request = OrderCreateTopicRequest {
             envelope: Some(self.nearest.host().envelope()),
             name: name.as_str().to_owned(),

@@ -12,8 +12,8 @@ use trunkline_delivery::dispatcher::{Client, Share, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MARGIN, DEADLINE_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, POP_BYTES_MAX,
-    POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
+    DEADLINE_MARGIN, DEADLINE_MAX, ECHOED_TOKENS_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX,
+    POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
@@ -46,7 +46,7 @@ pub(crate) fn deadline(context: &CallContext) -> Instant {
 pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName), Status> {
     let names = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("client_id", request.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
-    at_most("previous", request.previous.len(), TOKENS_MAX, "tokens")?;
+    at_most("previous", request.previous.len(), ECHOED_TOKENS_MAX, "tokens")?;
     at_most("max_messages", request.max_messages as usize, POP_MESSAGES_MAX, "messages")?;
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), POP_BYTES_MAX, "bytes")?;
     wait(request.wait)?;
@@ -315,8 +315,8 @@ mod tests {
             (|pop| pop.consumer.push('/'), "consumer contains '/', allowed are A-Z a-z 0-9 . _ -"),
             (|pop| pop.client_id = "x".repeat(256), "client_id is 256, at most 255 bytes are allowed"),
             (
-                |pop| pop.previous = vec![Default::default(); 1_001],
-                "previous is 1001, at most 1000 tokens are allowed",
+                |pop| pop.previous = vec![Default::default(); 2_001],
+                "previous is 2001, at most 2000 tokens are allowed",
             ),
             (|pop| pop.max_messages = 1_001, "max_messages is 1001, at most 1000 messages are allowed"),
             (|pop| pop.max_bytes = 1 << 23, "max_bytes is 8388608, at most 4194304 bytes are allowed"),

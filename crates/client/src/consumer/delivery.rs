@@ -39,6 +39,7 @@ impl Delivery {
         self.received.message_id
     }
 
+    /// Without its payload where [`Delivery::received`] says that it is `large`: [`Client::fetch`](crate::Client::fetch) gets that.
     pub fn message(&self) -> &Message {
         static NOTHING: std::sync::LazyLock<Message> = std::sync::LazyLock::new(Message::default);
         self.received.message.as_ref().unwrap_or(&NOTHING)

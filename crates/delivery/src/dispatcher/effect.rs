@@ -30,7 +30,7 @@ pub struct Pop {
     pub wait_until_ms: u64,
     /// An answer must be given until here; not before `wait_until_ms`.
     pub deadline_ms: u64,
-    /// Dispatch is to move to its caller: once nobody has anything, nothing more is handed out.
+    /// Dispatch is to move to its caller: once nobody has anything and nothing waits for its delay, nothing more is handed out.
     pub releases: bool,
 }
 

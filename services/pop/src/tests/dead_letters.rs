@@ -215,3 +215,20 @@ async fn a_dead_letter_topic_is_another_topic_and_has_no_meaning_in_immediate() 
     let refused = world.subscribe_with("nyc", "t", "c", once).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
 }
+
+#[tokio::test(start_paused = true)]
+async fn without_auto_creation_a_letter_waits_until_its_deleted_topic_is_there_again() {
+    let world = World::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
+    world.push("t", 1);
+    world.push("dead", 0);
+    world.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    world.delete("dead");
+    fail_twice(&world, "nyc").await;
+    let position_after_a_pop = async || {
+        assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap()), []);
+        world.describe("nyc").await.unwrap().0.position
+    };
+    assert_eq!(position_after_a_pop().await, 0);
+    world.push("dead", 0);
+    assert_eq!((position_after_a_pop().await, world.bodies("dead").len()), (1, 1));
+}

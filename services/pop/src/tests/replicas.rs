@@ -49,6 +49,22 @@ async fn readers_and_subscribers_are_told_of_a_message_that_is_declared_lost_and
 }
 
 #[tokio::test(start_paused = true)]
+async fn all_tokens_of_a_full_response_with_an_expired_range_can_be_echoed() {
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push("t", 1_003);
+    world.trim("t", 3);
+    let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "a".to_owned());
+    let mut pop = v1::PopRequest { topic, consumer, client_id, max_messages: 1_000, ..Default::default() };
+    let full = world.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
+    pop.previous = tokens(&full.deliveries);
+    pop.previous.extend(full.expired.into_iter().map(|range| range.token));
+    assert_eq!(pop.previous.len(), 1_001);
+    let rest = world.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
+    assert_eq!((ids(&rest.deliveries), rest.expired), (vec![1_003], vec![]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_local_stores_messages_come_from_another_datacenter() {
     let world = World::new().await;
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();

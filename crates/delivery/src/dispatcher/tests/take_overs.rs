@@ -75,26 +75,28 @@ fn a_token_of_a_later_dispatcher_makes_it_ask_whether_it_still_has_the_subscript
     assert_eq!(bench.outcome(late), Some(Err(PopRefusal::Elsewhere)));
 }
 
+/// A Pop that wants dispatch to move to its caller.
+fn pop_from_afar(bench: &mut Bench, number: u64, echoed: &[DeliveryToken]) {
+    bench.step(Event::Pop(Pop {
+        number,
+        client: named("far"),
+        echoed: echoed.iter().map(|&token| token.into()).collect(),
+        share: None,
+        round: 0,
+        messages_max: 1,
+        bytes_max: 1,
+        wait_until_ms: bench.now_ms,
+        deadline_ms: bench.now_ms + 900,
+        releases: true,
+    }));
+}
+
 #[test]
 fn a_release_counts_what_is_echoed_commits_it_and_sends_the_caller_on() {
     let mut bench = Bench::new(1, &[], 4);
     let given = tokens(&bench.pop(named("far"), &[], 2));
     let near = tokens(&bench.pop(named("near"), &[], 1));
-    let moves = |bench: &mut Bench, number: u64, echoed: &[DeliveryToken]| {
-        bench.step(Event::Pop(Pop {
-            number,
-            client: named("far"),
-            echoed: echoed.iter().map(|&token| token.into()).collect(),
-            share: None,
-            round: 0,
-            messages_max: 1,
-            bytes_max: 1,
-            wait_until_ms: bench.now_ms,
-            deadline_ms: bench.now_ms + 900,
-            releases: true,
-        }));
-    };
-    moves(&mut bench, 77, &given);
+    pop_from_afar(&mut bench, 77, &given);
     let last = tokens(&bench.outcome(77).unwrap().unwrap());
     assert_eq!(
         last[0].id, 4,
@@ -103,11 +105,26 @@ fn a_release_counts_what_is_echoed_commits_it_and_sends_the_caller_on() {
     let ack = bench.ack(&near);
     assert_eq!((bench.commit(), bench.acked(ack)), (vec![1..4], Some(Ok(()))));
     let local = bench.begin(named("near"), &[], 9, 5_000);
-    moves(&mut bench, 78, &last);
+    pop_from_afar(&mut bench, 78, &last);
     assert_eq!(bench.outcome(78), None);
     assert_eq!(bench.commit(), [4..5], "at once, without waiting for more");
     assert_eq!(bench.outcome(78), Some(Err(PopRefusal::Elsewhere)));
     assert_eq!(bench.outcome(local), Some(Err(PopRefusal::Elsewhere)));
+    assert!(bench.ended);
+}
+
+#[test]
+fn dispatch_does_not_move_during_a_delay_of_which_the_next_dispatcher_would_not_know() {
+    let mut bench = Bench::new(1, &[], 1);
+    let given = tokens(&bench.pop(named("far"), &[], 1));
+    bench.nack(&[(given[0], Some(5_000))]).unwrap();
+    pop_from_afar(&mut bench, 77, &[]);
+    assert_eq!(bench.outcome(77), Some(Ok(Vec::new())));
+    bench.advance(4_999);
+    bench.commit_all();
+    assert!(!bench.ended);
+    bench.advance(1);
+    bench.commit_all();
     assert!(bench.ended);
 }
 
