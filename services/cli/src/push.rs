@@ -52,11 +52,11 @@ pub struct Args {
     attributes: Vec<(String, String)>,
     /// Who pushes: of all messages with the same producer and sequence one gets an ID, however often and wherever they
     /// are pushed. A UUID, 32 hexadecimal digits, or a name of at most 16 bytes [default: drawn at random]
-    #[arg(long, value_name = "ID", value_parser = producer)]
+    #[arg(long, value_name = "ID", requires = "sequence", value_parser = producer)]
     producer: Option<ProducerId>,
     /// The message's sequence, from 1; with --lines, that of the first line
-    #[arg(long, value_name = "N", requires = "producer", default_value_t = 1, hide_default_value = true, value_parser = clap::value_parser!(u64).range(1..))]
-    sequence: u64,
+    #[arg(long, value_name = "N", requires = "producer", value_parser = clap::value_parser!(u64).range(1..))]
+    sequence: Option<u64>,
     #[command(flatten)]
     acks: Acks,
     #[command(flatten)]
@@ -123,8 +123,8 @@ impl Args {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
         let message =
             Message { payload: payload.into(), key: self.key.clone(), attributes, ..Message::default() };
-        let Some(producer) = self.producer else { return message };
-        let producer_sequence = self.sequence.saturating_add(number);
+        let Some((producer, first)) = self.producer.zip(self.sequence) else { return message };
+        let producer_sequence = first.saturating_add(number);
         Message { producer_id: producer.0.to_vec().into(), producer_sequence, ..message }
     }
 }

@@ -73,11 +73,11 @@ pub struct Changes {
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
     retry: Option<Retry>,
     /// Where messages go that nobody can process
-    #[arg(long, value_name = "TOPIC")]
+    #[arg(long, value_name = "TOPIC", requires = "attempts")]
     dead_letter: Option<String>,
     /// After so many deliveries
-    #[arg(long, value_name = "N", requires = "dead_letter", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    attempts: u32,
+    #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
+    attempts: Option<u32>,
 }
 
 impl Changes {
@@ -89,7 +89,10 @@ impl Changes {
             ack_deadline: ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?,
             ack_mode: ack_mode.into(),
             retry: self.retry,
-            dead_letter: self.dead_letter.map(|topic| DeadLetter { topic, attempts: self.attempts }),
+            dead_letter: self
+                .dead_letter
+                .zip(self.attempts)
+                .map(|(topic, attempts)| DeadLetter { topic, attempts }),
         })
     }
 }

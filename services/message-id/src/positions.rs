@@ -19,8 +19,10 @@ const GROUPS_AT_ONCE: usize = 16;
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// The IDs below are acknowledged by every subscription of each topic; empty where some group does not answer.
-pub(crate) async fn acknowledged(host: Host, topics: Vec<TopicId>) -> BTreeMap<TopicId, u64> {
-    let mut below: BTreeMap<TopicId, u64> = topics.iter().map(|&topic| (topic, u64::MAX)).collect();
+/// `at_most`: the topics, each with what holds where it has no subscription.
+pub(crate) async fn acknowledged(host: Host, at_most: Vec<(TopicId, u64)>) -> BTreeMap<TopicId, u64> {
+    let mut below = BTreeMap::from_iter(at_most);
+    let topics: Vec<TopicId> = below.keys().copied().collect();
     let groups = (0..host.map().position_groups).map(GroupId::position);
     let asking = groups.map(|group| of_group(&host, group, &topics));
     let mut answers = stream::iter(asking).buffer_unordered(GROUPS_AT_ONCE);

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Moments are as far apart, at least, as this fraction of the time that a topic keeps messages ...
+/// Where no silence lies between, moments are as far apart, at least, as this fraction of the time that a topic keeps messages ...
 const OF_THE_AGE: u64 = 64;
 /// ... and where there are many, as this fraction of the time that has passed since. So what is kept too long is a
 /// sixteenth of its age at most.
@@ -47,10 +47,14 @@ pub struct Ages {
 }
 
 impl Ages {
-    /// The IDs below `id` were given at or before `at_ms`; the topic keeps messages for `kept_ms`.
-    pub(super) fn note(&mut self, at_ms: u64, id: u64, kept_ms: u64) {
+    /// The IDs below `id` were given at or before `at_ms`, and `id` is at `now_ms`; the topic keeps messages for `kept_ms`.
+    pub(super) fn note(&mut self, at_ms: u64, id: u64, now_ms: u64, kept_ms: u64) {
         let apart = kept_ms / OF_THE_AGE;
-        let is_due = |(last, _): &(u64, u64)| at_ms >= last.saturating_add(apart) && at_ms > *last;
+        // Else what came before a long silence would be as young as what comes after it.
+        let silence_follows = now_ms >= at_ms.saturating_add(apart);
+        let is_due = |(last, _): &(u64, u64)| {
+            at_ms > *last && (silence_follows || at_ms >= last.saturating_add(apart))
+        };
         if id <= 1 || !self.moments.back().is_none_or(is_due) {
             return;
         }
@@ -109,7 +113,7 @@ mod tests {
     fn what_was_given_by_a_moment_is_known_from_the_moment_before() {
         let mut ages = Ages::default();
         for (at, id) in [(0, 1), (1_000, 5), (1_001, 6), (1_100, 9), (2_000, 20)] {
-            ages.note(at, id, 64 * 100);
+            ages.note(at, id, at + 1, 64 * 100);
         }
         for (by, below) in [(0, 1), (999, 1), (1_000, 5), (1_099, 5), (1_100, 9), (9_999, 20)] {
             assert_eq!(ages.given_by(by), below, "by {by}");
@@ -124,7 +128,7 @@ mod tests {
         let (age, day) = (60_000, 24 * 3_600_000);
         // One ID in each second, for three weeks.
         for second in 1..=21 * 24 * 3_600 {
-            ages.note(second * 1_000, second, age);
+            ages.note(second * 1_000, second, (second + 1) * 1_000, age);
         }
         let now = 21 * day;
         for old in [age, 10 * age, 100 * age, 900 * age] {
@@ -145,7 +149,7 @@ mod tests {
             let mut ages = Ages::default();
             let (mut now, mut next, mut given) = (0, 1, Vec::new());
             for (elapsed, count, kept) in steps {
-                ages.note(now, next, kept);
+                ages.note(now, next, now + elapsed, kept);
                 now += elapsed;
                 given.extend((next..next + count).map(|id| (id, now)));
                 next += count;
@@ -154,6 +158,23 @@ mod tests {
             let below = ages.given_by(by);
             for (id, at) in given {
                 prop_assert!(id >= below || at <= by, "{id} was given at {at}, not by {by}");
+            }
+        }
+
+        /// However bursts and silences take turns, in a topic whose moments are 100 ms apart.
+        #[test]
+        fn nothing_is_taken_for_much_younger_than_it_is(
+            gaps in prop::collection::vec(prop_oneof![1u64..30, 30u64..2_000], 1..200),
+        ) {
+            let mut ages = Ages::default();
+            let (mut now, mut given) = (0, Vec::new());
+            for (id, gap) in (1..).zip(gaps) {
+                ages.note(now, id + 1, now + gap, 64 * 100);
+                given.push((id, now));
+                now += gap;
+            }
+            for (id, at) in given.into_iter().filter(|(_, at)| at + 200 <= now) {
+                prop_assert!(id < ages.given_by(at + 200), "{id} was given at {at}");
             }
         }
     }

@@ -173,7 +173,7 @@ impl Topics {
         let topic = self.by_id.get_mut(&id)?;
         let first = topic.next_id;
         if order_time_ms > topic.last_ms {
-            topic.ages.note(topic.last_ms, first, topic.retention.age_ms);
+            topic.ages.note(topic.last_ms, first, order_time_ms, topic.retention.age_ms);
             topic.last_ms = order_time_ms;
         }
         topic.next_id += count;

@@ -25,9 +25,8 @@ async fn a_push_with_a_producer_says_when_it_is_a_duplicate() {
     assert_eq!(out, "pushed to again as message 7, where it was already: a duplicate\nreceipt r6\n");
     let pushed = world.state.lock().expect("not poisoned").pushed[0].clone();
     assert_eq!((&pushed.producer_id[..9], pushed.producer_sequence), (&b"billing-1"[..], 7));
-    let (_, out, _) = world.run("push again hello --producer billing-1 --json").await;
+    let (_, out, _) = world.run("push again hello --producer billing-1 --sequence 7 --json").await;
     assert_eq!(out, "{\"topic\":\"again\",\"receipt\":\"r6\",\"message_id\":7,\"duplicate\":true}\n");
-    assert_eq!(world.state.lock().expect("not poisoned").pushed[1].producer_sequence, 1);
 }
 
 #[tokio::test]

@@ -51,16 +51,18 @@ impl Leader {
 
     /// Topics of which something is beyond its age or bytes, and may still be waited for: what all subscriptions have
     /// acknowledged is to be asked. The next ones, where there are many.
-    pub fn waited_for(&mut self, state: &State, order_time_ms: u64) -> Vec<TopicId> {
+    ///
+    /// Each with its next ID. No answer holds from there on: somebody may subscribe before that is given.
+    pub fn waited_for(&mut self, state: &State, order_time_ms: u64) -> Vec<(TopicId, u64)> {
         let waits = |topic: &&Topic| {
             let beyond = topic.older_than(topic.retention.age_ms, order_time_ms).max(self.beyond(topic));
             topic.retention.until_acknowledged_ms > 0 && beyond > topic.trimmed
         };
         let (topics, asked) = (state.topics(), self.trims.asked);
         let in_turn = topics.from(TopicId(asked.0 + 1)).chain(topics.iter().take_while(|t| t.id <= asked));
-        let next: Vec<TopicId> =
-            in_turn.filter(waits).take(POSITIONS_ASKED_MAX).map(|topic| topic.id).collect();
-        self.trims.asked = next.last().copied().unwrap_or_default();
+        let next: Vec<_> =
+            in_turn.filter(waits).take(POSITIONS_ASKED_MAX).map(|topic| (topic.id, topic.next_id)).collect();
+        self.trims.asked = next.last().map(|(topic, _)| *topic).unwrap_or_default();
         next
     }
 

@@ -126,6 +126,16 @@ fn what_was_counted_under_other_limits_says_nothing_of_these() {
 }
 
 #[test]
+fn a_burst_is_not_kept_longer_for_a_push_that_comes_much_later() {
+    let (mut group, topic) = group_keeping(Retention { age_ms: 24 * HOUR, ..Retention::default() }, 0);
+    for order_time_ms in [START, START + 1_000, START + 2_000, START + 23 * HOUR] {
+        give(&mut group, order_time_ms);
+    }
+    STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 41, 1));
+    assert_eq!(trimmed(&mut group, START + 25 * HOUR), Some(31));
+}
+
+#[test]
 fn what_got_its_id_while_order_time_was_held_is_as_old_as_the_time_that_it_goes_on_with() {
     let (mut group, topic) = group_keeping(Retention { age_ms: 5 * HOUR, ..Retention::default() }, 3);
     give(&mut group, HELD);
@@ -151,7 +161,9 @@ fn where_many_topics_wait_for_acknowledgements_they_are_asked_about_in_turn() {
         group.create_keeping(&format!("kept-{counter}"), kept);
         give_to(&mut group, counter, START);
     }
-    let asked = |group: &mut Group| group.leader.waited_for(&group.state, START + 2 * HOUR);
+    let asked = |group: &mut Group| -> Vec<TopicId> {
+        group.leader.waited_for(&group.state, START + 2 * HOUR).into_iter().map(|(topic, _)| topic).collect()
+    };
     let (one, two) = (asked(&mut group), asked(&mut group));
     assert_eq!((one.len(), one[0]), (POSITIONS_ASKED_MAX, first));
     assert_eq!((two.len(), two[9].counter(), two[10]), (POSITIONS_ASKED_MAX, last, first));
@@ -169,10 +181,10 @@ fn what_is_not_acknowledged_is_kept_until_its_bound() {
     STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 91, 1));
     let now = START + 8 * HOUR;
     assert_eq!(trimmed(&mut group, now), Some(31), "what has been acknowledged is not known");
-    assert_eq!(group.leader.waited_for(&group.state, now), [topic]);
+    assert_eq!(group.leader.waited_for(&group.state, now), [(topic, 91)], "no answer holds of later IDs");
     group.leader.acknowledged([(topic, 45)].into());
     assert_eq!(trimmed(&mut group, now), Some(45));
-    group.leader.acknowledged([(topic, u64::MAX)].into());
+    group.leader.acknowledged([(topic, 91)].into());
     assert_eq!(trimmed(&mut group, now), Some(81), "there is no subscription");
     assert_eq!(group.leader.waited_for(&group.state, now), []);
     group.leader.acknowledged([(topic, 200)].into());
