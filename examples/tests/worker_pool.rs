@@ -34,7 +34,8 @@ fn start(dev: &Dev) -> Child {
 
 async fn push(client: &Client, text: String, key: String) {
     let message = Message { payload: text.into(), key, ..Message::default() };
-    client.push_one("jobs", message, AckLevel::Local).await.expect("pushed");
+    // At LOCAL a small one may overtake a large one.
+    client.push_one("jobs", message, AckLevel::Ordered).await.expect("pushed");
 }
 
 #[tokio::test]
