@@ -140,7 +140,8 @@ impl Client {
         }
     }
 
-    /// Pushes one message, of whatever size.
+    /// Pushes one message, of whatever size. One above 1 MiB goes by a stream of its own: below ORDERED, and without a
+    /// producer id of the caller's, it keeps no place among the pushes before and after it.
     ///
     /// # Errors
     /// As [`Client::push`], and the message's own failure.
