@@ -46,9 +46,12 @@ impl Truth {
         while let Some(request) = requests.next().await? {
             let mut results = Vec::new();
             for append in request.records {
+                let topic = TopicId(append.record.as_ref().unwrap().topic_id);
                 let what = if self.with(|data| data.refuses_appends) {
                     let full = status::disk_full("no room");
                     appended::What::Refused(status::to_message(&full))
+                } else if self.with(|data| data.deleted.contains(&topic)) {
+                    appended::What::Refused(status::to_message(&status::not_found("the topic was deleted")))
                 } else if self.with(|data| data.has_all_producers)
                     && append.record.as_ref().is_some_and(|record| !record.producer_id.is_empty())
                 {
@@ -58,7 +61,7 @@ impl Truth {
                     let record = append.record.unwrap();
                     let produced = (record.producer_id.clone(), record.producer_sequence);
                     let message_id = self.with(|data| {
-                        let records = data.records.entry(TopicId(record.topic_id)).or_default();
+                        let records = data.records.entry(topic).or_default();
                         let is_same = |one: &Record| {
                             !produced.0.is_empty()
                                 && (&one.producer_id, one.producer_sequence) == (&produced.0, produced.1)
@@ -66,7 +69,6 @@ impl Truth {
                         if records.iter().any(is_same) {
                             return None;
                         }
-                        let topic = TopicId(record.topic_id);
                         records.push(record);
                         let id = records.len() as u64;
                         if let Some(upload) = append.upload.checked_sub(1) {
