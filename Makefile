@@ -1,139 +1,141 @@
-# RocksDB is compiled in one profile, and into one target directory outside the checkout: a fresh clone does not compile it again.
-# See docs/adr/0002-one-build-profile.md.
-export CARGO_TARGET_DIR ?= $(HOME)/.cache/trunkline/target
-# The simulator has flags of its own (tests/simulation/.cargo), so it has a directory of its own.
-SIMULATION_TARGET_DIR ?= $(HOME)/.cache/trunkline/simulation
-SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(SIMULATION_TARGET_DIR)
-# With PGO=1 every target builds and runs a binary that is optimized by a profile of its own work (deploy/build).
-BINARY := $(CARGO_TARGET_DIR)/$(if $(filter 1,$(PGO)),pgo,dist)/trunkline
-# Integration tests start the binary that was built here.
-export TRUNKLINE_BIN := $(BINARY)
-PREFIX ?= $(HOME)/.local
+# There are two builds of the binary (docs/adr/0002-build-profiles.md). `dev` compiles quickly, and `run`, `install` and
+# the tests use it unless PROFILE=dist is given. `dist` is fully optimized, and releases, images and benchmarks always
+# use it. PGO=1 replaces both by `dist` with profile-guided optimization.
+OPTIMIZED_PROFILE := $(if $(filter 1,$(PGO)),pgo,dist)
+PROFILE := $(if $(filter 1,$(PGO)),pgo,dev)
+TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
+BINARY := $(TARGET_DIR)/$(patsubst dev,debug,$(PROFILE))/trunkline
+OPTIMIZED := $(TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
+TEST := TRUNKLINE_BIN="$(BINARY)" cargo test --locked
 
+PREFIX ?= $(HOME)/.local
 DATA ?= ./data
 WAN ?= real
+SEEDS ?= 200
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build run install image up smoke drill down test bench plan measure verify-plan verify clean \
-	test-workspace test-simulation sim mutants planet profile faults picture format lint lint-simulation tidy wire manifests rules deny alerts
+.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-slow test-all sim mutants \
+	bench planet profile faults picture plan measure verify-plan verify format lint tidy wire manifests workflows rules \
+	deny alerts clean
 
-help: ## Show this
+help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
 
-setup: ## Install what the build needs (clang for RocksDB's bindings)
+setup: ## Install the tools that the build needs, or name the missing ones
 	@deploy/setup
 
-build: setup ## Build the binary that ships (PGO=1, here and wherever it is used: optimized by a profile, 35 minutes more)
-	deploy/build $(if $(filter 1,$(PGO)),--pgo)
+build: setup ## Build the binary (PROFILE=dist: fully optimized)
+	@deploy/build $(PROFILE)
+
+build-optimized: setup
+	@deploy/build $(OPTIMIZED_PROFILE)
 
 run: build ## Start three datacenters on this machine (DATA=./data WAN=real|150ms|none)
-	@exec $(BINARY) dev --data $(DATA) --wan $(WAN)
+	@exec "$(BINARY)" dev --data "$(DATA)" --wan $(WAN)
 
-install: build ## Put the binary into $(PREFIX)/bin
-	install -D -m 755 $(BINARY) $(PREFIX)/bin/trunkline
+install: build ## Copy the binary to ~/.local/bin (PREFIX=/usr/local; PROFILE=dist for production)
+	mkdir -p "$(PREFIX)/bin"
+	install -m 755 "$(BINARY)" "$(PREFIX)/bin/trunkline"
 
-image: build ## Make the container images, without a registry if need be
-	deploy/image $(BINARY)
+dist: build-optimized ## Write a release tarball and its checksum to dist/
+	@deploy/package "$(OPTIMIZED)" dist
 
-up: ## Start three datacenters in containers (WAN=real|150ms|none; FULL=1: with every node that real ones have)
+image: build-optimized ## Build the container images; works without a registry
+	deploy/image "$(OPTIMIZED)"
+
+up: ## Start three datacenters in containers (WAN=real|150ms|none; FULL=1: the production number of nodes)
 	@FULL=$(FULL) WAN=$(WAN) deploy/compose/all up
 
-smoke: ## Push in one of them, pop in the others: each message once, and no lag
+smoke: ## Push in one container datacenter and pop in the others
 	@deploy/compose/all smoke
 
-drill: setup ## Lose a datacenter, upgrade and go back, lose a machine under load; restore a backup (ONLY=1,3: these parts; RATE=100)
+drill: setup ## Under load: lose a datacenter, upgrade, roll back, lose a machine, restore a backup (ONLY=1,3 RATE=100)
 	@deploy/earlier
 	@ONLY=$(ONLY) RATE=$(RATE) SLOW=$(SLOW) deploy/compose/all drill
 
-down: ## Stop them; their data stays (WIPE=1: it goes too)
+down: ## Stop the containers and keep their data (WIPE=1: delete it)
 	@WIPE=$(WIPE) deploy/compose/all down
 
-test: test-workspace test-simulation ## Run everything that must hold
+test: build ## Run the unit, conformance, simulator and integration tests
+	$(TEST) --workspace -- --skip slow::
 
-test-workspace: build
-	cargo test --release --locked --workspace
+test-slow: build ## Run the tests that need Prometheus or Chromium
+	@deploy/setup prometheus chromium
+	$(TEST) -p trunkline-integration --test integration slow::
 
-test-simulation: ## Run the simulator's tests only
-	$(SIMULATION) cargo test --release --locked
+test-all: test test-slow alerts sim ## Run `test`, `test-slow`, `alerts` and `sim`
 
-SEEDS ?= 200
-# `make sim SEED=7` replays that one and prints all that happened.
-sim: ## Run seeds of the whole simulated cluster (SEEDS=200), or replay one (SEED=n)
-	@$(SIMULATION) cargo build --release --locked --bin sim
-	@$(SIMULATION_TARGET_DIR)/release/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
+sim: ## Simulate a whole cluster under faults (SEEDS=200), or replay one seed and print its history (SEED=n)
+	@cargo run --locked -p trunkline-simulation --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 
-mutants: ## Check that deliberately broken builds are caught, and write docs/mutants.md
-	@$(SIMULATION) cargo build --release --locked --bin mutants
-	@$(SIMULATION_TARGET_DIR)/release/mutants --table docs/mutants.md
+mutants: ## Check that the simulator catches deliberate bugs, and write docs/mutants.md
+	@cargo run --locked -p trunkline-simulation --bin mutants -- --table docs/mutants.md
 
-bench: build ## Measure, and rewrite README's table (CASES=local-real,idle: only these; DURATION=5s: a trial that changes no file)
-	$(BINARY) bench suite --data $(CARGO_TARGET_DIR) \
+bench: build-optimized ## Run the benchmarks and update the README (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
+	"$(OPTIMIZED)" bench suite --data "$(TARGET_DIR)" \
 		$(if $(CASES),--cases $(CASES)) \
 		$(if $(DURATION),--duration $(DURATION),--figures docs/figures.json --readme README.md)
 
-planet: build ## Measure the whole load that the service is planned for, 40 minutes (CASES=…; DURATION=90s RATE=900: a trial that changes no file)
-	$(BINARY) bench planet --data $(CARGO_TARGET_DIR) \
+planet: build-optimized ## Measure the full planned load, 40 minutes (CASES=…; DURATION=90s RATE=900: a trial that changes no file)
+	"$(OPTIMIZED)" bench planet --data "$(TARGET_DIR)" \
 		$(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
 		$(if $(DURATION)$(RATE),,--figures docs/planet.json --readme docs/planet.md)
 
-profile: build ## Say what a push and a pop cost at that load, by function, and draw docs/planet.svg (perf must be allowed: as root)
-	@deploy/setup linux-perf libdevel-nytprof-perl procps python3
-	tests/profile/run $(BINARY) $(CARGO_TARGET_DIR)
+profile: build-optimized ## Profile the planned load with perf, as root, and draw docs/planet.svg
+	@deploy/setup perf flamegraph pgrep python3
+	tests/profile/run "$(OPTIMIZED)" "$(TARGET_DIR)"
 
-faults: ## Say how soon a probe sees what is wrong, and write it into docs/operations/slo.md
-	TRUNKLINE_WRITE_FAULTS=1 cargo test --release --locked --workspace --lib each_fault
+faults: ## Measure how soon a probe detects each fault, and update docs/operations/slo.md
+	TRUNKLINE_WRITE_FAULTS=1 $(TEST) -p trunkline-probe --lib each_fault
 
-picture: build ## Let chromium make the picture of a probe's page, docs/operations/probe.png
-	TRUNKLINE_PICTURE=docs/operations/probe.png cargo test --release --locked --workspace --test dashboards browser
+picture: build ## Take the screenshot docs/operations/probe.png with Chromium
+	TRUNKLINE_PICTURE=docs/operations/probe.png $(TEST) -p trunkline-integration --test integration browser
 
-plan: ## Say what machines the service needs (ARGS="--what-if retention=365d --model trunkline")
-	@cargo run --quiet --release --locked -p trunkline-capacity -- $(ARGS)
+plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365d --model trunkline")
+	@cargo run --quiet --locked -p trunkline-capacity -- $(ARGS)
 
-measure: bench ## Measure, and take the outcome into the plan (capacity/measured.toml)
-	cargo run --quiet --release --locked -p trunkline-capacity -- measure --figures docs/figures.json
+measure: bench ## Run the benchmarks and copy their results into the plan (capacity/measured.toml)
+	cargo run --quiet --locked -p trunkline-capacity -- measure --figures docs/figures.json
 
-verify-plan: build ## Hold the plan against a run of its load, scaled to this machine (DURATION=5s: a trial that changes no file)
-	$(BINARY) bench verify-plan --data $(CARGO_TARGET_DIR) \
+verify-plan: build-optimized ## Compare the plan with a run of its load, scaled to this machine (DURATION=5s: a trial that changes no file)
+	"$(OPTIMIZED)" bench verify-plan --data "$(TARGET_DIR)" \
 		$(if $(DURATION),--duration $(DURATION),--page docs/capacity.md)
 
-verify: format lint lint-simulation tidy manifests deny alerts ## Check format, lints (warnings refused), alerts, manifests and the rules of the house
+verify: format lint tidy manifests workflows deny alerts ## Run all static checks
 
 format:
 	cargo fmt --all --check
-	cd tests/simulation && cargo fmt --check
 
 lint: setup
-	cargo clippy --release --locked --workspace --all-targets -- -D warnings
+	cargo clippy --locked --workspace --all-targets -- -D warnings
 
-lint-simulation:
-	$(SIMULATION) cargo clippy --release --locked --all-targets -- -D warnings
+tidy: ## Check the repository's conventions (tests/tidy)
+	$(TEST) -p trunkline-tidy
 
-tidy: ## Check the rules of the house only (tests/tidy)
-	cargo test --release --locked -p trunkline-tidy
+wire: ## Record additions to proto/ in the compatibility list (BREAK=1: also breaking changes)
+	TRUNKLINE_WIRE_ACCEPT=$(if $(BREAK),breaks,additions) $(TEST) -p trunkline-wire --test compatibility
 
-wire: ## Take what is new in proto/ into the list that older versions rely on (BREAK=1: also what they misunderstand)
-	TRUNKLINE_WIRE_ACCEPT=$(if $(BREAK),breaks,additions) cargo test --release --locked -p trunkline-wire --test compatibility
-
-manifests: ## Check what is in deploy/kubernetes and deploy/systemd
+manifests: ## Check deploy/kubernetes and deploy/systemd
 	@tests/manifests/run
 
-rules: ## Take deploy/alerts into the manifests for Kubernetes
+workflows: ## Check the GitHub Actions workflows with actionlint
+	@tests/workflows/run
+
+rules: ## Copy deploy/alerts into the Kubernetes manifests
 	cd deploy/kubernetes/monitoring && { sed '/^spec:/q' rules.yaml; sed 's/^./  &/' ../../alerts/trunkline.yml; } >rules.new && mv rules.new rules.yaml
 
-deny: ## Check licenses and sources of dependencies, where cargo-deny is installed
+deny: ## Check the licenses and sources of dependencies, if cargo-deny is installed
 	@if cargo deny --version >/dev/null 2>&1; then \
 		cargo deny --offline check bans licenses sources; \
 	else \
 		echo "cargo-deny is not installed: the licenses of dependencies were not checked"; \
 	fi
 
-alerts: ## Run the alerts over series that they must and must not fire on, where promtool is (Debian's package prometheus)
-	@if command -v promtool >/dev/null; then \
-		promtool check rules deploy/alerts/trunkline.yml && promtool test rules deploy/alerts/*.test.yml; \
-	else \
-		echo "promtool is not installed: the alerts were not tested"; \
-	fi
+alerts: ## Test the alerting rules with promtool
+	@deploy/setup prometheus
+	promtool check rules deploy/alerts/trunkline.yml
+	promtool test rules deploy/alerts/*.test.yml
 
-clean: ## Remove what was built (RocksDB takes its minutes to come back)
+clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunkline
 	cargo clean
-	$(SIMULATION) cargo clean
+	rm -rf dist

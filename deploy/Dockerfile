@@ -1,7 +1,7 @@
 # The images of Trunkline. Where a registry can be reached, Docker alone builds them, from the root of the repository:
 #   DOCKER_BUILDKIT=1 docker build -f deploy/Dockerfile --tag trunkline .
 #   DOCKER_BUILDKIT=1 docker build -f deploy/Dockerfile --tag trunkline-edge --target edge .
-# `make image` needs neither a registry nor half an hour for RocksDB: it takes the binary that `make build` has built.
+# `make image` needs no registry, and compiles on the host, where RocksDB is cached.
 # Docker's older builder runs every stage above the one asked for, so what needs least stands first.
 
 ARG BASE=debian:bookworm-slim
@@ -40,7 +40,6 @@ ARG VERSION=unknown
 ARG COMMIT=unknown
 LABEL org.opencontainers.image.title="Trunkline" \
     org.opencontainers.image.description="Publish and subscribe across datacenters" \
-    org.opencontainers.image.source="https://github.com/trunkline/trunkline" \
     org.opencontainers.image.licenses="Apache-2.0" \
     org.opencontainers.image.version="${VERSION}" \
     org.opencontainers.image.revision="${COMMIT}"
@@ -52,7 +51,7 @@ FROM rust:1.95-slim-bookworm AS compiled
 WORKDIR /source
 COPY . .
 ARG COMMIT=unknown
-RUN deploy/setup && TRUNKLINE_COMMIT="${COMMIT}" deploy/build
+RUN deploy/setup && TRUNKLINE_COMMIT="${COMMIT}" deploy/build dist
 
 FROM runtime
 COPY --from=compiled /source/target/dist/trunkline /usr/local/bin/trunkline

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use tokio::time::Instant;
 use trunkline_cli::Context;
 use trunkline_ports::{Network, Process};
@@ -16,6 +16,7 @@ use trunkline_types::DatacenterName;
 use crate::cluster_init::Founder;
 use crate::dev::Dev;
 use crate::health::Health;
+use crate::manual::{Completions, ManPages};
 use crate::map_file::MapFile;
 use crate::probe::{self, Probe};
 use crate::refusal::{REFUSED, Refusal};
@@ -44,6 +45,8 @@ enum Command {
     Probe(Probe),
     #[command(flatten)]
     Client(trunkline_cli::Command),
+    Completions(Completions),
+    ManPages(ManPages),
 }
 
 /// Makes processes a cluster.
@@ -107,6 +110,8 @@ impl Trunkline {
             Command::Health(health) => health.check(&network().0).await,
             Command::Probe(asked) => return asked.run(context()).await,
             Command::Client(command) => return trunkline_cli::run(command, context()).await.into(),
+            Command::Completions(completions) => completions.print(Self::command()),
+            Command::ManPages(pages) => pages.write(Self::command()),
         };
         match outcome {
             Ok(()) => ExitCode::SUCCESS,

@@ -10,6 +10,7 @@
 //! - `known_map`, `follow_map`, `bootstrap`, `node_service`: how a node comes by the cluster map; `map_voters`: who changes it.
 //! - `front`: the listener for clients; `admin`: the one for operators, with `metrics` and `boards`.
 //! - [`command`]: the command line; [`health`], [`probe`]: commands that look at a cluster from outside.
+//! - `manual`: shell completions and man pages.
 
 mod admin;
 mod boards;
@@ -21,6 +22,7 @@ mod follow_map;
 mod front;
 pub mod health;
 mod known_map;
+mod manual;
 pub mod map_file;
 mod map_voters;
 mod metrics;

@@ -2,7 +2,7 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
 /// The binary, up to date. `TRUNKLINE_BIN` names another one.
@@ -18,17 +18,15 @@ pub fn trunkline() -> &'static Path {
 }
 
 fn build() -> PathBuf {
-    let target = target_directory();
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.args(["build", "--quiet", "--release", "-p", "trunkline-node", "--bin", "trunkline"]);
-    cargo.env("CARGO_TARGET_DIR", &target);
-    let status = cargo.status().expect("cargo can be run");
-    assert!(status.success(), "trunkline-node does not build");
-    target.join("release/trunkline")
-}
-
-/// This test is at TARGET/release/deps/NAME-HASH.
-fn target_directory() -> PathBuf {
-    let test = env::current_exe().expect("a process knows its file");
-    test.ancestors().nth(3).expect("TARGET/release/deps/NAME").to_owned()
+    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        .args(["build", "--quiet", "--message-format=json-render-diagnostics"])
+        // The workspace's default members: the same selection as `make build`, so that nothing is compiled twice.
+        .args(["-p", "trunkline-node", "-p", "trunkline-workspace-hack"])
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("cargo can be run");
+    assert!(output.status.success(), "trunkline-node does not build");
+    let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
+    let executable = messages.flatten().find_map(|message| message["executable"].as_str().map(PathBuf::from));
+    executable.expect("cargo reports the binary that it built")
 }

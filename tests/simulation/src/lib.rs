@@ -4,7 +4,7 @@
 //! - [`simulation`]: one seed, one paused runtime, one history; seeds run on threads of their own.
 //! - [`history`]: what happened, as lines and as one hash; [`heard`]: what services told.
 //! - [`raft`]: Raft nodes alone, with a state machine that remembers what it was given.
-//! - [`pipes`]: byte pipes under the real HTTP/2, for tests/over_http2.
+//! - [`pipes`]: byte pipes under the real HTTP/2, for the `over_http2` tests.
 //! - [`cluster`]: whole clusters: every service in every datacenter, on memory disks that survive a crash.
 //! - [`parts`]: where a deliberately broken build replaces a port.
 //!
@@ -19,7 +19,7 @@
 
 #[cfg(not(tokio_unstable))]
 compile_error!(
-    "run from tests/simulation without RUSTFLAGS, so that its .cargo/config.toml is read: see `make test`"
+    "the simulator needs `--cfg tokio_unstable`: unset RUSTFLAGS, which overrides .cargo/config.toml, or add the flag to it"
 );
 
 pub mod check;

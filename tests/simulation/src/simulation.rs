@@ -163,12 +163,12 @@ impl Drop for PrintsReplay {
             self.history.each(|line| eprintln!("{line}"));
             return;
         }
-        let (seed, test) = (self.of.seed, env::args().next().unwrap_or_default());
+        let (seed, program) = (self.of.seed, env::args().next().unwrap_or_default());
         eprintln!("{}", self.history.tail());
-        if test.ends_with("/sim") {
+        if program.ends_with("/sim") {
             eprintln!("replay: make sim SEED={seed}");
         } else {
-            eprintln!("replay: TRUNKLINE_SEED={seed} make test-simulation   ({test})");
+            eprintln!("replay: TRUNKLINE_SEED={seed} cargo test -p trunkline-simulation NAME_OF_THE_TEST");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Which crate may depend on which, and who may name what.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use toml::{Table, Value};
@@ -27,6 +27,14 @@ pub struct Package {
     pub floor: Option<u64>,
     pub dependencies: Vec<Dependency>,
 }
+
+/// The package that unifies the features of dependencies. It has no code, and no code names it.
+pub const WORKSPACE_HACK: &str = "trunkline-workspace-hack";
+/// Dependencies that are declared for their effect on the build.
+const BUILD_ONLY: [&str; 3] = [WORKSPACE_HACK, "librocksdb-sys", "lz4-sys"];
+
+/// The crates of one build, each as its name and version, and its enabled features.
+pub type Features = BTreeSet<(String, String)>;
 
 /// Beginnings of dependency names, and the only packages that may name them outside their tests.
 const OWNERS: [(&str, &[&str]); 10] = [
@@ -151,14 +159,32 @@ pub fn idle_dependencies(package: &Package, sources: &str) -> Vec<Complaint> {
             !before.is_some_and(is_word) && !after.is_some_and(is_word)
         })
     };
-    let idle = package.dependencies.iter().filter(|dependency| !is_named(&dependency.name));
+    let is_idle = |name: &str| !BUILD_ONLY.contains(&name) && !is_named(name);
+    let idle = package.dependencies.iter().filter(|dependency| is_idle(&dependency.name));
     idle.map(|dependency| format!("{} declares {} and does not name it", package.name, dependency.name))
         .collect()
+}
+
+/// Reports the crates that a build of one package would compile again after a build of the whole workspace.
+pub fn missing_features(workspace: &Features, package: &Features) -> Vec<Complaint> {
+    let complaint = |(name, enabled): &(String, String)| {
+        let wanted: Vec<_> =
+            workspace.iter().filter(|(other, _)| other == name).map(|(_, all)| all).collect();
+        format!("{name} has the features {enabled:?}, not {wanted:?}: add the rest to crates/workspace-hack")
+    };
+    package.difference(workspace).map(complaint).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn differing_features_are_reported() {
+        let build = |features: &str| Features::from([("tokio v1".to_owned(), features.to_owned())]);
+        assert_eq!(missing_features(&build("net,rt"), &build("net,rt")), Vec::<String>::new());
+        assert_eq!(missing_features(&build("net,rt"), &build("rt")).len(), 1);
+    }
 
     fn package(name: &str, floor: Option<u64>, dependencies: &[(&str, Kind)]) -> Package {
         let dependencies =

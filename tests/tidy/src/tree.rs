@@ -3,11 +3,12 @@
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use cargo_metadata::MetadataCommand;
 
-use crate::manifests::{Dependency, Kind, Package};
+use crate::manifests::{Dependency, Features, Kind, Package};
 
 /// What is not ours, or not source.
 const SKIPPED: [&str; 5] = ["target", "data", "node_modules", "__pycache__", "venv"];
@@ -19,7 +20,7 @@ pub struct File {
     pub text: String,
 }
 
-/// Of the checkout that is tested, which need not be the one that was compiled: their target directory may be the same.
+/// Returns the root directory of the checkout.
 ///
 /// # Panics
 /// Outside of `cargo test`.
@@ -64,6 +65,22 @@ fn collect(root: &Path, folder: &Path, endings: &[&str], found: &mut Vec<File>) 
 pub fn packages(manifest: &Path) -> Result<Vec<Package>> {
     let metadata = MetadataCommand::new().manifest_path(manifest).no_deps().exec()?;
     Ok(metadata.packages.iter().map(package).collect())
+}
+
+/// Returns the features that Cargo enables when `selection` (arguments of `cargo tree`) chooses the packages.
+///
+/// # Errors
+/// Cargo's message, if it fails.
+pub fn features(root: &Path, selection: &[&str]) -> Result<Features> {
+    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        .args(["tree", "--locked", "--prefix=none", "--format={p}|{f}"])
+        .args(selection)
+        .current_dir(root)
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout)?;
+    let crates = text.lines().filter_map(|line| line.trim_end_matches(" (*)").split_once('|'));
+    Ok(crates.map(|(name, features)| (name.to_owned(), features.to_owned())).collect())
 }
 
 fn package(found: &cargo_metadata::Package) -> Package {

@@ -27,29 +27,21 @@ fn packages() -> Vec<manifests::Package> {
     packages
 }
 
-/// With the simulator, which is a workspace of its own.
-fn all_packages() -> Vec<manifests::Package> {
-    let simulation = tree::root().join("tests/simulation/Cargo.toml");
-    let simulation = tree::packages(&simulation).expect("cargo knows the simulator");
-    assert!(simulation.iter().any(|package| package.name == "trunkline-simulation"), "{simulation:?}");
-    packages().into_iter().chain(simulation).collect()
-}
-
 #[test]
 fn floors_point_down() {
-    assert_none(manifests::floors(&all_packages()));
+    assert_none(manifests::floors(&packages()));
 }
 
 #[test]
 fn what_belongs_to_one_crate_is_named_by_no_other() {
-    assert_none(manifests::owners(&all_packages()));
+    assert_none(manifests::owners(&packages()));
 }
 
 #[test]
 fn members_take_versions_and_lints_from_the_workspace() {
     let members = files(&["Cargo.toml"]).into_iter();
     let members =
-        members.filter(|file| file.path != "Cargo.toml" && !file.path.starts_with("tests/simulation/"));
+        members.filter(|file| file.path != "Cargo.toml" && !file.path.starts_with("crates/workspace-hack/"));
     assert_none(members.flat_map(|file| manifests::member(&file.path, &file.text).unwrap()).collect());
 }
 
@@ -64,7 +56,7 @@ fn every_declared_dependency_is_named_in_the_source() {
     let sources = files(&[".rs"]);
     let manifests = files(&["Cargo.toml"]);
     let mut complaints = Vec::new();
-    for package in packages() {
+    for package in packages().into_iter().filter(|package| package.name != manifests::WORKSPACE_HACK) {
         let name = format!("name = \"{}\"", package.name);
         let manifest = manifests.iter().find(|file| file.text.contains(&name)).unwrap();
         let folder = manifest.path.trim_end_matches("Cargo.toml");
@@ -75,6 +67,19 @@ fn every_declared_dependency_is_named_in_the_source() {
             .collect();
         complaints.extend(manifests::idle_dependencies(&package, &text));
     }
+    assert_none(complaints);
+}
+
+#[test]
+fn dependencies_have_the_same_features_in_every_build() {
+    let features = |selection: &[&str]| tree::features(&tree::root(), selection).expect("cargo tree runs");
+    let workspace = features(&["--workspace"]);
+    let mut complaints = manifests::missing_features(&workspace, &features(&["--edges=no-dev"]));
+    for package in packages() {
+        complaints.extend(manifests::missing_features(&workspace, &features(&["--package", &package.name])));
+    }
+    complaints.sort();
+    complaints.dedup();
     assert_none(complaints);
 }
 

@@ -212,7 +212,7 @@ impl Side {
         let told = match answer {
             Ok(answer) => answer.subscription?,
             Err(status) => {
-                debug_assert_ne!(status.code(), Code::InvalidArgument, "{status}");
+                assert_ne!(status.code(), Code::InvalidArgument, "{status}");
                 return None;
             }
         };

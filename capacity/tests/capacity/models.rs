@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Measured, Plan, Sheet};
 
 /// As it once was: a slower machine, measured later, breaks no test.
-const MEASURED: &str = include_str!("measured.toml");
+const MEASURED: &str = include_str!("../measured.toml");
 
 fn plan(changes: &[String]) -> Plan {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, changes).expect("inputs");
@@ -157,7 +157,7 @@ fn keys(text: &str) -> Vec<String> {
 /// A reader can follow each number to what it is made of.
 #[test]
 fn every_name_in_a_formula_is_a_line_a_key_or_explained() {
-    let (page, plan) = (include_str!("../../docs/capacity.md"), plan(&[]));
+    let (page, plan) = (include_str!("../../../docs/capacity.md"), plan(&[]));
     let keys = [DEFAULT_INPUTS.1, MEASURED].map(keys).concat();
     for sheet in [&plan.reference, &plan.trunkline] {
         for line in sheet.lines() {

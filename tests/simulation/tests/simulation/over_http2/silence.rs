@@ -9,7 +9,7 @@ use trunkline_wire::Code;
 use trunkline_wire::internal::BootstrapResponse as Answer;
 use trunkline_wire::status::{reason, reason_of};
 
-use crate::bed::{ADDRESS, Bed, CLIENT, SERVER, SILENT, Task, millis, numbers};
+use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SILENT, Task, millis, numbers};
 
 const FRAME_BYTES: usize = 500;
 const PACE_MS: u64 = 40;

@@ -5,7 +5,7 @@ use trunkline_ports::{CallOptions, Class, Peer};
 use trunkline_simulation::{Simulation, World};
 use trunkline_types::limits::{LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT};
 
-use crate::bed::{ADDRESS, Bed, CLIENT, SERVER, SILENT, Task, millis, numbers};
+use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SILENT, Task, millis, numbers};
 
 /// Far more than anyone waits for.
 const FOR_EVER_MS: u64 = 50_000;

@@ -6,7 +6,7 @@ use trunkline_simulation::pipes::Way;
 use trunkline_simulation::{Simulation, World};
 use trunkline_wire::internal::BootstrapRequest as Frame;
 
-use crate::bed::{ADDRESS, Bed, CLIENT, SERVER, SINK, Task, millis};
+use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SINK, Task, millis};
 
 const CLASSES: [Class; 4] = [Class::Calls, Class::Consensus, Class::Follow, Class::Records];
 

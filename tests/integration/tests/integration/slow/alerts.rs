@@ -9,7 +9,7 @@ use trunkline_integration::child::Child;
 use trunkline_integration::prometheus::hastened;
 use trunkline_integration::{Dev, Meddler, Prometheus, Trouble, eventually, ports, skip};
 
-const RULES: &str = include_str!("../../../deploy/alerts/trunkline.yml");
+const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
 /// On a machine with two busy cores.
 const PATIENCE: Duration = Duration::from_secs(180);
 

@@ -6,8 +6,8 @@ use trunkline_simulation::{Simulation, World};
 use trunkline_transport::GrpcTransport;
 use trunkline_types::limits::{LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT};
 
-use crate::bed::Task;
-use crate::bed::{ADDRESS, Bed, SERVER, WORK, millis};
+use super::bed::Task;
+use super::bed::{ADDRESS, Bed, SERVER, WORK, millis};
 
 const CALLERS: usize = 12;
 

@@ -11,7 +11,7 @@ use trunkline_simulation::{Simulation, World};
 use trunkline_types::limits::{STREAM_QUEUE_MAX, STREAM_WINDOW_BYTES};
 use trunkline_wire::internal::BootstrapRequest as Frame;
 
-use crate::bed::{ADDRESS, Bed, CLIENT, SERVER, SINK, Task, millis};
+use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SINK, Task, millis};
 
 /// What is encoded at once, and a frame on either side of each queue.
 const ENCODED_BYTES: u64 = 64 * 1024;

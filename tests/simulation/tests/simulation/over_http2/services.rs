@@ -14,7 +14,7 @@ use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, Load, MapBuilder};
 use trunkline_transport::{Door, GrpcTransport, Listener, Routes};
 
-use crate::bed::millis;
+use super::bed::millis;
 
 const CLIENT: &str = "somebody";
 const STORES: [&str; 2] = ["nyc-message-store-1", "nyc-message-store-2"];

@@ -9,7 +9,7 @@ use serde_json::Value;
 use trunkline_integration::{Dev, Prometheus, eventually, skip};
 
 const ROOT: &str = "../..";
-const RULES: &str = include_str!("../../../deploy/alerts/trunkline.yml");
+const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
 /// On a machine with two busy cores.
 const PATIENCE: Duration = Duration::from_secs(120);
 /// It shows trouble, and there is none.

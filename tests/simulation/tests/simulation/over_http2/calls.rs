@@ -12,7 +12,7 @@ use trunkline_types::limits::SILENCE_MAX;
 use trunkline_wire::status::is_not_stored;
 use trunkline_wire::{Code, Status};
 
-use crate::bed::{Bed, CLIENT, SERVER, Server, Task, millis};
+use super::bed::{Bed, CLIENT, SERVER, Server, Task, millis};
 
 /// From the moment when nothing is wrong any more to calls that succeed: the dead connection is noticed; and an attempt
 /// to dial that began too early has sent its first packet again, or the pause after it is over.

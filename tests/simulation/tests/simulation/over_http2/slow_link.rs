@@ -5,7 +5,7 @@ use trunkline_ports::Class;
 use trunkline_simulation::pipes::Way;
 use trunkline_simulation::{Simulation, World};
 
-use crate::bed::{Bed, CLIENT, SERVER, Task, millis};
+use super::bed::{Bed, CLIENT, SERVER, Task, millis};
 
 /// Below it, a ping waits behind a full send buffer for longer than a dead connection may be silent.
 const BYTES_PER_SECOND_MIN: u64 = 250_000;

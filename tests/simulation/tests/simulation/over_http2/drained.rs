@@ -8,7 +8,7 @@ use trunkline_simulation::{Simulation, World};
 use trunkline_wire::Code;
 use trunkline_wire::status::is_not_stored;
 
-use crate::bed::{Bed, Task, millis};
+use super::bed::{Bed, Task, millis};
 
 const CALLERS: u64 = 5;
 const DRAINS: u64 = 4;

@@ -1,0 +1,35 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  gate:
+    runs-on: ubuntu-24.04
+    # Debian, because Ubuntu packages Chromium only as a snap.
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - name: Trust the checkout, which another user owns
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: Swatinem/rust-cache@v2
+      - name: Cache RocksDB and the test tools
+        uses: actions/cache@v4
+        with:
+          path: ~/.cache/trunkline
+          key: tools-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'crates/storage/build.rs', 'tests/manifests/requirements.txt') }}
+          restore-keys: tools-${{ runner.arch }}-
+      - name: Install micromamba, which installs actionlint
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - run: .ci/run

@@ -1,0 +1,20 @@
+//! Tests of the real binary. They share one test binary because each further one costs a compilation and a link.
+
+mod changelogs;
+mod cli;
+mod client;
+mod configuration;
+mod consume;
+mod large;
+mod one_machine;
+mod positions;
+mod probe;
+mod processes;
+mod producers;
+mod python;
+mod replace;
+mod restart;
+mod retention;
+mod slow;
+mod traces;
+mod wan;

@@ -1,0 +1,10 @@
+//! Tests that run the production services in the simulator.
+
+mod frames;
+mod growth;
+mod latency;
+mod over_http2;
+mod seeds;
+mod the_runner;
+mod three_raft_nodes;
+mod whole_cluster;
