@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! trunkline push sentences 'it is late'
-//! cargo run --release --bin transform -- sentences headlines
+//! cargo run -p trunkline-examples --bin transform -- sentences headlines
 //! ```
 
 use anyhow::{Context as _, bail};

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! trunkline push photos holiday.jpg --key alice
-//! cargo run --release --bin worker-pool -- photos 4 sh -c 'convert "$(cat)" -resize 200 "small/$KEY.jpg"'
+//! cargo run -p trunkline-examples --bin worker-pool -- photos 4 sh -c 'convert "$(cat)" -resize 200 "small/$KEY.jpg"'
 //! ```
 
 use std::io::Write as _;

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! trunkline push payments 12 --key alice
-//! cargo run --release --bin exactly-once-sqlite -- payments balances.db
+//! cargo run -p trunkline-examples --bin exactly-once-sqlite -- payments balances.db
 //! ```
 
 mod ledger;

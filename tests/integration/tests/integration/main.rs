@@ -7,6 +7,7 @@ mod configuration;
 mod consume;
 mod large;
 mod one_machine;
+mod packaging;
 mod positions;
 mod probe;
 mod processes;
