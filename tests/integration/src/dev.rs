@@ -9,7 +9,7 @@ use trunkline_testkit::{Client, eventually};
 
 use crate::DATACENTERS;
 use crate::child::{Child, assert_clean, command, tail};
-use crate::ports::{self, Turn};
+use crate::ports;
 use crate::{connect, http};
 
 /// On a machine with two busy cores.
@@ -22,7 +22,6 @@ const MESSAGE_ID: u16 = 4;
 /// A running `trunkline dev`. Killed when dropped; a test ends with [`Dev::stop`], which reads the log.
 #[derive(Debug)]
 pub struct Dev {
-    _turn: Turn,
     directory: TempDir,
     base_port: u16,
     wan: &'static str,
@@ -39,7 +38,6 @@ impl Dev {
 
     /// The same, with more arguments.
     pub async fn start_with(wan: &'static str, more_args: &[&str]) -> Self {
-        let turn = Turn::take();
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let base_port = ports::free(STEP * 3);
         let clients = DATACENTERS.iter().enumerate().map(|(index, name)| {
@@ -51,7 +49,7 @@ impl Dev {
         });
         let clients = clients.collect();
         let more_args = more_args.iter().map(|&arg| arg.to_owned()).collect();
-        let mut dev = Self { _turn: turn, directory, base_port, wan, more_args, child: None, clients };
+        let mut dev = Self { directory, base_port, wan, more_args, child: None, clients };
         dev.begin().await;
         dev
     }

@@ -11,7 +11,7 @@
 //! - [`http`]: what a browser gets. [`prometheus`]: a real one.
 //! - [`meddler`]: does to calls what must never happen.
 //!
-//! One cluster at a time: each has dozens of nodes, and the machine may have two cores.
+//! Each test starts its own cluster. A cluster is idle most of the time, so one per core can run at once.
 
 pub mod binary;
 pub mod child;

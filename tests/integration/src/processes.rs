@@ -12,7 +12,7 @@ use trunkline_testkit::{Client, eventually};
 use crate::DATACENTERS;
 use crate::child::{Child, assert_clean, command, tail};
 use crate::connect;
-use crate::ports::{self, Turn};
+use crate::ports;
 
 /// On a machine with two busy cores.
 const START_MAX: Duration = Duration::from_secs(120);
@@ -40,7 +40,6 @@ struct Process {
 
 /// The processes, by names as `nyc-store-1`. Killed when dropped; a test ends with [`Processes::stop`].
 pub struct Processes {
-    _turn: Turn,
     directory: TempDir,
     processes: BTreeMap<String, Process>,
     clients: Vec<Client>,
@@ -55,7 +54,6 @@ impl std::fmt::Debug for Processes {
 impl Processes {
     /// A new cluster, healthy.
     pub async fn start() -> Self {
-        let turn = Turn::take();
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let base = ports::free(STEP * 3);
         let address = |index: usize, port: u16| {
@@ -65,7 +63,7 @@ impl Processes {
         let clients =
             clients.map(|(index, name)| connect::client(name, &address(index, 1), &address(index, 11)));
         let clients = clients.collect();
-        let mut cluster = Self { _turn: turn, directory, processes: BTreeMap::new(), clients };
+        let mut cluster = Self { directory, processes: BTreeMap::new(), clients };
         let seeds: Vec<String> = (0..3).map(|index| address(index, 4)).collect();
         for (index, datacenter) in DATACENTERS.iter().enumerate() {
             for (name, role, port, client_port) in NODES {

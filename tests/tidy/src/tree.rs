@@ -73,7 +73,8 @@ pub fn packages(manifest: &Path) -> Result<Vec<Package>> {
 /// Cargo's message, if it fails.
 pub fn features(root: &Path, selection: &[&str]) -> Result<Features> {
     let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-        .args(["tree", "--locked", "--prefix=none", "--format={p}|{f}"])
+        // Without a target, a crate that is also a build dependency is listed with only one of its sets of dependencies.
+        .args(["tree", "--locked", "--target=host-tuple", "--prefix=none", "--format={p}|{f}"])
         .args(selection)
         .current_dir(root)
         .output()?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use trunkline_integration::child::{Child, assert_clean, command};
 use trunkline_integration::connect::{client, load};
-use trunkline_integration::ports::{Turn, free};
+use trunkline_integration::ports::free;
 use trunkline_integration::{Client, DATACENTERS, eventually};
 use trunkline_wire::v1::AckLevel;
 
@@ -24,7 +24,6 @@ const OLD: u64 = 30;
 
 /// One process for each datacenter. A machine is a directory.
 struct Machines {
-    _turn: Turn,
     directory: TempDir,
     base_port: u16,
     processes: BTreeMap<&'static str, Child>,
@@ -34,14 +33,14 @@ struct Machines {
 impl Machines {
     /// These on the first machine, made a cluster by a map.
     async fn start(datacenters: &[&'static str], map: &str) -> Self {
-        let (turn, base_port) = (Turn::take(), free(300));
+        let base_port = free(300);
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let clients = DATACENTERS.iter().zip(0..).map(|(datacenter, index)| {
             let address = format!("127.0.0.1:{}", base_port + 100 * index + 1);
             client(datacenter, &address, &address)
         });
         let clients = clients.collect();
-        let mut machines = Self { _turn: turn, directory, base_port, processes: BTreeMap::new(), clients };
+        let mut machines = Self { directory, base_port, processes: BTreeMap::new(), clients };
         machines.join(datacenters, "init", map).await;
         machines
     }

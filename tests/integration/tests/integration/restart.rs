@@ -142,7 +142,6 @@ async fn a_backup_of_all_directories_goes_on_where_it_was_made() {
 
 #[test]
 fn a_port_that_is_taken_is_refused_in_one_line() {
-    let _turn = ports::Turn::take();
     let base = ports::free(300);
     let taken = base + 101;
     let _listener = TcpListener::bind(("127.0.0.1", taken)).expect("it was free");

@@ -204,6 +204,6 @@ fn the_commands_of_the_examples_run_beside_each_other_and_serve_the_whole_api() 
         roles.sort();
         assert_eq!(roles, Role::ALL, "{datacenter}");
     }
-    let (nyc, readme) = (read("deploy/examples/nyc.toml"), read("README.md"));
-    assert_eq!(commands(&readme).collect::<Vec<_>>(), commands(&nyc).collect::<Vec<_>>());
+    let (nyc, guide) = (read("deploy/examples/nyc.toml"), read("docs/operations/processes.md"));
+    assert_eq!(commands(&guide).collect::<Vec<_>>(), commands(&nyc).collect::<Vec<_>>());
 }
