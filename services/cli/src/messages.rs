@@ -93,6 +93,22 @@ pub(crate) fn print(
     writeln!(context.stdout)
 }
 
+/// Prints the payload and a newline. Fails for a payload above 1 MiB, which a delivery does not contain.
+pub(crate) fn print_raw(context: &mut Context, received: &ReceivedMessage) -> io::Result<()> {
+    if received.large.is_some() {
+        let id = received.message_id;
+        return Err(io::Error::other(format!("message {id} is above 1 MiB; pop it with --output FILE")));
+    }
+    if let Some(message) = &received.message {
+        context.stdout.write_all(&message.payload)?;
+    }
+    writeln!(context.stdout)
+}
+
+pub(crate) fn describe_expired(range: &ExpiredRange) -> String {
+    format!("messages {} to {} have expired", range.from, range.to.saturating_sub(1))
+}
+
 /// Says that some IDs will not come.
 pub(crate) fn print_expired(
     context: &mut Context,
@@ -104,7 +120,7 @@ pub(crate) fn print_expired(
         let line = Expired { topic, expired_from: range.from, expired_to: range.to };
         return output::json(context, &line);
     }
-    writeln!(context.stdout, "messages {} to {} have expired", range.from, range.to.saturating_sub(1))
+    writeln!(context.stdout, "{}", describe_expired(range))
 }
 
 /// RFC 3339, in UTC, to the millisecond.

@@ -18,6 +18,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders billing
   trunkline pop orders billing
   trunkline pop orders billing --max 100 --wait 5s --json
+  trunkline pop logs archive --max 1000 --raw > copy.log
   trunkline pop films archive --output film.mkv   # whatever its size
   trunkline pop orders billing --no-ack        # look; it comes again after the ack deadline, the next pop gets others
 
@@ -40,6 +41,9 @@ pub struct Args {
     /// Write the one message's payload to a file
     #[arg(long, value_name = "F", conflicts_with = "max")]
     output: Option<PathBuf>,
+    /// Print only the payloads, unchanged, each followed by a newline
+    #[arg(long, conflicts_with_all = ["json", "output"])]
+    raw: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -131,11 +135,19 @@ fn print(args: &Args, context: &mut Context, response: &PopResponse) -> (usize, 
     let mut printed = 0;
     let mut all = || {
         for range in &response.expired {
-            messages::print_expired(context, json, &args.topic, range)?;
+            if args.raw {
+                context.note(&messages::describe_expired(range));
+            } else {
+                messages::print_expired(context, json, &args.topic, range)?;
+            }
         }
         for delivery in &response.deliveries {
-            if let Some(message) = &delivery.message {
-                messages::print(context, json, &args.topic, message, Some(delivery.attempt))?;
+            match &delivery.message {
+                Some(message) if args.raw => messages::print_raw(context, message)?,
+                Some(message) => {
+                    messages::print(context, json, &args.topic, message, Some(delivery.attempt))?
+                }
+                None => {}
             }
             printed += 1;
         }

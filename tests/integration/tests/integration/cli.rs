@@ -23,7 +23,24 @@ async fn a_message_goes_all_the_way_through_the_command_line() {
     push_and_pop(&dev);
     tail_and_describe(&dev);
     refusals(&dev);
+    raw_output(&dev);
     dev.stop().await;
+}
+
+fn raw_output(dev: &Dev) {
+    let large = dev.directory().join("large");
+    std::fs::write(&large, vec![7; 2 << 20]).expect("the file can be written");
+    dev.cli(&["subscribe", "logs", "reader"]);
+    dev.cli(&["push", "logs", "a\ttab", "--key", "k", "--ack", "ordered"]);
+    dev.cli(&["push", "logs", "--file", &large.display().to_string(), "--ack", "ordered"]);
+    let pop = ["pop", "logs", "reader", "--raw", "--wait", "30s"];
+    assert_eq!(dev.cli(&pop), "a\ttab\n");
+
+    let output = dev.run(&pop);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("message 2 is above 1 MiB"), "{error}");
+    let described = rows(&dev.cli(&["subscriptions", "describe", "logs", "reader", "--json"]));
+    assert_eq!(described[0]["position"], 1, "a message that was not printed is not acknowledged");
 }
 
 fn topics(dev: &Dev) {
