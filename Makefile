@@ -2,10 +2,11 @@
 # the tests use it unless PROFILE=dist is given. `dist` is fully optimized, and releases, images and benchmarks always
 # use it. PGO=1 replaces both by `dist` with profile-guided optimization.
 OPTIMIZED_PROFILE := $(if $(filter 1,$(PGO)),pgo,dist)
-PROFILE := $(if $(filter 1,$(PGO)),pgo,dev)
-TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
-BINARY := $(TARGET_DIR)/$(patsubst dev,debug,$(PROFILE))/trunkline
-OPTIMIZED := $(TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
+PROFILE ?= $(if $(filter 1,$(PGO)),pgo,dev)
+# Always the checkout's own directory: in a shared one, another checkout could replace the binary under a running test.
+override export CARGO_TARGET_DIR := $(CURDIR)/target
+BINARY := $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(PROFILE))/trunkline
+OPTIMIZED := $(CARGO_TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
 TEST := TRUNKLINE_BIN="$(BINARY)" cargo test --locked
 
 PREFIX ?= $(HOME)/.local
@@ -59,7 +60,7 @@ down: ## Stop the containers and keep their data (WIPE=1: delete it)
 test: build ## Run the unit, conformance, simulator and integration tests
 	$(TEST) --workspace -- --skip slow::
 
-test-slow: build ## Run the tests that need Prometheus or Chromium
+test-slow: build ## Install Prometheus and Chromium, and run the tests that need them
 	@deploy/setup prometheus chromium
 	$(TEST) -p trunkline-integration --test integration slow::
 
@@ -72,18 +73,18 @@ mutants: ## Check that the simulator catches deliberate bugs, and write docs/mut
 	@cargo run --locked -p trunkline-simulation --bin mutants -- --table docs/mutants.md
 
 bench: build-optimized ## Run the benchmarks and update the README (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
-	"$(OPTIMIZED)" bench suite --data "$(TARGET_DIR)" \
+	"$(OPTIMIZED)" bench suite --data "$(CARGO_TARGET_DIR)" \
 		$(if $(CASES),--cases $(CASES)) \
 		$(if $(DURATION),--duration $(DURATION),--figures docs/figures.json --readme README.md)
 
 planet: build-optimized ## Measure the full planned load, 40 minutes (CASES=…; DURATION=90s RATE=900: a trial that changes no file)
-	"$(OPTIMIZED)" bench planet --data "$(TARGET_DIR)" \
+	"$(OPTIMIZED)" bench planet --data "$(CARGO_TARGET_DIR)" \
 		$(if $(CASES),--cases $(CASES)) $(if $(RATE),--rate $(RATE)) $(if $(DURATION),--duration $(DURATION)) \
 		$(if $(DURATION)$(RATE),,--figures docs/planet.json --readme docs/planet.md)
 
 profile: build-optimized ## Profile the planned load with perf, as root, and draw docs/planet.svg
 	@deploy/setup perf flamegraph pgrep python3
-	tests/profile/run "$(OPTIMIZED)" "$(TARGET_DIR)"
+	tests/profile/run "$(OPTIMIZED)" "$(CARGO_TARGET_DIR)"
 
 faults: ## Measure how soon a probe detects each fault, and update docs/operations/slo.md
 	TRUNKLINE_WRITE_FAULTS=1 $(TEST) -p trunkline-probe --lib each_fault
@@ -98,7 +99,7 @@ measure: bench ## Run the benchmarks and copy their results into the plan (capac
 	cargo run --quiet --locked -p trunkline-capacity -- measure --figures docs/figures.json
 
 verify-plan: build-optimized ## Compare the plan with a run of its load, scaled to this machine (DURATION=5s: a trial that changes no file)
-	"$(OPTIMIZED)" bench verify-plan --data "$(TARGET_DIR)" \
+	"$(OPTIMIZED)" bench verify-plan --data "$(CARGO_TARGET_DIR)" \
 		$(if $(DURATION),--duration $(DURATION),--page docs/capacity.md)
 
 verify: format lint tidy manifests workflows deny alerts ## Run all static checks
@@ -131,10 +132,12 @@ deny: ## Check the licenses and sources of dependencies, if cargo-deny is instal
 		echo "cargo-deny is not installed: the licenses of dependencies were not checked"; \
 	fi
 
-alerts: ## Test the alerting rules with promtool
-	@deploy/setup prometheus
-	promtool check rules deploy/alerts/trunkline.yml
-	promtool test rules deploy/alerts/*.test.yml
+alerts: ## Test the alerting rules, if promtool is installed (`deploy/setup prometheus`)
+	@if command -v promtool >/dev/null; then \
+		promtool check rules deploy/alerts/trunkline.yml && promtool test rules deploy/alerts/*.test.yml; \
+	else \
+		echo "promtool is not installed: the alerts were not tested"; \
+	fi
 
 clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunkline
 	cargo clean

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The value of `ROCKSDB_LIB_DIR` that selects this build.
@@ -25,7 +25,7 @@ const UNITS: usize = 8;
 const ARCHIVE: &str = "librocksdb.a";
 
 fn main() -> Result<()> {
-    for name in ["ROCKSDB_LIB_DIR", "TRUNKLINE_BUILD_CACHE"] {
+    for name in ["ROCKSDB_LIB_DIR", "TRUNKLINE_BUILD_CACHE", "CXX", "CXXFLAGS"] {
         println!("cargo::rerun-if-env-changed={name}");
     }
     if env::var("ROCKSDB_LIB_DIR").as_deref() != Ok(PLACEHOLDER) {
@@ -63,10 +63,12 @@ fn configure(sources: &Path) -> Result<cc::Build> {
     build.cpp(true).std("c++20").opt_level(2).debug(false).warnings(false).inherit_rustflags(false);
     build.cargo_metadata(false).cargo_warnings(true);
     // Clang needs less time and memory for these large units than GCC. `CXX` selects another compiler.
-    println!("cargo::rerun-if-env-changed=CXX");
-    println!("cargo::rerun-if-env-changed=CXXFLAGS");
-    let native = env::var("HOST")? == env::var("TARGET")?;
-    if native && env::var_os("CXX").is_none() && Command::new("clang++").arg("--version").output().is_ok() {
+    let target = env::var("TARGET")?;
+    let native = env::var("HOST")? == target;
+    let names = ["CXX".to_owned(), format!("CXX_{target}"), format!("CXX_{}", target.replace('-', "_"))];
+    let has_custom_compiler =
+        names.iter().any(|name| env::var_os(name).is_some_and(|value| !value.is_empty()));
+    if native && !has_custom_compiler && Command::new("clang++").arg("--version").output().is_ok() {
         build.compiler("clang++");
     }
 
@@ -153,14 +155,20 @@ fn compile(mut build: cc::Build, units: &[String], archive: &Path) -> Result<()>
 }
 
 fn cache_root() -> Result<PathBuf> {
-    path_from_env("TRUNKLINE_BUILD_CACHE")
+    let root = path_from_env("TRUNKLINE_BUILD_CACHE")
         .or_else(|_| path_from_env("XDG_CACHE_HOME").map(|cache| cache.join("trunkline")))
         .or_else(|_| path_from_env("HOME").map(|home| home.join(".cache/trunkline")))
-        .or_else(|_| path_from_env("OUT_DIR"))
+        .or_else(|_| path_from_env("OUT_DIR"))?;
+    ensure!(
+        root.is_absolute(),
+        "the cache directory {} must be an absolute path; set TRUNKLINE_BUILD_CACHE",
+        root.display()
+    );
+    Ok(root)
 }
 
 fn path_from_env(name: &str) -> Result<PathBuf> {
     let value =
         env::var_os(name).filter(|value| !value.is_empty()).with_context(|| format!("{name} is not set"))?;
-    Ok(std::path::absolute(value)?)
+    Ok(value.into())
 }

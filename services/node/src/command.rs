@@ -24,7 +24,13 @@ use crate::serve::Serve;
 use crate::signals::interrupted;
 
 const COMMIT: &str = env!("TRUNKLINE_BUILT_COMMIT");
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("TRUNKLINE_BUILT_COMMIT"), ")");
+const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (",
+    env!("TRUNKLINE_BUILT_COMMIT"),
+    ")",
+    env!("TRUNKLINE_BUILD_NOTE")
+);
 
 /// PubSub over three datacenters: push, subscribe, pop, in one order everywhere.
 #[derive(Debug, Parser)]

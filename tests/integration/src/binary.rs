@@ -22,6 +22,8 @@ fn build() -> PathBuf {
         .args(["build", "--quiet", "--message-format=json-render-diagnostics"])
         // The workspace's default members: the same selection as `make build`, so that nothing is compiled twice.
         .args(["-p", "trunkline-node", "-p", "trunkline-workspace-hack"])
+        // Not a shared directory, where another checkout could replace the binary.
+        .args(["--target-dir", "../../target"])
         .stderr(Stdio::inherit())
         .output()
         .expect("cargo can be run");

@@ -74,10 +74,13 @@ fn every_declared_dependency_is_named_in_the_source() {
 fn dependencies_have_the_same_features_in_every_build() {
     let features = |selection: &[&str]| tree::features(&tree::root(), selection).expect("cargo tree runs");
     let workspace = features(&["--workspace"]);
-    let mut complaints = manifests::missing_features(&workspace, &features(&["--edges=no-dev"]));
-    for package in packages() {
-        complaints.extend(manifests::missing_features(&workspace, &features(&["--package", &package.name])));
-    }
+    // The selections of `make build`, of `make sim`, and of `cargo test -p CRATE`.
+    let mut builds =
+        vec![features(&["--edges=no-dev"]), features(&["--edges=no-dev", "-p", "trunkline-simulation"])];
+    let tested = packages().into_iter().filter(|package| package.name != manifests::WORKSPACE_HACK);
+    builds.extend(tested.map(|package| features(&["-p", &package.name])));
+    let mut complaints: Vec<_> =
+        builds.iter().flat_map(|build| manifests::missing_features(&workspace, build)).collect();
     complaints.sort();
     complaints.dedup();
     assert_none(complaints);
