@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::Future as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -45,7 +46,7 @@ impl fmt::Debug for OsProcess {
 }
 
 impl OsProcess {
-    /// `on_failure` is told why the process must not go on, and ends it.
+    /// `on_failure` receives the reason for a fatal failure and must end the process. A panic in any task is such a failure.
     pub fn new(on_failure: impl Fn(&str) + Send + Sync + 'static) -> Self {
         let on_failure = Arc::new(on_failure);
         let on_refusal = on_failure.clone();
@@ -87,8 +88,9 @@ impl Drop for KillOnDrop {
 
 impl ProcessPort for OsProcess {
     #[allow(clippy::disallowed_methods, reason = "this is the replacement")]
-    fn spawn(&self, _name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let Killed { flag, token } = self.killed.clone();
+        let on_failure = self.on_failure.clone();
         let guarded = async move {
             let mut task = task;
             let mut killed = std::pin::pin!(token.cancelled());
@@ -99,7 +101,10 @@ impl ProcessPort for OsProcess {
                 if flag.load(Ordering::Acquire) || (is_new && killed.as_mut().poll(context).is_ready()) {
                     return Poll::Ready(());
                 }
-                task.as_mut().poll(context)
+                catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(context))).unwrap_or_else(|_| {
+                    on_failure(&format!("task {name:?} panicked"));
+                    Poll::Ready(())
+                })
             })
             .await;
         };
@@ -183,5 +188,13 @@ mod tests {
         assert_eq!(os.tasks.len(), 1);
         drop(guard);
         os.tasks.wait().await;
+    }
+
+    #[tokio::test]
+    async fn task_panic_fails_the_process() {
+        let (report, failures) = std::sync::mpsc::channel();
+        let os = OsProcess::new(move |why| report.send(why.to_owned()).unwrap());
+        os.process().spawn("worker", async { panic!("broken invariant") }).ended().await;
+        assert_eq!(failures.try_recv().unwrap(), "task \"worker\" panicked");
     }
 }

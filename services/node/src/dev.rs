@@ -101,6 +101,7 @@ impl Dev {
         telemetry.validate().map_err(Refusal::new)?;
         let traced = telemetry.otlp_endpoint.is_some();
         let _telemetry = trunkline_telemetry::init(&telemetry, "trunkline")?;
+        let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let mut options = options(self.small_caches, self.recent_records);
         options.storage.flushed_per_second = self.flushed_per_second.map(ByteSize);

@@ -48,6 +48,7 @@ impl Serve {
         let config = Config::read(&self.config, &self.set)?;
         config.validate(&self.roles)?;
         let _telemetry = trunkline_telemetry::init(&config.telemetry, "trunkline")?;
+        let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let process = tokio::select! {
             biased;
