@@ -15,7 +15,8 @@ use trunkline_types::limits::{
 pub struct Options {
     /// Whether Push and Subscribe create a topic that is missing, with the defaults.
     pub auto_create_topics: bool,
-    /// Bytes of messages that are under way at once; beyond it a Push is refused, a PushStream waits.
+    /// Bytes of messages in flight, counted separately for LOCAL (with NONE), ORDERED and EVERYWHERE. One topic may use
+    /// three quarters. Beyond it a Push is refused and a PushStream waits.
     pub inflight_bytes_max: ByteSize,
     /// The same in messages.
     pub inflight_messages_max: usize,

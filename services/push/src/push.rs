@@ -56,22 +56,22 @@ impl Server {
         let level = validate::ack_level("ack_level", request.ack_level)?;
         validate::messages(&request.messages)?;
         let bytes = request.messages.iter().map(validate::size).sum();
-        let room = self.admission.take(request.messages.len(), bytes)?;
+        let topic = self.topics.find_or_create(&name, until).await?;
+        let level = if level == AckLevel::Unspecified { topic.default_level } else { level };
+        let room = self.admission.take(topic.id, level, request.messages.len(), bytes)?;
         self.metrics.took(bytes);
         let largest = largest(&request.messages);
         let now = self.host.process.wall_clock_ms();
         let records: Vec<_> = request.messages.into_iter().map(|message| self.encode(message, now)).collect();
         let mut attempts = Attempts { level, done: Vec::new(), failed: Vec::new() };
-        let mut instead = None;
+        let (mut known, mut instead) = (Some(topic), None);
         for attempt in 1.. {
             let open = &records[attempts.done.len()..];
-            let (topic, coordinator) = match self.route(&name, &largest, instead.take(), until).await {
-                Ok(route) => route,
-                Err(why) => return attempts.end(&why),
-            };
-            if attempts.level == AckLevel::Unspecified {
-                attempts.level = topic.default_level;
-            }
+            let (topic, coordinator) =
+                match self.route(&name, known.take(), &largest, instead.take(), until).await {
+                    Ok(route) => route,
+                    Err(why) => return attempts.end(&why),
+                };
             // Large messages of the same producers come first.
             let in_lane = self.in_lane(Lane::SMALL, &coordinator, topic.id, open, &room, until);
             if let Err(why) = in_lane.await {
@@ -97,11 +97,15 @@ impl Server {
     async fn route(
         &self,
         name: &TopicName,
+        known: Option<Topic>,
         largest: &Option<(usize, Message)>,
         instead: Option<Coordinator>,
         until: Instant,
     ) -> Result<(Topic, Coordinator), Status> {
-        let topic = self.topics.find_or_create(name, until).await?;
+        let topic = match known {
+            Some(topic) => topic,
+            None => self.topics.find_or_create(name, until).await?,
+        };
         if let Some((index, message)) = largest {
             validate::payload_of_topic(*index, message, topic.message_bytes_max)?;
         }

@@ -1,5 +1,6 @@
 //! A push server among stores and voters that do as they are told.
 
+mod backlogs;
 mod fakes;
 mod large;
 mod producers;

@@ -86,6 +86,17 @@ impl Coordinator {
         self.waiting >= WAITING_MAX
     }
 
+    /// Whether pushes at `level` must be refused. The levels that stall when other datacenters are unreachable are
+    /// refused earlier, so that their backlog leaves room for the lower levels (I7).
+    fn is_full_for(&self, level: Level) -> bool {
+        self.waiting
+            >= match level {
+                Level::Stored => WAITING_MAX,
+                Level::Ordered => WAITING_MAX / 4 * 3,
+                Level::Everywhere => WAITING_MAX / 2,
+            }
+    }
+
     /// This boot's current log of small records.
     pub(super) fn current(&self, bucket: Bucket) -> Option<LogNo> {
         self.current.get(usize::from(bucket.0)).copied().flatten()
@@ -150,6 +161,9 @@ impl Worker {
             Ok(AckLevel::Everywhere) => Some(Level::Everywhere),
             Err(_) => return Err(status::invalid("level", "is unknown")),
         };
+        if level.is_some_and(|level| self.coordinator.is_full_for(level)) {
+            return Err(status::overloaded("too many pushes wait for this ack level", RETRY_AFTER));
+        }
         if let Some(barrier) = append.barrier {
             return self.barrier(push, barrier, append.patience_ms);
         }
@@ -374,5 +388,22 @@ impl Worker {
         self.coordinator.recorded.expire(now, |push| !streams.contains_key(&push.stream));
         self.coordinator.appends.retain(|_, appends| !appends.is_empty());
         self.coordinator.waiting = self.coordinator.appends.values().map(Appends::len).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn higher_levels_are_refused_first() {
+        let full = |waiting| {
+            let coordinator = Coordinator { waiting, ..Coordinator::new(1) };
+            [Level::Stored, Level::Ordered, Level::Everywhere].map(|level| coordinator.is_full_for(level))
+        };
+        assert_eq!(full(131_071), [false, false, false]);
+        assert_eq!(full(131_072), [false, false, true]);
+        assert_eq!(full(196_608), [false, true, true]);
+        assert_eq!(full(262_144), [true, true, true]);
     }
 }

@@ -207,7 +207,7 @@ impl<'a> Reader<'a> {
         lane: Lane,
     ) -> Result<(), Stop> {
         let (server, count) = (self.server, run.records.len());
-        let room = match server.admission.wait(count, run.bytes, run.until).await {
+        let room = match server.admission.wait(run.topic.id, run.level, count, run.bytes, run.until).await {
             Ok(room) => room,
             Err(why) => return self.refuse(run.first, count, &why).await,
         };

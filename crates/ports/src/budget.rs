@@ -1,0 +1,182 @@
+//! Limits on the memory that callers can make a server hold.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+/// An owner may hold at most this multiple of what stays free.
+const SHARE_FACTOR: usize = 3;
+
+/// A limited amount (of bytes or messages) that many owners share, such as topics or connections. Clones share it.
+///
+/// An owner may hold at most three times as much as stays free. A single owner can therefore use 3/4 of the budget and
+/// two can use 6/7, so a backlog of a few owners leaves room for the others. This is the dynamic threshold rule of
+/// Choudhury and Hahne for shared switch buffers.
+#[derive(Clone, Debug)]
+pub struct Budget(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    max: usize,
+    ledger: Mutex<Ledger>,
+    released: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Ledger {
+    /// The sum of `owners`.
+    total: usize,
+    owners: BTreeMap<u64, usize>,
+}
+
+/// A part of a [`Budget`]. It is released when dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    budget: Budget,
+    owner: u64,
+    amount: usize,
+}
+
+impl Budget {
+    /// Creates an unused budget of `max` units.
+    pub fn new(max: usize) -> Self {
+        Self(Arc::new(Shared { max, ledger: Mutex::default(), released: Notify::new() }))
+    }
+
+    /// Reserves `amount` for `owner`, or returns `None` if that exceeds the owner's share. An unused budget grants any
+    /// amount up to its maximum.
+    pub fn try_reserve(&self, owner: u64, amount: usize) -> Option<Reservation> {
+        let mut ledger = self.ledger();
+        let free = self.0.max.checked_sub(ledger.total.saturating_add(amount))?;
+        let fits = ledger.total == 0 || ledger.held_by(owner) + amount <= free.saturating_mul(SHARE_FACTOR);
+        fits.then(|| self.record(&mut ledger, owner, amount))
+    }
+
+    /// Waits until [`Budget::try_reserve`] succeeds. Waiters are not served in order, so the caller needs a timeout.
+    pub async fn reserve(&self, owner: u64, amount: usize) -> Reservation {
+        loop {
+            let released = self.0.released.notified();
+            if let Some(reservation) = self.try_reserve(owner, amount) {
+                return reservation;
+            }
+            released.await;
+        }
+    }
+
+    /// Counts memory that is already allocated, even if it exceeds the budget. Follow it with [`Budget::evict`].
+    pub fn force_reserve(&self, owner: u64, amount: usize) -> Reservation {
+        self.record(&mut self.ledger(), owner, amount)
+    }
+
+    /// If the budget is exceeded, stops counting the owner that holds the most, and returns it. The caller must free
+    /// that owner's memory.
+    pub fn evict(&self) -> Option<u64> {
+        let mut ledger = self.ledger();
+        if ledger.total <= self.0.max {
+            return None;
+        }
+        let (&owner, &held) = ledger.owners.iter().max_by_key(|(_, held)| **held)?;
+        ledger.release(owner, held);
+        Some(owner)
+    }
+
+    /// Returns the free amount minus the amount that `owner` holds, or 0. A single owner reaches 0 at half the budget.
+    pub fn headroom(&self, owner: u64) -> usize {
+        let ledger = self.ledger();
+        self.0.max.saturating_sub(ledger.total + ledger.held_by(owner))
+    }
+
+    /// Returns the amount that all owners hold together.
+    pub fn used(&self) -> usize {
+        self.ledger().total
+    }
+
+    fn record(&self, ledger: &mut Ledger, owner: u64, amount: usize) -> Reservation {
+        ledger.total += amount;
+        *ledger.owners.entry(owner).or_default() += amount;
+        Reservation { budget: self.clone(), owner, amount }
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Ledger {
+    fn held_by(&self, owner: u64) -> usize {
+        self.owners.get(&owner).copied().unwrap_or(0)
+    }
+
+    /// An evicted owner may release more than is still counted for it.
+    fn release(&mut self, owner: u64, amount: usize) {
+        let Some(held) = self.owners.get_mut(&owner) else { return };
+        let amount = amount.min(*held);
+        *held -= amount;
+        self.total -= amount;
+        if *held == 0 {
+            self.owners.remove(&owner);
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.budget.ledger().release(self.owner, self.amount);
+        self.budget.0.released.notify_waiters();
+    }
+}
+
+/// Counts the encoded responses of one client connection until they are written to the socket.
+pub trait ResponseMeter: fmt::Debug + Send + Sync + 'static {
+    /// Returns the same bytes, counted until their last clone is dropped.
+    fn count(&self, response: Bytes) -> Bytes;
+
+    /// Returns how many more bytes the connection should hold at most. See [`Budget::headroom`].
+    fn headroom(&self) -> usize;
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    fn fill(budget: &Budget, owner: u64) -> Vec<Reservation> {
+        std::iter::from_fn(|| budget.try_reserve(owner, 1)).collect()
+    }
+
+    #[test]
+    fn owners_leave_room_for_others() {
+        let budget = Budget::new(1_600);
+        let held = [1, 2, 3].map(|owner| fill(&budget, owner));
+        assert_eq!(held.each_ref().map(Vec::len), [1_200, 300, 75]);
+        drop(held);
+        assert_eq!(budget.used(), 0);
+        assert!(budget.try_reserve(1, 1_601).is_none());
+        assert!(budget.try_reserve(1, 1_600).is_some());
+    }
+
+    #[test]
+    fn waiter_resumes_after_release() {
+        let budget = Budget::new(100);
+        let held = fill(&budget, 1);
+        let mut waiter = Box::pin(budget.reserve(1, 10));
+        assert!(waiter.as_mut().now_or_never().is_none());
+        drop(held);
+        assert!(waiter.now_or_never().is_some());
+    }
+
+    #[test]
+    fn eviction_picks_the_largest_owner() {
+        let budget = Budget::new(100);
+        let (large, _small) = (budget.force_reserve(1, 70), budget.force_reserve(2, 10));
+        assert_eq!((budget.headroom(1), budget.headroom(2), budget.evict()), (0, 10, None));
+        let _last = budget.force_reserve(3, 21);
+        assert_eq!((budget.evict(), budget.evict()), (Some(1), None));
+        drop(large);
+        assert_eq!(budget.used(), 31);
+    }
+}

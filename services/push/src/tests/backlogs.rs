@@ -1,0 +1,34 @@
+//! A backlog of one ack level or topic leaves room for the others.
+
+use futures::future::join_all;
+use trunkline_wire::status::{is_not_stored, retry_after};
+
+use super::fakes::Conduct;
+use super::*;
+
+const TEN: Duration = Duration::from_secs(10);
+
+#[tokio::test(start_paused = true)]
+async fn stalled_pushes_do_not_starve_others() {
+    let cluster = Cluster::with(Options { inflight_messages_max: 1_024, ..Options::default() }).await;
+    for topic in ["audit", "orders"] {
+        cluster.push(topic, AckLevel::Local, TEN).await.expect("pushed");
+    }
+    cluster.stores.iter().for_each(|store| store.conduct(Conduct::Reach(AckLevel::Ordered)));
+    let backlog = join_all((0..1_100).map(|_| cluster.push("audit", AckLevel::Everywhere, TEN)));
+    let others = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        for (topic, level) in
+            [("audit", AckLevel::Local), ("audit", AckLevel::Ordered), ("orders", AckLevel::Local)]
+        {
+            assert_eq!(code(&cluster.push(topic, level, TEN).await.expect("admitted")), None, "{level:?}");
+        }
+        cluster.stores.iter().for_each(|store| store.conduct(Conduct::Reach(AckLevel::Everywhere)));
+        assert_eq!(code(&cluster.push("orders", AckLevel::Everywhere, TEN).await.expect("admitted")), None);
+    };
+    let (backlog, ()) = tokio::join!(backlog, others);
+    let refused: Vec<Status> = backlog.into_iter().filter_map(Result::err).collect();
+    // The topic's share is 768 messages, and each waiting call counts as 8.
+    assert_eq!(refused.len(), 1_100 - 96);
+    assert!(refused.iter().all(|error| is_not_stored(error) && retry_after(error).is_some()));
+}
