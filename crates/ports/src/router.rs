@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use trunkline_wire::Status;
 use trunkline_wire::method::{Streaming, Unary};
 
+use crate::budget::ResponseMeter;
 use crate::network::{CallOptions, Receiver, StreamClosed};
 
 /// What came with a call beside its request.
@@ -24,6 +25,8 @@ pub struct CallContext {
     pub deadline: Instant,
     /// W3C traceparent.
     pub trace: Option<String>,
+    /// Counts the caller's unread responses. Set for calls that come through a listener for clients.
+    pub meter: Option<Arc<dyn ResponseMeter>>,
 }
 
 impl CallContext {
@@ -63,6 +66,7 @@ impl fmt::Debug for Handler {
 /// The answering half of a stream. Bounded: waits while the caller does not read.
 pub struct Responder<A> {
     raw: RawResponder,
+    meter: Option<Arc<dyn ResponseMeter>>,
     message: std::marker::PhantomData<fn(A)>,
 }
 
@@ -74,7 +78,7 @@ impl<A> fmt::Debug for Responder<A> {
 
 impl<A> Clone for Responder<A> {
     fn clone(&self) -> Self {
-        Self { raw: self.raw.clone(), message: std::marker::PhantomData }
+        Self { raw: self.raw.clone(), meter: self.meter.clone(), message: std::marker::PhantomData }
     }
 }
 
@@ -82,7 +86,30 @@ impl<A: Message> Responder<A> {
     /// # Errors
     /// [`StreamClosed`] once the caller is gone.
     pub async fn send(&self, message: &A) -> Result<(), StreamClosed> {
-        self.raw.send(Bytes::from(message.encode_to_vec())).await.map_err(|_| StreamClosed)
+        self.send_encoded(self.encode(message)).await
+    }
+
+    /// Encodes `message` for [`Responder::send_encoded`]. The result counts against the caller's response budget, so a
+    /// handler that queues responses should queue them in this form.
+    pub fn encode(&self, message: &A) -> Bytes {
+        let encoded = Bytes::from(message.encode_to_vec());
+        match &self.meter {
+            Some(meter) => meter.count(encoded),
+            None => encoded,
+        }
+    }
+
+    /// Sends the result of [`Responder::encode`].
+    ///
+    /// # Errors
+    /// [`StreamClosed`] once the caller is gone.
+    pub async fn send_encoded(&self, encoded: Bytes) -> Result<(), StreamClosed> {
+        self.raw.send(encoded).await.map_err(|_| StreamClosed)
+    }
+
+    /// Returns how many more bytes of unread responses the caller's connection should hold; `usize::MAX` if unlimited.
+    pub fn headroom(&self) -> usize {
+        self.meter.as_ref().map_or(usize::MAX, |meter| meter.headroom())
     }
 
     /// Waits until all that was sent is on its way: for what is too large to wait here.
@@ -140,7 +167,8 @@ impl Router {
         R: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let raw: StreamingHandler = Arc::new(move |context, requests, responses| {
-            let responder = Responder { raw: responses, message: std::marker::PhantomData };
+            let responder =
+                Responder { raw: responses, meter: context.meter.clone(), message: std::marker::PhantomData };
             Box::pin(handler(context, Receiver::new(requests), responder))
         });
         self.handlers.insert(method.path(), Handler::Streaming(raw));

@@ -13,8 +13,7 @@ use tonic::body::Body;
 use tonic::client::GrpcService;
 use trunkline_ports::Process;
 use trunkline_types::limits::{
-    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
-    STREAMS_PER_CONNECTION_MAX,
+    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES,
 };
 use trunkline_wire::status::{self, reason};
 
@@ -53,7 +52,7 @@ impl Connection {
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
-            .max_concurrent_reset_streams(STREAMS_PER_CONNECTION_MAX as usize);
+            .max_concurrent_reset_streams(STREAM_RESETS_MAX);
         let (requests, connection) =
             builder.handshake(TokioIo::new(socket)).await.map_err(|error| unreachable(&address, error))?;
         let to = address.clone();

@@ -64,7 +64,7 @@ mod tests {
     }
 
     async fn call(handler: &Handler) -> Result<bytes::Bytes, Status> {
-        let context = trunkline_ports::CallContext { deadline: Instant::now(), trace: None };
+        let context = trunkline_ports::CallContext { deadline: Instant::now(), trace: None, meter: None };
         match handler {
             Handler::Unary(handler) => handler(context, bytes::Bytes::new()).await,
             Handler::Streaming(_) => panic!("registered as unary"),

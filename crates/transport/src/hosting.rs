@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
+use futures::{Stream, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
+use tonic::Status;
 use tonic::body::Body;
-use tonic::metadata::MetadataMap;
-use tonic::server::{Grpc, StreamingService, UnaryService};
-use tonic::{Code, Request, Response, Status, Streaming};
 use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{CallContext, Handler, Process, Router};
 use trunkline_types::limits::{DEADLINE_DEFAULT, DEADLINE_MAX, FRAME_BYTES_MAX, STREAM_QUEUE_MAX};
 use trunkline_wire::status::{self, reason};
 
-use crate::codec::RawCodec;
+use crate::framing::{self, RequestReader};
+use crate::listener::connections::InFlight;
+use crate::listener::limits::is_bulk_read;
 use crate::timeout;
+
+/// Responses that wait in the queue of a client's stream. A longer queue would only hold more of a slow client's data.
+const CLIENT_STREAM_QUEUE_MAX: usize = 1;
 
 /// A stream without a deadline has one all the same, which nobody lives to see.
 pub(crate) const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -81,41 +81,40 @@ impl Routes {
 
 /// Answers one request. Dropping the future drops the handler with it: its caller is gone.
 pub(crate) async fn answer(
-    routes: Routes,
-    process: Process,
-    request: http::Request<Incoming>,
-) -> http::Response<Body> {
-    let handler = match routes.find(request.uri().path()) {
-        Ok(handler) => handler,
-        Err(refusal) => return refusal.into_http(),
-    };
-    let request = request.map(|body| Body::new(body.map_err(|_| Status::cancelled("the caller is gone"))));
-    let mut grpc = Grpc::new(RawCodec)
-        .max_decoding_message_size(FRAME_BYTES_MAX)
-        .max_encoding_message_size(FRAME_BYTES_MAX);
-    match handler {
+    routes: &Routes,
+    in_flight: InFlight,
+    head: http::request::Parts,
+    reader: RequestReader,
+) -> Result<http::Response<Body>, Status> {
+    let call = &in_flight.call;
+    let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let timeout = header("grpc-timeout").and_then(timeout::parse);
+    let (trace, meter) = (header("traceparent").map(str::to_owned), call.meter());
+    let (handler, is_bulk_read) = (routes.find(head.uri.path())?, is_bulk_read(head.uri.path()));
+    drop(head);
+    let messages = match handler {
         Handler::Unary(handler) => {
-            let mut call = UnaryCall { handler, is_reached: false };
-            let response = grpc.unary(&mut call, request).await;
-            // The one refusal of this code that comes before any handler.
-            let refused = Status::from_header_map(response.headers()).filter(|_| !call.is_reached);
-            match refused {
-                Some(refused) if refused.code() == Code::OutOfRange => {
-                    status::invalid("request", too_large()).into_http()
-                }
-                _ => response,
+            let deadline = Instant::now() + timeout.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
+            let answer = async {
+                let (request, _reservation) = reader.unary().await?;
+                handler(CallContext { deadline, trace, meter }, request).await
+            };
+            let response = timeout_at(deadline, answer).await.map_err(|_| too_late())??;
+            if is_bulk_read {
+                // Many reads can pass admission together, before any of them has a response to count.
+                call.check_headroom()?;
             }
+            futures::stream::iter([Ok(response)]).boxed()
         }
-        Handler::Streaming(handler) => grpc.streaming(StreamingCall { handler, process }, request).await,
-    }
-}
-
-/// The deadline that the caller named, as far away as it may be, or the default.
-fn context(metadata: &MetadataMap, default: Duration, max: Duration) -> (CallContext, bool) {
-    let said = metadata.get("grpc-timeout").and_then(|value| timeout::parse(value.to_str().ok()?));
-    let deadline = Instant::now() + said.unwrap_or(default).min(max);
-    let trace = metadata.get("traceparent").and_then(|value| value.to_str().ok()).map(str::to_owned);
-    (CallContext { deadline, trace }, said.is_some())
+        Handler::Streaming(handler) => {
+            let deadline = Instant::now() + timeout.unwrap_or(FAR_AWAY).min(FAR_AWAY);
+            let handled =
+                |responder| handler(CallContext { deadline, trace, meter }, reader.stream(), responder);
+            let queue_max = if call.is_from_client() { CLIENT_STREAM_QUEUE_MAX } else { STREAM_QUEUE_MAX };
+            Responses::of(handled, timeout.map(|_| deadline), queue_max, call.process()).boxed()
+        }
+    };
+    Ok(framing::response(in_flight, messages))
 }
 
 pub(crate) fn too_large() -> String {
@@ -124,62 +123,6 @@ pub(crate) fn too_large() -> String {
 
 pub(crate) fn too_late() -> Status {
     Status::deadline_exceeded("no answer before the deadline")
-}
-
-type UnaryHandler =
-    Arc<dyn Fn(CallContext, Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
-
-struct UnaryCall {
-    handler: UnaryHandler,
-    is_reached: bool,
-}
-
-impl UnaryService<Bytes> for &mut UnaryCall {
-    type Response = Bytes;
-    type Future = BoxFuture<'static, Result<Response<Bytes>, Status>>;
-
-    fn call(&mut self, request: Request<Bytes>) -> Self::Future {
-        self.is_reached = true;
-        let (context, _) = context(request.metadata(), DEADLINE_DEFAULT, DEADLINE_MAX);
-        let deadline = context.deadline;
-        let answer = (self.handler)(context, request.into_inner());
-        Box::pin(async move {
-            match timeout_at(deadline, answer).await {
-                Ok(answer) => answer.map(Response::new),
-                Err(_) => Err(too_late()),
-            }
-        })
-    }
-}
-
-type Requests = BoxStream<'static, Result<Bytes, Status>>;
-type StreamingHandler = Arc<
-    dyn Fn(CallContext, Requests, mpsc::Sender<Bytes>) -> BoxFuture<'static, Result<(), Status>>
-        + Send
-        + Sync,
->;
-
-struct StreamingCall {
-    handler: StreamingHandler,
-    process: Process,
-}
-
-impl StreamingService<Bytes> for StreamingCall {
-    type Response = Bytes;
-    type ResponseStream = Responses;
-    type Future = std::future::Ready<Result<Response<Responses>, Status>>;
-
-    fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let (context, limited) = context(request.metadata(), FAR_AWAY, FAR_AWAY);
-        let requests = request.into_inner().map_err(|error| match error.code() {
-            // Of what came before it on the stream, this says nothing.
-            Code::OutOfRange => Status::invalid_argument(format!("request {}", too_large())),
-            _ => error,
-        });
-        let deadline = limited.then_some(context.deadline);
-        let handled = |responder| (self.handler)(context, requests.boxed(), responder);
-        std::future::ready(Ok(Response::new(Responses::of(handled, deadline, &self.process))))
-    }
 }
 
 /// What a handler sends, then what it returned. Dropped with the caller, and the handler with it.
@@ -195,9 +138,10 @@ impl Responses {
     pub(crate) fn of(
         handled: impl FnOnce(mpsc::Sender<Bytes>) -> BoxFuture<'static, Result<(), Status>>,
         deadline: Option<Instant>,
+        queue_max: usize,
         process: &Process,
     ) -> Self {
-        let (responder, frames) = mpsc::channel(STREAM_QUEUE_MAX);
+        let (responder, frames) = mpsc::channel(queue_max);
         let (ended, end) = oneshot::channel();
         let handled = handled(responder);
         let task = process.spawn("stream", async move {

@@ -8,7 +8,7 @@
 //! - [`Wan`]: in `dev`, the distances between datacenters, as a delay line below HTTP/2.
 //!
 //! The path of a call: `client.rs` → `link.rs` (a connection that is up) → `dial.rs` (makes one) → the network →
-//! `listener.rs` → `hosting.rs` (finds the handler) → the handler, as a task of the node's process.
+//! `listener.rs` → `framing.rs` (reads the request) → `hosting.rs` (finds the handler) → the handler, as a task of the node's process.
 //!
 //! No retries happen here: whether a call may be repeated is known only above.
 
@@ -19,6 +19,7 @@ mod delay_line;
 mod dial;
 mod elsewhere;
 mod executor;
+mod framing;
 mod hosting;
 mod link;
 mod listener;
@@ -31,7 +32,9 @@ mod wan;
 pub use client::GrpcTransport;
 pub use elsewhere::in_process;
 pub use hosting::Routes;
-pub use listener::{BindError, Bound, Door, Listener, Page, Pages};
+pub use listener::{
+    BindError, Bound, ClientLimits, ClientOptions, Door, Listener, Page, Pages, raise_open_files_limit,
+};
 pub use neighbors::{Joined, Neighbors};
 pub use socket::{Accept, Dial, Socket};
 pub use wan::{Wan, WanBytes};

@@ -17,13 +17,18 @@ use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::CONNECTIONS_PER_LISTENER_MAX;
 
 use crate::hosting::Routes;
+use crate::listener::connections::Connections;
 use crate::listener::door::Entrance;
 use crate::socket::{Accept, Socket};
 
+pub(crate) mod connections;
 mod door;
 mod health;
+pub(crate) mod limits;
 mod opening;
 mod serving;
+
+pub use limits::{ClientLimits, ClientOptions};
 
 /// After an accept that failed for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -33,8 +38,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub enum Door {
     /// Other nodes.
     Internal,
-    /// Clients: server reflection; above so many calls under way, more are refused at once.
-    Clients { calls_max: usize },
+    /// Clients: server reflection, and limits on calls and memory.
+    Clients(ClientLimits),
     /// Operators: pages over plain HTTP beside gRPC.
     Admin(Pages),
 }
@@ -107,6 +112,20 @@ impl Accept for Bound {
             Ok(Box::new(stream) as Box<dyn Socket>)
         })
     }
+
+    /// Half of the file descriptor limit. The other half is for storage and outgoing connections.
+    fn connections_max(&self) -> Option<usize> {
+        let (soft, _) = rlimit::Resource::NOFILE.get().ok()?;
+        usize::try_from(soft / 2).ok()
+    }
+}
+
+/// Raises the soft file descriptor limit of the process to the hard limit, and returns the new limit.
+///
+/// # Errors
+/// The error of the system call.
+pub fn raise_open_files_limit() -> io::Result<u64> {
+    rlimit::increase_nofile_limit(u64::MAX)
 }
 
 impl Listener {
@@ -120,8 +139,11 @@ impl Listener {
     ) -> Self {
         let connections = Arc::new(Semaphore::new(CONNECTIONS_PER_LISTENER_MAX as usize));
         let draining = watch::Sender::new(false);
+        let limits = if let Door::Clients(limits) = &door { Some(limits.clone()) } else { None };
+        let open = Connections::new(process.clone(), limits);
         let entrance = Arc::new(Entrance::new(door, routes, healthy, process.clone()));
-        let accepting = accept(bound, entrance, connections.clone(), draining.subscribe(), process.clone());
+        let accepting =
+            accept(bound, entrance, open, connections.clone(), draining.subscribe(), process.clone());
         let accepting = Some(process.spawn("listener", accepting).abort_on_drop());
         Self { draining, connections, accepting }
     }
@@ -137,6 +159,7 @@ impl Listener {
 async fn accept(
     mut listener: impl Accept,
     entrance: Arc<Entrance>,
+    open: Arc<Connections>,
     connections: Arc<Semaphore>,
     draining: watch::Receiver<bool>,
     process: Process,
@@ -151,9 +174,18 @@ async fn accept(
                 continue;
             }
         };
-        let served = serving::serve(socket, entrance.clone(), draining.clone());
+        let Some(mut registration) = open.admit(listener.connections_max()).await else {
+            tracing::debug!("connection refused: the file descriptor limit is reached");
+            continue;
+        };
+        let served =
+            serving::serve(socket, entrance.clone(), registration.connection.clone(), draining.clone());
         process.spawn("served connection", async move {
-            served.await;
+            tokio::select! {
+                biased;
+                () = registration.evicted() => {}
+                () = served => {}
+            }
             drop(connection);
         });
     }

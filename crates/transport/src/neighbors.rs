@@ -141,7 +141,7 @@ impl Neighbor {
         }
         let _slot = self.slot()?;
         let Handler::Unary(handler) = self.routes.find(path)? else { return Err(of_another_kind(path)) };
-        let context = CallContext { deadline, trace: options.trace };
+        let context = CallContext { deadline, trace: options.trace, meter: None };
         let answer = elsewhere(handler(context, fitting(request)?), self.process);
         timeout_at(deadline, answer).await.unwrap_or_else(|_| Err(too_late())).and_then(fitting)
     }
@@ -150,7 +150,7 @@ impl Neighbor {
         let slot = self.slot()?;
         let Handler::Streaming(handler) = self.routes.find(path)? else { return Err(of_another_kind(path)) };
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + FAR_AWAY);
-        let context = CallContext { deadline, trace: options.trace };
+        let context = CallContext { deadline, trace: options.trace, meter: None };
         let (sender, requests) = mpsc::channel(STREAM_QUEUE_MAX);
         let requests = ReceiverStream::new(requests).map(fitting).boxed();
         let handled = |responder| -> BoxFuture<'static, _> {
@@ -160,7 +160,7 @@ impl Neighbor {
                 handled.await
             })
         };
-        let responses = Responses::of(handled, options.deadline, &self.process);
+        let responses = Responses::of(handled, options.deadline, STREAM_QUEUE_MAX, &self.process);
         Ok(RawStream { sender, receiver: responses.map(|frame| frame.and_then(fitting)).boxed() })
     }
 }

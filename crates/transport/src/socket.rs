@@ -19,4 +19,9 @@ pub trait Dial: fmt::Debug + Send + Sync + 'static {
 /// Takes connections.
 pub trait Accept: Send + 'static {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>>;
+
+    /// Returns how many accepted connections the whole process may keep open; `None` if they need no file descriptors.
+    fn connections_max(&self) -> Option<usize> {
+        None
+    }
 }

@@ -33,6 +33,8 @@ pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
 /// What a client may call a seek.
 pub const SEEK_ID_BYTES_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 1_000;
+/// Entries of all repeated and map fields of one request together. Checked before the request is decoded.
+pub const REQUEST_ENTRIES_MAX: usize = 100_000;
 /// What a Pop may echo: all that the response before it can hold.
 pub const ECHOED_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 pub const PRODUCER_ID_BYTES: usize = 16;
@@ -73,11 +75,24 @@ pub const LISTENER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 pub const LISTENER_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 pub const REDIAL_FIRST: Duration = Duration::from_millis(50);
 pub const REDIAL_MAX: Duration = Duration::from_secs(1);
-/// Calls and streams under way on one connection.
-pub const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
-pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 16_384;
-/// Clients' calls under way at one listener; above it they are refused, to come again after `OVERLOAD_RETRY`.
+/// Calls and streams in flight on one connection. Above the listener's own limits, so that long polls cannot use up a
+/// connection that they share with acks and pushes.
+pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
+/// Reset streams that one connection keeps track of.
+pub const STREAM_RESETS_MAX: usize = 16_384;
+/// Connections of one listener. The file descriptor limit usually applies first.
+pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
+/// Default of `clients.calls-max`: short calls of one kind in flight at one listener.
 pub const CLIENT_CALLS_MAX: usize = 20_000;
+/// Default of `clients.polls-max`: calls that wait for messages at one listener. Twice the planned subscriptions.
+pub const CLIENT_POLLS_MAX: usize = 100_000;
+/// Default of `clients.request-bytes-max`.
+pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * MIB;
+/// Default of `clients.response-bytes-max`.
+pub const CLIENT_RESPONSE_BYTES_MAX: usize = 256 * MIB;
+/// An error's message and details as sent in trailers. gRPC clients accept 8 KiB of metadata by default.
+pub const STATUS_BYTES_MAX: usize = 7 * KIB;
+/// The delay after which a call that was rejected for overload may be retried.
 pub const OVERLOAD_RETRY: Duration = Duration::from_millis(250);
 /// Bytes on their way in one direction of one connection of the simulated WAN.
 pub const DELAY_LINE_BYTES_MAX: usize = 64 * MIB;
@@ -301,4 +316,6 @@ const _: () =
     assert!(KEEPALIVE_INTERVAL.as_millis() + KEEPALIVE_TIMEOUT.as_millis() <= SILENCE_MAX.as_millis());
 const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);
+const _: () = assert!(CLIENT_POLLS_MAX + 5 * CLIENT_CALLS_MAX < STREAMS_PER_CONNECTION_MAX as usize);
+const _: () = assert!((BATCH_MESSAGES_MAX + 1) * (ATTRIBUTES_MAX + 1) < REQUEST_ENTRIES_MAX);
 const _: () = assert!(APPEND_QUEUE_BYTES_MAX * 4 <= STORAGE_QUEUE_BYTES_MAX);

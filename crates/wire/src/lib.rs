@@ -4,12 +4,14 @@
 //! - [`internal`]: between nodes, from `proto/trunkline/internal/v1`.
 //! - [`method`]: a method's path with the types that go in and out; each has a constant, `v1::push_service::PUSH`.
 //! - [`check`]: what a client may push.
+//! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`status`]: errors as gRPC says them, with google.rpc details.
 //! - [`convert`]: between messages and the types of floor 0, one file per message.
 //! - [`short`]: numbers for the names that a stream repeats.
 
 pub mod check;
 pub mod convert;
+pub mod entries;
 pub mod method;
 pub mod short;
 pub mod status;

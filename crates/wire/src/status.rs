@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
-use trunkline_types::limits::DISK_FULL_RETRY;
+use trunkline_types::limits::{DISK_FULL_RETRY, STATUS_BYTES_MAX};
 
 /// The domain of every `ErrorInfo`.
 pub const DOMAIN: &str = "trunkline";
@@ -95,6 +95,49 @@ pub fn not_stored(status: &Status) -> Status {
     metadata.insert("stored".to_owned(), "no".to_owned());
     details.set_error_info(reason, DOMAIN, metadata);
     Status::with_error_details(status.code(), status.message(), details)
+}
+
+/// Returns the same error without the claim that nothing was stored.
+pub fn maybe_stored(status: &Status) -> Status {
+    let mut details = status.get_error_details();
+    let Some(mut info) = details.error_info().cloned() else { return status.clone() };
+    info.metadata.remove("stored");
+    details.set_error_info(info.reason, DOMAIN, info.metadata);
+    Status::with_error_details(status.code(), status.message(), details)
+}
+
+/// Shortens an error whose trailers would exceed [`STATUS_BYTES_MAX`], because clients and proxies reset the call or the
+/// whole connection when trailers are too large.
+///
+/// A shortened error keeps its code, the start of its message, its `RetryInfo`, its reason and its short metadata.
+pub fn fit_in_trailers(status: Status) -> Status {
+    const MESSAGE_BYTES: usize = 512;
+    const METADATA_BYTES: usize = 256;
+    // Percent-encoding triples the message at most, and base64 makes four bytes of three.
+    if 3 * status.message().len() + status.details().len().div_ceil(3) * 4 <= STATUS_BYTES_MAX {
+        return status;
+    }
+    let mut details = ErrorDetails::new();
+    if let Some(delay) = retry_after(&status) {
+        details.set_retry_info(Some(delay));
+    }
+    if let Some(mut info) = status.get_details_error_info() {
+        info.metadata.retain(|_, value| value.len() <= METADATA_BYTES);
+        details.set_error_info(info.reason, DOMAIN, info.metadata);
+    }
+    let start = &status.message()[..status.message().floor_char_boundary(MESSAGE_BYTES)];
+    Status::with_error_details(status.code(), format!("{start} [truncated]"), details)
+}
+
+/// Returns the descriptor of `google/rpc/error_details.proto`, for server reflection.
+pub fn detail_descriptors() -> prost_types::FileDescriptorSet {
+    use prost::Message as _;
+    let mut set = prost_types::FileDescriptorSet::decode(tonic_types::pb::FILE_DESCRIPTOR_SET)
+        .expect("tonic-types ships valid descriptors");
+    // Our own descriptors already have the other files, under their standard paths.
+    set.file.retain(|file| file.name().ends_with("error_details.proto"));
+    set.file.iter_mut().for_each(|file| file.name = Some("google/rpc/error_details.proto".to_owned()));
+    set
 }
 
 /// Whether it is certain that nothing was stored.
@@ -189,5 +232,21 @@ mod tests {
         assert_eq!(retry_after(&back), Some(Duration::from_millis(250)));
         let bare = from_message(&to_message(&Status::aborted("x")));
         assert_eq!((bare.code(), bare.message()), (Code::Aborted, "x"));
+    }
+
+    #[test]
+    fn large_errors_are_truncated() {
+        let error = fit_in_trailers(invalid("topic", "é".repeat(1 << 20)));
+        assert!(error.message().starts_with("topic éé") && error.message().ends_with("é [truncated]"));
+        assert!(3 * error.message().len() + 2 * error.details().len() < STATUS_BYTES_MAX);
+        assert_eq!((error.code(), is_not_stored(&error)), (Code::InvalidArgument, true));
+    }
+
+    #[test]
+    fn longest_expired_list_is_kept() {
+        let all = (0..1_000).map(|index| index.to_string()).collect::<Vec<_>>().join(",");
+        let error =
+            with_metadata(&failed_precondition(reason::DELIVERY_EXPIRED, "x".repeat(300)), "expired", &all);
+        assert_eq!(metadata_of(&fit_in_trailers(error), "expired"), Some(all));
     }
 }

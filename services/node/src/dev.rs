@@ -106,6 +106,8 @@ impl Dev {
         let mut options = options(self.small_caches, self.recent_records);
         options.storage.flushed_per_second = self.flushed_per_second.map(ByteSize);
         options.storage.validate().map_err(Refusal::new)?;
+        let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
+        crate::serve::limit_open_files(&mut options.storage, databases);
         options.probe.endpoints = layout.endpoints();
         let cluster = tokio::select! {
             biased;

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_ports::{Process, Router};
 use trunkline_runtime::OsProcess;
-use trunkline_transport::{BindError, Bound, Door, Listener, Routes, in_process};
+use trunkline_transport::{BindError, Bound, ClientLimits, Door, Listener, Routes, in_process};
 use trunkline_types::Role;
+
+use crate::node::Surroundings;
 
 /// Listens before its nodes are ready, and while one of them is stopped: their methods are then `UNAVAILABLE`.
 #[derive(Debug)]
@@ -39,7 +42,8 @@ impl Front {
     pub(crate) async fn open(
         address: &str,
         roles: Vec<Role>,
-        calls_max: usize,
+        datacenter: &str,
+        surroundings: &Surroundings,
         own: OsProcess,
     ) -> Result<Self, BindError> {
         let bound = Bound::to(address).await?;
@@ -52,7 +56,12 @@ impl Front {
         });
         let asked = parts.clone();
         let healthy = Arc::new(move || asked.is_ready());
-        let listener = Listener::serve(bound, Door::Clients { calls_max }, routes, healthy, &own.process());
+        let limits = ClientLimits::new(surroundings.options.clients.listener_options());
+        let labels = [("datacenter".into(), datacenter.to_owned().into())];
+        let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
+        limits.register(&mut registry);
+        surroundings.metrics.put(format!("clients of {datacenter}"), registry);
+        let listener = Listener::serve(bound, Door::Clients(limits), routes, healthy, &own.process());
         Ok(Self { parts, listener, own })
     }
 

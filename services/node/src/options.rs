@@ -1,7 +1,8 @@
 //! What an operator may tune, by section of the file.
 
 use serde::Deserialize;
-use trunkline_types::limits::CLIENT_CALLS_MAX;
+use trunkline_transport::ClientOptions;
+use trunkline_types::ByteSize;
 
 /// Each service's own options, and those of what the process shares.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -31,10 +32,7 @@ impl Options {
         self.probe.validate().map_err(in_section("probe"))?;
         self.storage.validate().map_err(in_section("storage"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
-        if self.clients.calls_max == 0 {
-            return Err("[clients] calls-max: must be at least 1".to_owned());
-        }
-        Ok(())
+        self.clients.validate().map_err(in_section("clients"))
     }
 }
 
@@ -42,12 +40,51 @@ impl Options {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Clients {
-    /// Calls under way at a time; above it calls are refused with RESOURCE_EXHAUSTED and a delay.
+    /// Concurrent calls, counted separately for Push, PushStream, health checks and the other short calls.
     pub calls_max: usize,
+    /// Concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
+    pub polls_max: usize,
+    /// Requests that are being received or processed.
+    pub request_bytes_max: ByteSize,
+    /// Responses that are not yet written to a socket.
+    pub response_bytes_max: ByteSize,
 }
 
 impl Default for Clients {
     fn default() -> Self {
-        Self { calls_max: CLIENT_CALLS_MAX }
+        let defaults = ClientOptions::default();
+        Self {
+            calls_max: defaults.calls_max,
+            polls_max: defaults.polls_max,
+            request_bytes_max: ByteSize(defaults.request_bytes_max as u64),
+            response_bytes_max: ByteSize(defaults.response_bytes_max as u64),
+        }
+    }
+}
+
+impl Clients {
+    fn validate(&self) -> Result<(), String> {
+        for (field, value) in [("calls-max", self.calls_max), ("polls-max", self.polls_max)] {
+            if value == 0 {
+                return Err(format!("{field}: must be at least 1"));
+            }
+        }
+        let budgets =
+            [("request-bytes-max", self.request_bytes_max), ("response-bytes-max", self.response_bytes_max)];
+        for (field, value) in budgets {
+            if value.bytes() < ByteSize::mib(32).bytes() {
+                return Err(format!("{field}: must be at least 32MiB"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn listener_options(&self) -> ClientOptions {
+        ClientOptions {
+            calls_max: self.calls_max,
+            polls_max: self.polls_max,
+            request_bytes_max: self.request_bytes_max.as_usize(),
+            response_bytes_max: self.response_bytes_max.as_usize(),
+        }
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_transport::{GrpcTransport, Neighbors};
+use trunkline_transport::{GrpcTransport, Neighbors, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
 pub use self::config::Config;
@@ -75,7 +75,9 @@ struct Process {
 
 impl Process {
     async fn start(config: &Config, roles: &[Role]) -> Result<Self, Refusal> {
-        let options = config.options();
+        let mut options = config.options();
+        let databases = roles.iter().filter(|role| role.is_stateful()).count();
+        limit_open_files(&mut options.storage, databases);
         let surroundings = Surroundings {
             cluster_name: config.cluster.name.clone(),
             seeds: config.cluster.seeds.clone(),
@@ -110,6 +112,26 @@ impl Process {
     }
 }
 
+/// Raises the file descriptor limit, and keeps the table files of all databases within a quarter of it. Accepted
+/// connections may use half.
+pub(crate) fn limit_open_files(storage: &mut trunkline_storage::Options, databases: usize) {
+    match raise_open_files_limit() {
+        Ok(limit) if databases > 0 => {
+            let share = u32::try_from(limit / 4 / databases as u64).unwrap_or(u32::MAX).max(1);
+            if share < storage.open_files_max {
+                tracing::info!(
+                    limit,
+                    share,
+                    "lowering storage.open-files-max to fit the file descriptor limit"
+                );
+                storage.open_files_max = share;
+            }
+        }
+        Ok(_) => {}
+        Err(error) => tracing::warn!(%error, "cannot raise the file descriptor limit"),
+    }
+}
+
 async fn open_front(
     config: &Config,
     roles: &[Role],
@@ -119,8 +141,10 @@ async fn open_front(
         return Ok(None);
     }
     let roles = roles.iter().copied().filter(|role| role.serves_clients()).collect();
-    let calls_max = shared.options.clients.calls_max;
-    Ok(Some(Front::open(&config.listen.clients, roles, calls_max, OsProcess::new(|_| ())).await?))
+    Ok(Some(
+        Front::open(&config.listen.clients, roles, &config.node.datacenter, shared, OsProcess::new(|_| ()))
+            .await?,
+    ))
 }
 
 async fn open_admin(config: &Config, shared: &Surroundings, nodes: &[Node]) -> Result<Admin, Refusal> {

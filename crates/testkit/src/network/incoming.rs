@@ -27,10 +27,10 @@ pub(super) struct Served {
 pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: Message) {
     match message {
         Message::Call { path, body, deadline, trace } => {
-            begin(fabric, state, id, path, CallContext { deadline, trace }, Some(body));
+            begin(fabric, state, id, path, CallContext { deadline, trace, meter: None }, Some(body));
         }
         Message::Open { path, deadline, trace } => {
-            begin(fabric, state, id, path, CallContext { deadline, trace }, None);
+            begin(fabric, state, id, path, CallContext { deadline, trace, meter: None }, None);
         }
         Message::Frame(frame) => {
             if let Some(Served { requests: Some(requests), .. }) = served(state, id) {

@@ -1,39 +1,38 @@
-//! What a request meets first: reflection, health, pages, and for clients the limit on calls under way.
+//! Admits each request of a listener and routes it to a page, health, reflection or a method.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use futures::future::BoxFuture;
-use hyper::body::Incoming;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame, Incoming};
 use tonic::body::Body;
 use tonic_reflection::server::Builder;
-use tower::limit::GlobalConcurrencyLimitLayer;
-use tower::load_shed::LoadShedLayer;
+use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
-use tower::{Service, ServiceBuilder, ServiceExt as _};
 use trunkline_ports::Process;
-use trunkline_types::limits::OVERLOAD_RETRY;
 use trunkline_wire::status;
 
+use crate::framing::{self, RequestReader};
 use crate::hosting::{self, Routes};
+use crate::listener::connections::{Accepted, InFlight};
 use crate::listener::health::Health;
 use crate::listener::{Door, Pages};
 
-type Request = http::Request<Incoming>;
 type Response = http::Response<Body>;
-type Stack = BoxCloneSyncService<Request, Response, tower::BoxError>;
-type Exact = BoxCloneSyncService<Request, Response, Infallible>;
+type TonicService = BoxCloneSyncService<http::Request<Body>, Response, Infallible>;
+
+/// The largest request of the health and reflection services. Their errors repeat parts of it.
+const TONIC_REQUEST_BYTES_MAX: usize = 1_024;
 
 /// Answers every request of a listener.
 pub(super) struct Entrance {
     process: Process,
     pages: Option<Pages>,
-    health: Exact,
-    reflection: Option<(Exact, Exact)>,
-    methods: Methods,
-    /// Around `methods`, where there is a limit.
-    limited: Option<Stack>,
+    health: TonicService,
+    reflection: Option<(TonicService, TonicService)>,
+    routes: Routes,
 }
 
 impl Entrance {
@@ -43,22 +42,13 @@ impl Entrance {
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         process: Process,
     ) -> Self {
-        let methods = Methods { routes: routes.clone(), process: process.clone() };
-        let health = BoxCloneSyncService::new(Health::new(routes, healthy).into_service());
-        let (pages, calls_max) = match door {
+        let health = BoxCloneSyncService::new(Health::new(routes.clone(), healthy).into_service());
+        let (pages, reflection) = match door {
             Door::Internal => (None, None),
-            Door::Clients { calls_max } => (None, Some(calls_max)),
+            Door::Clients(_) => (None, Some(reflection())),
             Door::Admin(pages) => (Some(pages), None),
         };
-        let limited = calls_max.map(|calls_max| {
-            let stack = ServiceBuilder::new()
-                .layer(LoadShedLayer::new())
-                .layer(GlobalConcurrencyLimitLayer::new(calls_max))
-                .service(methods.clone());
-            BoxCloneSyncService::new(stack)
-        });
-        let reflection = limited.is_some().then(reflection);
-        Self { process, pages, health, reflection, methods, limited }
+        Self { process, pages, health, reflection, routes }
     }
 
     pub(super) fn process(&self) -> &Process {
@@ -66,46 +56,69 @@ impl Entrance {
     }
 
     pub(super) fn is_for_clients(&self) -> bool {
-        self.limited.is_some()
+        self.reflection.is_some()
     }
 
     pub(super) fn speaks_http1(&self) -> bool {
         self.pages.is_some()
     }
 
-    pub(super) async fn answer(&self, request: Request) -> Response {
-        let path = request.uri().path();
+    pub(super) async fn answer(
+        &self,
+        connection: Arc<Accepted>,
+        request: http::Request<Incoming>,
+    ) -> Response {
+        let (head, body) = request.into_parts();
+        let path = head.uri.path();
+        let (mut in_flight, finished) = InFlight::start(connection, path);
         if let Some(pages) = &self.pages
-            && request.method() == http::Method::GET
+            && head.method == http::Method::GET
         {
             return page(pages, path);
         }
-        if path.starts_with("/grpc.health.v1.") {
-            return exactly(&self.health, request).await;
+        let reader = RequestReader::new(in_flight.call.clone(), &head, body, finished);
+        if let Err(rejection) = in_flight.admit(path) {
+            return framing::error_response(rejection);
         }
-        if let Some((v1, v1alpha)) = &self.reflection {
-            if path.starts_with("/grpc.reflection.v1.") {
-                return exactly(v1, request).await;
+        let service = match &self.reflection {
+            _ if path.starts_with("/grpc.health.v1.") => &self.health,
+            Some((v1, _)) if path.starts_with("/grpc.reflection.v1.") => v1,
+            Some((_, v1alpha)) if path.starts_with("/grpc.reflection.v1alpha.") => v1alpha,
+            _ => {
+                let answer = hosting::answer(&self.routes, in_flight, head, reader).await;
+                return answer.unwrap_or_else(framing::error_response);
             }
-            if path.starts_with("/grpc.reflection.v1alpha.") {
-                return exactly(v1alpha, request).await;
-            }
-        }
-        match &self.limited {
-            None => self.methods.answer(request).await,
-            // The one error of the stack is the refusal of a call above the limit.
-            Some(stack) => stack.clone().oneshot(request).await.unwrap_or_else(|_| {
-                status::overloaded("too many calls are under way here", OVERLOAD_RETRY).into_http()
-            }),
-        }
+        };
+        Box::pin(call_tonic(service.clone(), in_flight, head, reader)).await
     }
 }
 
-async fn exactly(service: &Exact, request: Request) -> Response {
-    match service.clone().oneshot(request).await {
-        Ok(response) => response,
-        Err(never) => match never {},
-    }
+/// Calls a service that tonic implements, with the same limits and decompression as our own methods.
+async fn call_tonic(
+    service: TonicService,
+    in_flight: InFlight,
+    mut head: http::request::Parts,
+    reader: RequestReader,
+) -> Response {
+    head.headers.remove("grpc-encoding");
+    let frames = reader.stream().and_then(|message| async move {
+        if message.len() > TONIC_REQUEST_BYTES_MAX {
+            let problem = format!("is too large: at most {TONIC_REQUEST_BYTES_MAX} bytes are allowed");
+            return Err(status::invalid("request", problem));
+        }
+        let mut frame = Vec::new();
+        framing::put_message(&mut frame, &message);
+        Ok(Frame::data(Bytes::from(frame)))
+    });
+    let Ok(response) =
+        service.oneshot(http::Request::from_parts(head, Body::new(StreamBody::new(frames)))).await;
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            // Naming the whole guard makes the closure own it.
+            let in_flight = &in_flight;
+            frame.map_data(|data| in_flight.call.count_response(data))
+        }))
+    })
 }
 
 fn page(pages: &Pages, path: &str) -> Response {
@@ -122,37 +135,14 @@ fn page(pages: &Pages, path: &str) -> Response {
 }
 
 /// Both versions, for clients still ask for either.
-fn reflection() -> (Exact, Exact) {
-    let builder = || Builder::configure().register_encoded_file_descriptor_set(trunkline_wire::DESCRIPTORS);
+fn reflection() -> (TonicService, TonicService) {
+    let builder = || {
+        Builder::configure()
+            .register_encoded_file_descriptor_set(trunkline_wire::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .register_file_descriptor_set(status::detail_descriptors())
+    };
     let v1 = builder().build_v1().expect("the descriptors come from our own build");
     let v1alpha = builder().build_v1alpha().expect("the descriptors come from our own build");
     (BoxCloneSyncService::new(v1), BoxCloneSyncService::new(v1alpha))
-}
-
-/// The methods of the routes as a tower service.
-#[derive(Clone, Debug)]
-struct Methods {
-    routes: Routes,
-    process: Process,
-}
-
-impl Methods {
-    fn answer(&self, request: Request) -> impl Future<Output = Response> + Send + 'static {
-        hosting::answer(self.routes.clone(), self.process.clone(), request)
-    }
-}
-
-impl Service<Request> for Methods {
-    type Response = Response;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request) -> Self::Future {
-        let answer = self.answer(request);
-        Box::pin(async move { Ok(answer.await) })
-    }
 }

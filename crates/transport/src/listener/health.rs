@@ -58,7 +58,10 @@ impl Served for Health {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         match self.status(&request.get_ref().service) {
             Some(status) => Ok(Response::new(response(status))),
-            None => Err(Status::not_found(format!("{:?} is not served here", request.get_ref().service))),
+            None => Err(Status::not_found(format!(
+                "service \"{}\" is not served here",
+                request.get_ref().service
+            ))),
         }
     }
 

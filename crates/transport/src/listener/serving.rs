@@ -11,11 +11,12 @@ use hyper_util::server::conn::auto;
 use tokio::sync::watch;
 use trunkline_types::limits::{
     CLIENT_STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, LISTENER_KEEPALIVE_INTERVAL,
-    LISTENER_KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
+    LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
 };
 
 use crate::connection::FRAME_SIZE;
 use crate::executor::ProcessExecutor;
+use crate::listener::connections::Accepted;
 use crate::listener::door::Entrance;
 use crate::listener::opening::{Opening, PREFACE_BYTES};
 use crate::socket::Socket;
@@ -24,6 +25,7 @@ use crate::turns::gather;
 pub(super) async fn serve(
     socket: Box<dyn Socket>,
     entrance: Arc<Entrance>,
+    accepted: Arc<Accepted>,
     mut draining: watch::Receiver<bool>,
 ) {
     let mut builder = auto::Builder::new(ProcessExecutor(entrance.process().clone()));
@@ -35,7 +37,7 @@ pub(super) async fn serve(
     let awaited = if entrance.speaks_http1() { 1 } else { PREFACE_BYTES };
     let socket = Opening::new(socket, awaited);
     // Callers take calls back by the hundred when they stop or their deadlines pass: no attack.
-    let resets = STREAMS_PER_CONNECTION_MAX as usize;
+    let resets = STREAM_RESETS_MAX;
     // What a client sends ahead of a server that waits is held here, by every stream.
     let window = if entrance.is_for_clients() { CLIENT_STREAM_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
     builder
@@ -51,8 +53,8 @@ pub(super) async fn serve(
         .keep_alive_interval(LISTENER_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(LISTENER_KEEPALIVE_TIMEOUT);
     let answer = service_fn(move |request: http::Request<Incoming>| {
-        let entrance = entrance.clone();
-        async move { Ok::<_, Infallible>(entrance.answer(request).await) }
+        let (entrance, accepted) = (entrance.clone(), accepted.clone());
+        async move { Ok::<_, Infallible>(entrance.answer(accepted, request).await) }
     });
     let (socket, turns) = gather(socket);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), answer));

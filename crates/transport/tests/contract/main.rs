@@ -1,5 +1,6 @@
 //! The transport port's contract, over real sockets and between neighbors.
 
+mod limits;
 mod neighbors;
 mod over_tcp;
 
@@ -15,7 +16,8 @@ use trunkline_ports::{
 };
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
-    Bound, Door, GrpcTransport, Joined, Listener, Neighbors, Page, Pages, Routes, Wan,
+    Bound, ClientLimits, ClientOptions, Door, GrpcTransport, Joined, Listener, Neighbors, Page, Pages,
+    Routes, Wan,
 };
 use trunkline_wire::internal::{BootstrapRequest as Frame, BootstrapResponse as Answer};
 use trunkline_wire::method::{Streaming, Unary};

@@ -7,6 +7,10 @@ use tokio::net::TcpStream;
 
 use super::*;
 
+fn clients(calls_max: usize) -> Door {
+    Door::Clients(ClientLimits::new(ClientOptions { calls_max, ..ClientOptions::default() }))
+}
+
 /// What a client without limits of its own sends: each frame's length, and its bytes as far as they matter.
 fn frames(of: &[(u32, &[u8])]) -> Bytes {
     let mut sent = Vec::new();
@@ -39,7 +43,7 @@ async fn ends_with(address: &str, path: &str, sent: Bytes) -> Status {
 
 #[tokio::test]
 async fn what_is_too_large_for_any_method_is_refused_naming_the_limit() {
-    let world = World::with(Door::Clients { calls_max: 10 }).await;
+    let world = World::with(clients(10)).await;
     let error = ends_with(&world.address, "/test.Service/Echo", frames(&[(20_000_000, b"...")])).await;
     assert_eq!(error.code(), Code::InvalidArgument);
     assert_eq!(error.message(), "request is too large: one message of a call has at most 8388608 bytes");
@@ -95,7 +99,7 @@ async fn an_unreachable_peer_says_so_and_is_found_again() {
 
 #[tokio::test]
 async fn clients_above_the_limit_are_refused_with_a_delay() {
-    let world = World::with(Door::Clients { calls_max: 1 }).await;
+    let world = World::with(clients(1)).await;
     let peer = world.peer();
     let empty = Frame::default();
     let hanging = world.network.call(&peer, HANG, &empty, CallOptions::default());
@@ -168,11 +172,9 @@ async fn health_says_what_the_node_says() {
 async fn reflection_is_for_clients_only() {
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
-    for (version, door, known) in [
-        ("v1", Door::Clients { calls_max: 10 }, true),
-        ("v1alpha", Door::Clients { calls_max: 10 }, true),
-        ("v1", Door::Internal, false),
-    ] {
+    for (version, door, known) in
+        [("v1", clients(10), true), ("v1alpha", clients(10), true), ("v1", Door::Internal, false)]
+    {
         let world = World::with(door).await;
         let path: &'static str =
             format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo").leak();

@@ -31,9 +31,9 @@ impl Embedded {
     ) -> Result<(Arc<Self>, Vec<Front>), Refusal> {
         let (mut fronts, mut parts) = (Vec::new(), BTreeMap::new());
         for datacenter in layout.datacenters() {
-            let (roles, calls_max) = (vec![Role::Push, Role::Pop], surroundings.options.clients.calls_max);
+            let (address, roles) = (layout.clients(&datacenter), vec![Role::Push, Role::Pop]);
             let front =
-                Front::open(&layout.clients(&datacenter), roles, calls_max, OsProcess::new(|_| ())).await?;
+                Front::open(&address, roles, &datacenter.0, &surroundings, OsProcess::new(|_| ())).await?;
             parts.insert(datacenter, front.parts());
             fronts.push(front);
         }

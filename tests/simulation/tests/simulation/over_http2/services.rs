@@ -12,7 +12,7 @@ use trunkline_simulation::parts::{Options, Parts};
 use trunkline_simulation::pipes::{Pipes, Way};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, Load, MapBuilder};
-use trunkline_transport::{Door, GrpcTransport, Listener, Routes};
+use trunkline_transport::{ClientLimits, ClientOptions, Door, GrpcTransport, Listener, Routes};
 
 use super::bed::millis;
 
@@ -45,7 +45,8 @@ impl Parts for OverPipes {
         let process = &hosts[&of.name].process;
         let routes = Routes::default();
         routes.replace(router.clone());
-        let door = Door::Clients { calls_max: CALLS_MAX };
+        let door =
+            Door::Clients(ClientLimits::new(ClientOptions { calls_max: CALLS_MAX, ..Default::default() }));
         let accept = self.pipes.listen(&of.address);
         let listener = Listener::serve(accept, door, routes, Arc::new(|| true), process);
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner).insert(of.name.clone(), listener);

@@ -1,0 +1,233 @@
+//! The server side of gRPC's message framing.
+//!
+//! tonic's codec is not used here because it allocates a request before the server can count it, and keeps buffers of
+//! the largest message's size for the life of a stream.
+
+use std::convert::Infallible;
+use std::io::Read as _;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{BufMut as _, Bytes};
+use flate2::bufread::MultiGzDecoder;
+use futures::stream::{BoxStream, StreamExt as _, try_unfold};
+use http::{HeaderMap, HeaderValue, Uri, header};
+use http_body_util::BodyExt as _;
+use hyper::body::{Frame, Incoming};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
+use trunkline_ports::Reservation;
+use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX};
+use trunkline_wire::{entries, status};
+
+use crate::hosting::too_large;
+use crate::listener::connections::{Call, InFlight, counted};
+
+/// A message starts with a compression flag and its length as a big-endian `u32`.
+const PREFIX_BYTES: usize = 5;
+/// Response messages that are ready are sent together up to this size.
+const BATCH_BYTES: usize = 64 * 1024;
+
+/// Reads the request messages of one call. Each is counted against the request budget before it is allocated.
+pub(crate) struct RequestReader {
+    call: Call,
+    uri: Uri,
+    encoding: Option<HeaderValue>,
+    /// The body, and the signal that the call has finished. `None` once the body has ended.
+    body: Option<(Incoming, oneshot::Receiver<()>)>,
+    /// Received bytes that are not yet part of a message.
+    unread: Bytes,
+    /// The latest message stays counted until the next one is requested, because its decoded copy is still in use.
+    latest: Option<Arc<Reservation>>,
+}
+
+impl RequestReader {
+    pub(crate) fn new(
+        call: Call,
+        head: &http::request::Parts,
+        body: Incoming,
+        finished: oneshot::Receiver<()>,
+    ) -> Self {
+        let (uri, encoding) = (head.uri.clone(), head.headers.get("grpc-encoding").cloned());
+        Self { call, uri, encoding, body: Some((body, finished)), unread: Bytes::new(), latest: None }
+    }
+
+    /// Reads the only message of a unary call. Keep the reservation until the handler has returned.
+    pub(crate) async fn unary(mut self) -> Result<(Bytes, Option<Arc<Reservation>>), Status> {
+        let message = self.next(false).await?.ok_or_else(|| status::invalid("request", "is missing"))?;
+        if self.fill().await {
+            return Err(status::invalid("request", "has more than one message, but the method is unary"));
+        }
+        Ok((message, self.latest.take()))
+    }
+
+    /// Returns the messages of a streaming call. Errors do not claim that nothing was stored, because the handler has
+    /// seen the earlier messages.
+    pub(crate) fn stream(self) -> BoxStream<'static, Result<Bytes, Status>> {
+        let messages = try_unfold(self, |mut reader| async move {
+            let message = reader.next(true).await.map_err(|error| status::maybe_stored(&error))?;
+            Ok(message.map(|message| (message, reader)))
+        });
+        messages.fuse().boxed()
+    }
+
+    async fn next(&mut self, is_stream: bool) -> Result<Option<Bytes>, Status> {
+        self.latest = None;
+        if !self.fill().await {
+            return Ok(None);
+        }
+        let prefix = self.read(PREFIX_BYTES).await?;
+        let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
+        if length > FRAME_BYTES_MAX {
+            return Err(status::invalid("request", too_large()));
+        }
+        let mut reservation = self.call.reserve_request(length, is_stream).await?;
+        let mut message = if is_stream && reservation.is_some() && self.unread.len() < length {
+            // A stream has no deadline that would free the reservation.
+            let stalled = |_| Status::deadline_exceeded("a request message stayed incomplete for 60 s");
+            timeout(DEADLINE_MAX, self.read(length)).await.map_err(stalled)??
+        } else {
+            self.read(length).await?
+        };
+        if prefix[0] != 0 {
+            message = self.decompress(&message)?;
+            drop(reservation);
+            // Waiting here would hold the decompressed message without counting it.
+            reservation = self.call.reserve_request(message.len(), false).await?;
+        }
+        entries::check(self.uri.path(), &message)?;
+        self.latest = reservation.map(Arc::new);
+        Ok(Some(match &self.latest {
+            Some(reservation) => counted(message.into(), reservation.clone()),
+            None => message.into(),
+        }))
+    }
+
+    fn decompress(&self, compressed: &[u8]) -> Result<Vec<u8>, Status> {
+        if self.encoding.as_ref().is_none_or(|encoding| encoding != "gzip") {
+            let problem = "grpc-encoding is not supported: compress requests with gzip, or not at all";
+            return Err(status::not_stored(&Status::unimplemented(problem)));
+        }
+        let mut message = Vec::new();
+        let read = MultiGzDecoder::new(compressed).take(FRAME_BYTES_MAX as u64 + 1).read_to_end(&mut message);
+        read.map_err(|error| status::invalid("request", format!("is not valid gzip: {error}")))?;
+        if message.len() > FRAME_BYTES_MAX {
+            return Err(status::invalid("request", too_large()));
+        }
+        message.shrink_to_fit();
+        Ok(message)
+    }
+
+    /// Copies the next `length` bytes, because a slice would keep the connection's whole read buffer allocated.
+    async fn read(&mut self, length: usize) -> Result<Vec<u8>, Status> {
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            if !self.fill().await {
+                return Err(Status::cancelled("the request ended in the middle of a message"));
+            }
+            let count = self.unread.len().min(length - bytes.len());
+            bytes.extend_from_slice(&self.unread.split_to(count));
+        }
+        Ok(bytes)
+    }
+
+    /// Waits for unread bytes. Returns `false` if the caller has ended or reset its side of the call.
+    async fn fill(&mut self) -> bool {
+        while self.unread.is_empty() {
+            let Some((body, _)) = &mut self.body else { return false };
+            match body.frame().await {
+                Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
+                Some(Err(_)) | None => self.body = None,
+            }
+        }
+        true
+    }
+}
+
+impl Drop for RequestReader {
+    fn drop(&mut self) {
+        if let Some((body, finished)) = self.body.take() {
+            self.call.close_request(body, finished);
+        }
+    }
+}
+
+/// Appends `message` to `buffer`, uncompressed and with its prefix.
+pub(crate) fn put_message(buffer: &mut Vec<u8>, message: &[u8]) {
+    buffer.reserve(PREFIX_BYTES + message.len());
+    buffer.put_u8(0);
+    buffer.put_u32(u32::try_from(message.len()).expect("messages are limited to FRAME_BYTES_MAX"));
+    buffer.put_slice(message);
+}
+
+/// Returns a response that consists of `error` only.
+pub(crate) fn error_response(error: Status) -> http::Response<Body> {
+    with_headers(status::fit_in_trailers(error).into_http())
+}
+
+/// Returns a response that sends `messages`, and ends with their first error or with `OK`.
+pub(crate) fn response(
+    in_flight: InFlight,
+    messages: BoxStream<'static, Result<Bytes, Status>>,
+) -> http::Response<Body> {
+    let body = ResponseBody { in_flight, messages: Some(messages), status: None };
+    with_headers(http::Response::new(Body::new(body)))
+}
+
+fn with_headers(mut response: http::Response<Body>) -> http::Response<Body> {
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    headers.insert("grpc-accept-encoding", HeaderValue::from_static("identity,gzip"));
+    response
+}
+
+struct ResponseBody {
+    in_flight: InFlight,
+    /// `None` after the last message.
+    messages: Option<BoxStream<'static, Result<Bytes, Status>>>,
+    /// Set after the last message, until the trailers are sent.
+    status: Option<Status>,
+}
+
+impl hyper::body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let mut batch = Vec::new();
+        while batch.len() < BATCH_BYTES
+            && let Some(messages) = &mut self.messages
+            && let Poll::Ready(next) = messages.poll_next_unpin(context)
+        {
+            self.status = Some(match next {
+                Some(Ok(message)) if message.len() <= FRAME_BYTES_MAX => {
+                    put_message(&mut batch, &message);
+                    continue;
+                }
+                Some(Ok(_)) => Status::out_of_range(format!("response {}", too_large())),
+                Some(Err(error)) => error,
+                None => Status::ok(""),
+            });
+            self.messages = None;
+        }
+        if !batch.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(self.in_flight.call.count_response(batch.into())))));
+        }
+        if self.messages.is_some() {
+            return Poll::Pending;
+        }
+        Poll::Ready(self.status.take().map(|status| {
+            let mut trailers = HeaderMap::new();
+            if let Err(invalid) = status::fit_in_trailers(status).add_header(&mut trailers) {
+                let _ = invalid.add_header(&mut trailers);
+            }
+            Ok(Frame::trailers(trailers))
+        }))
+    }
+}

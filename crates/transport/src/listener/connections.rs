@@ -1,0 +1,255 @@
+//! The open connections of a listener, and the resources that their calls hold.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::body::{Body as _, Incoming};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::time::{sleep, timeout};
+use trunkline_ports::{Process, Reservation, ResponseMeter};
+use trunkline_wire::Status;
+
+use super::limits::{CallClass, ClientLimits, is_bulk_read};
+
+/// How long the request side of a finished call stays open. See [`Call::close_request`].
+const LINGER: Duration = Duration::from_secs(5);
+/// Calls of one listener that linger at once. Further calls are reset immediately.
+const LINGERING_MAX: usize = 16_384;
+/// How long a message of a stream waits for room in the request budget.
+const REQUEST_WAIT: Duration = Duration::from_secs(1);
+
+/// Accepted connections of all listeners, which share the file descriptors of the process.
+static OPEN_IN_PROCESS: AtomicUsize = AtomicUsize::new(0);
+
+/// The open connections of one listener.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    process: Process,
+    /// `None` unless the listener is for clients.
+    limits: Option<ClientLimits>,
+    open: Mutex<BTreeMap<u64, Arc<Accepted>>>,
+    next_id: AtomicU64,
+    lingering: Arc<Semaphore>,
+}
+
+/// One accepted connection.
+#[derive(Debug)]
+pub(crate) struct Accepted {
+    id: u64,
+    all: Arc<Connections>,
+    calls_started: AtomicU64,
+    calls_in_flight: AtomicUsize,
+    close: watch::Sender<bool>,
+}
+
+/// Keeps a connection registered. The task that owns the socket drops it after the socket.
+#[derive(Debug)]
+pub(super) struct Registration {
+    pub(super) connection: Arc<Accepted>,
+    close: watch::Receiver<bool>,
+}
+
+impl Connections {
+    pub(super) fn new(process: Process, limits: Option<ClientLimits>) -> Arc<Self> {
+        let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
+        Arc::new(Self { process, limits, open: Mutex::default(), next_id: AtomicU64::new(0), lingering })
+    }
+
+    /// Registers a new connection, or returns `None` if it must be refused.
+    ///
+    /// All listeners together keep at most `process_max` connections. One listener takes at most 3/4 of what the others
+    /// leave, so that a flood on one port does not block the other ports. At the limit, an idle connection is closed
+    /// to make room.
+    pub(super) async fn admit(self: &Arc<Self>, process_max: Option<usize>) -> Option<Registration> {
+        let free = process_max.map(|max| max.saturating_sub(OPEN_IN_PROCESS.load(Ordering::Relaxed)));
+        let own = self.open().len();
+        if free.is_some_and(|free| own >= free.saturating_mul(3)) {
+            let idle = self.least_used_idle()?;
+            idle.close.send_replace(true);
+            idle.close.closed().await;
+        }
+        let (sender, close) = watch::channel(false);
+        let connection = Arc::new(Accepted {
+            id: self.next_id.fetch_add(1, Ordering::Relaxed),
+            all: self.clone(),
+            calls_started: AtomicU64::new(0),
+            calls_in_flight: AtomicUsize::new(0),
+            close: sender,
+        });
+        self.open().insert(connection.id, connection.clone());
+        OPEN_IN_PROCESS.fetch_add(1, Ordering::Relaxed);
+        Some(Registration { connection, close })
+    }
+
+    /// Of the connections without a call in flight, the oldest of those that have made the fewest calls.
+    fn least_used_idle(&self) -> Option<Arc<Accepted>> {
+        let open = self.open();
+        let idle = open.values().filter(|one| one.calls_in_flight.load(Ordering::Relaxed) == 0);
+        idle.min_by_key(|one| one.calls_started.load(Ordering::Relaxed)).cloned()
+    }
+
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Accepted>>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Registration {
+    /// Resolves when the connection must be closed to free a file descriptor or memory.
+    pub(super) async fn evicted(&mut self) {
+        let _ = self.close.wait_for(|close| *close).await;
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.connection.all.open().remove(&self.connection.id);
+        OPEN_IN_PROCESS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl ResponseMeter for Accepted {
+    fn count(&self, response: Bytes) -> Bytes {
+        let Some(limits) = &self.all.limits else { return response };
+        let reservation = limits.responses.force_reserve(self.id, response.len());
+        while let Some(id) = limits.responses.evict() {
+            if self.all.open().get(&id).is_some_and(|evicted| !evicted.close.send_replace(true)) {
+                limits.evictions.inc();
+                tracing::warn!("closing a client connection that does not read its responses");
+            }
+        }
+        counted(response, reservation)
+    }
+
+    fn headroom(&self) -> usize {
+        self.all.limits.as_ref().map_or(usize::MAX, |limits| limits.responses.headroom(self.id))
+    }
+}
+
+/// Returns `bytes` with `reservation` attached, which is dropped with the last slice of them.
+pub(crate) fn counted(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
+    struct Counted<R>(Bytes, R);
+
+    impl<R> AsRef<[u8]> for Counted<R> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    Bytes::from_owner(Counted(bytes, reservation))
+}
+
+/// One call on a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Call {
+    connection: Arc<Accepted>,
+    class: CallClass,
+}
+
+/// Counts a call as in flight. The response body owns it.
+#[derive(Debug)]
+pub(crate) struct InFlight {
+    pub(crate) call: Call,
+    slot: Option<OwnedSemaphorePermit>,
+    _finished: oneshot::Sender<()>,
+}
+
+impl InFlight {
+    /// Starts a call. The receiver resolves when the call has finished.
+    pub(crate) fn start(connection: Arc<Accepted>, path: &str) -> (Self, oneshot::Receiver<()>) {
+        connection.calls_started.fetch_add(1, Ordering::Relaxed);
+        connection.calls_in_flight.fetch_add(1, Ordering::Relaxed);
+        let (_finished, finished) = oneshot::channel();
+        (Self { call: Call { connection, class: CallClass::of(path) }, slot: None, _finished }, finished)
+    }
+
+    /// Applies the limits that can reject a call before its request is read.
+    pub(crate) fn admit(&mut self, path: &str) -> Result<(), Status> {
+        let Some(limits) = self.call.limits() else { return Ok(()) };
+        if self.call.class == CallClass::Poll || is_bulk_read(path) {
+            self.call.check_headroom()?;
+        }
+        self.slot = Some(limits.slot(self.call.class)?);
+        Ok(())
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.call.connection.calls_in_flight.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Call {
+    pub(crate) fn process(&self) -> &Process {
+        &self.connection.all.process
+    }
+
+    pub(crate) fn is_from_client(&self) -> bool {
+        self.limits().is_some()
+    }
+
+    pub(crate) fn meter(&self) -> Option<Arc<dyn ResponseMeter>> {
+        self.is_from_client().then(|| self.connection.clone() as Arc<dyn ResponseMeter>)
+    }
+
+    /// See [`ResponseMeter::count`].
+    pub(crate) fn count_response(&self, response: Bytes) -> Bytes {
+        self.connection.count(response)
+    }
+
+    /// Fails if the connection has used up its share of the response budget.
+    pub(crate) fn check_headroom(&self) -> Result<(), Status> {
+        match self.limits() {
+            Some(limits) if self.connection.headroom() == 0 => Err(limits.responses_full()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reserves memory for one request message. Returns `None` if the listener has no budget.
+    pub(crate) async fn reserve_request(
+        &self,
+        bytes: usize,
+        may_wait: bool,
+    ) -> Result<Option<Reservation>, Status> {
+        let Some(limits) = self.limits() else { return Ok(None) };
+        let owner = self.connection.id * CallClass::COUNT as u64 + self.class as u64;
+        let reservation = match limits.requests.try_reserve(owner, bytes) {
+            None if may_wait => timeout(REQUEST_WAIT, limits.requests.reserve(owner, bytes)).await.ok(),
+            reservation => reservation,
+        };
+        reservation.map(Some).ok_or_else(|| limits.requests_full())
+    }
+
+    /// Discards the rest of a request that the handler no longer reads.
+    ///
+    /// Dropping an unfinished body makes h2 send `RST_STREAM(NO_ERROR)` right after the trailers. HAProxy 2.6 then
+    /// discards the response that it has not forwarded yet, and the client sees `CANCELLED` instead of the status. So
+    /// the body is kept until the client ends it, or for [`LINGER`] after the call has finished.
+    pub(crate) fn close_request(&self, mut body: Incoming, finished: oneshot::Receiver<()>) {
+        if !self.is_from_client() || body.is_end_stream() {
+            return;
+        }
+        let Ok(permit) = self.connection.all.lingering.clone().try_acquire_owned() else { return };
+        self.process().spawn("linger", async move {
+            let _permit = permit;
+            let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+            let expired = async {
+                let _ = finished.await;
+                sleep(LINGER).await;
+            };
+            tokio::select! {
+                biased;
+                () = expired => {}
+                () = discard => {}
+            }
+        });
+    }
+
+    fn limits(&self) -> Option<&ClientLimits> {
+        self.connection.all.limits.as_ref()
+    }
+}

@@ -1,0 +1,154 @@
+//! Limits on the calls and the memory of a listener for clients.
+
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use trunkline_ports::Budget;
+use trunkline_types::limits::{
+    CLIENT_CALLS_MAX, CLIENT_POLLS_MAX, CLIENT_REQUEST_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, OVERLOAD_RETRY,
+};
+use trunkline_wire::v1::{pop_service, push_service, topic_service};
+use trunkline_wire::{Status, status};
+
+/// Concurrent reflection streams.
+const REFLECTION_CALLS_MAX: usize = 256;
+
+/// The settings of a listener for clients. `docs/operations/limits.md` describes their effects.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientOptions {
+    /// Concurrent calls, counted separately for Push, PushStream, health checks and the other short calls.
+    pub calls_max: usize,
+    /// Concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
+    pub polls_max: usize,
+    /// Bytes of requests that are being received or processed.
+    pub request_bytes_max: usize,
+    /// Bytes of responses that are not yet written to a socket.
+    pub response_bytes_max: usize,
+}
+
+impl Default for ClientOptions {
+    fn default() -> Self {
+        Self {
+            calls_max: CLIENT_CALLS_MAX,
+            polls_max: CLIENT_POLLS_MAX,
+            request_bytes_max: CLIENT_REQUEST_BYTES_MAX,
+            response_bytes_max: CLIENT_RESPONSE_BYTES_MAX,
+        }
+    }
+}
+
+/// A group of methods with a concurrency limit of its own, so that a backlog in one group cannot block the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallClass {
+    Push,
+    PushStream,
+    Poll,
+    HealthCheck,
+    Reflection,
+    Other,
+}
+
+impl CallClass {
+    pub(crate) const COUNT: usize = Self::Other as usize + 1;
+
+    pub(crate) fn of(path: &str) -> Self {
+        const POLLS: [&str; 5] = [
+            pop_service::POP.path(),
+            pop_service::READ.path(),
+            pop_service::CONSUME.path(),
+            pop_service::FETCH.path(),
+            "/grpc.health.v1.Health/Watch",
+        ];
+        match path {
+            _ if path == push_service::PUSH.path() => Self::Push,
+            _ if path == push_service::PUSH_STREAM.path() => Self::PushStream,
+            _ if POLLS.contains(&path) => Self::Poll,
+            _ if path.starts_with("/grpc.health.") => Self::HealthCheck,
+            _ if path.starts_with("/grpc.reflection.") => Self::Reflection,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Whether the method has large responses and no side effects, so that a response can be replaced by an error.
+pub(crate) fn is_bulk_read(path: &str) -> bool {
+    [pop_service::READ.path(), pop_service::LIST_SUBSCRIPTIONS.path(), topic_service::LIST_TOPICS.path()]
+        .contains(&path)
+}
+
+/// The limits of one listener for clients, and how much of each is in use. Clones share the state.
+#[derive(Clone, Debug)]
+pub struct ClientLimits {
+    slots: [Arc<Semaphore>; CallClass::COUNT],
+    pub(crate) requests: Budget,
+    pub(crate) responses: Budget,
+    rejections: Family<[(&'static str, &'static str); 1], Counter>,
+    pub(crate) evictions: Counter,
+}
+
+impl ClientLimits {
+    /// Creates the state for one listener.
+    pub fn new(options: ClientOptions) -> Self {
+        let slots = std::array::from_fn(|class| match class {
+            _ if class == CallClass::Poll as usize => options.polls_max,
+            _ if class == CallClass::Reflection as usize => REFLECTION_CALLS_MAX,
+            _ => options.calls_max,
+        });
+        Self {
+            slots: slots.map(|max| Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)))),
+            requests: Budget::new(options.request_bytes_max),
+            responses: Budget::new(options.response_bytes_max),
+            rejections: Family::default(),
+            evictions: Counter::default(),
+        }
+    }
+
+    /// Adds the `client_*` metrics to `registry`.
+    pub fn register(&self, registry: &mut Registry) {
+        let help = "Calls rejected by the listener for clients, by the limit that was reached";
+        registry.register("client_rejections", help, self.rejections.clone());
+        let help = "Client connections closed because they held the most unread responses";
+        registry.register("client_evictions", help, self.evictions.clone());
+        registry.register_collector(Box::new(self.clone()));
+    }
+
+    /// Takes one of the slots of `class` for the duration of a call.
+    pub(crate) fn slot(&self, class: CallClass) -> Result<OwnedSemaphorePermit, Status> {
+        self.slots[class as usize].clone().try_acquire_owned().map_err(|_| match class {
+            CallClass::Poll => self.reject("polls-max", "too many calls are waiting for messages"),
+            _ => self.reject("calls-max", "too many calls of this kind are in flight"),
+        })
+    }
+
+    pub(crate) fn requests_full(&self) -> Status {
+        self.reject("request-bytes-max", "too many request bytes are in flight")
+    }
+
+    pub(crate) fn responses_full(&self) -> Status {
+        self.reject("response-bytes-max", "too many responses on this connection are unread")
+    }
+
+    fn reject(&self, limit: &'static str, problem: &str) -> Status {
+        self.rejections.get_or_create(&[("limit", limit)]).inc();
+        status::overloaded(format!("{problem} (server setting clients.{limit}); retry later"), OVERLOAD_RETRY)
+    }
+}
+
+impl Collector for ClientLimits {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        for (name, help, budget) in [
+            ("client_request_bytes", "Bytes of client requests being received or processed.", &self.requests),
+            ("client_response_bytes", "Bytes of responses not yet written to a client.", &self.responses),
+        ] {
+            let gauge = ConstGauge::new(i64::try_from(budget.used()).unwrap_or(i64::MAX));
+            gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,321 @@
+//! Limits of the listener for clients, and what stock gRPC clients and proxies rely on.
+
+#![cfg(test)]
+
+use std::convert::Infallible;
+use std::io::Write as _;
+
+use futures::future::{BoxFuture, join_all};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame as BodyFrame, Incoming};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prometheus_client::registry::Registry;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+use tokio::time::sleep;
+use trunkline_ports::Task;
+use trunkline_transport::{Accept, Socket};
+use trunkline_wire::v1::{pop_service, push_service};
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+const READ: &str = pop_service::READ.path();
+const POP: &str = pop_service::POP.path();
+const CONSUME: &str = pop_service::CONSUME.path();
+const PUSH: &str = push_service::PUSH.path();
+
+type BodySender = futures::channel::mpsc::Sender<Result<BodyFrame<Bytes>, Infallible>>;
+type RequestBody = StreamBody<futures::channel::mpsc::Receiver<Result<BodyFrame<Bytes>, Infallible>>>;
+
+struct Pipes(mpsc::Receiver<DuplexStream>, Option<usize>);
+
+impl Accept for Pipes {
+    fn accept(&mut self) -> BoxFuture<'_, std::io::Result<Box<dyn Socket>>> {
+        Box::pin(async {
+            let Some(pipe) = self.0.recv().await else { return std::future::pending().await };
+            Ok(Box::new(pipe) as Box<dyn Socket>)
+        })
+    }
+
+    fn connections_max(&self) -> Option<usize> {
+        self.1
+    }
+}
+
+/// A listener on in-memory pipes, so that tests can run on paused time.
+struct Server {
+    pipes: mpsc::Sender<DuplexStream>,
+    metrics: Registry,
+    _listener: Listener,
+}
+
+struct Client {
+    requests: SendRequest<RequestBody>,
+    connection: Task,
+}
+
+impl Server {
+    fn new(options: ClientOptions) -> Self {
+        Self::with_connections_max(options, None)
+    }
+
+    /// Read returns 1 MiB, Pop never returns, Push returns at once, and Consume sends 1 MiB responses forever.
+    fn with_connections_max(options: ClientOptions, connections_max: Option<usize>) -> Self {
+        let large = || Answer { map: vec![0; MIB].into() };
+        let method = Unary::<Frame, Answer>::new;
+        let consume = move |_, _: Receiver<Frame>, responses: Responder<Answer>| async move {
+            while responses.send(&large()).await.is_ok() {}
+            Ok(())
+        };
+        let routes = Routes::default();
+        routes.replace(
+            router(mpsc::channel(1).0)
+                .unary(method(READ), move |_, _| async move {
+                    sleep(Duration::from_millis(1)).await;
+                    Ok(large())
+                })
+                .unary(method(POP), |_, _| std::future::pending())
+                .unary(method(PUSH), |_, _| async { Ok(Answer::default()) })
+                .unary(FAIL, |_, _| async { Err(status::invalid("topic", "x".repeat(MIB))) })
+                .streaming(Streaming::new(CONSUME), consume),
+        );
+        let (limits, mut metrics) = (ClientLimits::new(options), Registry::default());
+        limits.register(&mut metrics);
+        let (pipes, accepted) = mpsc::channel(1);
+        let accept = Pipes(accepted, connections_max);
+        let _listener = Listener::serve(accept, Door::Clients(limits), routes, Arc::new(|| true), &process());
+        Self { pipes, metrics, _listener }
+    }
+
+    async fn pipe(&self) -> DuplexStream {
+        let (near, far) = duplex(MIB);
+        self.pipes.send(far).await.unwrap();
+        near
+    }
+
+    async fn connect(&self) -> Client {
+        let mut builder = Builder::new(TokioExecutor::new());
+        builder.initial_stream_window_size(1_024);
+        let (requests, connection) = builder.handshake(TokioIo::new(self.pipe().await)).await.unwrap();
+        Client { requests, connection: process().spawn("connection", async { drop(connection.await) }) }
+    }
+
+    /// Returns a metric's value once all tasks are idle.
+    async fn metric(&self, name: &str) -> usize {
+        settle().await;
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &self.metrics).unwrap();
+        text.lines().find_map(|line| line.strip_prefix(name)).expect(name).trim().parse().unwrap()
+    }
+}
+
+/// Paused time advances only when all tasks are idle.
+async fn settle() {
+    sleep(Duration::from_millis(10)).await;
+}
+
+impl Client {
+    /// Starts a call and sends `body`. The request ends when the returned sender is dropped.
+    fn open(
+        &mut self,
+        path: &str,
+        body: Vec<u8>,
+    ) -> (BodySender, BoxFuture<'static, http::Response<Incoming>>) {
+        let (mut sender, frames) = futures::channel::mpsc::channel(1);
+        sender.try_send(Ok(BodyFrame::data(body.into()))).unwrap();
+        let request = http::Request::post(format!("http://server{path}")).header("grpc-encoding", "gzip");
+        let response = self.requests.send_request(request.body(StreamBody::new(frames)).unwrap());
+        (sender, Box::pin(async { response.await.expect("a response") }))
+    }
+
+    /// Makes a call and returns the first response message.
+    async fn call(&mut self, path: &str, body: Vec<u8>) -> Result<Bytes, Status> {
+        let (_, response) = self.open(path, body);
+        outcome(response.await).await
+    }
+}
+
+async fn outcome(response: http::Response<Incoming>) -> Result<Bytes, Status> {
+    if let Some(error) = Status::from_header_map(response.headers()) {
+        return Err(error);
+    }
+    let body = response.into_body().collect().await.expect("a complete body");
+    let status = Status::from_header_map(body.trailers().expect("trailers")).expect("a status");
+    if status.code() == Code::Ok { Ok(body.to_bytes().slice(5..)) } else { Err(status) }
+}
+
+fn prefixed(flag: u8, message: &[u8]) -> Vec<u8> {
+    [&[flag][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat()
+}
+
+fn empty() -> Vec<u8> {
+    prefixed(0, &[])
+}
+
+fn gzip(message: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(message).unwrap();
+    prefixed(1, &encoder.finish().unwrap())
+}
+
+#[track_caller]
+fn assert_overloaded(outcome: Result<Bytes, Status>, setting: &str) {
+    let error = outcome.map(drop).expect_err(setting);
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    assert!(error.message().contains(setting) && status::retry_after(&error).is_some(), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn polls_do_not_block_other_calls() {
+    let server = Server::new(ClientOptions { calls_max: 1, polls_max: 2, ..Default::default() });
+    let mut client = server.connect().await;
+    let (_, _poll) = client.open(POP, empty());
+    let stream = client.open(CONSUME, empty()).1.await;
+    settle().await;
+    assert_overloaded(client.call(POP, empty()).await, "clients.polls-max");
+    client.call(PUSH, empty()).await.unwrap();
+    client.call(ECHO.path(), empty()).await.unwrap();
+    drop(stream);
+    settle().await;
+    client.call(READ, empty()).await.expect("the stream's slot is free again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn incomplete_requests_are_counted() {
+    let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
+    let (mut stalled, mut other) = (server.connect().await, server.connect().await);
+    let request = prefixed(0, &frame(vec![0; MIB - 4]).encode_to_vec());
+    let calls: Vec<_> = (0..12).map(|_| stalled.open(PUSH, request[..100].to_vec())).collect();
+    assert_eq!(server.metric("client_request_bytes").await, 12 * MIB);
+    assert_overloaded(stalled.call(PUSH, request.clone()).await, "clients.request-bytes-max");
+    other.call(PUSH, request).await.expect("another connection has room");
+    for (_sender, response) in calls {
+        assert_eq!(outcome(response.await).await.unwrap_err().code(), Code::DeadlineExceeded);
+    }
+    assert_eq!(server.metric("client_request_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn entry_flood_is_not_decoded() {
+    let server = Server::new(ClientOptions::default());
+    let error = server.connect().await.call(PUSH, gzip(&[0x12, 0].repeat(200_000))).await.unwrap_err();
+    assert!(error.message().starts_with("messages has too many entries"), "{error}");
+    assert!(status::is_not_stored(&error));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_reads_are_rejected() {
+    let server = Server::new(ClientOptions { response_bytes_max: 16 * MIB, ..Default::default() });
+    let (mut slow, mut other) = (server.connect().await, server.connect().await);
+    let responses = join_all((0..50).map(|_| slow.open(READ, empty()).1)).await;
+    assert_eq!(server.metric("client_response_bytes").await / MIB, 8);
+    assert_overloaded(slow.call(POP, empty()).await, "clients.response-bytes-max");
+    slow.call(PUSH, empty()).await.expect("pushes are still accepted");
+    other.call(READ, empty()).await.expect("another connection has room");
+    let outcomes = join_all(responses.into_iter().map(outcome)).await;
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 8);
+    assert_eq!(server.metric("client_response_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn largest_slow_reader_is_evicted() {
+    let server = Server::new(ClientOptions { response_bytes_max: 16 * MIB, ..Default::default() });
+    let (mut slow, mut other) = (server.connect().await, server.connect().await);
+    let (_, unread) = other.open(READ, empty());
+    let unread = unread.await;
+    let _streams: Vec<_> = (0..20).map(|_| slow.open(CONSUME, empty())).collect();
+    assert_eq!(server.metric("client_evictions_total").await, 1);
+    assert!(slow.connection.is_finished());
+    outcome(unread).await.expect("the other connection is kept");
+    assert_eq!(server.metric("client_response_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_make_room() {
+    let server = Server::with_connections_max(ClientOptions::default(), Some(64));
+    let mut busy = server.connect().await;
+    let (_, _poll) = busy.open(POP, empty());
+    settle().await;
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        idle.push(server.connect().await);
+    }
+    settle().await;
+    // Other tests of this process may hold some of the 64.
+    let open = idle.iter().filter(|client| !client.connection.is_finished()).count();
+    assert!(open <= 47, "{open} idle connections are open");
+    idle[99].call(PUSH, empty()).await.expect("the newest connection is served");
+    busy.call(PUSH, empty()).await.expect("a connection with a call is kept");
+}
+
+#[tokio::test(start_paused = true)]
+async fn gzip_is_accepted_up_to_the_size_limit() {
+    let server = Server::new(ClientOptions::default());
+    let mut client = server.connect().await;
+    let message = frame("hello").encode_to_vec();
+    assert_eq!(client.call(ECHO.path(), gzip(&message)).await.unwrap(), message);
+    assert!(client.call(CHAT.path(), gzip(&message)).await.unwrap().starts_with(&message));
+    assert_eq!(client.call("/grpc.health.v1.Health/Check", gzip(&[])).await.unwrap(), [8, 1][..]);
+    let bomb = client.call(ECHO.path(), gzip(&vec![0; 9 * MIB])).await.unwrap_err();
+    assert_eq!(bomb.message(), "request is too large: one message of a call has at most 8388608 bytes");
+    let garbage = client.call(ECHO.path(), prefixed(1, b"garbage")).await.unwrap_err();
+    assert!(garbage.message().starts_with("request is not valid gzip"), "{garbage}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_errors_fit_in_metadata() {
+    let server = Server::new(ClientOptions::default());
+    let mut client = server.connect().await;
+    let (_, response) = client.open(FAIL.path(), empty());
+    let response = response.await;
+    let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    assert!(bytes < 8_000, "{bytes}");
+    assert!(status::is_not_stored(&outcome(response).await.unwrap_err()));
+}
+
+/// A reset right after the trailers makes HAProxy lose the status.
+#[tokio::test(start_paused = true)]
+async fn reset_follows_the_status_after_a_delay() {
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    for path in [REFUSE.path(), MISSING.path()] {
+        let server = Server::new(ClientOptions::default());
+        let mut pipe = server.pipe().await;
+        // HPACK for POST, http and the path. The request is not ended.
+        let length = u8::try_from(path.len()).unwrap();
+        let block = [&[0x83, 0x86, 0x04, length][..], path.as_bytes()].concat();
+        let (settings, headers) = ([0, 0, 0, 4, 0, 0, 0, 0, 0], [0, 0, length + 4, HEADERS, 4, 0, 0, 0, 1]);
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+        pipe.write_all(&[&preface[..], &settings, &headers, &block].concat()).await.unwrap();
+        let (mut head, mut ended) = ([0; 9], None);
+        while head[3] != RST_STREAM {
+            pipe.read_exact(&mut head).await.unwrap();
+            pipe.read_exact(&mut vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))]).await.unwrap();
+            if head[3] == HEADERS && head[4] & 1 == 1 {
+                ended = Some(Instant::now());
+            }
+        }
+        assert_eq!(ended.expect("a status").elapsed().as_secs(), 5, "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reflection_has_health_and_error_details() {
+    use tonic_reflection::pb::v1::ServerReflectionRequest;
+    use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+    let server = Server::new(ClientOptions::default());
+    let mut client = server.connect().await;
+    for (symbol, file) in [
+        ("grpc.health.v1.Health", "health.proto"),
+        ("google.rpc.ErrorInfo", "google/rpc/error_details.proto"),
+        ("google.rpc.RetryInfo", "google/rpc/error_details.proto"),
+        ("google.rpc.Status", "google/rpc/status.proto"),
+    ] {
+        let message_request = Some(MessageRequest::FileContainingSymbol(symbol.to_owned()));
+        let request = ServerReflectionRequest { message_request, ..Default::default() };
+        let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+        let response = client.call(path, prefixed(0, &request.encode_to_vec())).await.expect(symbol);
+        assert!(String::from_utf8_lossy(&response).contains(file), "{symbol}");
+    }
+}

@@ -1,0 +1,135 @@
+//! Limits the number of entries in a public request before it is decoded.
+//!
+//! An empty entry of a repeated field takes two bytes on the wire and over a hundred when decoded. The limits of the
+//! individual fields are checked after decoding, which is too late to protect the server's memory.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FileDescriptorSet};
+use tonic::Status;
+use trunkline_types::limits::REQUEST_ENTRIES_MAX;
+
+use crate::status::invalid;
+
+static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::load);
+
+#[derive(Default)]
+struct Schema {
+    /// The request type of each method, by HTTP/2 path.
+    requests: BTreeMap<String, String>,
+    /// Top-level messages by full name. Map entries are not included, because they have no repeated fields.
+    messages: BTreeMap<String, DescriptorProto>,
+}
+
+/// Checks one encoded request of the method at `path` without allocating. Accepts all requests of unknown methods.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if the repeated and map fields have more than [`REQUEST_ENTRIES_MAX`] entries together, or if the
+/// request is too malformed to count them.
+pub fn check(path: &str, request: &[u8]) -> Result<(), Status> {
+    // An entry takes at least two bytes.
+    if request.len() <= 2 * REQUEST_ENTRIES_MAX {
+        return Ok(());
+    }
+    SCHEMA.requests.get(path).map_or(Ok(()), |name| SCHEMA.count(name, request, &mut 0))
+}
+
+impl Schema {
+    fn load() -> Self {
+        let files = FileDescriptorSet::decode(crate::DESCRIPTORS).expect("the build script encoded them");
+        let mut schema = Self::default();
+        for file in &files.file {
+            let package = file.package();
+            for message in &file.message_type {
+                schema.messages.insert(format!(".{package}.{}", message.name()), message.clone());
+            }
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{package}.{}/{}", service.name(), method.name());
+                    schema.requests.insert(path, method.input_type().to_owned());
+                }
+            }
+        }
+        schema
+    }
+
+    /// Adds the entries of one message to `entries`. The recursion ends because no public message contains itself.
+    fn count(&self, name: &str, mut bytes: &[u8], entries: &mut usize) -> Result<(), Status> {
+        let Some(message) = self.messages.get(name) else { return Ok(()) };
+        let malformed = |error| invalid("request", format!("is malformed: {error}"));
+        while !bytes.is_empty() {
+            let (number, wire_type) = decode_key(&mut bytes).map_err(malformed)?;
+            let mut value = bytes;
+            skip_field(wire_type, number, &mut bytes, DecodeContext::default()).map_err(malformed)?;
+            let field = message.field.iter().find(|field| field.number().cast_unsigned() == number);
+            let Some(field) = field else { continue };
+            *entries += usize::from(field.label() == Label::Repeated);
+            if *entries > REQUEST_ENTRIES_MAX {
+                let problem = format!(
+                    "has too many entries: all lists and maps of a request may have at most {REQUEST_ENTRIES_MAX} \
+                     together, and each has a lower limit of its own; split the request"
+                );
+                return Err(invalid(field.name(), problem));
+            }
+            if field.r#type() == Type::Message && wire_type == WireType::LengthDelimited {
+                decode_varint(&mut value).map_err(malformed)?;
+                self.count(field.type_name(), &value[..value.len() - bytes.len()], entries)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::{self, pop_service, push_service, topic_service};
+
+    /// Wraps `content` in the length-delimited field `number`.
+    fn field(number: u32, content: &[u8]) -> Vec<u8> {
+        let mut encoded = Vec::new();
+        prost::encoding::bytes::encode(number, &content.to_vec(), &mut encoded);
+        encoded
+    }
+
+    fn flood(number: u32) -> Vec<u8> {
+        field(number, &[]).repeat(REQUEST_ENTRIES_MAX + 1)
+    }
+
+    #[test]
+    fn rejects_floods_at_any_depth() {
+        for (path, request, name) in [
+            (push_service::PUSH.path(), flood(2), "messages"),
+            (push_service::PUSH.path(), field(2, &flood(3)), "attributes"),
+            (push_service::PUSH_STREAM.path(), field(4, &field(1, &flood(3))), "attributes"),
+            (pop_service::ACK.path(), flood(3), "tokens"),
+            (pop_service::CONSUME.path(), flood(5), "nacks"),
+            (topic_service::CREATE_TOPIC.path(), field(2, &flood(3)), "labels"),
+        ] {
+            let error = check(path, &request).expect_err(name);
+            assert!(error.message().starts_with(&format!("{name} has too many entries")), "{error}");
+        }
+    }
+
+    #[test]
+    fn rejects_a_field_that_overruns_its_parent() {
+        let inner = field(1, &flood(3));
+        let (head, rest) = inner.split_at(4);
+        let request = [field(4, head), rest.to_vec()].concat();
+        let error = check(push_service::PUSH_STREAM.path(), &request).unwrap_err();
+        assert!(error.message().starts_with("request is malformed"), "{error}");
+    }
+
+    #[test]
+    fn accepts_the_largest_valid_push() {
+        let attributes = (0..64).map(|n| (n.to_string(), String::new())).collect();
+        let mut messages = vec![v1::Message { attributes, ..Default::default() }; 1_000];
+        messages[0].payload = flood(2).into();
+        let request = v1::PushRequest { messages, ..Default::default() };
+        check(push_service::PUSH.path(), &request.encode_to_vec()).unwrap();
+    }
+}
