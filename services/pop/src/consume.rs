@@ -3,10 +3,9 @@
 //! Without a subscription it reads.
 //!
 //! - `source`: where messages come from; `credit`: how many may come.
-//! - `settling`: what is said of deliveries; `outbox`: responses on their way.
+//! - `settling`: what is said of deliveries.
 
 mod credit;
-mod outbox;
 mod settling;
 mod source;
 
@@ -26,7 +25,6 @@ use trunkline_wire::{Code, Status, v1};
 use crate::error;
 use crate::grpc::Calls;
 use credit::Credit;
-use outbox::Outbox;
 use settling::{Settled, Settling};
 use source::{Brought, Source};
 
@@ -38,7 +36,18 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 const FAREWELL: Duration = Duration::from_secs(1);
 /// Requests whose acks, nacks and extensions are being settled at once.
 const SETTLING_MAX: usize = 32;
+/// Responses that may wait for the client before the stream stops reading its acks.
+const OUTBOX_MAX: usize = 256;
+/// The size limit of a stream's first pop. The limit grows with the responses that the client reads, so that a client
+/// that reads nothing holds little memory.
+const POP_BYTES_FIRST: usize = 128 * 1024;
+const POP_BYTES_GROWTH: usize = 4;
+/// One pop asks for at most this fraction of the connection's headroom, which all of its streams share.
+const HEADROOM_DIVISOR: usize = 64;
+/// How often a stream checks its connection's headroom while there is none.
+const HEADROOM_POLL: Duration = Duration::from_millis(100);
 
+type Outbox = crate::outbox::Outbox<v1::ConsumeResponse>;
 type Popping = BoxFuture<'static, Result<Brought, Status>>;
 
 /// Serves one stream until one side ends it.
@@ -70,6 +79,8 @@ struct Stream {
     source: Source,
     credit: Credit,
     popping: Option<Popping>,
+    /// The size limit of the next pop, unless the credit is lower.
+    pop_bytes: usize,
     /// Since when pops have failed.
     trouble: Option<Instant>,
     backoff: Backoff,
@@ -83,6 +94,7 @@ impl Stream {
             calls,
             credit: Credit::default(),
             popping: None,
+            pop_bytes: POP_BYTES_FIRST,
             trouble: None,
             backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
             settling: FuturesUnordered::new(),
@@ -97,10 +109,17 @@ impl Stream {
         let calls = self.calls.clone();
         let mut draining = std::pin::pin!(calls.shutdown.draining());
         loop {
-            if self.popping.is_none() && outbox.has_room() {
-                self.popping = self.pop(Duration::ZERO);
+            let mut is_paused = false;
+            if self.popping.is_none() && outbox.is_empty() {
+                match outbox.headroom() {
+                    0 => is_paused = true,
+                    headroom => {
+                        self.pop_bytes = self.pop_bytes.min(headroom.div_ceil(HEADROOM_DIVISOR));
+                        self.popping = self.pop(Duration::ZERO);
+                    }
+                }
             }
-            let has_room = self.settling.len() < SETTLING_MAX && outbox.has_room();
+            let has_room = self.settling.len() < SETTLING_MAX && outbox.len() < OUTBOX_MAX;
             tokio::select! {
                 biased;
                 sent = outbox.sent() => sent?,
@@ -110,18 +129,21 @@ impl Stream {
                     let _ = timeout(FAREWELL, self.finish(&mut outbox)).await;
                     return Err(error::draining());
                 }
-                Some(settled) = self.settling.next() => outbox.push(response(settled)),
+                Some(settled) = self.settling.next() => {
+                    outbox.push(response(settled));
+                }
                 request = requests.next(), if has_room => match request {
                     Ok(Some(request)) => self.take(request)?,
                     Ok(None) => {
                         self.popping = None;
                         return self.finish(&mut outbox).await;
                     }
-                    Err(_) => return Err(Status::cancelled("the client is gone")),
+                    Err(error) => return Err(error),
                 },
+                () = async { tokio::time::sleep(HEADROOM_POLL).await }, if is_paused => {}
                 popped = finished(&mut self.popping) => {
                     if let Some(response) = self.popped(popped)? {
-                        outbox.push(response);
+                        self.pop_bytes = (POP_BYTES_GROWTH * outbox.push(response)).max(POP_BYTES_FIRST);
                     }
                 }
             }
@@ -134,7 +156,9 @@ impl Stream {
             tokio::select! {
                 biased;
                 sent = outbox.sent() => sent?,
-                Some(settled) = self.settling.next() => outbox.push(response(settled)),
+                Some(settled) = self.settling.next() => {
+                    outbox.push(response(settled));
+                }
             }
         }
         Ok(())
@@ -156,7 +180,7 @@ impl Stream {
     /// After a pause, asks for as much as there is credit for.
     fn pop(&self, pause: Duration) -> Option<Popping> {
         let (messages, bytes) = self.credit.left()?;
-        let brings = self.source.pop(self.calls.clone(), messages, bytes);
+        let brings = self.source.pop(self.calls.clone(), messages, bytes.min(self.pop_bytes as u64));
         Some(Box::pin(async move {
             tokio::time::sleep(pause).await;
             brings.await

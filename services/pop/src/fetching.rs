@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender, StreamClosed};
+use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{
     CONNECT_TIMEOUT, DEADLINE_MARGIN, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX,
@@ -17,6 +17,7 @@ use trunkline_wire::{Code, Status, v1};
 
 use crate::error;
 use crate::nearest::Nearest;
+use crate::outbox::Outbox;
 use crate::topics::Topics;
 use crate::validate;
 
@@ -43,7 +44,7 @@ struct Progress {
     place: MessagePlace,
     next: u32,
     told: bool,
-    responses: Responder<v1::FetchResponse>,
+    outbox: Outbox<v1::FetchResponse>,
 }
 
 /// The stream from one store.
@@ -67,7 +68,8 @@ impl Fetching {
             return Err(error::no_topic(&name));
         };
         let place = MessagePlace { topic_id: topic.0, message_id: request.message_id };
-        let mut progress = Progress { place, next: request.first_chunk, told: false, responses };
+        let mut progress =
+            Progress { place, next: request.first_chunk, told: false, outbox: Outbox::new(responses) };
         loop {
             let before = progress.next;
             let failed = match self.round(topic, &mut progress).await {
@@ -86,7 +88,11 @@ impl Fetching {
         let (mut absent, mut damaged, mut failed) = (None, None, None);
         for store in self.nearest.stores(topic.bucket()).iter() {
             let peer = Peer::new(store.peer.address.clone(), Class::Payloads);
-            match self.from(&peer, progress).await {
+            let outcome = self.from(&peer, progress).await;
+            while !progress.outbox.is_empty() && !matches!(outcome, Err(End::Caller(_))) {
+                progress.sent().await?;
+            }
+            match outcome {
                 Ok(()) => return Ok(()),
                 Err(End::Caller(status)) => return Err(status),
                 Err(End::Store(status)) => {
@@ -108,20 +114,28 @@ impl Fetching {
         })
     }
 
+    /// Moves each requested chunk into the outbox as soon as it arrives, and requests another when the client has taken
+    /// one. Chunks left in the store's stream would be uncounted, and would block the connection that all fetches share.
     async fn from(&self, peer: &Peer, progress: &mut Progress) -> Result<(), End> {
         let mut source = Source::open(self.nearest.host(), peer, progress.place, progress.next).await?;
-        progress.tell(&source.payload).await?;
+        progress.tell(&source.payload).await.map_err(End::Caller)?;
         while progress.next < source.payload.count() {
-            let chunk = source.chunk().await?;
+            let is_requested = progress.outbox.len() < FETCH_CHUNKS_AHEAD as usize;
+            let chunk = tokio::select! {
+                biased;
+                sent = progress.sent() => {
+                    sent.map_err(End::Caller)?;
+                    source.ask_for(1).await;
+                    continue;
+                }
+                chunk = source.chunk(), if is_requested => chunk?,
+            };
             if !source.payload.is_sound(progress.next, &chunk) {
                 return Err(Status::data_loss("a chunk does not fit its checksum").into());
             }
             let checksum = source.payload.chunks[progress.next as usize];
-            progress
-                .pass(v1::FetchResponse { data: chunk, checksum, ..v1::FetchResponse::default() })
-                .await?;
+            progress.outbox.push(v1::FetchResponse { data: chunk, checksum, ..v1::FetchResponse::default() });
             progress.next += 1;
-            source.ask_for(1).await;
         }
         Ok(())
     }
@@ -129,22 +143,19 @@ impl Fetching {
 
 impl Progress {
     /// What the payload is, before its first chunk.
-    async fn tell(&mut self, payload: &ChunkedPayload) -> Result<(), End> {
+    async fn tell(&mut self, payload: &ChunkedPayload) -> Result<(), Status> {
         if std::mem::replace(&mut self.told, true) {
             return Ok(());
         }
         let (chunk_bytes, payload) = (payload.chunk_bytes, Some(payload.public()));
-        self.pass(v1::FetchResponse { payload, chunk_bytes, ..v1::FetchResponse::default() }).await
+        self.outbox.push(v1::FetchResponse { payload, chunk_bytes, ..v1::FetchResponse::default() });
+        self.sent().await
     }
 
-    /// One chunk waits for the client at a time: more would fill memory, not the line.
-    async fn pass(&mut self, response: v1::FetchResponse) -> Result<(), End> {
-        let passing = async {
-            self.responses.send(&response).await?;
-            self.responses.flushed().await
-        };
-        let passed = timeout(DEADLINE_MAX, passing).await.unwrap_or(Err(StreamClosed));
-        passed.map_err(|StreamClosed| End::Caller(Status::cancelled("the caller reads no more")))
+    /// Waits until the transport has taken one response. Cancel safe.
+    async fn sent(&mut self) -> Result<(), Status> {
+        let sent = timeout(DEADLINE_MAX, self.outbox.sent()).await;
+        sent.unwrap_or_else(|_| Err(Status::cancelled("the caller reads no more")))
     }
 }
 

@@ -36,6 +36,7 @@ mod memory;
 mod metrics;
 mod nearest;
 mod options;
+mod outbox;
 mod peers;
 mod positions;
 mod read_link;

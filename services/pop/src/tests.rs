@@ -11,6 +11,7 @@ mod positions;
 mod reads;
 mod replays;
 mod replicas;
+mod slow_readers;
 mod subscriptions;
 mod take_overs;
 mod traces;

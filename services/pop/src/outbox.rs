@@ -1,0 +1,65 @@
+//! The responses of a stream that wait for a slow client.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use trunkline_ports::{Responder, StreamClosed};
+use trunkline_wire::{Message, Status};
+
+/// Queues responses without blocking. They count against the client's response budget while they wait.
+pub(crate) struct Outbox<A> {
+    responses: Responder<A>,
+    waiting: VecDeque<Bytes>,
+    sending: Option<BoxFuture<'static, Result<(), StreamClosed>>>,
+}
+
+impl<A: Message + 'static> Outbox<A> {
+    pub(crate) fn new(responses: Responder<A>) -> Self {
+        Self { responses, waiting: VecDeque::new(), sending: None }
+    }
+
+    /// Queues `response` and returns its encoded size in bytes.
+    pub(crate) fn push(&mut self, response: A) -> usize {
+        let encoded = self.responses.encode(&response);
+        let bytes = encoded.len();
+        self.waiting.push_back(encoded);
+        self.send();
+        bytes
+    }
+
+    /// Returns the number of responses that the transport has not taken yet.
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len() + usize::from(self.sending.is_some())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sending.is_none()
+    }
+
+    /// See [`Responder::headroom`].
+    pub(crate) fn headroom(&self) -> usize {
+        self.responses.headroom()
+    }
+
+    /// Resolves when the transport has taken the oldest response; never, while the outbox is empty. Cancel safe.
+    pub(crate) async fn sent(&mut self) -> Result<(), Status> {
+        let Some(sending) = &mut self.sending else { return std::future::pending().await };
+        let sent = sending.await;
+        self.sending = None;
+        self.send();
+        sent.map_err(|_| Status::cancelled("the client is gone"))
+    }
+
+    fn send(&mut self) {
+        if self.sending.is_none()
+            && let Some(response) = self.waiting.pop_front()
+        {
+            let responses = self.responses.clone();
+            self.sending = Some(Box::pin(async move {
+                responses.send_encoded(response).await?;
+                responses.flushed().await
+            }));
+        }
+    }
+}
