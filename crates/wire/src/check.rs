@@ -12,6 +12,7 @@ use trunkline_types::limits::{
     RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
 };
 
+use crate::convert::duration::to_std;
 use crate::status::invalid;
 use crate::v1::{AckLevel, LargeMessage, Message, TopicOptions};
 
@@ -196,14 +197,13 @@ fn within(
     least: Duration,
     most: Duration,
 ) -> Result<Duration, Status> {
-    match Duration::try_from(duration) {
-        Ok(duration) if (least..=most).contains(&duration) => Ok(duration),
-        _ => {
-            let problem =
-                format!("is {duration}, from {} s to {} s are allowed", least.as_secs(), most.as_secs());
-            Err(invalid(field, problem))
-        }
-    }
+    let value = match to_std(duration) {
+        Some(duration) if (least..=most).contains(&duration) => return Ok(duration),
+        Some(_) => duration.to_string(),
+        // Formatting a negative duration can overflow.
+        None => "negative".to_owned(),
+    };
+    Err(invalid(field, format!("is {value}, from {} s to {} s are allowed", least.as_secs(), most.as_secs())))
 }
 
 fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
@@ -248,7 +248,11 @@ mod tests {
             ),
             (
                 TopicOptions { retention_age: seconds(-1), ..none() },
-                "options.retention_age is -1s, from 1 s to 315360000 s are allowed",
+                "options.retention_age is negative, from 1 s to 315360000 s are allowed",
+            ),
+            (
+                TopicOptions { retention_age: seconds(i64::MIN), ..none() },
+                "options.retention_age is negative, from 1 s to 315360000 s are allowed",
             ),
             (
                 TopicOptions { retention_bytes: 1_000, ..none() },

@@ -2,6 +2,7 @@
 //! [`Malformed`]: it comes from a peer, so it ends the stream or call it came in, never the process.
 
 pub mod chunked_payload;
+pub mod duration;
 mod envelope;
 mod letter_names;
 mod log_name;

@@ -62,6 +62,7 @@ impl Fetching {
     ) -> Result<(), Status> {
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
+        validate::message_id("message_id", request.message_id)?;
         let known_by = deadline.min(Instant::now() + DEADLINE_MAX) - DEADLINE_MARGIN;
         let Some(topic) = self.topics.resolve(&name, known_by).await? else {
             return Err(error::no_topic(&name));

@@ -13,9 +13,11 @@ use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
     DEADLINE_MARGIN, DEADLINE_MAX, ECHOED_TOKENS_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX,
-    POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
+    PEER_NUMBER_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RETRY_DELAY_MAX,
+    TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
+use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::status::invalid;
 use trunkline_wire::{Status, v1};
@@ -228,6 +230,14 @@ pub(crate) fn dead_letters_elsewhere(
     }
 }
 
+/// Rejects an ID that no topic can reach, so that arithmetic on it cannot overflow.
+pub(crate) fn message_id(field: &str, id: u64) -> Result<u64, Status> {
+    if id > PEER_NUMBER_MAX {
+        return Err(invalid(field, format!("is {id}, at most {PEER_NUMBER_MAX} is allowed")));
+    }
+    Ok(id)
+}
+
 /// Where a Read begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Begin {
@@ -245,7 +255,7 @@ pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, Begin, u64, 
         if request.max_messages == 0 { READ_MESSAGES_MAX as u64 } else { request.max_messages.into() };
     let bytes_max = if request.max_bytes == 0 { READ_BYTES_MAX as u64 } else { request.max_bytes };
     let begin = match &request.from_time {
-        None => Begin::Id(request.from.max(1)),
+        None => Begin::Id(message_id("from", request.from)?.max(1)),
         Some(_) if request.from > 0 => {
             return Err(invalid("from_time", "cannot be set together with from"));
         }
@@ -292,7 +302,7 @@ fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, Status> {
 }
 
 fn duration(field: &str, said: prost_types::Duration) -> Result<Duration, Status> {
-    Duration::try_from(said).map_err(|_| invalid(field, "must not be negative"))
+    to_std(said).ok_or_else(|| invalid(field, "must not be negative"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use trunkline_types::limits::{
     DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, NodeId, TopicName};
-use trunkline_wire::convert::{Malformed, from_letter_names, timestamp};
+use trunkline_wire::convert::{Malformed, duration, from_letter_names, timestamp};
 use trunkline_wire::{internal, v1};
 
 /// `HOST:PORT`: a DNS name and a port.
@@ -39,7 +39,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Option
     };
     let ack_deadline = match options.ack_deadline {
         None => ACK_DEADLINE_DEFAULT,
-        Some(duration) => Duration::try_from(duration).map_err(|_| Malformed("options.ack_deadline"))?,
+        Some(deadline) => duration::to_std(deadline).ok_or(Malformed("options.ack_deadline"))?,
     };
     if !(ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).contains(&ack_deadline) {
         return Err(Malformed("options.ack_deadline"));
@@ -58,8 +58,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Option
 
 fn retry(said: v1::Retry) -> Result<Retry, Malformed> {
     let ms = |said: Option<prost_types::Duration>| {
-        let said =
-            Duration::try_from(said.unwrap_or_default()).ok().filter(|delay| *delay <= RETRY_DELAY_MAX);
+        let said = duration::to_std(said.unwrap_or_default()).filter(|delay| *delay <= RETRY_DELAY_MAX);
         said.and_then(|delay| u32::try_from(delay.as_millis()).ok()).ok_or(Malformed("options.retry"))
     };
     let retry = Retry { min_ms: ms(said.min)?, max_ms: ms(said.max)? };

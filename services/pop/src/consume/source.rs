@@ -51,7 +51,8 @@ impl Source {
             if start.share.is_some() {
                 return Err(invalid("start.share", "has no meaning without a consumer"));
             }
-            return Ok(Self::Topic { name: topic, id: start.topic_id, from: start.from });
+            let from = validate::message_id("start.from", start.from)?;
+            return Ok(Self::Topic { name: topic, id: start.topic_id, from });
         }
         if start.from > 0 || start.topic_id > 0 {
             return Err(invalid("start.from", "has no meaning with a consumer, which has a position"));
