@@ -52,7 +52,7 @@ pub use locality::Locality;
 pub use outstanding::Client;
 pub use policy::Policy;
 pub use shelf::Payload;
-pub use token::{DeliveryToken, InvalidToken, NoticeToken, Token, subscription_check};
+pub use token::{DeliveryToken, InvalidToken, NoticeToken, Token, TokenKey, subscription_check};
 
 use crate::position::{AckMode, Counts};
 use ledger::Ledger;
@@ -68,6 +68,7 @@ use shelf::Shelf;
 pub struct Lease {
     /// [`subscription_check`] of the subscription.
     pub check: u32,
+    pub token_key: TokenKey,
     pub instance: u64,
     pub generation: Generation,
     pub token: FencingToken,
@@ -83,6 +84,7 @@ pub struct Lease {
 #[derive(Debug)]
 pub struct Dispatcher<M> {
     check: u32,
+    token_key: TokenKey,
     instance: u64,
     generation: Generation,
     token: FencingToken,
@@ -112,6 +114,7 @@ impl<M: Payload> Dispatcher<M> {
         let shelf = Shelf::new(ledger.lowest());
         Self {
             check: lease.check,
+            token_key: lease.token_key,
             instance: lease.instance,
             generation: lease.generation,
             token: lease.token,

@@ -14,7 +14,7 @@ mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use trunkline_delivery::dispatcher::{Client, DeliveryToken, Dispatcher, Key, Payload, Wanted};
+use trunkline_delivery::dispatcher::{Client, DeliveryToken, Dispatcher, Key, Payload, TokenKey, Wanted};
 use trunkline_delivery::position::{
     AckMode, Commit, Create, Entry, Options, Positions, Retry, Start, Subscription,
 };
@@ -131,7 +131,14 @@ impl World {
             dead_letter: None,
         };
         let topic = TopicName::new("t").unwrap();
-        let create = Create { topic_id: TOPIC, topic, consumer: consumer(), options, start_id: 1 };
+        let create = Create {
+            topic_id: TOPIC,
+            topic,
+            consumer: consumer(),
+            options,
+            start_id: 1,
+            token_key: TokenKey(7, 8),
+        };
         positions.apply(1, Entry::Create(create));
         let mut world = Self {
             mode,

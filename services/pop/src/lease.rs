@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_delivery::dispatcher::{Lease, Policy, subscription_check};
+use trunkline_delivery::dispatcher::{Lease, Policy, TokenKey, subscription_check};
 use trunkline_delivery::position::{AckMode, Counts, Retry};
 use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
 use trunkline_types::{FencingToken, Generation, TopicName};
@@ -16,6 +16,7 @@ pub(crate) fn lease(key: &Key, subscription: &StoredSubscription) -> Lease {
     let counts = subscription.delivery_counts.iter();
     Lease {
         check: subscription_check(key.topic, &key.consumer),
+        token_key: TokenKey(subscription.token_key_0, subscription.token_key_1),
         instance: subscription.instance,
         generation: Generation(subscription.generation),
         token: FencingToken(subscription.fencing_token),

@@ -354,6 +354,7 @@ mod tests {
             token: trunkline_types::FencingToken(1),
             id: 1,
             attempt: 1,
+            signature: 0,
         };
         let deadline = Instant::now() + Duration::from_secs(1);
         let client = |client_id: &str, previous: Vec<Vec<u8>>| {

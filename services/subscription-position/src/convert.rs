@@ -174,6 +174,8 @@ fn with_acknowledged(
         letter_names: Vec::new(),
         revision: subscription.revision,
         last_seek: subscription.last_seek,
+        token_key_0: subscription.token_key.0,
+        token_key_1: subscription.token_key.1,
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_delivery::dispatcher::TokenKey;
 use trunkline_delivery::position::{Acquire, Answer, Create, Delete, Entry, Seek, Update};
 use trunkline_ports::{CallContext, Host, Router};
 use trunkline_types::limits::{PAGE_SIZE_MAX, POSITIONS_ASKED_MAX};
@@ -106,6 +107,7 @@ impl Calls {
             consumer,
             options: convert::options(request.options)?,
             start_id: request.start_id,
+            token_key: TokenKey(self.host.process.random(), self.host.process.random()),
         });
         let (subscription, created) = match self.groups.propose(member, "create", &entry, until).await? {
             Answer::Created(subscription) => (subscription, true),

@@ -46,8 +46,9 @@ impl Notices {
 
     /// It is told again.
     pub(super) fn take_back(&mut self, range: Range<u64>) {
-        if self.told.remove(&range.start).is_some() {
-            self.untold.insert(range);
+        // The token may be of an earlier notice that ended elsewhere.
+        if let Some(told) = self.told.remove(&range.start) {
+            self.untold.insert(range.start..told.to);
         }
     }
 
@@ -97,6 +98,15 @@ mod tests {
 
     fn client(name: &str) -> Client {
         Client::Named(name.into())
+    }
+
+    #[test]
+    fn nack_of_an_older_notice_loses_no_ids() {
+        let mut notices = Notices::default();
+        notices.add(1..9);
+        notices.take(&client("a"), 100);
+        notices.take_back(1..5);
+        assert_eq!(notices.take(&client("a"), 100), [1..9]);
     }
 
     #[test]

@@ -272,14 +272,15 @@ impl<M: Payload> Dispatcher<M> {
         }
         answer.bytes += message.bytes();
         let attempt = self.give(id, message.key(), pop, now_ms);
-        let token = DeliveryToken {
+        let token = self.token_key.sign_delivery(DeliveryToken {
             check: self.check,
             instance: self.instance,
             generation: self.generation,
             token: self.token,
             id,
             attempt: attempt.number,
-        };
+            signature: 0,
+        });
         let (attempt, nacks) = (attempt.told, attempt.nacks);
         answer.deliveries.push(Handed { token, attempt, nacks, message });
         self.ledger.hand_out();

@@ -145,7 +145,9 @@ impl<M: Payload> Dispatcher<M> {
     }
 
     fn judge(&mut self, token: &DeliveryToken) -> Judgment {
-        if (token.check, token.instance, token.generation) != (self.check, self.instance, self.generation) {
+        if (token.check, token.instance, token.generation) != (self.check, self.instance, self.generation)
+            || self.token_key.sign_delivery(*token) != *token
+        {
             return Judgment::Refuse;
         }
         let attempt = Some(token.attempt).filter(|_| token.token == self.token);
@@ -174,8 +176,9 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
+    /// Whether a dispatcher of this subscription and generation issued the notice.
     fn is_mine(&self, notice: &NoticeToken) -> bool {
-        (notice.check, notice.instance, notice.generation) == (self.check, self.instance, self.generation)
+        *notice == self.notice(notice.range())
     }
 
     /// By the client that had this attempt of that dispatcher.
@@ -205,7 +208,8 @@ impl<M: Payload> Dispatcher<M> {
 
     pub(super) fn notice(&self, range: Range<u64>) -> NoticeToken {
         let (check, instance, generation) = (self.check, self.instance, self.generation);
-        NoticeToken { check, instance, generation, from: range.start, to: range.end }
+        let (from, to) = (range.start, range.end);
+        self.token_key.sign_notice(NoticeToken { check, instance, generation, from, to, signature: 0 })
     }
 
     /// A Consume stream ended.

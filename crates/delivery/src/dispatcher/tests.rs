@@ -50,9 +50,12 @@ struct Bench {
     ended: bool,
 }
 
+const KEY: TokenKey = TokenKey(7, 8);
+
 fn lease(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Lease {
     Lease {
         check: 7,
+        token_key: KEY,
         instance: 9,
         generation: Generation(0),
         token: FencingToken(token),

@@ -1,15 +1,18 @@
 //! The words that name one delivery, or one notice of expired IDs; opaque to clients.
 
+use std::fmt;
+use std::hash::Hasher as _;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher24;
 use thiserror::Error;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{ConsumerName, FencingToken, Generation, TopicId, hash64};
 
 const FORMAT: u8 = 1;
 const FORMAT_OF_NOTICES: u8 = 2;
-/// Six varints and the format fit in it.
+/// Seven varints and the format fit in it.
 const BYTES_MAX: usize = 64;
 
 /// Names one handing-out of one message of one subscription.
@@ -23,6 +26,8 @@ pub struct DeliveryToken {
     pub id: u64,
     /// 1 the first time under this fencing token.
     pub attempt: u32,
+    /// Set by [`TokenKey::sign_delivery`].
+    pub signature: u64,
 }
 
 /// Names what a client was told of IDs that will never be delivered: acknowledged, they are not told again. Good for
@@ -35,6 +40,46 @@ pub struct NoticeToken {
     pub generation: Generation,
     pub from: u64,
     pub to: u64,
+    /// Set by [`TokenKey::sign_notice`].
+    pub signature: u64,
+}
+
+/// The secret with which the dispatchers of one subscription sign its tokens (SipHash-2-4).
+///
+/// A dispatcher does not know what its predecessors delivered. The signature proves that one of them issued the token, so
+/// a client cannot acknowledge an ID by inventing or editing a token (I5). The key is drawn at random when the
+/// subscription is created and is never sent to clients.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenKey(pub u64, pub u64);
+
+impl TokenKey {
+    /// Returns `token` with the signature of its other fields.
+    pub fn sign_delivery(self, token: DeliveryToken) -> DeliveryToken {
+        let DeliveryToken { check, instance, generation, token: dispatcher, id, attempt, signature: _ } =
+            token;
+        let fields = [FORMAT.into(), check.into(), instance, generation.0, dispatcher.0, id, attempt.into()];
+        DeliveryToken { signature: self.signature(&fields), ..token }
+    }
+
+    /// Returns `token` with the signature of its other fields.
+    pub fn sign_notice(self, token: NoticeToken) -> NoticeToken {
+        let NoticeToken { check, instance, generation, from, to, signature: _ } = token;
+        let fields = [FORMAT_OF_NOTICES.into(), check.into(), instance, generation.0, from, to];
+        NoticeToken { signature: self.signature(&fields), ..token }
+    }
+
+    fn signature(self, fields: &[u64]) -> u64 {
+        let mut hasher = SipHasher24::new_with_keys(self.0, self.1);
+        fields.iter().for_each(|field| hasher.write(&field.to_le_bytes()));
+        hasher.finish()
+    }
+}
+
+/// Keeps the secret out of logs.
+impl fmt::Debug for TokenKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenKey")
+    }
 }
 
 /// What a client can acknowledge.
@@ -50,7 +95,7 @@ pub enum Token {
 pub struct InvalidToken;
 
 impl DeliveryToken {
-    /// A byte of format, then varints; about 15 bytes.
+    /// A byte of format, then varints; about 25 bytes.
     pub fn encode(&self) -> Vec<u8> {
         encode(FORMAT, self)
     }
@@ -138,12 +183,12 @@ mod tests {
         ) {
             let token = DeliveryToken {
                 check, instance: words[0], generation: Generation(words[1]), token: FencingToken(words[2]),
-                id: words[3], attempt,
+                id: words[3], attempt, signature: words[0],
             };
             let bytes = token.encode();
             let notice = NoticeToken {
                 check, instance: words[0], generation: Generation(words[1]), from: words[2] >> 32,
-                to: (words[2] >> 32) + 1 + (words[3] >> 32),
+                to: (words[2] >> 32) + 1 + (words[3] >> 32), signature: words[1],
             };
             for (bytes, token) in [(bytes, Token::from(token)), (notice.encode(), Token::from(notice))] {
                 prop_assert_eq!(Token::decode(&bytes), Ok(token));
@@ -169,11 +214,13 @@ mod tests {
             token: FencingToken(2),
             id: 5,
             attempt: 1,
+            signature: 9,
         };
-        assert_eq!(token.encode(), [1, 7, 0xac, 2, 0, 2, 5, 1]);
-        let notice = NoticeToken { check: 7, instance: 300, generation: Generation(0), from: 2, to: 5 };
-        assert_eq!(notice.encode(), [2, 7, 0xac, 2, 0, 2, 5]);
-        for unknown in [&[3, 7, 0xac, 2, 0, 2, 5, 1][..], &[2, 7, 0xac, 2, 0, 5, 5]] {
+        assert_eq!(token.encode(), [1, 7, 0xac, 2, 0, 2, 5, 1, 9]);
+        let notice =
+            NoticeToken { check: 7, instance: 300, generation: Generation(0), from: 2, to: 5, signature: 9 };
+        assert_eq!(notice.encode(), [2, 7, 0xac, 2, 0, 2, 5, 9]);
+        for unknown in [&[3, 7, 0xac, 2, 0, 2, 5, 1, 9][..], &[2, 7, 0xac, 2, 0, 5, 5, 9]] {
             assert_eq!(Token::decode(unknown), Err(InvalidToken), "{unknown:?}");
         }
     }

@@ -7,6 +7,7 @@ use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, Topic
 
 use super::format::{self, Unreadable};
 use super::subscription::{Counts, DispatcherNode, LetterNames, Options};
+use crate::dispatcher::TokenKey;
 
 /// One entry. Kinds to come are appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +32,8 @@ pub struct Create {
     pub options: Options,
     /// What the start asked for was resolved to: the first ID to deliver.
     pub start_id: u64,
+    /// Drawn at random by the proposer. Ignored if the subscription exists.
+    pub token_key: TokenKey,
 }
 
 /// Makes a pop server the dispatcher, if the token is still the one it saw.

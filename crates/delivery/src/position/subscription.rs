@@ -9,6 +9,7 @@ use trunkline_types::{
 };
 
 use super::entry::Create;
+use crate::dispatcher::TokenKey;
 
 /// Where a subscription was asked to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +105,8 @@ pub struct Subscription {
     pub revision: u64,
     /// Which seek began this generation; 0 before the first.
     pub last_seek: u64,
+    /// Signs the subscription's ack tokens.
+    pub token_key: TokenKey,
     /// Of messages in `counts`. Encoded as an appendix.
     #[serde(skip)]
     pub letter_names: LetterNames,
@@ -125,6 +128,7 @@ impl Subscription {
             counts: BTreeMap::new(),
             revision: 0,
             last_seek: 0,
+            token_key: create.token_key,
             letter_names: LetterNames::new(),
         }
     }

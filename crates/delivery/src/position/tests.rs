@@ -5,6 +5,7 @@ use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{Generation, NodeId};
 
 use super::*;
+use crate::dispatcher::TokenKey;
 
 const TOPIC: TopicId = TopicId(7 << 16 | 5);
 
@@ -30,6 +31,7 @@ fn create(name: &str, start: Start, start_id: u64) -> Entry {
         consumer: consumer(name),
         options: options(start),
         start_id,
+        token_key: TokenKey(7, 8),
     })
 }
 
@@ -204,6 +206,7 @@ fn lists_go_by_topic_then_consumer_in_pages() {
                 consumer: consumer(by),
                 options: options(Start::Latest),
                 start_id: 1,
+                token_key: TokenKey(7, 8),
             }),
         );
     }
@@ -236,7 +239,7 @@ fn a_snapshot_restores_everything() {
 fn the_format_is_fixed_and_a_later_one_is_refused() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     for (entry, golden) in [
-        (create("c", Start::Id(5), 5), "030085801c066f72646572730163020500b0ea0100000005"),
+        (create("c", Start::Id(5), 5), "030085801c066f72646572730163020500b0ea01000000050708"),
         (
             acquire(3, 1),
             "030185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
@@ -257,7 +260,7 @@ fn the_format_is_fixed_and_a_later_one_is_refused() {
         hex(&snapshot::encode(&dispatched())),
         concat!(
             "030185801c066f72646572730163090000b0ea010000000005000110303030303030303030303030303030",
-            "31036e79630e3132372e302e302e313a3731303301000000"
+            "31036e79630e3132372e302e302e313a37313033010000000708"
         )
     );
     let answer = Answer::Existing(Box::new(found(&dispatched()).clone()));

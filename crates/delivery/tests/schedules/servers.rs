@@ -26,6 +26,7 @@ impl World {
         let Answer::Acquired(lease) = self.apply(entry) else { panic!("not acquired") };
         let dispatcher = Dispatcher::new(Lease {
             check: subscription_check(TOPIC, &consumer()),
+            token_key: lease.token_key,
             instance: lease.instance,
             generation: lease.generation,
             token: lease.token,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::dispatcher::{Token, TokenKey};
 use trunkline_types::Generation;
 use trunkline_wire::internal::{
     AcquireRequest, AcquireResponse, CommitAllRequest, CommitRequest, ForwardPopRequest, ForwardPopResponse,
@@ -156,20 +156,23 @@ impl Tamper for CommitsWithoutToken {
 /// Tokens without a generation: one of before a seek is taken for one of after it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForgetsGenerations {
-    /// By what a subscription was last acquired: instance and generation.
-    present: Arc<Mutex<BTreeMap<Subscription, (u64, u64)>>>,
+    /// By what a subscription was last acquired.
+    present: Arc<Mutex<BTreeMap<Subscription, Signer>>>,
 }
+
+/// (instance, generation, key).
+type Signer = (u64, u64, TokenKey);
 
 impl ForgetsGenerations {
     fn renew(&self, topic: &str, consumer: &str, tokens: &mut [Bytes]) {
         let present = lock(&self.present).get(&(topic.to_owned(), consumer.to_owned())).copied();
-        let Some((instance, generation)) = present else { return };
+        let Some((instance, generation, key)) = present else { return };
         for bytes in tokens {
             if let Ok(Token::Delivery(mut token)) = Token::decode(bytes)
                 && token.instance == instance
             {
                 token.generation = Generation(generation);
-                *bytes = token.encode().into();
+                *bytes = key.sign_delivery(token).encode().into();
             }
         }
     }
@@ -198,7 +201,8 @@ impl Tamper for ForgetsGenerations {
     ) -> Result<Bytes, Status> {
         let answer = answer?;
         if let Some(stored) = acquired(path, &answer) {
-            let present = (stored.instance, stored.generation);
+            let present =
+                (stored.instance, stored.generation, TokenKey(stored.token_key_0, stored.token_key_1));
             lock(&self.present).insert((stored.topic, stored.consumer), present);
         }
         Ok(answer)

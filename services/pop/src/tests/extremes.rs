@@ -1,6 +1,6 @@
-//! Requests with extreme field values.
+//! Requests with extreme or forged field values.
 
-use super::modes::{extend, nack};
+use super::modes::{ack, extend, nack};
 use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -33,4 +33,18 @@ async fn read_rejects_the_highest_id() {
     let read = v1::ReadRequest { topic: "t".to_owned(), from: u64::MAX, ..Default::default() };
     let error = world.call("nyc", pop_service::READ, &read, PATIENCE).await.unwrap_err();
     assert_eq!(error.message(), "from is 18446744073709551615, at most 281474976710656 is allowed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_key_is_not_the_default() {
+    use trunkline_delivery::dispatcher::{Token, TokenKey};
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push("t", 1);
+    let genuine = tokens(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap());
+    let Ok(Token::Delivery(token)) = Token::decode(&genuine[0]) else { panic!("not a delivery token") };
+    let forged = TokenKey(0, 0).sign_delivery(token).encode().into();
+    let error = ack(&world, "sea", &[forged]).await.unwrap_err();
+    assert_eq!(reason_of(&error).1, reason::DELIVERY_EXPIRED);
+    ack(&world, "sea", &genuine).await.unwrap();
 }

@@ -89,8 +89,28 @@ fn a_token_of_another_subscription_instance_or_generation_acknowledges_nothing()
         let mut bench = Bench::new(1, &[], 3);
         let mut token = tokens(&bench.pop(named("a"), &[], 2))[0];
         change(&mut token);
-        let ack = bench.ack(&[token]);
+        let ack = bench.ack(&[KEY.sign_delivery(token)]);
         assert!(matches!(bench.acked(ack), Some(Err(AckRefusal::Expired(_)))), "{token:?}");
         assert_eq!(bench.dispatcher.position(), 0, "{token:?}");
     }
+}
+
+#[test]
+fn forged_tokens_acknowledge_nothing() {
+    let mut bench = Bench::new(2, &[], 4);
+    let genuine = tokens(&bench.pop(named("a"), &[], 2))[0];
+    let undelivered = DeliveryToken { token: FencingToken(1), id: 3, ..genuine };
+    let notice = bench.dispatcher.notice(1..2);
+    let forged: [Token; 6] = [
+        DeliveryToken { id: 2, ..genuine }.into(),
+        undelivered.into(),
+        DeliveryToken { token: FencingToken(3), id: 4, ..genuine }.into(),
+        TokenKey(0, 0).sign_delivery(undelivered).into(),
+        NoticeToken { to: 1 << 40, ..notice }.into(),
+        NoticeToken { signature: genuine.signature, ..notice }.into(),
+    ];
+    bench.step(Event::Ack { ack: 77, tokens: forged.to_vec(), deadline_ms: 9_000 });
+    let refused = Expired { indexes: (0..forged.len()).collect(), id: 2 };
+    assert_eq!(bench.acked(77), Some(Err(AckRefusal::Expired(refused))));
+    assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(1, 2), (2, 2), (3, 1), (4, 1)]);
 }

@@ -126,7 +126,7 @@ fn it_leaves_when_it_is_committed_that_nobody_may_acknowledge_it_any_more() {
     bench.commit();
     assert!(is_moved(&bench));
     let mut next = self::bench(&[(1, 3)], 1);
-    let late = next.ack(&[DeliveryToken { token: FencingToken(0), ..given[0] }]);
+    let late = next.ack(&[KEY.sign_delivery(DeliveryToken { token: FencingToken(0), ..given[0] })]);
     assert!(matches!(next.acked(late), Some(Err(AckRefusal::Expired(_)))), "nor by the next dispatcher");
 }
 

@@ -34,13 +34,16 @@ fn of_two_clients_that_had_a_message_from_the_dispatcher_before_only_one_acknowl
 #[test]
 fn a_token_of_an_earlier_dispatcher_counts_only_within_its_reach() {
     let mut bench = Bench::new(5, &[], 9);
-    let token = |id| DeliveryToken {
-        check: 7,
-        instance: 9,
-        generation: Generation(0),
-        token: FencingToken(4),
-        id,
-        attempt: 1,
+    let token = |id| {
+        KEY.sign_delivery(DeliveryToken {
+            check: 7,
+            instance: 9,
+            generation: Generation(0),
+            token: FencingToken(4),
+            id,
+            attempt: 1,
+            signature: 0,
+        })
     };
     let far = bench.ack(&[token(1 + DELIVERY_WINDOW_MAX + HANDED_OUT_MAX)]);
     assert!(matches!(bench.acked(far), Some(Err(AckRefusal::Expired(_)))));
@@ -52,14 +55,15 @@ fn a_token_of_an_earlier_dispatcher_counts_only_within_its_reach() {
 #[test]
 fn a_token_of_a_later_dispatcher_makes_it_ask_whether_it_still_has_the_subscription() {
     let mut bench = Bench::new(1, &[], 9);
-    let later = DeliveryToken {
+    let later = KEY.sign_delivery(DeliveryToken {
         check: 7,
         instance: 9,
         generation: Generation(0),
         token: FencingToken(2),
         id: 1,
         attempt: 1,
-    };
+        signature: 0,
+    });
     let pop = bench.begin(named("a"), &[later], 1, 0);
     bench.outcome(pop);
     let waiting = bench.begin(named("b"), &[], 1, 9_000);
