@@ -30,21 +30,28 @@ def push(channel):
             raise RuntimeError(result.error.message)
 
 
+def size(message):
+    """Returns the bytes that a message counts against the credit: its payload, key and attributes."""
+    texts = [message.key, *message.attributes.keys(), *message.attributes.values()]
+    return len(message.payload) + sum(len(text.encode()) for text in texts)
+
+
 def work(channel):
     requests = queue.SimpleQueue()
-    # So much may come; each answer below gives credit for one more.
+    # Each delivery uses up credit: one message and its size in bytes. Every ack or nack below returns both.
     start = ConsumeStart(topic=TOPIC, consumer=CONSUMER)
     requests.put(ConsumeRequest(start=start, credit_messages=10, credit_bytes=1 << 20))
     done = 0
     for response in PopServiceStub(channel).Consume(iter(requests.get, None)):
         for delivery in response.deliveries:
-            order = delivery.message.message.payload.decode()
+            message = delivery.message.message
+            order, credit = message.payload.decode(), dict(credit_messages=1, credit_bytes=size(message))
             if order == "order 3" and delivery.attempt == 1:
                 print(order, "cannot be done now")
-                requests.put(ConsumeRequest(nacks=[ConsumeNack(token=delivery.token)], credit_messages=1, credit_bytes=1 << 10))
+                requests.put(ConsumeRequest(nacks=[ConsumeNack(token=delivery.token)], **credit))
             else:
                 print(order, "done at attempt", delivery.attempt)
-                requests.put(ConsumeRequest(acks=[delivery.token], credit_messages=1, credit_bytes=1 << 10))
+                requests.put(ConsumeRequest(acks=[delivery.token], **credit))
         # What is acknowledged comes never again.
         done += len(response.acked)
         if done == ORDERS:

@@ -27,6 +27,9 @@ pub const POP_MESSAGES_MAX: usize = 1_000;
 pub const POP_BYTES_MAX: usize = 4 * MIB;
 pub const READ_MESSAGES_MAX: usize = 1_000;
 pub const READ_BYTES_MAX: usize = 4 * MIB;
+/// Maximum bytes of payloads, keys and attributes in one Pop, Consume or Read response, whatever the request allows.
+/// gRPC clients reject responses above 4 MiB by default. The last MiB is for IDs, tokens, expired ranges and framing.
+pub const RESPONSE_CONTENT_BYTES_MAX: u64 = 3 * MIB as u64;
 pub const PAGE_SIZE_MAX: usize = 1_000;
 /// Subscriptions on a page that says how far each is behind.
 pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;

@@ -122,6 +122,13 @@ fn delivery_expired(Expired { indexes, id }: &Expired) -> Status {
     status::with_metadata(&expired, EXPIRED, indexes.join(","))
 }
 
+/// `DELIVERY_EXPIRED` for one token of a Consume stream.
+pub(crate) fn token_expired() -> Status {
+    let message = "the token is no longer valid: its message was delivered again or acknowledged, or the subscription \
+                   was moved by a seek or re-created; do not retry";
+    status::failed_precondition(reason::DELIVERY_EXPIRED, message)
+}
+
 /// Which tokens of a call an error is about; `None` for all.
 pub(crate) fn expired_tokens(error: &Status) -> Option<Vec<usize>> {
     status::metadata_of(error, EXPIRED)?.split(',').map(|index| index.parse().ok()).collect()

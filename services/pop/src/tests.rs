@@ -12,6 +12,7 @@ mod positions;
 mod reads;
 mod replays;
 mod replicas;
+mod response_sizes;
 mod subscriptions;
 mod take_overs;
 mod traces;

@@ -13,8 +13,8 @@ use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
     DEADLINE_MARGIN, DEADLINE_MAX, ECHOED_TOKENS_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX,
-    PEER_NUMBER_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RETRY_DELAY_MAX,
-    TOKENS_MAX,
+    PEER_NUMBER_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
+    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
@@ -123,10 +123,15 @@ pub(crate) fn pop_call(
         share: share("share", request.share)?,
         round,
         messages_max: u64::from(request.max_messages.max(1)),
-        bytes_max: if request.max_bytes == 0 { POP_BYTES_MAX as u64 } else { request.max_bytes },
+        bytes_max: content_bytes_max(request.max_bytes),
         wait_until: (now + wait).min(deadline),
         deadline,
     })
+}
+
+/// Returns how many bytes of payloads, keys and attributes a response may have, given the request's `max_bytes`.
+fn content_bytes_max(max_bytes: u64) -> u64 {
+    if max_bytes == 0 { RESPONSE_CONTENT_BYTES_MAX } else { max_bytes.min(RESPONSE_CONTENT_BYTES_MAX) }
 }
 
 pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &Key) -> Result<Vec<Token>, Status> {
@@ -253,7 +258,7 @@ pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, Begin, u64, 
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), READ_BYTES_MAX, "bytes")?;
     let messages_max =
         if request.max_messages == 0 { READ_MESSAGES_MAX as u64 } else { request.max_messages.into() };
-    let bytes_max = if request.max_bytes == 0 { READ_BYTES_MAX as u64 } else { request.max_bytes };
+    let bytes_max = content_bytes_max(request.max_bytes);
     let begin = match &request.from_time {
         None => Begin::Id(message_id("from", request.from)?.max(1)),
         Some(_) if request.from > 0 => {

@@ -12,8 +12,8 @@ use trunkline_types::{ConsumerName, FencingToken, Generation, TopicId, hash64};
 
 const FORMAT: u8 = 1;
 const FORMAT_OF_NOTICES: u8 = 2;
-/// Seven varints and the format fit in it.
-const BYTES_MAX: usize = 64;
+/// Maximum length of an encoded token: the format and seven varints.
+pub const BYTES_MAX: usize = 64;
 
 /// Names one handing-out of one message of one subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

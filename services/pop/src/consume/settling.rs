@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::dispatcher::{Token, token};
 use trunkline_types::limits::TOKENS_MAX;
-use trunkline_wire::status::{invalid, reason, reason_of, to_message};
+use trunkline_wire::status::{invalid, to_message};
 use trunkline_wire::{Status, v1};
 
 use super::source::Names;
@@ -108,17 +108,14 @@ fn settle(
         } else {
             calls.settle(&names, Instant::now() + PATIENCE, |_| Ok(what(tokens.clone()))).await
         };
-        let refused = match &outcome {
-            Ok(_) => Vec::new(),
-            Err(error) if reason_of(error).as_deref() == Some(reason::DELIVERY_EXPIRED) => {
-                error::expired_tokens(error).unwrap_or_else(|| (0..bytes.len()).collect())
-            }
-            Err(_) => (0..bytes.len()).collect(),
-        };
+        let expired = outcome.as_ref().err().and_then(error::expired_tokens);
+        // The original error lists every expired token. Repeating it for each of them would exceed 4 MiB.
+        let outcome = if expired.is_some() { Err(error::token_expired()) } else { outcome };
+        let is_refused = |index| expired.as_ref().is_none_or(|expired| expired.contains(&index));
         let mut acked = Vec::new();
         for (index, token) in bytes.into_iter().enumerate() {
             match &outcome {
-                Err(error) if refused.contains(&index) => errors.push(wrong(token, error)),
+                Err(error) if is_refused(index) => errors.push(wrong(token, error)),
                 _ if is_ack => acked.push(token),
                 _ => {}
             }
@@ -127,6 +124,7 @@ fn settle(
     })
 }
 
-fn wrong(token: Bytes, error: &Status) -> v1::ConsumeError {
+fn wrong(mut token: Bytes, error: &Status) -> v1::ConsumeError {
+    token.truncate(token::BYTES_MAX);
     v1::ConsumeError { token, status: Some(to_message(error)) }
 }

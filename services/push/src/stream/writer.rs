@@ -75,8 +75,10 @@ impl<'a> Writer<'a> {
         loop {
             self.wait().await;
             self.gather();
-            if !self.results.is_empty() {
-                let response = PushStreamResponse { results: std::mem::take(&mut self.results) };
+            // All messages in flight can time out at once, so there may be more results than fit in one response.
+            while !self.results.is_empty() {
+                let count = self.results.len().min(RESULTS_MAX);
+                let response = PushStreamResponse { results: self.results.drain(..count).collect() };
                 if responses.send(&response).await.is_err() {
                     return Err(Status::cancelled("the caller is gone"));
                 }

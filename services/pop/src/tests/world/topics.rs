@@ -50,6 +50,15 @@ impl World {
         self.truth.changed.send_modify(|version| *version += 1);
     }
 
+    /// Appends `count` copies of a record body.
+    pub(in crate::tests) fn push_bodies(&self, topic: &str, body: &RecordBody, count: usize) {
+        let (id, _) = self.truth.create(&self.map, topic);
+        let body: bytes::Bytes = body.encode_to_vec().into();
+        let record = Record { topic_id: id.0, checksum: checksum(&body), body, ..Record::default() };
+        self.truth.with(|data| data.records.entry(id).or_default().extend(vec![record; count]));
+        self.truth.changed.send_modify(|version| *version += 1);
+    }
+
     /// Order time goes on.
     pub(in crate::tests) fn pass(&self, ms: u64) {
         self.truth.with(|data| data.order_time_ms += ms);

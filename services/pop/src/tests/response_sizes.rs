@@ -1,0 +1,72 @@
+//! No response exceeds the default receive limit of gRPC clients.
+
+use bytes::Bytes;
+use trunkline_delivery::dispatcher::token;
+use trunkline_types::limits::{
+    ATTRIBUTES_MAX, EXPIRED_RANGES_MAX, POP_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, TOKENS_MAX,
+};
+use trunkline_wire::Message as _;
+use trunkline_wire::internal::RecordBody;
+
+use super::*;
+
+const GRPC_DEFAULT_BYTES_MAX: usize = 4 << 20;
+const PATIENCE: Duration = Duration::from_secs(5);
+
+#[test]
+fn framing_fits_beside_the_content() {
+    // A dead letter has five more attributes. A value of 128 bytes needs a second length byte.
+    let attributes = (0..ATTRIBUTES_MAX + 5).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
+    let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
+    let message = v1::Message { payload, key, attributes, ..Default::default() };
+    let content = usize::try_from(crate::memory::size(&message)).unwrap();
+    let received = v1::ReceivedMessage {
+        message_id: u64::MAX,
+        message: Some(message),
+        push_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
+        large: Some(v1::LargePayload { bytes: u64::MAX, checksum: u64::MAX }),
+    };
+    let token = Bytes::from(vec![0; token::BYTES_MAX]);
+    let (attempt, nacks) = (u32::MAX, u32::MAX);
+    let delivery = v1::Delivery { message: Some(received), attempt, token: token.clone(), nacks };
+    let one = v1::ConsumeResponse { deliveries: vec![delivery], ..Default::default() };
+    let rest = v1::ConsumeResponse {
+        expired: vec![v1::ExpiredRange { from: u64::MAX, to: u64::MAX, token }; EXPIRED_RANGES_MAX],
+        topic_id: u64::MAX,
+        ack_deadline: Some(prost_types::Duration { seconds: 600, nanos: 999_000_000 }),
+        ..Default::default()
+    };
+    let framing = (one.encoded_len() - content) * POP_MESSAGES_MAX + rest.encoded_len();
+    assert!(usize::try_from(RESPONSE_CONTENT_BYTES_MAX).unwrap() + framing <= GRPC_DEFAULT_BYTES_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pop_and_read_limit_their_content() {
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push_bodies("t", &RecordBody { payload: vec![0; 5_000].into(), ..Default::default() }, 1_000);
+    let expected = usize::try_from(RESPONSE_CONTENT_BYTES_MAX / 5_000).unwrap();
+    assert_eq!(world.pop("nyc", "a", Vec::new(), 1_000, 0).await.unwrap().len(), expected);
+    let read = v1::ReadRequest { topic: "t".to_owned(), max_bytes: 4 << 20, ..Default::default() };
+    let response = world.call("nyc", pop_service::READ, &read, PATIENCE).await.unwrap();
+    assert!((expected - 2..=expected).contains(&response.messages.len()), "{}", response.messages.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn consume_errors_stay_small() {
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push("t", 1);
+    let stale = tokens(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()).remove(0);
+    world.seek("nyc", EARLIEST, "").await.unwrap();
+    let start = v1::ConsumeStart { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+    let mut consumer = world.consume("nyc", start, 0).await;
+    for (token, code) in [(stale, Code::FailedPrecondition), (vec![0; 4_190].into(), Code::InvalidArgument)] {
+        let request = v1::ConsumeRequest { acks: vec![token; TOKENS_MAX], ..Default::default() };
+        consumer.sender.send(&request).await.unwrap();
+        let response = consumer.receiver.next().await.unwrap().unwrap();
+        let codes: Vec<_> = response.errors.iter().map(|error| error.status.as_ref().unwrap().code).collect();
+        assert_eq!(codes, [code as i32; TOKENS_MAX]);
+        assert!(response.encoded_len() <= GRPC_DEFAULT_BYTES_MAX, "{code}: {}", response.encoded_len());
+    }
+}
