@@ -154,6 +154,7 @@ impl<M: Payload> Dispatcher<M> {
                 self.expire_below(earliest);
                 self.read(now_ms, number, (first_id..).zip(messages), more);
             }
+            Event::Trimmed { earliest } => self.expire_below(earliest),
             Event::Lost { number, id } => self.lost(now_ms, number, id),
             Event::ReadFailed { number, retry_ms, damaged } => {
                 self.read_failed(now_ms, number, retry_ms, damaged);
@@ -236,6 +237,12 @@ impl<M: Payload> Dispatcher<M> {
     /// Whether a Pop has no answer yet.
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
+    }
+
+    /// Whether a message waits for a retry delay, for its key or for another member. Such a message holds the delivery
+    /// window, so the driver must send [`Event::Trimmed`] regularly while clients pop: a full window causes no reads.
+    pub fn has_pending(&self) -> bool {
+        self.outstanding.pending_len() > 0
     }
 
     /// Bytes of messages in memory.

@@ -3,6 +3,7 @@
 mod commits;
 mod consume;
 mod dead_letters;
+mod expiry;
 mod extremes;
 mod fetching;
 mod forwarding;

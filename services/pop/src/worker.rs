@@ -3,6 +3,7 @@
 //! what goes to the dead letter topic.
 
 mod changes;
+mod expiry;
 mod letters;
 
 use std::pin::pin;
@@ -39,6 +40,7 @@ use crate::table::Place;
 use crate::tools::Tools;
 use crate::trace;
 use crate::under_way::{UnderWay, finished};
+use expiry::ExpiryCheck;
 
 /// How long one read waits at a store: also how soon it is noticed that the store cannot give what is committed.
 const POLL: Duration = Duration::from_secs(10);
@@ -73,6 +75,7 @@ pub(crate) struct Worker {
     /// At the store, for a first message to come.
     waiting_read: Option<Read>,
     read: Option<Read>,
+    expiry: ExpiryCheck,
     commit: Option<UnderWay<Commit>>,
     look: Option<UnderWay<Option<Change>>>,
     /// When the position group has last said that this tenure goes on.
@@ -127,6 +130,7 @@ impl Worker {
             callers: Callers::default(),
             waiting_read: None,
             read: None,
+            expiry: ExpiryCheck::new(),
             commit: None,
             look: None,
             confirmed: now,
@@ -157,6 +161,7 @@ impl Worker {
                 () = &mut stopped => break,
                 (read, result) = finished(&mut self.read) => self.was_read(read.number, result),
                 (read, result) = finished(&mut self.waiting_read) => self.was_read(read.number, result),
+                earliest = self.expiry.earliest() => self.step(Event::Trimmed { earliest }),
                 (commit, result) = finished(&mut self.commit) => self.was_committed(&commit, result),
                 (_, found) = finished(&mut self.look) => self.has_looked(found),
                 (_, deleted) = finished(&mut self.asking) => self.has_asked(deleted),
@@ -247,6 +252,7 @@ impl Worker {
 
     fn was_read(&mut self, number: u64, result: Result<Batch, ReadError>) {
         if result.is_ok() {
+            self.expiry.postpone();
             self.read_backoff.reset();
             self.heard = Instant::now();
         }
@@ -360,6 +366,9 @@ impl Worker {
             let deliveries = deliveries.iter().map(|handed| handed.token).collect();
             return Some(Event::TakenBack { deliveries, expired });
         }
+        if !deliveries.is_empty() || self.dispatcher.has_pending() {
+            self.expiry.start_if_due(&self.tools.stores, self.key.topic);
+        }
         let again = deliveries.iter().filter(|handed| handed.attempt > 1).count();
         self.tools.metrics.deliveries.inc_by(deliveries.len() as u64);
         self.tools.metrics.redeliveries.inc_by(again as u64);
@@ -392,13 +401,22 @@ impl Worker {
         let idle_at = (self.last_call + patience).max(Instant::now() + TIDY_INTERVAL);
         let wanted_at =
             self.dispatcher.wake_at().map(|at_ms| self.tools.epoch + Duration::from_millis(at_ms));
-        [wanted_at, self.look_at()].into_iter().flatten().fold(idle_at, Instant::min)
+        let expiry_at = self.expiry.due().filter(|_| self.may_wait_for_expired());
+        [wanted_at, expiry_at, self.look_at()].into_iter().flatten().fold(idle_at, Instant::min)
+    }
+
+    /// Whether a Pop may be waiting behind a message that has expired.
+    fn may_wait_for_expired(&self) -> bool {
+        self.dispatcher.has_waiting() && self.dispatcher.has_pending()
     }
 
     /// Memory is for who uses it, and so is dispatching.
     fn tidy(&mut self) {
         self.look_if_due();
         self.ask_if_due();
+        if self.may_wait_for_expired() {
+            self.expiry.start_if_due(&self.tools.stores, self.key.topic);
+        }
         let unused = self.last_call.elapsed();
         let is_of_no_use = unused >= SHED_AFTER || (self.is_seldom && !self.dispatcher.has_waiting());
         if self.dispatcher.held_bytes() > 0 && (is_of_no_use || self.tools.memory.is_full()) {

@@ -92,6 +92,10 @@ pub enum Event<M> {
         /// The first ID that is still there.
         earliest: u64,
     },
+    /// A store reported that retention has removed all IDs below `earliest`.
+    Trimmed {
+        earliest: u64,
+    },
     ReadFailed {
         number: u64,
         retry_ms: u64,

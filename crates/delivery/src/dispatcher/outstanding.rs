@@ -145,6 +145,12 @@ impl Outstanding {
         self.pending.keys().copied()
     }
 
+    /// Pending IDs below `end`, except reservations whose commit is in flight.
+    pub(super) fn pending_below(&self, end: u64) -> Vec<u64> {
+        let committed = self.pending.range(..end).filter(|(_, pending)| pending.not_before_ms != HELD);
+        committed.map(|(&id, _)| id).collect()
+    }
+
     pub(super) fn pending_len(&self) -> usize {
         self.pending.len()
     }

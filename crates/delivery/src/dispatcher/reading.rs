@@ -220,12 +220,14 @@ impl<M: Payload> Dispatcher<M> {
         true
     }
 
-    /// IDs below `earliest` will never be read: what was not handed out yet is told as expired.
+    /// IDs below `earliest` will never be read: those that no client holds are reported as expired.
     pub(super) fn expire_below(&mut self, earliest: u64) {
-        if earliest <= self.earliest {
-            return;
-        }
+        let earliest = earliest.max(self.earliest);
         self.earliest = earliest;
+        // These may never be offered to a client again, for example if their member is absent.
+        for id in self.outstanding.pending_below(earliest) {
+            self.give_up(id);
+        }
         let from = self.shelf.next();
         if from < earliest {
             for range in self.ledger.missing(from..earliest) {

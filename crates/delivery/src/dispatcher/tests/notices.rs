@@ -74,3 +74,29 @@ fn a_message_that_is_lost_before_it_comes_again_is_told_instead() {
     assert_eq!(given_and_told(&mut bench, "a"), (vec![], vec![1]));
     assert_eq!((bench.dispatcher.outstanding(), bench.dispatcher.position()), (0, 0));
 }
+
+#[test]
+fn expiry_removes_messages_that_wait() {
+    let mut bench = Bench::new(1, &[], 3);
+    bench.keys = [(1, 7), (2, 7)].into();
+    let delayed = tokens(&bench.pop(named("a"), &[], 1));
+    bench.nack(&[(delayed[0], Some(3_600_000))]).unwrap();
+    let held = tokens(&bench.pop(named("b"), &[], 9));
+    bench.step(Event::Trimmed { earliest: 4 });
+    assert_eq!(given_and_told(&mut bench, "a"), (vec![], vec![1, 2]));
+    let ack = bench.ack(&held);
+    bench.commit_all();
+    assert_eq!(bench.acked(ack), Some(Ok(())), "a client can finish message 3");
+}
+
+#[test]
+fn expiry_keeps_a_reservation_in_flight() {
+    let policy = Policy { ack_mode: AckMode::Immediate, ..lease(1, &[]).policy };
+    let mut bench = Bench::with(Lease { policy, ..lease(1, &[]) }, 2);
+    bench.begin(named("a"), &[], 1, 0);
+    bench.step(Event::Trimmed { earliest: 2 });
+    bench.commit_all();
+    let pop = bench.begin(named("b"), &[], 1, 0);
+    bench.commit_all();
+    assert_eq!(ids(&bench.outcome(pop).unwrap().unwrap()), [(2, 1)]);
+}
