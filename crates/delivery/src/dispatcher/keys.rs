@@ -20,7 +20,12 @@ pub struct Share {
 impl Share {
     /// Messages without a key are anybody's.
     pub(super) fn has(self, key: Option<Key>) -> bool {
-        key.is_none_or(|key| key % u64::from(self.members.max(1)) == u64::from(self.member))
+        key.is_none_or(|key| Self::member_of(key, self.members) == self.member)
+    }
+
+    /// Returns the member that owns `key`.
+    pub(super) fn member_of(key: Key, members: u32) -> u32 {
+        u32::try_from(key % u64::from(members.max(1))).expect("the remainder is below `members`")
     }
 }
 

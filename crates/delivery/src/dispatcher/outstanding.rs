@@ -130,9 +130,8 @@ impl Outstanding {
     }
 
     /// The lowest that must come yet and may go to `holder` now.
-    pub(super) fn next_for(&self, holder: &Holder, share: Option<Share>) -> Option<u64> {
-        let fits = |id: u64| share.is_none_or(|share| share.has(self.pending[&id].tale.key));
-        self.ready.next(holder, fits)
+    pub(super) fn next_for(&mut self, holder: &Holder, share: Option<Share>) -> Option<u64> {
+        self.ready.next(holder, share)
     }
 
     /// Whether a message that nobody was given yet may go to `holder`.
