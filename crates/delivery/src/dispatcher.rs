@@ -290,6 +290,8 @@ impl<M: Payload> Dispatcher<M> {
             Client::Bare if follows => self.acknowledge_all_of(&Client::Bare, now_ms),
             Client::Bare => pop.client = Client::Nameless,
             Client::Named(_) if follows => {
+                let counts = self.outstanding.not_echoed(&pop.client, &self.policy);
+                self.ledger.count(counts, now_ms);
                 self.notices.leave(&pop.client);
                 self.replace(&pop.client, effects);
             }

@@ -1,6 +1,8 @@
 //! What was handed out and is not acknowledged: who has it, until when; and what below that must come yet, be it again
 //! or, for its key was with somebody else, for the first time.
 
+mod failures;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -190,10 +192,6 @@ impl Outstanding {
         };
         let mut tale = known.unwrap_or(new);
         let earlier = (tale.clone(), hold);
-        let is_again = earlier.1.is_some();
-        if is_again && !self.keys.is_first(tale.key, id) {
-            tale.spare();
-        }
         let attempt = tale.goes_to(pop);
         let hold = Hold { to: to.clone(), holder: pop.into(), due_ms };
         self.hold(id, Given { tale, hold, earlier });
@@ -278,6 +276,7 @@ impl Outstanding {
     ) -> Option<Counts> {
         let Given { mut tale, .. } = self.forget_given(id)?;
         tale.nacks = tale.nacks.saturating_add(1);
+        tale.is_suspect = false;
         tale.is_let_go();
         if !self.keys.is_first(tale.key, id) {
             tale.spare();
@@ -287,24 +286,6 @@ impl Outstanding {
         let delay_ms = delay_ms.unwrap_or_else(|| policy.retry_delay_ms(counts));
         self.wait(id, tale, now_ms.saturating_add(delay_ms), delay_ms > 0);
         Some(counts)
-    }
-
-    /// What a client leaves behind when it is gone comes again; what it had of it, with counts.
-    pub(super) fn leave(&mut self, client: &Client, now_ms: u64, policy: &Policy) -> Vec<(u64, Counts)> {
-        let had: Vec<u64> = self.of(client).collect();
-        had.into_iter().filter_map(|id| self.fails(id, now_ms, policy)).collect()
-    }
-
-    /// What is past its ack deadline comes again, and what was delayed may be handed out.
-    pub(super) fn expire(&mut self, now_ms: u64, policy: &Policy) -> Vec<(u64, Counts)> {
-        let mut expired = Vec::new();
-        while let Some(&(_, id)) = self.due.first().filter(|(due_ms, _)| *due_ms <= now_ms) {
-            expired.extend(self.fails(id, now_ms, policy));
-        }
-        while let Some(&(_, id)) = self.delayed.first().filter(|(due_ms, _)| *due_ms <= now_ms) {
-            self.release(id);
-        }
-        expired
     }
 
     /// A later ack deadline, for who has it, or had it last and has not given it back. False if that is not this token's
@@ -388,20 +369,6 @@ impl Outstanding {
             None if self.moving.contains_key(&id) => Standing::Overtaken,
             _ => Standing::Never,
         }
-    }
-
-    /// Delivered in vain. Its counts, if that was its own fault: one whose key is not yet at it waits its turn.
-    fn fails(&mut self, id: u64, now_ms: u64, policy: &Policy) -> Option<(u64, Counts)> {
-        let Given { mut tale, .. } = self.forget_given(id)?;
-        if !self.keys.is_first(tale.key, id) {
-            tale.spare();
-            self.wait(id, tale, 0, false);
-            return None;
-        }
-        let counts = tale.counts();
-        let delay_ms = policy.retry_delay_ms(counts);
-        self.wait(id, tale, now_ms.saturating_add(delay_ms), delay_ms > 0);
-        Some((id, counts))
     }
 
     fn wait(&mut self, id: u64, tale: Tale, not_before_ms: u64, is_delayed: bool) {

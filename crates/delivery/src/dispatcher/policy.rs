@@ -32,6 +32,11 @@ impl Policy {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max)
     }
 
+    /// Whether a message that failed as part of a batch is delivered alone from now on: half of its attempts are used.
+    pub(super) fn isolates(&self, counts: Counts) -> bool {
+        self.attempts_max.is_some_and(|max| counts.deliveries >= max / 2)
+    }
+
     /// After how long a message comes again.
     pub(super) fn retry_delay_ms(&self, counts: Counts) -> u64 {
         if self.is_spent(counts) {

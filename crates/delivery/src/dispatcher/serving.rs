@@ -25,6 +25,8 @@ pub(super) enum Blocked {
     Nothing,
     /// So much is unacknowledged that only redeliveries are handed out.
     Window,
+    /// The stream holds a message that must be delivered alone, or must finish its messages before it receives one.
+    Isolation,
     /// This one was delivered before and must be read again.
     Missing(u64),
     /// A commit must succeed first.
@@ -87,7 +89,7 @@ impl<M: Payload> Dispatcher<M> {
                     if let Blocked::Missing(id) = blocked {
                         missing.get_or_insert(id);
                     }
-                    if !is_special {
+                    if !is_special && blocked != Blocked::Isolation {
                         exhausted = Some(blocked);
                     }
                     true
@@ -114,7 +116,7 @@ impl<M: Payload> Dispatcher<M> {
             let pop = waiting.pop.number;
             let nothing = match waiting.blocked {
                 Blocked::Nothing => reading.found_nothing_since(waiting.begun),
-                Blocked::Window => true,
+                Blocked::Window | Blocked::Isolation => true,
                 Blocked::Missing(_) | Blocked::Uncommitted | Blocked::Unreserved => false,
             };
             let refusal = match (waiting.blocked, reading.found_damaged_since(waiting.begun)) {
@@ -139,7 +141,7 @@ impl<M: Payload> Dispatcher<M> {
         let until = |waiting: &Waiting| match waiting.blocked {
             _ if self.releasing => waiting.pop.deadline_ms,
             Blocked::Nothing if !self.reading.found_nothing_since(waiting.begun) => waiting.pop.deadline_ms,
-            Blocked::Nothing | Blocked::Window => waiting.pop.wait_until_ms,
+            Blocked::Nothing | Blocked::Window | Blocked::Isolation => waiting.pop.wait_until_ms,
             Blocked::Missing(_) | Blocked::Uncommitted | Blocked::Unreserved => waiting.pop.deadline_ms,
         };
         self.waiting.iter().map(until).min()
@@ -267,6 +269,9 @@ impl<M: Payload> Dispatcher<M> {
             self.bury(id, message, now_ms);
             return Ok(());
         }
+        if self.breaks_isolation(id, pop, answer) {
+            return Err(Some(Blocked::Isolation));
+        }
         if !answer.deliveries.is_empty() && answer.bytes + message.bytes() > pop.bytes_max {
             return Err(None);
         }
@@ -285,6 +290,16 @@ impl<M: Payload> Dispatcher<M> {
         answer.deliveries.push(Handed { token, attempt, nacks, message });
         self.ledger.hand_out();
         Ok(())
+    }
+
+    /// Whether delivering `id` would put a suspect into one batch with another message. A batch is everything that a stream
+    /// holds, or one Pop response. A suspect is alone in its batch, so checking the first message is enough.
+    fn breaks_isolation(&self, id: u64, pop: &Pop, answer: &Answer<M>) -> bool {
+        let first = match &pop.client {
+            Client::Stream(_) => self.outstanding.of(&pop.client).next(),
+            _ => answer.deliveries.first().map(|handed| handed.token.id),
+        };
+        first.is_some_and(|first| self.outstanding.is_suspect(first) || self.outstanding.is_suspect(id))
     }
 
     fn give(&mut self, id: u64, key: Option<u64>, pop: &Pop, now_ms: u64) -> Attempt {

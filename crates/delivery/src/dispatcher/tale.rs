@@ -17,10 +17,14 @@ pub(super) struct Tale {
     pub(super) since: u32,
     /// How often it was handed out by this dispatcher.
     pub(super) attempt: u32,
-    /// Of those, the ones that failed while a lower one of its key was not acknowledged: it was not its turn.
+    /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
     spared: u32,
     /// The last of these.
     spared_at: u32,
+    /// The last attempt for which [`Tale::record_failure`] was called.
+    failed_at: u32,
+    /// Whether the message may have crashed a client together with others, and is therefore delivered alone.
+    pub(super) is_suspect: bool,
     pub(super) nacks: u32,
     /// It went to the dead letter topic, or perhaps did: no token speaks for it any more.
     pub(super) is_condemned: bool,
@@ -47,6 +51,8 @@ impl Tale {
             attempt: 0,
             spared: 0,
             spared_at: 0,
+            failed_at: 0,
+            is_suspect: false,
             nacks: 0,
             is_condemned: false,
         }
@@ -60,7 +66,12 @@ impl Tale {
         }
     }
 
-    /// The present attempt fails, and it was not its turn.
+    /// Records that the current attempt failed without a nack. Returns false if that was recorded before.
+    pub(super) fn record_failure(&mut self) -> bool {
+        std::mem::replace(&mut self.failed_at, self.attempt) < self.attempt
+    }
+
+    /// Does not count the current attempt as a failure.
     pub(super) fn spare(&mut self) {
         if self.spared_at < self.attempt {
             self.spared += 1;

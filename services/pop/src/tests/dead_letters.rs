@@ -109,7 +109,9 @@ async fn letters_are_one_producers_without_gaps_whatever_their_ids_are() {
     world.push("t", 5);
     let given = tokens(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap());
     modes::ack(&world, "nyc", &given[1..4]).await.unwrap();
-    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [1, 5]);
+    for alone in [1, 5] {
+        assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [alone]);
+    }
     assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), []);
     let mut letters = world.records("dead");
     letters.sort_by_key(|letter| letter.producer_sequence);

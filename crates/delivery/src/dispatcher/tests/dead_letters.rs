@@ -60,6 +60,7 @@ fn attempts_under_earlier_dispatchers_count() {
         given.iter().map(|handed| (handed.attempt, handed.nacks)).collect::<Vec<_>>(),
         [(3, 1), (1, 0)]
     );
+    bench.nack(&[(given[1].token, None)]).unwrap();
     bench.advance(30_000);
     assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(3, 2)]);
     assert_eq!(bench.dead(), [(2, Counts { deliveries: 3, nacks: 1 })], "a deadline counts like a nack");
@@ -81,16 +82,18 @@ fn only_the_first_of_a_key_is_blamed_for_what_became_of_all() {
         if case == 3 {
             bench.dispatcher.policy.ack_mode = AckMode::OnNextPop;
         }
-        for _ in 0..3 {
+        // After a batch fails without a nack, message 1 is delivered alone.
+        let (sizes, next_attempt) = if case == 0 { ([2, 2, 2], 4) } else { ([2, 1, 1], 2) };
+        for size in sizes {
             let given = tokens(&bench.pop(client.clone(), &[], 9));
-            assert_eq!(given.len(), 2, "{case}");
+            assert_eq!(given.len(), size, "{case}");
             fail(&mut bench, &given);
         }
         assert_eq!(ids(&bench.pop(client.clone(), &[], 9)), [], "{case}: the key waits until 1 is moved");
         assert_eq!(bench.dead().iter().map(|(id, _)| *id).collect::<Vec<_>>(), [1], "{case}");
         bench.step(Event::Moved { id: 1 });
         let last = bench.pop(client, &[], 9);
-        assert_eq!((ids(&last), last[0].attempt), (vec![(2, 4)], 4), "{case}");
+        assert_eq!((ids(&last), last[0].attempt), (vec![(2, next_attempt)], next_attempt), "{case}");
     }
 }
 
@@ -140,4 +143,62 @@ fn what_perhaps_is_there_cannot_be_acknowledged_any_more() {
     bench.step(Event::MoveFailed { id: 1, retry_ms: 500 });
     let late = bench.ack(&given);
     assert!(matches!(bench.acked(late), Some(Err(AckRefusal::Expired(_)))));
+}
+
+/// A worker takes up to nine messages at a time and crashes whenever message 3 is among them, before it acknowledges any.
+#[test]
+fn poison_does_not_bury_its_batch() {
+    type Crash = fn(&mut Bench);
+    let workers: [(AckMode, Client, Crash); 4] = [
+        (AckMode::Explicit, Client::Stream("s".into()), |bench| {
+            bench.step(Event::Left { client: Client::Stream("s".into()) });
+        }),
+        (AckMode::Explicit, named("a"), |bench| bench.advance(30_000)),
+        (AckMode::Explicit, Client::Nameless, |bench| bench.advance(30_000)),
+        (AckMode::OnNextPop, named("a"), |_| {}),
+    ];
+    for (ack_mode, client, crash) in workers {
+        for attempts in 1..=6 {
+            let policy = Policy { ack_mode, attempts_max: Some(attempts), ..lease(1, &[]).policy };
+            let mut bench = Bench::with(Lease { policy, ..lease(1, &[]) }, 5);
+            let (mut done, mut crashes) = (Vec::new(), 0);
+            for _ in 0..20 {
+                let batch = tokens(&bench.pop(client.clone(), &[], 9));
+                if batch.iter().any(|token| token.id == 3) {
+                    crashes += 1;
+                    crash(&mut bench);
+                } else {
+                    done.extend(batch.iter().map(|token| token.id));
+                    bench.ack(&batch);
+                }
+            }
+            let dead = [(3, Counts { deliveries: attempts, nacks: 0 })];
+            assert_eq!((done, bench.dead()), (vec![1, 2, 4, 5], dead.to_vec()), "{client:?} {attempts}");
+            assert_eq!(crashes, attempts.max(2), "{client:?} {attempts}");
+        }
+    }
+}
+
+#[test]
+fn stream_holds_a_suspect_alone() {
+    let mut bench = bench(&[], 2);
+    let stream = |name: &str| Client::Stream(name.into());
+    bench.pop(stream("crashed"), &[], 9);
+    bench.step(Event::Left { client: stream("crashed") });
+    let first = bench.pop(stream("a"), &[], 9);
+    assert_eq!(ids(&first), [(1, 2)]);
+    let blocked = bench.begin(stream("a"), &[], 9, 5_000);
+    assert_eq!(ids(&bench.pop(stream("b"), &[], 9)), [(2, 2)], "other streams go on");
+    bench.push(4);
+    assert_eq!(bench.outcome(blocked), None);
+    bench.ack(&tokens(&first));
+    assert_eq!(ids(&bench.outcome(blocked).unwrap().unwrap()), [(3, 1), (4, 1)]);
+}
+
+#[test]
+fn single_timeout_is_not_isolated() {
+    let mut bench = bench(&[], 2);
+    bench.pop(named("a"), &[], 1);
+    bench.advance(30_000);
+    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 2), (2, 1)]);
 }

@@ -145,3 +145,15 @@ fn a_release_without_anything_to_commit_is_prompt_and_one_whose_commit_fails_end
     bench.step(Event::CommitFailed { number, retry_ms: 100 });
     assert_eq!((bench.ended, bench.acked(ack)), (true, Some(Err(AckRefusal::Elsewhere))));
 }
+
+#[test]
+fn handover_commits_unechoed_attempts() {
+    let mut bench = Bench::new(1, &[], 1);
+    for attempt in 1..=4 {
+        assert_eq!(ids(&bench.pop(named("a"), &[], 1)), [(1, attempt)]);
+    }
+    bench.step(Event::Release);
+    assert_eq!(bench.counts, [(1, Counts { deliveries: 3, nacks: 0 })].into(), "the fourth has not failed");
+    bench.commit();
+    assert!(bench.ended);
+}

@@ -1,0 +1,89 @@
+//! Deliveries that fail without a nack: the ack deadline passes, the stream ends, or the next Pop does not echo them.
+//!
+//! If several messages of one stream or one response fail together, any of them may have crashed the client. Such a batch
+//! failure never uses up a message's last attempt. Once half of the attempts are used, it makes the message a *suspect*.
+//! A suspect is delivered alone, so that its next failure is its own.
+
+use std::collections::BTreeMap;
+
+use super::{Client, Given, Outstanding};
+use crate::dispatcher::policy::Policy;
+use crate::position::Counts;
+
+/// New delivery counts to commit, by message ID.
+type NewCounts = Vec<(u64, Counts)>;
+
+impl Outstanding {
+    /// Fails the deliveries of a client that is gone, and schedules their redelivery.
+    pub(in crate::dispatcher) fn leave(
+        &mut self,
+        client: &Client,
+        now_ms: u64,
+        policy: &Policy,
+    ) -> NewCounts {
+        let ids: Vec<u64> = self.of(client).collect();
+        self.fail(&ids, now_ms, policy)
+    }
+
+    /// Fails the deliveries that are past their ack deadline, and ends the retry delays that are over.
+    pub(in crate::dispatcher) fn expire(&mut self, now_ms: u64, policy: &Policy) -> NewCounts {
+        let overdue: Vec<u64> = self.due.range(..=(now_ms, u64::MAX)).map(|&(_, id)| id).collect();
+        let counts = self.fail(&overdue, now_ms, policy);
+        while let Some(&(_, id)) = self.delayed.first().filter(|(due_ms, _)| *due_ms <= now_ms) {
+            self.release(id);
+        }
+        counts
+    }
+
+    /// Fails the deliveries that a client's Pop did not echo. The client keeps them, because it receives them again first.
+    pub(in crate::dispatcher) fn not_echoed(&mut self, client: &Client, policy: &Policy) -> NewCounts {
+        let ids: Vec<u64> = self.of(client).collect();
+        self.count_failures(&ids, policy)
+    }
+
+    /// Whether the message must be delivered alone.
+    pub(in crate::dispatcher) fn is_suspect(&self, id: u64) -> bool {
+        self.tale(id).is_some_and(|tale| tale.is_suspect)
+    }
+
+    fn fail(&mut self, ids: &[u64], now_ms: u64, policy: &Policy) -> NewCounts {
+        let counts = self.count_failures(ids, policy);
+        for &id in ids {
+            let Some(Given { tale, .. }) = self.forget_given(id) else { continue };
+            // A message behind another one of its key waits for that one instead.
+            let is_first = self.keys.is_first(tale.key, id);
+            let delay_ms = if is_first { policy.retry_delay_ms(tale.counts()) } else { 0 };
+            self.wait(id, tale, now_ms.saturating_add(delay_ms), delay_ms > 0);
+        }
+        counts
+    }
+
+    /// Records that the current deliveries of `ids` failed at the same time. Each delivery is counted at most once.
+    fn count_failures(&mut self, ids: &[u64], policy: &Policy) -> NewCounts {
+        let mut batches: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        for id in ids {
+            batches.entry(self.given[id].hold.holder.clone()).or_default().push(*id);
+        }
+        let mut counts = Vec::new();
+        for batch in batches.values() {
+            for &id in batch {
+                let tale = &mut self.given.get_mut(&id).expect("a client holds it").tale;
+                if !tale.record_failure() {
+                    continue;
+                }
+                if !self.keys.is_first(tale.key, id) {
+                    tale.spare();
+                    continue;
+                }
+                if batch.len() > 1 {
+                    tale.is_suspect = policy.isolates(tale.counts());
+                    if policy.is_spent(tale.counts()) {
+                        tale.spare();
+                    }
+                }
+                counts.push((id, tale.counts()));
+            }
+        }
+        counts
+    }
+}
