@@ -55,6 +55,8 @@ def work(channel):
         # What is acknowledged comes never again.
         done += len(response.acked)
         if done == ORDERS:
+            # Stopping before closing releases prefetched messages, so that they do not count as failed attempts.
+            requests.put(ConsumeRequest(stop=True))
             requests.put(None)
 
 

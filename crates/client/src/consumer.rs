@@ -63,7 +63,8 @@ pub enum Event {
 /// Messages as they come. It renews their ack deadlines while the program has them, and goes on over another stream, in
 /// another datacenter if need be, when one ends; what the program has stays its own where that is possible.
 ///
-/// Dropped, it takes no more; handles that are out still count.
+/// Dropping it releases the prefetched messages in the background; deliveries that the program holds stay valid. Call
+/// [`Consumer::close`] before the process exits.
 #[derive(Debug)]
 pub struct Consumer {
     events: mpsc::Receiver<Result<worker::Queued, Status>>,
@@ -103,11 +104,20 @@ impl Consumer {
         }
         let queued = self.events.recv().await?;
         Some(queued.map(|event| match event {
-            worker::Queued::Message(delivery) => Event::Message(delivery),
+            worker::Queued::Message(delivery) => Event::Message(delivery.start()),
             worker::Queued::Expired { from, to, token } => {
                 self.told = Some(token);
                 Event::Expired { from, to }
             }
         }))
+    }
+
+    /// Stops consuming and releases the prefetched messages, so that they do not count as failed attempts.
+    ///
+    /// Resolves when the program has settled or dropped every [`Delivery`] and a server has been informed. It retries while no
+    /// server is reachable, so use a timeout.
+    pub async fn close(self) {
+        drop(self.events);
+        self.worker.closed().await;
     }
 }

@@ -118,6 +118,18 @@ impl Subscriber {
         expired.map_or(Ok(()), Err)
     }
 
+    /// Releases the deliveries of the last pop except the first `count`. They do not count as attempts.
+    ///
+    /// # Errors
+    /// The call's status. The deliveries are then redelivered after their ack deadline.
+    pub async fn release_after(&mut self, count: usize) -> Result<(), Status> {
+        if count >= self.previous.len() {
+            return Ok(());
+        }
+        let tokens = self.previous.split_off(count);
+        self.client.release(&self.topic, &self.consumer, tokens).await
+    }
+
     /// Forgets what was last returned: it comes again.
     pub fn leave(&mut self) {
         self.previous.clear();

@@ -7,7 +7,7 @@ use trunkline_wire::Status;
 use trunkline_wire::v1::{
     AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetSubscriptionRequest,
     GetSubscriptionResponse, ListSubscriptionsRequest, ListSubscriptionsResponse, NackRequest, ReadRequest,
-    ReadResponse, SeekRequest, Start, SubscribeRequest, Subscription, SubscriptionOptions,
+    ReadResponse, ReleaseRequest, SeekRequest, Start, SubscribeRequest, Subscription, SubscriptionOptions,
     UpdateSubscriptionRequest, pop_service,
 };
 
@@ -93,6 +93,20 @@ impl Client {
         let delay = delay.and_then(|delay| delay.try_into().ok());
         let request = NackRequest { topic, consumer, tokens, delay };
         self.simple(pop_service::NACK, &request).await.map(drop)
+    }
+
+    /// Returns up to 1,000 unprocessed deliveries. They are available again at once and do not count as attempts.
+    ///
+    /// # Errors
+    /// The call's status; `DELIVERY_EXPIRED` if the caller no longer holds some of them.
+    pub async fn release(
+        &self,
+        topic: &str,
+        consumer: &str,
+        tokens: Vec<bytes::Bytes>,
+    ) -> Result<(), Status> {
+        let request = ReleaseRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens };
+        self.simple(pop_service::RELEASE, &request).await.map(drop)
     }
 
     /// Gives deliveries so much time from now on; the subscription's ack deadline where it is not said.

@@ -14,7 +14,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline consume orders billing --max 100 --json
   trunkline consume orders billing --share 0/4         # of four members, the first one's keys
 
-What was printed is acknowledged. Several that consume under one name share the messages; each key is with one of them at
+What was printed is acknowledged, and what was only prefetched is released.
+Several that consume under one name share the messages; each key is with one of them at
 a time.";
 
 /// Acknowledgements that are not answered yet; beyond it printing waits.
@@ -85,8 +86,9 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             settle(context, std::mem::take(&mut acks)).await;
         }
     };
-    drop(consumer);
-    settle(context, acks).await;
+    // After a timeout, the prefetched messages are redelivered at their ack deadline.
+    let close = tokio::time::timeout(trunkline_types::limits::DEADLINE_DEFAULT, consumer.close());
+    let _ = tokio::join!(close, settle(context, acks));
     done
 }
 
@@ -101,8 +103,12 @@ async fn ahead(client: &Client, args: &Args) -> u32 {
 /// Acknowledges it once it is out.
 fn print(args: &Args, context: &mut Context, delivery: Delivery) -> Result<Acked, Failure> {
     let attempt = Some(delivery.attempt());
-    messages::print(context, args.connection.json, &args.topic, delivery.received(), attempt)?;
-    context.stdout.flush()?;
+    let printed = messages::print(context, args.connection.json, &args.topic, delivery.received(), attempt);
+    if let Err(error) = printed.and_then(|()| context.stdout.flush()) {
+        // A closed output is not the message's fault.
+        delivery.release();
+        return Err(error.into());
+    }
     Ok(delivery.ack())
 }
 

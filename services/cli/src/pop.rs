@@ -64,6 +64,10 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         done = pop(&args, context, &mut subscriber, &mut progress) => done,
         () = &mut interrupted => Err(Failure::Interrupted),
     };
+    if !args.no_ack && !matches!(done, Err(Failure::Interrupted)) {
+        // If this fails, the messages that were not printed are redelivered at their ack deadline.
+        let _ = subscriber.release_after(progress.printed).await;
+    }
     if !args.no_ack && progress.printed > 0 {
         let mut acking = std::pin::pin!(subscriber.ack_first(progress.printed));
         let acked = tokio::select! {

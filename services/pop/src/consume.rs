@@ -69,6 +69,8 @@ struct Stream {
     calls: Arc<Calls>,
     source: Source,
     credit: Credit,
+    /// Whether the client has sent `stop`, and no credit since.
+    is_stopped: bool,
     popping: Option<Popping>,
     /// Since when pops have failed.
     trouble: Option<Instant>,
@@ -82,6 +84,7 @@ impl Stream {
             source: Source::new(&calls, start)?,
             calls,
             credit: Credit::default(),
+            is_stopped: false,
             popping: None,
             trouble: None,
             backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
@@ -115,6 +118,9 @@ impl Stream {
                     Ok(Some(request)) => self.take(request)?,
                     Ok(None) => {
                         self.popping = None;
+                        if self.is_stopped {
+                            self.source.release_at_end();
+                        }
                         return self.finish(&mut outbox).await;
                     }
                     Err(_) => return Err(Status::cancelled("the client is gone")),
@@ -145,6 +151,8 @@ impl Stream {
             return Err(invalid("start", "must be in the first request only"));
         }
         self.credit.add(request.credit_messages, request.credit_bytes)?;
+        self.is_stopped =
+            request.stop || (self.is_stopped && request.credit_messages == 0 && request.credit_bytes == 0);
         if request.stop {
             self.credit = Credit::default();
             self.popping = None;

@@ -124,7 +124,7 @@ impl Errand for AckErrand {
 
     fn may_acquire(&self) -> bool {
         // Whoever dispatches the subscription next knows nothing of the stream.
-        !matches!(self.call.what, What::Left(_))
+        !matches!(self.call.what, What::Left(_) | What::Stopped(_))
     }
 }
 
@@ -144,6 +144,11 @@ fn forwarded(what: &What) -> forward_ack_request::What {
         What::Nack(tokens) => forward_ack_request::What::Nack(timed(tokens)),
         What::Extend(tokens) => forward_ack_request::What::Extend(timed(tokens)),
         What::Left(stream) => forward_ack_request::What::Left(stream.to_string()),
+        What::Release(tokens) => forward_ack_request::What::Release(v1::ReleaseRequest {
+            tokens: tokens.iter().map(bytes).collect(),
+            ..v1::ReleaseRequest::default()
+        }),
+        What::Stopped(stream) => forward_ack_request::What::Stopped(stream.to_string()),
     }
 }
 
@@ -161,6 +166,10 @@ pub(crate) fn what(forwarded: Option<forward_ack_request::What>) -> Result<What,
         forward_ack_request::What::Nack(tokens) => What::Nack(timed(tokens)?),
         forward_ack_request::What::Extend(tokens) => What::Extend(timed(tokens)?),
         forward_ack_request::What::Left(stream) => What::Left(stream.into()),
+        forward_ack_request::What::Release(release) => {
+            What::Release(release.tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>()?)
+        }
+        forward_ack_request::What::Stopped(stream) => What::Stopped(stream.into()),
     })
 }
 

@@ -65,6 +65,7 @@ pub(crate) fn public(calls: &Arc<Calls>) -> Router {
         .unary(pop_service::POP, on!(calls, pop))
         .unary(pop_service::ACK, on!(calls, ack))
         .unary(pop_service::NACK, on!(calls, nack))
+        .unary(pop_service::RELEASE, on!(calls, release))
         .unary(pop_service::EXTEND_DEADLINE, on!(calls, extend_deadline))
         .streaming(pop_service::CONSUME, {
             let calls = calls.clone();
@@ -140,6 +141,16 @@ impl Calls {
             Ok(What::Nack(tokens.into_iter().map(|token| (token, delay)).collect()))
         };
         self.settle(&names, deadline, nack).await.map(|_| v1::NackResponse {})
+    }
+
+    async fn release(
+        &self,
+        context: CallContext,
+        request: v1::ReleaseRequest,
+    ) -> Result<v1::ReleaseResponse, Status> {
+        let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
+        let release = |key: &Key| Ok(What::Release(validate::tokens("tokens", &request.tokens, key)?));
+        self.settle(&names, validate::deadline(&context), release).await.map(|_| v1::ReleaseResponse {})
     }
 
     async fn extend_deadline(

@@ -47,6 +47,9 @@ pub(crate) enum What {
     Extend(Vec<(Token, Option<u32>)>),
     /// The Consume stream of this name has ended.
     Left(Arc<str>),
+    Release(Vec<Token>),
+    /// The Consume stream of this name has ended after `stop`: its deliveries are released.
+    Stopped(Arc<str>),
 }
 
 /// What a dispatcher knows beyond what is committed.

@@ -21,6 +21,7 @@ pub(crate) struct Metrics {
     pub(crate) deliveries: Counter,
     pub(crate) redeliveries: Counter,
     pub(crate) nacks: Counter,
+    pub(crate) releases: Counter,
     pub(crate) streams: Gauge,
     pub(crate) dispatched: Gauge,
     pub(crate) damaged: Counter,
@@ -40,6 +41,7 @@ impl Metrics {
             deliveries: Counter::default(),
             redeliveries: Counter::default(),
             nacks: Counter::default(),
+            releases: Counter::default(),
             streams: Gauge::default(),
             dispatched: Gauge::default(),
             damaged: Counter::default(),
@@ -60,6 +62,7 @@ impl Metrics {
         to.register("deliveries", "Messages handed out", metrics.deliveries.clone());
         to.register("redeliveries", "Messages handed out again", metrics.redeliveries.clone());
         to.register("nacks", "Deliveries given back by clients", metrics.nacks.clone());
+        to.register("releases", "Deliveries that clients released by token", metrics.releases.clone());
         to.register("streams", "Consume streams open here", metrics.streams.clone());
         to.register(
             "dead_letters",

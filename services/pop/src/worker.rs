@@ -226,6 +226,14 @@ impl Worker {
                 let tokens = tokens.into_iter().map(|(token, ms)| (token, self.at_ms(until(ms)))).collect();
                 self.step(Event::Extend { ack, tokens });
             }
+            What::Release(tokens) => {
+                self.tools.metrics.releases.inc_by(tokens.len() as u64);
+                self.step(Event::ReleaseDeliveries { ack, tokens });
+            }
+            What::Stopped(stream) => {
+                self.step(Event::Stopped { client: Client::Stream(stream) });
+                self.callers.answer_ack(ack, Reply::Answered(v1::AckResponse {}));
+            }
             What::Left(stream) => {
                 self.step(Event::Left { client: Client::Stream(stream) });
                 self.callers.answer_ack(ack, Reply::Answered(v1::AckResponse {}));

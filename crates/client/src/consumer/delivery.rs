@@ -20,6 +20,8 @@ pub struct Delivery {
     nacks: u32,
     /// `None` once it is settled.
     token: Option<Bytes>,
+    /// Whether the program has received it. Until then, dropping it releases it instead of nacking it.
+    is_started: bool,
     worker: mpsc::Sender<Command>,
 }
 
@@ -31,7 +33,13 @@ impl Delivery {
     pub(super) fn new(delivery: trunkline_wire::v1::Delivery, worker: mpsc::Sender<Command>) -> Self {
         let received = Box::new(delivery.message.unwrap_or_default());
         let (attempt, nacks, token) = (delivery.attempt, delivery.nacks, Some(delivery.token));
-        Self { received, attempt, nacks, token, worker }
+        Self { received, attempt, nacks, token, is_started: false, worker }
+    }
+
+    /// Marks it as received by the program.
+    pub(super) fn start(mut self) -> Self {
+        self.is_started = true;
+        self
     }
 
     /// Its place in the topic.
@@ -79,9 +87,15 @@ impl Delivery {
         self.give_back(Some(delay));
     }
 
+    /// Returns the message unprocessed. It is available again at once, and this delivery does not count as an attempt.
+    pub fn release(mut self) {
+        self.is_started = false;
+        self.give_back(None);
+    }
+
     fn give_back(&mut self, delay: Option<Duration>) {
         if let Some(token) = self.token.take() {
-            self.tell(Command::Nack { token, delay });
+            self.tell(if self.is_started { Command::Nack { token, delay } } else { Command::Release(token) });
         }
     }
 

@@ -31,6 +31,7 @@ pub(super) struct Outstanding {
     /// Acks that a server had no room for are said again from then on, and others with them.
     acks_from: Option<Instant>,
     nacks: Vec<ConsumeNack>,
+    releases: Vec<Bytes>,
     renew_at: Option<Instant>,
 }
 
@@ -42,7 +43,7 @@ impl Outstanding {
 
     /// Nobody has anything to say any more, and all is answered.
     pub(super) fn is_settled(&self) -> bool {
-        self.held.is_empty() && self.acks.is_empty() && self.nacks.is_empty()
+        self.held.is_empty() && self.acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
     }
 
     pub(super) fn take(&mut self, token: Bytes, bytes: u64, now: Instant) {
@@ -51,16 +52,21 @@ impl Outstanding {
     }
 
     pub(super) fn ack(&mut self, token: Bytes, told: Option<Told>) {
-        self.release(&token);
+        self.forget(&token);
         self.acks.insert(token, (told, false));
     }
 
     pub(super) fn nack(&mut self, token: Bytes, delay: Option<Duration>) {
-        self.release(&token);
+        self.forget(&token);
         self.nacks.push(ConsumeNack { token, delay: delay.and_then(|delay| delay.try_into().ok()) });
     }
 
-    fn release(&mut self, token: &Bytes) {
+    pub(super) fn release(&mut self, token: Bytes) {
+        self.forget(&token);
+        self.releases.push(token);
+    }
+
+    fn forget(&mut self, token: &Bytes) {
         if let Some(held) = self.held.remove(token) {
             self.held_bytes -= held.bytes;
         }
@@ -118,8 +124,10 @@ impl Outstanding {
         let acks: Vec<Bytes> = acks.collect();
         let some = self.nacks.len().min(TOKENS_MAX);
         let nacks: Vec<ConsumeNack> = self.nacks.drain(..some).collect();
-        let is_nothing = acks.is_empty() && nacks.is_empty();
-        (!is_nothing).then(|| ConsumeRequest { acks, nacks, ..ConsumeRequest::default() })
+        let some = self.releases.len().min(TOKENS_MAX);
+        let releases: Vec<Bytes> = self.releases.drain(..some).collect();
+        let is_nothing = acks.is_empty() && nacks.is_empty() && releases.is_empty();
+        (!is_nothing).then(|| ConsumeRequest { acks, nacks, releases, ..ConsumeRequest::default() })
     }
 
     pub(super) fn renew_at(&self) -> Option<Instant> {

@@ -81,6 +81,13 @@ impl Stream {
         }
     }
 
+    /// Closes the sending half and waits until the server ends the stream. Dropping the stream instead would reset it, and
+    /// requests in flight would be lost. After `stop`, the server releases the deliveries that are discarded here.
+    pub(super) async fn close(mut self, deadline: Instant) {
+        drop(self.sender);
+        while let Ok(Ok(Some(_))) = timeout_at(deadline, self.receiver.next()).await {}
+    }
+
     /// Why the server reads no more is in what it says last.
     async fn last_word(&mut self) -> Result<ConsumeResponse, Status> {
         let until = Instant::now() + Duration::from_secs(5);

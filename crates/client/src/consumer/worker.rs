@@ -38,6 +38,7 @@ pub(super) enum Command {
         token: Bytes,
         delay: Option<Duration>,
     },
+    Release(Bytes),
     /// Of expired IDs.
     Heard(Bytes),
 }
@@ -159,6 +160,7 @@ impl Worker {
                 self.credit().into_iter().for_each(|request| stream.send(request));
             }
             if gone_at.is_some() && self.outstanding.is_settled() && stream.is_free() {
+                stream.close(Instant::now() + FAREWELL).await;
                 return Ok(());
             }
             tokio::select! {
@@ -240,6 +242,7 @@ impl Worker {
         match command {
             Command::Ack { token, told } => self.outstanding.ack(token, Some(told)),
             Command::Nack { token, delay } => self.outstanding.nack(token, delay),
+            Command::Release(token) => self.outstanding.release(token),
             Command::Heard(token) => self.outstanding.ack(token, None),
         }
     }

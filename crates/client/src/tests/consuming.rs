@@ -21,6 +21,7 @@ struct State {
     waiting: BTreeSet<u8>,
     acked: BTreeSet<Bytes>,
     nacked: Vec<Bytes>,
+    released: Vec<Bytes>,
     extended: BTreeMap<Bytes, u32>,
     /// Acks are taken and not answered.
     silent: bool,
@@ -116,6 +117,7 @@ impl Servers {
                 state.credit = (0, 0);
             }
             state.acked.extend(request.acks);
+            state.released.extend(request.releases);
             state.nacked.extend(request.nacks.into_iter().map(|nack| nack.token));
             for extension in request.extensions {
                 *state.extended.entry(extension.token).or_default() += 1;
@@ -240,12 +242,12 @@ async fn a_dropped_consumer_gives_back_what_nobody_has_seen_and_waits_for_the_ha
     pass(100).await;
     drop(consumer);
     pass(100).await;
-    assert_eq!(servers.with(|state| state.nacked.clone()), [token(2), token(3)]);
+    assert_eq!(servers.with(|state| state.released.clone()), [token(2), token(3)]);
     servers.push([4]);
     pass(5_000).await;
     servers.end_streams();
     pass(5_000).await;
-    let given_back = servers.with(|state| state.nacked.len());
+    let given_back = servers.with(|state| state.nacked.len() + state.released.len());
     assert_eq!((given_back, servers.with(|state| state.waiting.len())), (2, 1), "nothing more comes to it");
     first.ack().await.expect("it still counts");
 }
@@ -258,4 +260,17 @@ async fn what_cannot_pass_by_itself_is_told_to_the_program() {
     let error = consumer.next().await.expect("an event").expect_err("an error");
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(consumer.next().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_releases_prefetched_messages() {
+    let world = World::new();
+    let servers = Servers::of(&world);
+    servers.push(1..=4);
+    let mut consumer = world.client.consume("t", "c", ConsumeOptions::default());
+    drop(next(&mut consumer).await);
+    next(&mut consumer).await.release();
+    consumer.close().await;
+    let returned = servers.with(|state| (state.nacked.clone(), state.released.clone()));
+    assert_eq!(returned, (vec![token(1)], vec![token(2), token(3), token(4)]));
 }

@@ -50,6 +50,12 @@ pub enum Event<M> {
         ack: u64,
         tokens: Vec<(Token, Option<u64>)>,
     },
+    /// Deliveries that the client has not processed: they are available at once and do not count as attempts.
+    ReleaseDeliveries {
+        /// As in [`Event::Nack`].
+        ack: u64,
+        tokens: Vec<Token>,
+    },
     /// Deliveries have until then.
     Extend {
         /// As in [`Event::Ack`]; answered like that, at once.
@@ -58,6 +64,10 @@ pub enum Event<M> {
     },
     /// A client is gone: what it has comes again.
     Left {
+        client: Client,
+    },
+    /// A client has shut down cleanly: its deliveries are released.
+    Stopped {
         client: Client,
     },
     /// The callers of these Pops, which wait, are gone.

@@ -288,6 +288,14 @@ impl Outstanding {
         Some(counts)
     }
 
+    /// Makes a delivered message available at once, without counting the delivery.
+    pub(super) fn release_delivery(&mut self, id: u64) {
+        if let Some(Given { mut tale, .. }) = self.forget_given(id) {
+            tale.release();
+            self.wait(id, tale, 0, false);
+        }
+    }
+
     /// A later ack deadline, for who has it, or had it last and has not given it back. False if that is not this token's
     /// client, or somebody else has others of the key by now.
     pub(super) fn extend(&mut self, id: u64, attempt: u32, due_ms: u64) -> bool {

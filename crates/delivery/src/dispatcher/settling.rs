@@ -59,23 +59,40 @@ impl<M: Payload> Dispatcher<M> {
         tokens: &[(Token, Option<u64>)],
         effects: &mut Vec<Effect<M>>,
     ) {
-        self.answer_each(ack, tokens, effects, |this, token, delay_ms| match token {
-            Token::Notice(notice) if this.is_mine(notice) => {
-                this.notices.take_back(notice.range());
-                Ok(())
+        self.answer_each(ack, tokens, effects, |this, token, delay_ms| {
+            if let Some(id) = this.returned(token)? {
+                let counts = this.outstanding.nack(id, now_ms, *delay_ms, &this.policy);
+                this.ledger.count(counts.map(|counts| (id, counts)), now_ms);
+            }
+            Ok(())
+        });
+    }
+
+    pub(super) fn release_deliveries(&mut self, ack: u64, tokens: &[Token], effects: &mut Vec<Effect<M>>) {
+        let tokens: Vec<_> = tokens.iter().map(|&token| (token, ())).collect();
+        self.answer_each(ack, &tokens, effects, |this, token, ()| {
+            if let Some(id) = this.returned(token)? {
+                this.outstanding.release_delivery(id);
+            }
+            Ok(())
+        });
+    }
+
+    /// Handles the token of a nack or release. Returns the ID if it names a message that the client still holds, and the ID
+    /// as an error if the token is not valid.
+    fn returned(&mut self, token: &Token) -> Result<Option<u64>, u64> {
+        match token {
+            Token::Notice(notice) if self.is_mine(notice) => {
+                self.notices.take_back(notice.range());
+                Ok(None)
             }
             Token::Notice(notice) => Err(notice.from),
-            Token::Delivery(token) => match this.judge(token) {
+            Token::Delivery(token) => match self.judge(token) {
                 // What is not with its client comes again anyway.
-                Judgment::Valid { is_with_client: false } => Ok(()),
-                Judgment::Valid { is_with_client: true } => {
-                    let counts = this.outstanding.nack(token.id, now_ms, *delay_ms, &this.policy);
-                    this.ledger.count(counts.map(|counts| (token.id, counts)), now_ms);
-                    Ok(())
-                }
+                Judgment::Valid { is_with_client } => Ok(is_with_client.then_some(token.id)),
                 Judgment::Already | Judgment::Refuse => Err(token.id),
             },
-        });
+        }
     }
 
     /// Later ack deadlines, each with the time from when on it comes again. What nobody was given since its deadline is its
@@ -218,6 +235,13 @@ impl<M: Payload> Dispatcher<M> {
         let counts = self.outstanding.leave(client, now_ms, &self.policy);
         self.ledger.count(counts, now_ms);
         self.notices.leave(client);
+    }
+
+    /// A Consume stream ended cleanly.
+    pub(super) fn stopped(&mut self, client: &Client, now_ms: u64) {
+        let held: Vec<u64> = self.outstanding.of(client).collect();
+        held.into_iter().for_each(|id| self.outstanding.release_delivery(id));
+        self.left(client, now_ms);
     }
 
     pub(super) fn take_back(&mut self, deliveries: &[DeliveryToken], expired: &[NoticeToken]) {

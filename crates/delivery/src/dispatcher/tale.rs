@@ -21,6 +21,8 @@ pub(super) struct Tale {
     spared: u32,
     /// The last of these.
     spared_at: u32,
+    /// Attempts that the client released. They are spared, and not included in the attempt number that clients see.
+    released: u32,
     /// The last attempt for which [`Tale::record_failure`] was called.
     failed_at: u32,
     /// Whether the message may have crashed a client together with others, and is therefore delivered alone.
@@ -51,6 +53,7 @@ impl Tale {
             attempt: 0,
             spared: 0,
             spared_at: 0,
+            released: 0,
             failed_at: 0,
             is_suspect: false,
             nacks: 0,
@@ -79,6 +82,15 @@ impl Tale {
         }
     }
 
+    /// The client has released the current attempt. If the attempt has failed already, it still counts.
+    pub(super) fn release(&mut self) {
+        if self.failed_at < self.attempt {
+            self.spare();
+            self.released += 1;
+        }
+        self.is_let_go();
+    }
+
     /// Its client has let go of it.
     pub(super) fn is_let_go(&mut self) {
         self.holder = None;
@@ -100,7 +112,7 @@ impl Tale {
         }
         self.last = Some(client.clone());
         self.holder = Some(pop.into());
-        let told = self.before.deliveries.saturating_add(self.attempt);
+        let told = self.before.deliveries.saturating_add(self.attempt - self.released);
         Attempt { number: self.attempt, told, nacks: self.counts().nacks }
     }
 }

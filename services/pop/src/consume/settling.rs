@@ -35,7 +35,10 @@ pub(super) fn all(
     request: v1::ConsumeRequest,
 ) -> Result<Vec<Settling>, Status> {
     let Some(names) = names else {
-        let is_nothing = request.acks.is_empty() && request.nacks.is_empty() && request.extensions.is_empty();
+        let is_nothing = request.acks.is_empty()
+            && request.nacks.is_empty()
+            && request.releases.is_empty()
+            && request.extensions.is_empty();
         let problem = || invalid("acks", "have no meaning without a consumer");
         return if is_nothing { Ok(Vec::new()) } else { Err(problem()) };
     };
@@ -54,6 +57,12 @@ pub(super) fn all(
     let nacks = request.nacks.into_iter();
     let nacks = nacks.map(|nack| (nack.token, validate::delay_ms("nacks.delay", nack.delay)));
     begin(Parts::new("nacks", nacks)?, What::Nack, false);
+    let releases = request.releases.into_iter().map(|token| (token, Ok(None)));
+    begin(
+        Parts::new("releases", releases)?,
+        |tokens| What::Release(tokens.into_iter().map(|(token, _)| token).collect()),
+        false,
+    );
     let extensions = request.extensions.into_iter();
     let extensions =
         extensions.map(|one| (one.token, validate::extension_ms("extensions.deadline", one.deadline)));

@@ -62,7 +62,8 @@ impl Source {
         let random = || calls.host.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
         let names = Arc::new((topic, consumer));
-        let leaving = Leaving { calls: calls.clone(), names: names.clone(), name, stays: false };
+        let leaving =
+            Leaving { calls: calls.clone(), names: names.clone(), name, stays: false, releases: false };
         Ok(Self::Subscription { names, share: start.share, round: 1, leaving })
     }
 
@@ -78,6 +79,13 @@ impl Source {
     pub(super) fn stays(&mut self) {
         if let Self::Subscription { leaving, .. } = self {
             leaving.stays = true;
+        }
+    }
+
+    /// Releases the stream's deliveries when it ends, instead of counting them as failed.
+    pub(super) fn release_at_end(&mut self) {
+        if let Self::Subscription { leaving, .. } = self {
+            leaving.releases = true;
         }
     }
 
@@ -156,6 +164,8 @@ pub(super) struct Leaving {
     name: Arc<str>,
     /// The client comes back for its deliveries.
     stays: bool,
+    /// The client has shut down cleanly.
+    releases: bool,
 }
 
 impl Drop for Leaving {
@@ -164,9 +174,10 @@ impl Drop for Leaving {
             return;
         }
         let (calls, names, name) = (self.calls.clone(), self.names.clone(), self.name.clone());
+        let what = if self.releases { What::Stopped(name) } else { What::Left(name) };
         self.calls.host.process.spawn("consume-left", async move {
             let deadline = Instant::now() + LEAVE_TIMEOUT;
-            let errand = |_: &_| Ok(AckErrand { call: AckCall { what: What::Left(name.clone()), deadline } });
+            let errand = |_: &_| Ok(AckErrand { call: AckCall { what: what.clone(), deadline } });
             if let Err(error) = calls.dispatched(&names.0, &names.1, deadline, errand).await {
                 tracing::debug!(%error, "a stream's deliveries come again at their deadline");
             }

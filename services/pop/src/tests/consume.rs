@@ -342,3 +342,33 @@ async fn a_reader_is_told_when_its_topic_is_another_one() {
     let error = late.end().await;
     assert!(error.message().ends_with("another one has its name"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_clean_stop_releases_deliveries() {
+    for (stops, closes, attempt) in [(true, true, 1), (false, true, 2), (true, false, 2)] {
+        let world = World::new().await;
+        world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        world.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
+        world.push("t", 3);
+        let mut consumer = world.consume("sea", start(), 3).await;
+        let held = tokens(&consumer.deliveries().await);
+        let (topic, name) = ("t".to_owned(), "c".to_owned());
+        let release = v1::ReleaseRequest { topic, consumer: name, tokens: held[..1].to_vec() };
+        world.call("mci", pop_service::RELEASE, &release, Duration::from_secs(5)).await.unwrap();
+        consumer
+            .say(v1::ConsumeRequest { stop: stops, releases: held[1..2].to_vec(), ..Default::default() })
+            .await;
+        assert_eq!(consumer.response().await.errors, []);
+        let Consumer { sender, mut receiver } = consumer;
+        if closes {
+            drop(sender);
+            assert_eq!(receiver.next().await.unwrap(), None);
+        } else {
+            drop(receiver);
+            drop(sender);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let again = world.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap();
+        assert_eq!(modes::attempts(&again), [(1, 0), (1, 0), (attempt, 0)], "{stops} {closes}");
+    }
+}

@@ -202,3 +202,20 @@ fn single_timeout_is_not_isolated() {
     bench.advance(30_000);
     assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 2), (2, 1)]);
 }
+
+#[test]
+fn released_deliveries_are_not_attempts() {
+    let mut bench = bench(&[], 2);
+    bench.dispatcher.policy.retry = Retry { min_ms: 1_000, max_ms: 1_000 };
+    let client = Client::Stream("s".into());
+    for round in 0..10 {
+        let given = bench.pop(client.clone(), &[], 9);
+        let attempts: Vec<_> = given.iter().map(|one| (one.token.id, one.attempt, one.nacks)).collect();
+        assert_eq!(attempts, [(1, 1, 0), (2, 1, 0)], "round {round}");
+        bench.step(Event::ReleaseDeliveries { ack: 77, tokens: vec![given[0].token.into(); 2] });
+        assert_eq!(bench.acked(77), Some(Ok(())));
+        bench.step(Event::Stopped { client: client.clone() });
+    }
+    bench.advance(1_000);
+    assert_eq!((bench.commit.is_none(), bench.dead()), (true, vec![]), "there is no count to commit");
+}
