@@ -52,7 +52,7 @@ pub use locality::Locality;
 pub use outstanding::Client;
 pub use policy::Policy;
 pub use shelf::Payload;
-pub use token::{DeliveryToken, InvalidToken, NoticeToken, Token, subscription_check};
+pub use token::{DeliveryToken, InvalidToken, NoticeToken, Token, TokenKey, subscription_check};
 
 use crate::position::{AckMode, Counts};
 use ledger::Ledger;
@@ -68,6 +68,7 @@ use shelf::Shelf;
 pub struct Lease {
     /// [`subscription_check`] of the subscription.
     pub check: u32,
+    pub token_key: TokenKey,
     pub instance: u64,
     pub generation: Generation,
     pub token: FencingToken,
@@ -83,6 +84,7 @@ pub struct Lease {
 #[derive(Debug)]
 pub struct Dispatcher<M> {
     check: u32,
+    token_key: TokenKey,
     instance: u64,
     generation: Generation,
     token: FencingToken,
@@ -112,6 +114,7 @@ impl<M: Payload> Dispatcher<M> {
         let shelf = Shelf::new(ledger.lowest());
         Self {
             check: lease.check,
+            token_key: lease.token_key,
             instance: lease.instance,
             generation: lease.generation,
             token: lease.token,
@@ -141,8 +144,10 @@ impl<M: Payload> Dispatcher<M> {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
             Event::Nack { ack, tokens } => self.nack(now_ms, ack, &tokens, effects),
+            Event::ReleaseDeliveries { ack, tokens } => self.release_deliveries(ack, &tokens, effects),
             Event::Extend { ack, tokens } => self.extend(ack, &tokens, effects),
             Event::Left { client } => self.left(&client, now_ms),
+            Event::Stopped { client } => self.stopped(&client, now_ms),
             Event::Abandoned { pops } => self.waiting.retain(|waiting| !pops.contains(&waiting.pop.number)),
             Event::TakenBack { deliveries, expired } => self.take_back(&deliveries, &expired),
             Event::Moved { id } => self.moved(id, now_ms),
@@ -151,6 +156,7 @@ impl<M: Payload> Dispatcher<M> {
                 self.expire_below(earliest);
                 self.read(now_ms, number, (first_id..).zip(messages), more);
             }
+            Event::Trimmed { earliest } => self.expire_below(earliest),
             Event::Lost { number, id } => self.lost(now_ms, number, id),
             Event::ReadFailed { number, retry_ms, damaged } => {
                 self.read_failed(now_ms, number, retry_ms, damaged);
@@ -235,6 +241,12 @@ impl<M: Payload> Dispatcher<M> {
         !self.waiting.is_empty()
     }
 
+    /// Whether a message waits for a retry delay, for its key or for another member. Such a message holds the delivery
+    /// window, so the driver must send [`Event::Trimmed`] regularly while clients pop: a full window causes no reads.
+    pub fn has_pending(&self) -> bool {
+        self.outstanding.pending_len() > 0
+    }
+
     /// Bytes of messages in memory.
     pub fn held_bytes(&self) -> u64 {
         self.shelf.bytes()
@@ -280,6 +292,8 @@ impl<M: Payload> Dispatcher<M> {
             Client::Bare if follows => self.acknowledge_all_of(&Client::Bare, now_ms),
             Client::Bare => pop.client = Client::Nameless,
             Client::Named(_) if follows => {
+                let counts = self.outstanding.not_echoed(&pop.client, &self.policy);
+                self.ledger.count(counts, now_ms);
                 self.notices.leave(&pop.client);
                 self.replace(&pop.client, effects);
             }

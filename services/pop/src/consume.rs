@@ -78,6 +78,8 @@ struct Stream {
     calls: Arc<Calls>,
     source: Source,
     credit: Credit,
+    /// Whether the client has sent `stop`, and no credit since.
+    is_stopped: bool,
     popping: Option<Popping>,
     /// The size limit of the next pop, unless the credit is lower.
     pop_bytes: usize,
@@ -93,6 +95,7 @@ impl Stream {
             source: Source::new(&calls, start)?,
             calls,
             credit: Credit::default(),
+            is_stopped: false,
             popping: None,
             pop_bytes: POP_BYTES_FIRST,
             trouble: None,
@@ -136,6 +139,9 @@ impl Stream {
                     Ok(Some(request)) => self.take(request)?,
                     Ok(None) => {
                         self.popping = None;
+                        if self.is_stopped {
+                            self.source.release_at_end();
+                        }
                         return self.finish(&mut outbox).await;
                     }
                     Err(error) => return Err(error),
@@ -169,6 +175,8 @@ impl Stream {
             return Err(invalid("start", "must be in the first request only"));
         }
         self.credit.add(request.credit_messages, request.credit_bytes)?;
+        self.is_stopped =
+            request.stop || (self.is_stopped && request.credit_messages == 0 && request.credit_bytes == 0);
         if request.stop {
             self.credit = Credit::default();
             self.popping = None;

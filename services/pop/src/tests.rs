@@ -3,6 +3,8 @@
 mod commits;
 mod consume;
 mod dead_letters;
+mod expiry;
+mod extremes;
 mod fetching;
 mod forwarding;
 mod modes;
@@ -12,6 +14,7 @@ mod reads;
 mod replays;
 mod replicas;
 mod slow_readers;
+mod response_sizes;
 mod subscriptions;
 mod take_overs;
 mod traces;

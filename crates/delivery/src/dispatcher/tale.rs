@@ -17,10 +17,16 @@ pub(super) struct Tale {
     pub(super) since: u32,
     /// How often it was handed out by this dispatcher.
     pub(super) attempt: u32,
-    /// Of those, the ones that failed while a lower one of its key was not acknowledged: it was not its turn.
+    /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
     spared: u32,
     /// The last of these.
     spared_at: u32,
+    /// Attempts that the client released. They are spared, and not included in the attempt number that clients see.
+    released: u32,
+    /// The last attempt for which [`Tale::record_failure`] was called.
+    failed_at: u32,
+    /// Whether the message may have crashed a client together with others, and is therefore delivered alone.
+    pub(super) is_suspect: bool,
     pub(super) nacks: u32,
     /// It went to the dead letter topic, or perhaps did: no token speaks for it any more.
     pub(super) is_condemned: bool,
@@ -47,6 +53,9 @@ impl Tale {
             attempt: 0,
             spared: 0,
             spared_at: 0,
+            released: 0,
+            failed_at: 0,
+            is_suspect: false,
             nacks: 0,
             is_condemned: false,
         }
@@ -60,12 +69,26 @@ impl Tale {
         }
     }
 
-    /// The present attempt fails, and it was not its turn.
+    /// Records that the current attempt failed without a nack. Returns false if that was recorded before.
+    pub(super) fn record_failure(&mut self) -> bool {
+        std::mem::replace(&mut self.failed_at, self.attempt) < self.attempt
+    }
+
+    /// Does not count the current attempt as a failure.
     pub(super) fn spare(&mut self) {
         if self.spared_at < self.attempt {
             self.spared += 1;
             self.spared_at = self.attempt;
         }
+    }
+
+    /// The client has released the current attempt. If the attempt has failed already, it still counts.
+    pub(super) fn release(&mut self) {
+        if self.failed_at < self.attempt {
+            self.spare();
+            self.released += 1;
+        }
+        self.is_let_go();
     }
 
     /// Its client has let go of it.
@@ -89,7 +112,7 @@ impl Tale {
         }
         self.last = Some(client.clone());
         self.holder = Some(pop.into());
-        let told = self.before.deliveries.saturating_add(self.attempt);
+        let told = self.before.deliveries.saturating_add(self.attempt - self.released);
         Attempt { number: self.attempt, told, nacks: self.counts().nacks }
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::dispatcher::{Token, token};
 use trunkline_types::limits::TOKENS_MAX;
-use trunkline_wire::status::{invalid, reason, reason_of, to_message};
+use trunkline_wire::status::{invalid, to_message};
 use trunkline_wire::{Status, v1};
 
 use super::source::Names;
@@ -35,7 +35,10 @@ pub(super) fn all(
     request: v1::ConsumeRequest,
 ) -> Result<Vec<Settling>, Status> {
     let Some(names) = names else {
-        let is_nothing = request.acks.is_empty() && request.nacks.is_empty() && request.extensions.is_empty();
+        let is_nothing = request.acks.is_empty()
+            && request.nacks.is_empty()
+            && request.releases.is_empty()
+            && request.extensions.is_empty();
         let problem = || invalid("acks", "have no meaning without a consumer");
         return if is_nothing { Ok(Vec::new()) } else { Err(problem()) };
     };
@@ -54,6 +57,12 @@ pub(super) fn all(
     let nacks = request.nacks.into_iter();
     let nacks = nacks.map(|nack| (nack.token, validate::delay_ms("nacks.delay", nack.delay)));
     begin(Parts::new("nacks", nacks)?, What::Nack, false);
+    let releases = request.releases.into_iter().map(|token| (token, Ok(None)));
+    begin(
+        Parts::new("releases", releases)?,
+        |tokens| What::Release(tokens.into_iter().map(|(token, _)| token).collect()),
+        false,
+    );
     let extensions = request.extensions.into_iter();
     let extensions =
         extensions.map(|one| (one.token, validate::extension_ms("extensions.deadline", one.deadline)));
@@ -108,17 +117,14 @@ fn settle(
         } else {
             calls.settle(&names, Instant::now() + PATIENCE, |_| Ok(what(tokens.clone()))).await
         };
-        let refused = match &outcome {
-            Ok(_) => Vec::new(),
-            Err(error) if reason_of(error).as_deref() == Some(reason::DELIVERY_EXPIRED) => {
-                error::expired_tokens(error).unwrap_or_else(|| (0..bytes.len()).collect())
-            }
-            Err(_) => (0..bytes.len()).collect(),
-        };
+        let expired = outcome.as_ref().err().and_then(error::expired_tokens);
+        // The original error lists every expired token. Repeating it for each of them would exceed 4 MiB.
+        let outcome = if expired.is_some() { Err(error::token_expired()) } else { outcome };
+        let is_refused = |index| expired.as_ref().is_none_or(|expired| expired.contains(&index));
         let mut acked = Vec::new();
         for (index, token) in bytes.into_iter().enumerate() {
             match &outcome {
-                Err(error) if refused.contains(&index) => errors.push(wrong(token, error)),
+                Err(error) if is_refused(index) => errors.push(wrong(token, error)),
                 _ if is_ack => acked.push(token),
                 _ => {}
             }
@@ -127,6 +133,7 @@ fn settle(
     })
 }
 
-fn wrong(token: Bytes, error: &Status) -> v1::ConsumeError {
+fn wrong(mut token: Bytes, error: &Status) -> v1::ConsumeError {
+    token.truncate(token::BYTES_MAX);
     v1::ConsumeError { token, status: Some(to_message(error)) }
 }
