@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{
     Committed, ConsensusError, Group, Host, Leadership, ProposeError, StateMachine, Storage,
 };
@@ -74,6 +75,7 @@ pub(crate) struct Member {
     heard: watch::Sender<Instant>,
     applied: watch::Receiver<u64>,
     admission: Arc<Semaphore>,
+    validate: EntryValidator,
     stopped: CancellationToken,
 }
 
@@ -104,6 +106,7 @@ impl Member {
             snapshot_due: snapshot_due.clone(),
             snapshot_bytes: options.snapshot_bytes,
         };
+        let validate = machine.validator();
         let machine = Machine::new(machine, snapshots.clone(), surroundings);
         let network = Network {
             group: id,
@@ -153,6 +156,7 @@ impl Member {
             heard,
             applied,
             admission,
+            validate,
             stopped,
         }))
     }

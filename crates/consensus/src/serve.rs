@@ -50,3 +50,18 @@ fn check(host: &Host, hello: Option<&Envelope>) -> Result<(), Status> {
     }
     host.check_standing(NodeId(hello.node))
 }
+
+/// Checks that the sender of `hello` may take part in Raft, and returns its ID.
+///
+/// A sender that is missing from the cluster map is accepted only if its map is newer, because it may be a new voter
+/// that brings this node that map. It cannot propose until this node knows it.
+fn check_voter(host: &Host, hello: Option<&Envelope>) -> Result<NodeId, Status> {
+    check(host, hello)?;
+    let (hello, map, role) = (hello.copied().unwrap_or_default(), host.map(), host.identity.role);
+    let sender = NodeId(hello.node);
+    if map.member(sender).map_or(hello.map_version > map.version, |node| node.role == role) {
+        return Ok(sender);
+    }
+    let version = map.version;
+    Err(Status::permission_denied(format!("node {sender} is not a {role} node in cluster map {version}")))
+}

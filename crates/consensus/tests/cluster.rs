@@ -4,6 +4,8 @@
 mod life;
 #[path = "cluster/nodes.rs"]
 mod nodes;
+#[path = "cluster/proposals.rs"]
+mod proposals;
 #[path = "cluster/replace.rs"]
 mod replace;
 

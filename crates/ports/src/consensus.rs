@@ -8,8 +8,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_types::{GroupId, NodeId};
 
+/// Checks that an entry can be decoded, independently of any state. The error describes the defect.
+pub type EntryValidator = fn(&[u8]) -> Result<(), String>;
+
 /// Applied to in the same order on every voter. Must be deterministic: entry, index and own state are all there is.
 pub trait StateMachine: Send + 'static {
+    /// Returns the check that every proposal must pass before it enters the log, because a committed entry that cannot
+    /// be applied stops every voter. The default accepts all entries.
+    fn validator(&self) -> EntryValidator {
+        |_| Ok(())
+    }
     /// Applies one committed entry; returns the answer for its proposer.
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes;
     /// Several entries were applied, `index` the last: the moment to tell others. Default: nothing.
@@ -43,6 +51,9 @@ pub enum ProposeError {
     /// Too much is waiting already.
     #[error("{0} has too many proposals waiting")]
     Overloaded(GroupId),
+    /// The entry failed the [`StateMachine::validator`] of the leader. It was not proposed.
+    #[error("{0} rejected the proposal: {1}; check that all nodes run the same version")]
+    Invalid(GroupId, String),
     #[error("the node is shutting down")]
     ShuttingDown,
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_ordering::group::{Answer, Entry, Shape, State};
+use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Process, StateMachine};
 
 use crate::metrics::Figures;
@@ -55,6 +56,10 @@ impl Machine {
 }
 
 impl StateMachine for Machine {
+    fn validator(&self) -> EntryValidator {
+        |entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string())
+    }
+
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         let entry = match Entry::decode(entry) {
             Ok(entry) => entry,

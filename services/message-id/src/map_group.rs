@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Group, Host, Process, StateMachine};
 use trunkline_runtime::{Backoff, Shutdown};
 use trunkline_types::{ClusterMap, DatacenterName};
@@ -100,6 +101,13 @@ impl MapMachine {
 }
 
 impl StateMachine for MapMachine {
+    fn validator(&self) -> EntryValidator {
+        |entry| {
+            let map: ClusterMap = serde_json::from_slice(entry).map_err(|error| error.to_string())?;
+            map.validate().map_err(|error| error.to_string())
+        }
+    }
+
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         let taken = match serde_json::from_slice(entry) {
             Ok(map) => self.take(map),
@@ -245,6 +253,15 @@ mod tests {
             machine.apply(index, &serde_json::to_vec(&map).unwrap());
             assert_eq!(known.borrow().as_deref(), Some(&map));
         }
+    }
+
+    #[tokio::test]
+    async fn validator_rejects_unusable_maps() {
+        let validate = MapMachine::new(SimulatedProcess::alone(1).process()).0.validator();
+        let encode = |map: &ClusterMap| serde_json::to_vec(map).unwrap();
+        assert_eq!(validate(&encode(&map(1, 7))), Ok(()));
+        assert!(validate(&encode(&ClusterMap { datacenters: Vec::new(), ..map(1, 7) })).is_err());
+        assert!(validate(b"\xff").is_err());
     }
 
     #[tokio::test]

@@ -89,6 +89,7 @@ pub(crate) fn refused(error: &ProposeError) -> Status {
         ProposeError::Overloaded(_) => {
             status::overloaded(error.to_string(), trunkline_types::limits::OVERLOAD_RETRY)
         }
+        ProposeError::Invalid(..) => status::not_stored(&Status::internal(error.to_string())),
         ProposeError::ShuttingDown => {
             status::not_stored(&status::unavailable(reason::DRAINING, error.to_string()))
         }

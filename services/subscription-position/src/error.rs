@@ -30,6 +30,7 @@ pub(crate) fn propose(error: &ProposeError) -> Status {
         }
         ProposeError::Unknown(_) => status::unavailable(reason::NO_QUORUM, error.to_string()),
         ProposeError::Overloaded(_) => status::overloaded(error.to_string(), OVERLOAD_DELAY),
+        ProposeError::Invalid(..) => status::not_stored(&Status::internal(error.to_string())),
         ProposeError::ShuttingDown => {
             status::not_stored(&status::unavailable(reason::DRAINING, error.to_string()))
         }

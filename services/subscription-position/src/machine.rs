@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
 use trunkline_delivery::position::{Entry, Positions, snapshot};
+use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Process, StateMachine};
 
 /// One group's state: written by its machine only, read by whoever answers calls.
@@ -40,6 +41,10 @@ impl Machine {
 }
 
 impl StateMachine for Machine {
+    fn validator(&self) -> EntryValidator {
+        |entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string())
+    }
+
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         match Entry::decode(entry) {
             Ok(entry) => self.change(|positions| positions.apply(index, entry).encode().into()),

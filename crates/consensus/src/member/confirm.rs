@@ -62,7 +62,7 @@ impl Member {
     }
 
     pub(crate) async fn confirm_for_peer(&self, hops: u32, deadline: Instant) -> RaftConfirmed {
-        let outcome = match self.ask(Way { hops, attempts: 0 }, deadline).await {
+        let outcome = match self.ask(Way { hops: hops.min(HOPS), attempts: 0 }, deadline).await {
             Some(index) => Outcome::Index(index),
             None => Outcome::NotLeader(RaftLeaderHint { leader: self.leader().map_or(0, |leader| leader.0) }),
         };

@@ -25,6 +25,8 @@ enum Attempt {
     NotProposed,
     /// Certainly not proposed, and not to be tried again now.
     Overloaded,
+    /// Not proposed, because the entry is malformed.
+    Invalid(String),
     Unknown,
 }
 
@@ -48,6 +50,7 @@ impl Member {
                 Attempt::Committed(committed) => return Ok(committed),
                 Attempt::Unknown => return Err(ProposeError::Unknown(self.id)),
                 Attempt::Overloaded => return Err(ProposeError::Overloaded(self.id)),
+                Attempt::Invalid(why) => return Err(ProposeError::Invalid(self.id, why)),
                 Attempt::NotProposed if self.pause(&mut leadership, deadline).await => {}
                 Attempt::NotProposed => break,
             }
@@ -58,12 +61,13 @@ impl Member {
     /// A peer's proposal: one attempt, for the peer knows best what to do next.
     pub(crate) async fn propose_for_peer(&self, entry: Bytes, hops: u32, deadline: Instant) -> RaftProposed {
         let hint = || RaftLeaderHint { leader: self.leader().map_or(0, |leader| leader.0) };
-        let outcome = match self.attempt(&entry, Way { hops, attempts: 0 }, deadline).await {
+        let outcome = match self.attempt(&entry, Way { hops: hops.min(HOPS), attempts: 0 }, deadline).await {
             Attempt::Committed(Committed { index, answer }) => {
                 Outcome::Committed(RaftCommitted { index, answer })
             }
             Attempt::NotProposed => Outcome::NotLeader(hint()),
             Attempt::Overloaded => Outcome::Overloaded(true),
+            Attempt::Invalid(why) => Outcome::Invalid(why),
             Attempt::Unknown => Outcome::Unknown(true),
         };
         RaftProposed { outcome: Some(outcome) }
@@ -86,6 +90,12 @@ impl Member {
     }
 
     async fn propose_here(&self, entry: &[u8], deadline: Instant) -> Attempt {
+        if entry.len() > super::ENTRY_BYTES_MAX {
+            return Attempt::Invalid(format!("the entry exceeds {} bytes", super::ENTRY_BYTES_MAX));
+        }
+        if let Err(why) = (self.validate)(entry) {
+            return Attempt::Invalid(why);
+        }
         let written = self.raft.client_write(entry::command(entry));
         match tokio::time::timeout_at(deadline, written).await {
             Ok(Ok(response)) => {
@@ -106,6 +116,7 @@ impl Member {
                 }
                 Outcome::NotLeader(_) => Attempt::NotProposed,
                 Outcome::Overloaded(_) => Attempt::Overloaded,
+                Outcome::Invalid(why) => Attempt::Invalid(why),
                 Outcome::Unknown(_) => Attempt::Unknown,
             },
             Ok(Ok(Ok(Body::Refused(_)) | Err(NoAnswer::NotSent))) => Attempt::NotProposed,

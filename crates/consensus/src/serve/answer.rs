@@ -24,12 +24,13 @@ pub(super) struct Answered {
 }
 
 /// The answer to a request; polled first in the order of the requests, which is the order in which they reach the
-/// group.
-pub(super) fn answer(members: &Members, request: RaftFrame) -> BoxFuture<'static, Answered> {
+/// group. A proposal is rejected unless the sender `is_member` of the cluster map.
+pub(super) fn answer(members: &Members, request: RaftFrame, is_member: bool) -> BoxFuture<'static, Answered> {
     let (id, group, can_wait) = (request.id, request.group, link::can_wait(request.body.as_ref()));
     let member = GroupId::from_u32(group).and_then(|group| members.get(group));
     let body = async move {
         match (member, request.body) {
+            (_, Some(Body::Propose(_))) if !is_member => None,
             (Some(member), Some(body)) => body_of_answer(&member, body).await.unwrap_or(None),
             _ => None,
         }

@@ -11,7 +11,7 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrame, RaftFrames};
 
 use super::answer::{self, Answered};
-use super::check;
+use super::check_voter;
 use crate::link::{APART, IDLE_SILENCE_MAX};
 use crate::members::Members;
 
@@ -35,13 +35,14 @@ pub(super) async fn serve(
     responses: Responder<RaftFrames>,
 ) -> Result<(), Status> {
     let first = requests.next().await?.unwrap_or_default();
-    check(&host, first.hello.as_ref())?;
+    let peer = check_voter(&host, first.hello.as_ref())?;
+    let is_member = || host.map.borrow().member(peer).is_some();
     let hello = RaftFrames { hello: Some(host.envelope()), frames: Vec::new() };
     if responses.send(&hello).await.is_err() {
         return Ok(());
     }
     let (mut answers, mut ready) = (Answers::new(), Ready::default());
-    first.frames.into_iter().for_each(|frame| answers.push(answer::answer(&members, frame)));
+    begin(first, is_member(), &members, &mut answers);
     loop {
         let message = if ready.is_due() {
             // Other groups' entries have come to disk by the same fsync: their answers go along.
@@ -49,7 +50,7 @@ pub(super) async fn serve(
             Some(ready.take(&mut answers))
         } else {
             match next(&mut requests, &mut answers, ready.due).await {
-                Event::Message(Ok(Some(message))) => begin(message, &members, &mut answers),
+                Event::Message(Ok(Some(message))) => begin(message, is_member(), &members, &mut answers),
                 Event::Message(Ok(None)) => return Ok(()),
                 Event::Message(Err(status)) => return Err(status),
                 Event::Answer(answer) => {
@@ -81,9 +82,14 @@ async fn next(requests: &mut Receiver<RaftFrames>, answers: &mut Answers, due: O
 }
 
 /// Begins what a message asks. An empty one is answered at once: the caller only wants to hear something.
-fn begin(message: RaftFrames, members: &Arc<Members>, answers: &mut Answers) -> Option<RaftFrames> {
+fn begin(
+    message: RaftFrames,
+    is_member: bool,
+    members: &Arc<Members>,
+    answers: &mut Answers,
+) -> Option<RaftFrames> {
     let is_empty = message.frames.is_empty();
-    message.frames.into_iter().for_each(|frame| answers.push(answer::answer(members, frame)));
+    message.frames.into_iter().for_each(|frame| answers.push(answer::answer(members, frame, is_member)));
     is_empty.then(RaftFrames::default)
 }
 

@@ -8,7 +8,7 @@ use trunkline_types::limits::SILENCE_MAX;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{SnapshotChunk, SnapshotHead, SnapshotInstalled};
 
-use super::check;
+use super::check_voter;
 use crate::convert;
 use crate::member::Member;
 use crate::members::Members;
@@ -23,7 +23,7 @@ pub(super) async fn serve(
 ) -> Result<(), Status> {
     let first =
         next(&mut chunks).await?.ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
-    check(&host, first.hello.as_ref())?;
+    check_voter(&host, first.hello.as_ref())?;
     let head = first.head.ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
     let member = GroupId::from_u32(head.group).and_then(|group| members.get(group));
     let member = member.ok_or_else(|| Status::unavailable("the group is not there"))?;

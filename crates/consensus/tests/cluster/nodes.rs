@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_consensus::{Node, Options};
+use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Consensus as _, Group, StateMachine, Storage};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, MemoryStorage, Random, SimulatedNetwork, SimulatedNode};
@@ -30,6 +31,10 @@ impl Ledger {
 }
 
 impl StateMachine for Ledger {
+    fn validator(&self) -> EntryValidator {
+        |entry| if entry == b"malformed" { Err("malformed".to_owned()) } else { Ok(()) }
+    }
+
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         let mut entries = self.entries();
         assert!(

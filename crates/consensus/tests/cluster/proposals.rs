@@ -1,0 +1,63 @@
+//! Proposals that must not enter the log.
+
+use bytes::Bytes;
+use trunkline_ports::{CallOptions, Class, Peer, ProposeError};
+use trunkline_types::Role;
+use trunkline_wire::Code;
+use trunkline_wire::internal::raft_frame::Body;
+use trunkline_wire::internal::raft_proposed::Outcome;
+use trunkline_wire::internal::raft_service::EXCHANGE;
+use trunkline_wire::internal::{Envelope, RaftFrame, RaftFrames, RaftProposal, RaftProposed, RaftRefused};
+
+use crate::nodes::{Cluster, GROUP, Voter, agree, within};
+use crate::{entry, propose, steady, three};
+
+/// Sends a proposal to `voter` on a new stream that starts with `hello`, and returns the response.
+async fn send(voter: &Voter, hello: Envelope, entry: Bytes) -> Result<Body, Code> {
+    let host = &voter.node.host;
+    let to = Peer::new(host.identity.address.as_str(), Class::Consensus);
+    let (sender, mut receiver) =
+        host.network.open(&to, EXCHANGE, CallOptions::default()).await.expect("the stream is open");
+    let body = Some(Body::Propose(RaftProposal { entry, hops: 2, wait_ms: 3_000 }));
+    let mut message = RaftFrames { hello: Some(hello), ..RaftFrames::default() };
+    message.frames.push(RaftFrame { id: 1, group: GROUP.to_u32(), body });
+    sender.send(&message).await.expect("the stream is open");
+    loop {
+        if let Some(frame) =
+            receiver.next().await.map_err(|status| status.code())?.expect("the stream is open").frames.pop()
+        {
+            return Ok(frame.body.expect("a response has a body"));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_rejects_invalid_entries() {
+    let voters = Cluster::new(three(), steady()).start_all().await;
+    for voter in &voters {
+        let result = voter.group.propose("malformed".into(), within(10_000)).await;
+        assert_eq!(result, Err(ProposeError::Invalid(GROUP, "malformed".to_owned())));
+    }
+    let oversized = send(&voters[0], voters[1].node.host.envelope(), vec![0; (2 << 20) + 1].into()).await;
+    let outcome = Some(Outcome::Invalid("the entry exceeds 2097152 bytes".to_owned()));
+    assert_eq!(oversized, Ok(Body::Proposed(RaftProposed { outcome })));
+    let index = propose(&voters[0], 1).await;
+    assert_eq!(agree(&[&voters[0], &voters[1], &voters[2]], index).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_voters_can_propose() {
+    let mut cluster = Cluster::new(three(), steady());
+    let voters = cluster.start_all().await;
+    let voter = voters[1].node.host.envelope();
+    let store = cluster.map.nodes_of(Role::MessageStore).next().unwrap().id;
+    for (hello, expected) in [
+        (Envelope { node: 99, ..voter }, Err(Code::PermissionDenied)),
+        (Envelope { node: store.0, ..voter }, Err(Code::PermissionDenied)),
+        (Envelope { node: 99, map_version: 99, ..voter }, Ok(Body::Refused(RaftRefused {}))),
+    ] {
+        assert_eq!(send(&voters[0], hello, entry(1)).await, expected);
+    }
+    let index = propose(&voters[0], 2).await;
+    assert_eq!(agree(&[&voters[0]], index).await.len(), 1);
+}
