@@ -25,7 +25,9 @@ impl OpenError {
         let (path, why) = (path.to_owned(), one_line(error.as_ref()));
         match error.kind() {
             ErrorKind::Corruption => Self::Corrupt { path, why },
-            ErrorKind::IOError if why.contains("lock") => Self::InUse { path },
+            ErrorKind::IOError if why.contains("/LOCK:") && !why.contains("While open") => {
+                Self::InUse { path }
+            }
             _ => Self::Disk { path, why },
         }
     }

@@ -1,44 +1,88 @@
 //! What cannot be begun as asked: one line for the person who asked, and exit code 2.
+//!
+//! `trunkline serve` exits with code 1 instead if the cause is transient, so that its supervisor starts it again.
 
+use std::error::Error;
 use std::fmt;
+use std::io::{self, ErrorKind};
+
+use trunkline_ports::{ConsensusError, StorageError};
+use trunkline_storage::{DirectoryError, OpenError};
 
 /// The exit code.
 pub(crate) const REFUSED: u8 = 2;
 
 /// One line, in the words of the file, flag or directory that is at fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal(String);
+pub struct Refusal {
+    message: String,
+    kind: Kind,
+}
+
+/// Whether starting again can help.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// An operator must change the configuration or the data.
+    Permanent,
+    /// The same start can succeed later, for example when the disk has space or the port is free.
+    Transient,
+}
 
 impl Refusal {
     pub fn new(why: impl fmt::Display) -> Self {
-        Self(why.to_string().split_whitespace().collect::<Vec<_>>().join(" "))
+        let message = why.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+        Self { message, kind: Kind::Permanent }
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Prefixes the message with the name of the node that failed.
+    pub(crate) fn of_node(self, name: &str) -> Self {
+        Self { message: format!("{name}: {}", self.message), ..self }
     }
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl Error for Refusal {}
+
+/// Classifies a start-up error by its chain of causes.
+fn classify(error: &(dyn Error + 'static)) -> Kind {
+    let needs_operator = |error: &io::Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::PermissionDenied | ErrorKind::NotADirectory | ErrorKind::InvalidInput
+        )
+    };
+    let is_transient = error.downcast_ref().is_some_and(|error| !needs_operator(error))
+        || matches!(error.downcast_ref(), Some(DirectoryError::InUse { .. }))
+        || matches!(error.downcast_ref(), Some(OpenError::InUse { .. } | OpenError::Disk { .. }))
+        || matches!(error.downcast_ref(), Some(StorageError::Full(_) | StorageError::Failed(_)));
+    if is_transient { Kind::Transient } else { error.source().map_or(Kind::Permanent, classify) }
+}
 
 macro_rules! refuses {
     ($($error:ty),+ $(,)?) => {
         $(impl From<$error> for Refusal {
             fn from(error: $error) -> Self {
-                Self::new(error)
+                Self { kind: classify(&error), ..Self::new(error) }
             }
         })+
     };
 }
 
 refuses!(
-    trunkline_storage::DirectoryError,
-    trunkline_storage::OpenError,
+    DirectoryError,
+    OpenError,
     trunkline_transport::BindError,
     trunkline_types::map::InvalidMap,
-    trunkline_ports::ConsensusError,
+    ConsensusError,
     trunkline_push::StartError,
     trunkline_pop::StartError,
     trunkline_message_id::StartError,
@@ -46,3 +90,32 @@ refuses!(
     trunkline_message_store::StartError,
     trunkline_probe::StartError,
 );
+
+#[cfg(test)]
+mod tests {
+    use trunkline_transport::BindError;
+    use trunkline_types::GroupId;
+
+    use super::*;
+
+    #[test]
+    fn only_recoverable_errors_are_transient() {
+        let disk = |kind: ErrorKind| DirectoryError::Disk { path: "data".into(), source: kind.into() };
+        let bind = |kind: ErrorKind| BindError { address: "host:1".into(), source: kind.into() };
+        let group = |error: StorageError| trunkline_message_id::StartError::Group(GroupId::MAP, error.into());
+        let cases: [(Refusal, Kind); 9] = [
+            (disk(ErrorKind::StorageFull).into(), Kind::Transient),
+            (disk(ErrorKind::PermissionDenied).into(), Kind::Permanent),
+            (bind(ErrorKind::AddrInUse).into(), Kind::Transient),
+            (bind(ErrorKind::InvalidInput).into(), Kind::Permanent),
+            (DirectoryError::InUse { path: "data".into() }.into(), Kind::Transient),
+            (OpenError::Disk { path: "data".into(), why: "full".into() }.into(), Kind::Transient),
+            (OpenError::FromTheFuture { path: "data".into(), found: 9, known: 1 }.into(), Kind::Permanent),
+            (group(StorageError::Failed("full".into())).into(), Kind::Transient),
+            (group(StorageError::Corrupt("row".into())).into(), Kind::Permanent),
+        ];
+        for (refusal, expected) in cases {
+            assert_eq!(refusal.clone().of_node("node").kind(), expected, "{refusal}");
+        }
+    }
+}

@@ -22,7 +22,7 @@ use crate::front::Front;
 use crate::known_map::KnownMap;
 use crate::metrics::Metrics;
 use crate::node::{Node, Surroundings, stop_all};
-use crate::refusal::Refusal;
+use crate::refusal::{Kind, Refusal};
 use crate::signals::Signals;
 
 /// Runs roles of one datacenter: push, pop, message-id, subscription-position, message-store, probe.
@@ -52,7 +52,7 @@ impl Serve {
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Process::start(&config, &self.roles) => process?,
+            process = Process::start(&config, &self.roles) => process.map_err(exit_error)?,
         };
         let outcome = tokio::select! {
             biased;
@@ -61,8 +61,13 @@ impl Serve {
         };
         tracing::info!("stopping");
         signals.or_at_once(process.stop(Instant::now() + config.node.drain_timeout)).await;
-        Ok(outcome?)
+        outcome.map_err(exit_error)
     }
+}
+
+/// Converts a transient refusal into a plain error, because supervisors retry exit code 1 but not exit code 2.
+fn exit_error(refusal: Refusal) -> anyhow::Error {
+    if refusal.kind() == Kind::Transient { anyhow::anyhow!("{refusal}") } else { refusal.into() }
 }
 
 /// Everything that runs.

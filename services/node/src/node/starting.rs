@@ -222,7 +222,7 @@ impl Start {
             shutdown: &self.shutdown,
             registry: &mut registry,
         };
-        let started = given.start().await.map_err(|why| Refusal::new(format!("{name}: {why}")))?;
+        let started = given.start().await.map_err(|why| why.of_node(&name))?;
         let Started { service, map_committed, board } = started;
         if let Some(board) = board {
             let datacenter = identity.datacenter.clone();
