@@ -18,6 +18,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 use trunkline_types::{Boot, NodeId, Role};
 
+use crate::error::REMEDY;
+
 /// Each is one line for the person who started the process.
 #[derive(Debug, Error)]
 pub enum DirectoryError {
@@ -30,6 +32,8 @@ pub enum DirectoryError {
     /// Not made by us, or changed by someone else: a node never goes on under an identity that it cannot be sure of.
     #[error("{} cannot be understood: {why}", path.display())]
     Unreadable { path: PathBuf, why: String },
+    #[error("{} is corrupt: its checksum does not match. {REMEDY}", path.display())]
+    Checksum { path: PathBuf },
     #[error("{}: {source}", path.display())]
     Disk { path: PathBuf, source: std::io::Error },
 }
@@ -91,12 +95,14 @@ impl Directory {
     /// The document that was last saved under this name.
     ///
     /// # Errors
-    /// Of the disk.
+    /// [`DirectoryError::Checksum`] if the file is corrupt, or an I/O error.
     pub fn load(&self, name: &str) -> Result<Option<Vec<u8>>, DirectoryError> {
         document::load(&document::path(&self.0.path, name))
     }
 
-    /// Replaces a document, all or nothing; it is on disk when this returns. For a name that stands in the code:
+    /// Replaces a document, which must be a non-empty JSON object.
+    ///
+    /// The change is atomic and on disk when this returns. For a name that stands in the code:
     /// letters, digits and `-`. Blocks for two fsyncs: see [`Directory::save_in_background`].
     ///
     /// # Errors

@@ -6,6 +6,10 @@ use rocksdb::ErrorKind;
 use thiserror::Error;
 use trunkline_ports::StorageError;
 
+/// The next step for an operator whose node has lost or damaged state.
+pub(crate) const REMEDY: &str = "Replace this node: start it with an empty data directory and run `trunkline nodes \
+                                 replace` (docs/operations/damaged-state.md)";
+
 /// Each is one line for the person who started the process.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum OpenError {

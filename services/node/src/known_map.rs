@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
-use trunkline_storage::Directory;
+use trunkline_storage::{Directory, DirectoryError};
 use trunkline_types::{ClusterId, ClusterMap, DatacenterName};
 
 use crate::refusal::Refusal;
@@ -111,7 +111,14 @@ impl KnownMap {
 }
 
 fn load(directory: &Directory) -> Result<Option<ClusterMap>, Refusal> {
-    let Some(bytes) = directory.load(DOCUMENT)? else { return Ok(None) };
+    let loaded = directory.load(DOCUMENT).map_err(|error| match error {
+        DirectoryError::Checksum { path } => Refusal::new(format!(
+            "{} is corrupt: its checksum does not match. Replace it with the same file from another node",
+            path.display()
+        )),
+        other => other.into(),
+    });
+    let Some(bytes) = loaded? else { return Ok(None) };
     let unreadable =
         |error| Refusal::new(format!("the cluster map in {}: {error}", directory.path().display()));
     serde_json::from_slice(&bytes).map(Some).map_err(unreadable)

@@ -1,8 +1,12 @@
 //! Small files that are replaced as a whole: write beside, fsync, rename, fsync the folder.
+//!
+//! Each file is a JSON object. Its first member, `checksum`, is the XXH3-64 of the object without that member.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
+
+use trunkline_types::checksum;
 
 use super::DirectoryError;
 
@@ -16,9 +20,26 @@ pub(super) fn path(directory: &Path, name: &str) -> PathBuf {
     directory.join(FOLDER).join(name)
 }
 
+fn header(checksum: u64) -> String {
+    format!("{{\"checksum\": \"{checksum:016x}\",")
+}
+
+/// Inserts the checksum into a JSON object that has at least one member.
+pub(super) fn seal(object: &[u8]) -> Vec<u8> {
+    let members = object.strip_prefix(b"{").expect("a document is a JSON object");
+    [header(checksum(object)).as_bytes(), members].concat()
+}
+
+/// Reverses [`seal`]. Returns `None` if the checksum is missing or wrong.
+fn unseal(file: &[u8]) -> Option<Vec<u8>> {
+    let (found, members) = file.split_at_checked(header(0).len())?;
+    let object = [b"{", members].concat();
+    (found == header(checksum(&object)).as_bytes()).then_some(object)
+}
+
 pub(super) fn load(path: &Path) -> Result<Option<Vec<u8>>, DirectoryError> {
     match fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
+        Ok(file) => unseal(&file).map(Some).ok_or_else(|| DirectoryError::Checksum { path: path.to_owned() }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(DirectoryError::disk(path)(error)),
     }
@@ -26,7 +47,7 @@ pub(super) fn load(path: &Path) -> Result<Option<Vec<u8>>, DirectoryError> {
 
 pub(super) fn save(path: &Path, bytes: &[u8]) -> Result<(), DirectoryError> {
     let beside = path.with_extension("new");
-    write(&beside, bytes).map_err(DirectoryError::disk(&beside))?;
+    write(&beside, &seal(bytes)).map_err(DirectoryError::disk(&beside))?;
     fs::rename(&beside, path).map_err(DirectoryError::disk(path))?;
     let folder = path.parent().expect("a document stands in a folder");
     sync_folder(folder)

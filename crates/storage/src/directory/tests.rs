@@ -50,25 +50,26 @@ fn documents_are_replaced_as_a_whole() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = open(temporary.path()).unwrap();
     assert_eq!(directory.load("map").unwrap(), None);
-    directory.save("map", b"a long first version").unwrap();
-    directory.save("map", b"second").unwrap();
-    assert_eq!(directory.load("map").unwrap().unwrap(), b"second");
+    directory.save("map", br#"{"text": "a long first version"}"#).unwrap();
+    directory.save("map", br#"{"text": "second"}"#).unwrap();
+    assert_eq!(directory.load("map").unwrap().unwrap(), br#"{"text": "second"}"#);
     drop(directory);
-    assert_eq!(open(temporary.path()).unwrap().load("map").unwrap().unwrap(), b"second");
+    assert_eq!(open(temporary.path()).unwrap().load("map").unwrap().unwrap(), br#"{"text": "second"}"#);
 }
 
 #[tokio::test]
 async fn documents_are_saved_in_the_background_too() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = open(temporary.path()).unwrap();
-    directory.save_in_background("map", b"here".to_vec()).await.unwrap();
-    assert_eq!(directory.load("map").unwrap().unwrap(), b"here");
+    directory.save_in_background("map", br#"{"text": "here"}"#.to_vec()).await.unwrap();
+    assert_eq!(directory.load("map").unwrap().unwrap(), br#"{"text": "here"}"#);
 }
 
 #[test]
 fn what_cannot_be_trusted_is_refused_in_one_line() {
-    let identity =
-        |text: &'static str| move |path: &Path| fs::write(path.join("identity.json"), text).unwrap();
+    let identity = |text: &'static str| {
+        move |path: &Path| document::save(&path.join("identity.json"), text.as_bytes()).unwrap()
+    };
     let of_role = r#"{"format": 1, "node": "00000000000000aa", "role": "message-id", "created_ms": 0}"#;
     let of_nobody = r#"{"format": 1, "node": "0000000000000000", "role": "message-store", "created_ms": 0}"#;
     type Damage = Box<dyn Fn(&Path)>;
@@ -76,8 +77,8 @@ fn what_cannot_be_trusted_is_refused_in_one_line() {
         (Box::new(identity(of_role)), "belongs to a message-id node, not to a message-store node"),
         (Box::new(identity(of_nobody)), "a node's id is not 0"),
         (Box::new(identity(r#"{"format": 9, "shape": "unheard of"}"#)), "has format 9; this version knows"),
-        (Box::new(identity("")), "cannot be understood"),
-        (Box::new(|path| fs::write(path.join("boot.json"), "{").unwrap()), "boot.json cannot be understood"),
+        (Box::new(identity("{")), "cannot be understood"),
+        (Box::new(|path| fs::write(path.join("boot.json"), "{").unwrap()), "boot.json is corrupt"),
         (Box::new(|path| fs::remove_file(path.join("boot.json")).unwrap()), "it is missing"),
         (
             Box::new(|path| {
@@ -108,7 +109,30 @@ fn a_crash_between_counter_and_identity_leaves_a_new_directory() {
 fn a_crash_while_saving_leaves_the_old_document() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = open(temporary.path()).unwrap();
-    directory.save("map", b"old").unwrap();
+    directory.save("map", br#"{"text": "old"}"#).unwrap();
     fs::write(temporary.path().join("documents/map.new"), b"half of the n").unwrap();
-    assert_eq!(directory.load("map").unwrap().unwrap(), b"old");
+    assert_eq!(directory.load("map").unwrap().unwrap(), br#"{"text": "old"}"#);
+}
+
+#[test]
+fn every_flipped_bit_is_detected() {
+    let temporary = tempfile::tempdir().unwrap();
+    open(temporary.path()).unwrap().save("map", br#"{"version": 1}"#).unwrap();
+    for name in ["identity.json", "boot.json", "documents/map"] {
+        let path = temporary.path().join(name);
+        let intact = fs::read(&path).unwrap();
+        serde_json::from_slice::<serde_json::Value>(&intact).unwrap();
+        for bit in 0..intact.len() * 8 {
+            let mut flipped = intact.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, flipped).unwrap();
+            assert!(
+                matches!(document::load(&path), Err(DirectoryError::Checksum { .. })),
+                "{name}, bit {bit}"
+            );
+        }
+        let error = open(temporary.path()).and_then(|directory| directory.load("map")).unwrap_err();
+        assert!(error.to_string().contains(&format!("{name} is corrupt")), "{error}");
+        fs::write(&path, intact).unwrap();
+    }
 }

@@ -159,8 +159,9 @@ async fn data_of_a_later_version_is_refused_in_one_line() {
     let mut dev = Dev::start("none").await;
     dev.stop().await;
     let identity = dev.data().join("mci/mci-store-2/identity.json");
-    let text = fs::read_to_string(&identity).expect("a node has an identity");
-    fs::write(&identity, text.replace("\"format\": 1", "\"format\": 999")).expect("it can be written");
+    let checksum = trunkline_types::checksum(br#"{"format": 999}"#);
+    fs::write(&identity, format!(r#"{{"checksum": "{checksum:016x}","format": 999}}"#))
+        .expect("it can be written");
     let (code, lines) = refusal(&dev.args());
     assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
     assert!(lines[0].contains("999"), "{lines:?}");
