@@ -96,8 +96,9 @@ impl Machine {
 
     /// What cannot be restored ends the process: going on without it would be another state machine.
     fn unusable(&self, why: String) -> io::Error {
-        tracing::error!(%why, "a snapshot cannot be restored; the process ends");
-        self.surroundings.process.fail(&format!("a snapshot cannot be restored: {why}"));
+        self.surroundings.process.refuse(&format!(
+            "a snapshot cannot be restored: {why}. Start the version that wrote it, or replace this node"
+        ));
         io::Error::other(why)
     }
 }
@@ -137,7 +138,14 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: StoredSnapshot) -> io::Result<()> {
-        let bytes = self.snapshots.read(&snapshot).await.map_err(|error| self.unusable(error.to_string()))?;
+        let bytes = self.snapshots.read(&snapshot).await.map_err(|error| match error {
+            StorageError::Corrupt(why) => self.unusable(why),
+            // An I/O error may be gone after a restart.
+            other => {
+                self.surroundings.process.fail(&format!("a snapshot cannot be read: {other}"));
+                io::Error::other(other)
+            }
+        })?;
         let index = meta.last_log_id.map_or(0, |last| last.index());
         if let Err(why) = self.machine().restore(index, &bytes) {
             return Err(self.unusable(why));

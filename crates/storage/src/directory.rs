@@ -4,12 +4,15 @@
 //! lock            held while the directory is in use
 //! identity.json   who: written once, when the directory is created
 //! boot.json       which start this is: on disk before it is used
+//! sequence.json   how much the database has written at least
+//! corrupt.json    present once the database has been found corrupt
 //! documents/NAME  small documents, replaced as a whole (the cluster map)
 //! store/          the database of the node's role
 //! ```
 
 mod document;
 mod identity;
+mod sequence;
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -18,7 +21,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 use trunkline_types::{Boot, NodeId, Role};
 
+pub(crate) use self::sequence::SequenceFile;
 use crate::error::REMEDY;
+
+const CORRUPT_MARKER: &str = "corrupt.json";
 
 /// Each is one line for the person who started the process.
 #[derive(Debug, Error)]
@@ -34,6 +40,9 @@ pub enum DirectoryError {
     Unreadable { path: PathBuf, why: String },
     #[error("{} is corrupt: its checksum does not match. {REMEDY}", path.display())]
     Checksum { path: PathBuf },
+    /// An earlier start found the database corrupt. `path` is the marker file, which contains the error.
+    #[error("the database is corrupt, as recorded in {}. {REMEDY}", path.display())]
+    MarkedCorrupt { path: PathBuf },
     #[error("{}: {source}", path.display())]
     Disk { path: PathBuf, source: std::io::Error },
 }
@@ -69,6 +78,10 @@ impl Directory {
         let path = path.as_ref().to_owned();
         create_durably(&path.join(document::FOLDER)).map_err(DirectoryError::disk(&path))?;
         let lock = lock(&path)?;
+        let marker = path.join(CORRUPT_MARKER);
+        if marker.exists() {
+            return Err(DirectoryError::MarkedCorrupt { path: marker });
+        }
         let node = identity::open(&path, role)?;
         let boot = identity::next_boot(&path)?;
         Ok(Self(Arc::new(Inner { path, node, boot, saving: Mutex::default(), _lock: lock })))
@@ -127,6 +140,14 @@ impl Directory {
             let path = document::path(&self.0.path, name);
             Err(DirectoryError::Disk { path, source: std::io::Error::other(ended.to_string()) })
         })
+    }
+}
+
+/// Makes every later [`Directory::open`] of `directory` fail with [`DirectoryError::MarkedCorrupt`].
+pub(crate) fn mark_corrupt(directory: &Path, why: &str) {
+    let content = serde_json::json!({ "error": why }).to_string();
+    if let Err(error) = document::save(&directory.join(CORRUPT_MARKER), content.as_bytes()) {
+        tracing::warn!(%error, "cannot record that the database is corrupt");
     }
 }
 

@@ -18,8 +18,11 @@ pub enum OpenError {
     #[error("the store {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
     FromTheFuture { path: PathBuf, found: u32, known: u32 },
     /// What is on disk was changed or lost by someone else than us. Never repaired in silence.
-    #[error("the store {} is corrupt: {why}", path.display())]
+    #[error("the store {} is corrupt: {why}. {REMEDY}", path.display())]
     Corrupt { path: PathBuf, why: String },
+    /// The database was deleted, truncated or replaced by an older copy. The numbers are RocksDB sequence numbers.
+    #[error("the store {} has lost acknowledged writes: it ends at write {found}, but had reached {expected}. {REMEDY}", path.display())]
+    LostWrites { path: PathBuf, found: u64, expected: u64 },
     #[error("the store {} cannot be opened: {why}", path.display())]
     Disk { path: PathBuf, why: String },
 }
@@ -32,6 +35,8 @@ impl OpenError {
             ErrorKind::IOError if why.contains("/LOCK:") && !why.contains("While open") => {
                 Self::InUse { path }
             }
+            // A file that the database refers to is missing.
+            ErrorKind::IOError if why.contains("No such file") => Self::Corrupt { path, why },
             _ => Self::Disk { path, why },
         }
     }

@@ -2,6 +2,7 @@
 
 mod chunks;
 mod intake;
+mod integrity;
 mod metrics;
 mod open;
 mod quota;
@@ -28,10 +29,12 @@ use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
 use self::chunks::Chunks;
 use self::intake::Refused;
+use self::integrity::Integrity;
 pub use self::metrics::Reads;
 use self::reader::{Direction, Miss, Range};
 use self::room::Room;
 use self::shared::{Shared, closed, overrun};
+use crate::directory::Directory;
 use crate::error::OpenError;
 use crate::forecast::History;
 use crate::memory::SharedMemory;
@@ -78,17 +81,39 @@ impl RocksStorage {
         memory: &SharedMemory,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        let mut names: Vec<_> = spaces.iter().map(|space| space.name).chain([open::OWN_SPACE]).collect();
-        names.sort_unstable();
-        assert!(
-            names.windows(2).all(|pair| pair[0] != pair[1]),
-            "each space has a name of its own: {names:?}"
-        );
+        Self::start(path, open::open(path, spaces, options, memory)?, None, spaces, options, process)
+    }
 
-        let database = open::open(path, spaces, options, memory)?;
+    /// Opens or creates the store of a node, like [`RocksStorage::open`], with two additions:
+    ///
+    /// - A database that was deleted, truncated or replaced by an older copy fails with [`OpenError::LostWrites`].
+    /// - Corruption stops the process ([`Process::refuse`]) and marks the directory. The exception is a read from a
+    ///   space of payloads, because the caller repairs those from another replica.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn open_in(
+        directory: &Directory,
+        spaces: &[Space],
+        options: &Options,
+        memory: &SharedMemory,
+        process: Process,
+    ) -> Result<Arc<Self>, OpenError> {
+        let (integrity, database) = Integrity::open(directory, spaces, options, memory)?;
+        Self::start(&directory.store(), database, Some(integrity), spaces, options, process)
+    }
+
+    fn start(
+        path: &Path,
+        database: (DB, rocksdb::Options),
+        integrity: Option<Integrity>,
+        spaces: &[Space],
+        options: &Options,
+        process: Process,
+    ) -> Result<Arc<Self>, OpenError> {
         let room = Room::new(path, options.disk_reserve);
         let chunks = Chunks::new(path, STORAGE_QUEUE_BYTES_MAX);
-        let shared = Arc::new(Shared::new(database, spaces, chunks, room, options, process));
+        let shared = Arc::new(Shared::new(database, integrity, spaces, chunks, room, options, process));
         let failed =
             |error: std::io::Error| OpenError::Disk { path: path.to_owned(), why: error.to_string() };
         let chunks = chunks::start(shared.clone()).map_err(failed)?;
@@ -144,6 +169,7 @@ impl RocksStorage {
                 shared.with(rows).map_err(Miss::Failed)?
             })
             .await
+            .inspect_err(|error| shared.read_failed(space, error))
         })
     }
 }
@@ -189,7 +215,9 @@ impl Storage for RocksStorage {
         if space.chunks {
             return Box::pin(async move { reader::chunk(&shared, space, key).await });
         }
-        Box::pin(async move { reader::get(&shared, space, key).await })
+        Box::pin(async move {
+            reader::get(&shared, space, key).await.inspect_err(|error| shared.read_failed(space, error))
+        })
     }
 
     fn scan(
@@ -230,7 +258,11 @@ impl Storage for RocksStorage {
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         self.shared.check(space);
         let shared = self.shared.clone();
-        Box::pin(async move { reader::replay(&shared, space, parts, limit).await })
+        Box::pin(async move {
+            reader::replay(&shared, space, parts, limit)
+                .await
+                .inspect_err(|error| shared.read_failed(space, error))
+        })
     }
 
     fn has_room(&self) -> bool {

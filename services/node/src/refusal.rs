@@ -26,6 +26,8 @@ pub(crate) enum Kind {
     Permanent,
     /// The same start can succeed later, for example when the disk has space or the port is free.
     Transient,
+    /// An earlier start has already exited because the database is corrupt.
+    MarkedCorrupt,
 }
 
 impl Refusal {
@@ -54,6 +56,9 @@ impl Error for Refusal {}
 
 /// Classifies a start-up error by its chain of causes.
 fn classify(error: &(dyn Error + 'static)) -> Kind {
+    if matches!(error.downcast_ref(), Some(DirectoryError::MarkedCorrupt { .. })) {
+        return Kind::MarkedCorrupt;
+    }
     let needs_operator = |error: &io::Error| {
         matches!(
             error.kind(),
@@ -103,7 +108,8 @@ mod tests {
         let disk = |kind: ErrorKind| DirectoryError::Disk { path: "data".into(), source: kind.into() };
         let bind = |kind: ErrorKind| BindError { address: "host:1".into(), source: kind.into() };
         let group = |error: StorageError| trunkline_message_id::StartError::Group(GroupId::MAP, error.into());
-        let cases: [(Refusal, Kind); 9] = [
+        let cases: [(Refusal, Kind); 10] = [
+            (DirectoryError::MarkedCorrupt { path: "data".into() }.into(), Kind::MarkedCorrupt),
             (disk(ErrorKind::StorageFull).into(), Kind::Transient),
             (disk(ErrorKind::PermissionDenied).into(), Kind::Permanent),
             (bind(ErrorKind::AddrInUse).into(), Kind::Transient),

@@ -52,7 +52,16 @@ impl Serve {
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Process::start(&config, &self.roles) => process.map_err(exit_error)?,
+            process = Process::start(&config, &self.roles) => process,
+        };
+        let process = match process {
+            // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
+            Err(refusal) if refusal.kind() == Kind::MarkedCorrupt => {
+                tracing::error!(%refusal, "not serving; waiting to be stopped");
+                signals.stop().await;
+                return Ok(());
+            }
+            other => other.map_err(exit_error)?,
         };
         let outcome = tokio::select! {
             biased;

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use trunkline_types::{Boot, NodeId, Role};
 
-use super::{DirectoryError, document};
+use super::{DirectoryError, SequenceFile, document};
 
 const IDENTITY: &str = "identity.json";
 const BOOT: &str = "boot.json";
@@ -62,6 +62,7 @@ fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, Directory
     }
     // The counter first: an identity without one is a directory from which something was taken.
     save(&directory.join(BOOT), &Boot::default())?;
+    SequenceFile::create(directory, 0)?;
     let node = NodeId(rand::rng().next_u64().max(1));
     save(path, &Identity { format: FORMAT, node, role: role.as_str().to_owned(), created_ms: now_ms() })?;
     Ok(node)

@@ -231,7 +231,7 @@ fn run(shared: &Shared, space: Space) {
 fn write(shared: &Shared, mut batches: Vec<Batch>, is_marked: &mut bool) -> Result<(), String> {
     if !std::mem::replace(is_marked, true) {
         let marked = shared.with(open::mark_chunks).map_err(|error| error.to_string())?;
-        marked.map_err(|error| format!("the store cannot be written: {error}"))?;
+        marked.map_err(|error| shared.write_failed(&error))?;
     }
     let bytes: usize = batches.iter().map(size).sum();
     shared.chunks.write(&mut batches).map_err(|error| format!("a chunk cannot be written: {error}"))?;

@@ -25,6 +25,9 @@ pub(super) fn open(
     options: &Options,
     memory: &SharedMemory,
 ) -> Result<(DB, rocksdb::Options), OpenError> {
+    let mut names: Vec<_> = spaces.iter().map(|space| space.name).chain([OWN_SPACE]).collect();
+    names.sort_unstable();
+    assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "each space has a name of its own: {names:?}");
     create_durably(path)
         .map_err(|error| OpenError::Disk { path: path.to_owned(), why: error.to_string() })?;
     let of_database = tuning::of_database(options, memory);

@@ -9,6 +9,7 @@ use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
 use super::chunks::{self, Chunks};
 use super::intake::{Answer, Intake, Job, Refused};
+use super::integrity::Integrity;
 use super::metrics::Metrics;
 use super::quota::Quota;
 use super::room::Room;
@@ -35,6 +36,8 @@ pub(super) struct Shared {
     pub(super) quota: Quota,
     /// Of the database, for its counters.
     pub(super) tuning: rocksdb::Options,
+    /// `None` for a database outside a node's data directory.
+    pub(super) integrity: Option<Integrity>,
     failed: OnceLock<String>,
     process: Process,
 }
@@ -42,6 +45,7 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(
         (database, tuning): (DB, rocksdb::Options),
+        integrity: Option<Integrity>,
         spaces: &[Space],
         chunks: Chunks,
         room: Room,
@@ -60,6 +64,7 @@ impl Shared {
             replays: permits(options.parallel_replays),
             quota: Quota::new(options.replayed_per_second),
             tuning,
+            integrity,
             failed: OnceLock::new(),
             process,
         }
@@ -119,6 +124,22 @@ impl Shared {
             // Who no longer waits need not know.
             let _ = job.done.send(Err(self.why_not()));
         }
+    }
+
+    /// Stops the node if a read found corruption that the caller cannot repair. Only payloads can be repaired.
+    pub(super) fn read_failed(&self, space: Space, error: &StorageError) {
+        if let (StorageError::Corrupt(why), Some(integrity), false) = (error, &self.integrity, space.blobs) {
+            integrity.report_corruption(why, &self.process);
+        }
+    }
+
+    /// Returns the message for a failed write, and stops the node if the cause is corruption. RocksDB rejects all
+    /// writes after a compaction has read a corrupt table file.
+    pub(super) fn write_failed(&self, error: &rocksdb::Error) -> String {
+        if let (rocksdb::ErrorKind::Corruption, Some(integrity)) = (error.kind(), &self.integrity) {
+            integrity.report_corruption(error.as_ref(), &self.process);
+        }
+        format!("the store cannot be written: {error}")
     }
 
     /// Why calls are refused.

@@ -64,7 +64,10 @@ fn commit(shared: &Shared, jobs: &[Job]) -> Result<(), String> {
     let began = Instant::now();
     let bytes: usize = jobs.iter().map(|job| job.bytes).sum();
     let written = shared.with(|database| write(database, jobs, bytes)).map_err(|error| error.to_string())?;
-    written.map_err(|error| format!("the store cannot be written: {error}"))?;
+    written.map_err(|error| shared.write_failed(&error))?;
+    if let Some(integrity) = &shared.integrity {
+        shared.with(|database| integrity.synced(database)).map_err(|error| error.to_string())?;
+    }
     shared.metrics.commit.observe(began.elapsed().as_secs_f64());
     shared.metrics.group.observe(count(jobs.len()));
     shared.metrics.batches.inc_by(u64::try_from(jobs.len()).unwrap_or(u64::MAX));

@@ -22,8 +22,7 @@ pub(super) async fn open(
     let (role, options, memory) = (plan.role, surroundings.options.clone(), surroundings.memory.clone());
     in_background(move || {
         let directory = Directory::open(path, role)?;
-        let store =
-            RocksStorage::open(&directory.store(), &spaces(role), &options.storage, &memory, process)?;
+        let store = RocksStorage::open_in(&directory, &spaces(role), &options.storage, &memory, process)?;
         Ok(Some((directory, store)))
     })
     .await

@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod contract;
 #[cfg(test)]
+mod integrity;
 mod memory;
 #[cfg(test)]
 mod reads;

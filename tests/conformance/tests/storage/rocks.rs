@@ -18,7 +18,7 @@ use crate::contract::{self, INDEX, PAYLOADS, SPACES, get, put};
 /// Remembers why it was to end, and closes the store, instead of ending.
 #[derive(Clone, Default)]
 pub(crate) struct Listener {
-    failures: Arc<Mutex<Vec<String>>>,
+    pub(crate) failures: Arc<Mutex<Vec<String>>>,
     store: Arc<OnceLock<Weak<RocksStorage>>>,
 }
 
@@ -70,7 +70,7 @@ fn crash(path: &Path) -> TempDir {
     copy
 }
 
-fn file_with(path: &Path, extension: &str) -> PathBuf {
+pub(crate) fn file_with(path: &Path, extension: &str) -> PathBuf {
     let mut files: Vec<_> = fs::read_dir(path)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -81,7 +81,7 @@ fn file_with(path: &Path, extension: &str) -> PathBuf {
     files.pop().unwrap_or_else(|| panic!("no file with the extension {extension}"))
 }
 
-fn flip(path: &Path, at: impl Fn(usize) -> usize) {
+pub(crate) fn flip(path: &Path, at: impl Fn(usize) -> usize) {
     let mut bytes = fs::read(path).unwrap();
     let at = at(bytes.len());
     bytes[at] ^= 0x10;

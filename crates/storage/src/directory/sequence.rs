@@ -1,0 +1,62 @@
+//! `sequence.json`: a lower bound of the database's last fsynced sequence number, kept outside the database.
+//!
+//! RocksDB cannot tell a truncated write-ahead log from a write that a crash interrupted, nor a deleted database from a
+//! new one. This file can. It is overwritten after each fsync of the database but is not fsynced itself, so a power cut
+//! can only make it too low, which never rejects an intact database.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use serde::Deserialize;
+
+use super::{DirectoryError, document};
+
+const FILE: &str = "sequence.json";
+
+#[derive(Deserialize)]
+struct Content {
+    sequence: u64,
+}
+
+/// The length is constant, so that an update overwrites part of one disk sector.
+fn encode(sequence: u64) -> String {
+    format!("{{\"sequence\": {sequence:20}}}\n")
+}
+
+/// The open file.
+#[derive(Debug)]
+pub(crate) struct SequenceFile(File);
+
+impl SequenceFile {
+    /// Returns the recorded sequence number, which is 0 until the database has been created.
+    ///
+    /// A missing or corrupt file yields 1: the database must exist, but its content is accepted.
+    pub(crate) fn read(directory: &Path) -> Result<u64, DirectoryError> {
+        let path = directory.join(FILE);
+        let bytes = match document::load(&path) {
+            Err(DirectoryError::Checksum { .. }) => None,
+            other => other?,
+        };
+        let content = bytes.and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
+        if content.is_none() {
+            tracing::warn!(path = %path.display(), "missing or corrupt; skipping the check for lost writes");
+        }
+        Ok(content.map_or(1, |content| content.sequence))
+    }
+
+    /// Replaces the file durably and opens it for updates.
+    pub(crate) fn create(directory: &Path, sequence: u64) -> Result<Self, DirectoryError> {
+        let path = directory.join(FILE);
+        document::save(&path, encode(sequence).as_bytes())?;
+        File::options().write(true).open(&path).map(Self).map_err(DirectoryError::disk(&path))
+    }
+
+    /// Records a sequence number that the database has fsynced.
+    pub(crate) fn update(&self, sequence: u64) {
+        // After a failure the previous value remains, which is still a lower bound.
+        if let Err(error) = self.0.write_all_at(&document::seal(encode(sequence).as_bytes()), 0) {
+            tracing::debug!(%error, "cannot update {FILE}");
+        }
+    }
+}
