@@ -2,7 +2,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use trunkline_ports::Space;
-use trunkline_types::GroupId;
+use trunkline_types::{Boot, GroupId, NodeId};
 
 /// Entries of all groups: (group, index) → entry.
 pub(crate) const LOG: Space = Space::new("raft-log");
@@ -28,6 +28,24 @@ pub(crate) const FORMAT: u32 = 1;
 
 pub(crate) fn format() -> Bytes {
     Bytes::from_static(&[0xff; 5])
+}
+
+/// Key in [`STATE`] that is present once this voter is known to have lost state. The value is the error message.
+pub(crate) const ROLLED_BACK: Bytes = Bytes::from_static(&[0xfc]);
+
+/// Key in [`STATE`] of the latest `RaftProgress` of a peer.
+pub(crate) fn peer_progress(peer: NodeId) -> Bytes {
+    [&[0xfd][..], &peer.0.to_be_bytes()].concat().into()
+}
+
+/// Reverses [`peer_progress`].
+pub(crate) fn peer_of(key: &[u8]) -> Option<NodeId> {
+    Some(NodeId(u64::from_be_bytes(key.get(1..)?.try_into().ok()?)))
+}
+
+/// Key in [`STATE`] of the number of log writes in one boot of this voter (`u64`, big-endian).
+pub(crate) fn own_progress(boot: Boot) -> Bytes {
+    [&[0xfe][..], &boot.counter.to_be_bytes(), &boot.random.to_be_bytes()].concat().into()
 }
 
 pub(crate) fn state(group: GroupId, what: State) -> Bytes {

@@ -11,6 +11,7 @@
 //!   the map puts in their places; its leader's return to where it belongs; its way to another voter on drain. Services do
 //!   none of this.
 //! - `raft`: the only place that names openraft. `convert`, `entry`, `keys`: what is sent and stored.
+//! - `rollback`: keeps a voter that has lost state from voting.
 //! - `timing`: all times, from the map's worst round trip.
 
 mod backoff;
@@ -28,6 +29,7 @@ mod node;
 mod options;
 mod peers;
 mod raft;
+mod rollback;
 mod serve;
 mod snapshot;
 #[cfg(test)]

@@ -6,6 +6,7 @@
 mod connection;
 mod pending;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
@@ -15,6 +16,8 @@ use trunkline_ports::process::TaskGuard;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::internal::RaftFrame;
 use trunkline_wire::internal::raft_frame::Body;
+
+use crate::rollback::RollbackGuard;
 
 /// Requests that wait for the connection before others are refused.
 const QUEUE_MAX: usize = 4_096;
@@ -63,10 +66,10 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn start(host: &Host, peer: NodeId) -> Self {
+    pub(crate) fn start(host: &Host, peer: NodeId, guard: Arc<RollbackGuard>) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
         let (up, is_up) = watch::channel(false);
-        let task = host.process.spawn("raft-link", connection::run(host.clone(), peer, queue, up));
+        let task = host.process.spawn("raft-link", connection::run(host.clone(), peer, guard, queue, up));
         Self { peer, requests, is_up, _task: task.abort_on_drop() }
     }
 

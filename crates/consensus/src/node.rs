@@ -21,6 +21,7 @@ use crate::member::{Balance, Handle, Member, Shared};
 use crate::members::Members;
 use crate::options::Options;
 use crate::peers::Peers;
+use crate::rollback::RollbackGuard;
 use crate::serve;
 use crate::writer::Writer;
 
@@ -36,6 +37,7 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Node {
     shared: SharedNode,
     members: Arc<Members>,
+    guard: Arc<RollbackGuard>,
 }
 
 #[derive(Clone)]
@@ -52,7 +54,7 @@ impl std::fmt::Debug for SharedNode {
 ///
 /// # Errors
 /// [`ConsensusError::Storage`] where the log cannot be read; [`ConsensusError::Failed`] where it was written by a later
-/// version, or an option makes no sense.
+/// version, an option makes no sense, or a peer has shown that this voter has lost state.
 pub async fn open(
     host: Host,
     storage: Arc<dyn Storage>,
@@ -62,17 +64,20 @@ pub async fn open(
     options.validate().map_err(ConsensusError::Failed)?;
     check_format(storage.as_ref()).await?;
     let token = CancellationToken::new();
+    let writer = Writer::start(storage.clone(), &host.process, host.identity.boot);
+    let guard = Arc::new(RollbackGuard::open(host.clone(), storage.clone(), writer.clone()).await?);
     let shared = Shared {
-        writer: Writer::start(storage.clone(), &host.process),
-        peers: Arc::new(Peers::new(host.clone())),
+        writer,
+        peers: Arc::new(Peers::new(host.clone(), guard.clone())),
         options: Arc::new(options),
         stopped: token.clone(),
         storage,
         host: host.clone(),
     };
     let members = Arc::new(Members::default());
-    let router = serve::router(&host, &members);
-    let node = Node { shared: SharedNode(Arc::new(shared)), members };
+    let router = serve::router(&host, &members, &guard);
+    let node = Node { shared: SharedNode(Arc::new(shared)), members, guard: guard.clone() };
+    host.process.spawn("raft-progress", async move { guard.keep_saving().await });
     host.process.spawn("raft-balance", node.clone().balance());
     host.process.spawn("raft-membership", node.clone().follow_map());
     host.process.spawn("raft-stop", node.clone().stop(stopped));
@@ -100,6 +105,15 @@ async fn check_format(storage: &dyn Storage) -> Result<(), ConsensusError> {
 }
 
 impl Node {
+    /// Keeps this voter out of Raft until every other voter has confirmed that its state is current.
+    ///
+    /// Call it if the data directory is a copy, before starting a group or serving the router. The returned future must
+    /// be polled, and resolves when the quarantine ends. If a peer has seen a later state, the process stops instead.
+    pub fn quarantine(&self) -> impl Future<Output = ()> + Send + use<> {
+        let peers = self.shared.0.peers.clone();
+        self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
+    }
+
     /// What each group has done since its start here.
     pub fn figures(&self) -> BTreeMap<GroupId, Figures> {
         self.members.all().into_iter().map(|member| (member.id(), member.figures())).collect()

@@ -8,10 +8,12 @@ use trunkline_ports::Host;
 use trunkline_types::{ClusterMap, NodeId};
 
 use crate::link::Link;
+use crate::rollback::RollbackGuard;
 
 /// One link per peer, shared by all groups.
 pub(crate) struct Peers {
     host: Host,
+    guard: Arc<RollbackGuard>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
@@ -22,13 +24,16 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(host: Host) -> Self {
-        Self { host, links: Mutex::new(BTreeMap::new()) }
+    pub(crate) fn new(host: Host, guard: Arc<RollbackGuard>) -> Self {
+        Self { host, guard, links: Mutex::new(BTreeMap::new()) }
     }
 
     pub(crate) fn link(&self, peer: NodeId) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        links.entry(peer).or_insert_with(|| Arc::new(Link::start(&self.host, peer))).clone()
+        links
+            .entry(peer)
+            .or_insert_with(|| Arc::new(Link::start(&self.host, peer, self.guard.clone())))
+            .clone()
     }
 
     /// Whether a peer was heard lately. Begins to listen to one that was not needed before.

@@ -12,14 +12,22 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{Envelope, RaftKnowsRequest, RaftKnowsResponse, raft_service};
 
 use crate::members::Members;
+use crate::rollback::RollbackGuard;
 
-pub(crate) fn router(host: &Host, members: &Arc<Members>) -> Router {
+pub(crate) fn router(host: &Host, members: &Arc<Members>, guard: &Arc<RollbackGuard>) -> Router {
+    let guard = guard.clone();
     let (exchange_host, exchange_members) = (host.clone(), members.clone());
     let (install_host, install_members) = (host.clone(), members.clone());
     let (knows_host, knows_members) = (host.clone(), members.clone());
     Router::new()
         .streaming(raft_service::EXCHANGE, move |_, requests, responses| {
-            exchange::serve(exchange_host.clone(), exchange_members.clone(), requests, responses)
+            exchange::serve(
+                exchange_host.clone(),
+                exchange_members.clone(),
+                guard.clone(),
+                requests,
+                responses,
+            )
         })
         .streaming(raft_service::INSTALL_SNAPSHOT, move |_, chunks, responses| {
             install::serve(install_host.clone(), install_members.clone(), chunks, responses)

@@ -60,7 +60,7 @@ async fn machine(storage: &MemoryStorage, process: &Process) -> (Machine, Snapsh
 
 async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) -> Log {
     let storage = Arc::new(storage.clone());
-    let writer = Writer::start(storage.clone(), process);
+    let writer = Writer::start(storage.clone(), process, trunkline_types::Boot::default());
     Log::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
 }
 

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use trunkline_ports::storage::Change;
 use trunkline_ports::{Batch, Process, Storage, StorageError};
+use trunkline_types::Boot;
 
 use crate::keys;
 
@@ -31,16 +33,24 @@ pub(crate) struct Writer {
     writes: mpsc::Sender<Write>,
     /// Rows that need no fsync of their own: they go with the next batch, the newest of each key.
     lazy: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
+    /// Number of batches that this boot has fsynced.
+    synced: Arc<AtomicU64>,
 }
 
 impl Writer {
     /// Starts the writer. A write that fails ends the process: what is on disk then is unknown, and is not guessed.
-    pub(crate) fn start(storage: Arc<dyn Storage>, process: &Process) -> Self {
+    pub(crate) fn start(storage: Arc<dyn Storage>, process: &Process, boot: Boot) -> Self {
         let (writes, queue) = mpsc::channel(QUEUE_MAX);
         let lazy = Arc::new(Mutex::new(BTreeMap::new()));
-        let task = run(storage, process.clone(), queue, lazy.clone());
+        let synced = Arc::new(AtomicU64::new(0));
+        let task = run(storage, process.clone(), queue, lazy.clone(), boot, synced.clone());
         process.spawn("raft-writer", task);
-        Self { writes, lazy }
+        Self { writes, lazy, synced }
+    }
+
+    /// Returns the number of batches that this boot has fsynced. Each batch stores its own number.
+    pub(crate) fn writes(&self) -> u64 {
+        self.synced.load(Ordering::Acquire)
     }
 
     /// Queues a write; resolves once it has its place. `done` is called when it is on disk.
@@ -88,12 +98,19 @@ async fn run(
     process: Process,
     mut queue: mpsc::Receiver<Write>,
     lazy: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
+    boot: Boot,
+    synced: Arc<AtomicU64>,
 ) {
     let _alarm = Alarm(process.clone());
     while let Some(first) = queue.recv().await {
-        let (batch, done) = gather(first, &mut queue, &lazy);
+        let (mut batch, done) = gather(first, &mut queue, &lazy);
+        let number = synced.load(Ordering::Relaxed) + 1;
+        batch.put(keys::STATE, keys::own_progress(boot), number.to_be_bytes().to_vec());
         match storage.write(batch).await {
-            Ok(()) => done.into_iter().for_each(|done| done()),
+            Ok(()) => {
+                synced.store(number, Ordering::Release);
+                done.into_iter().for_each(|done| done());
+            }
             Err(error) => return fail(&process, &error),
         }
     }

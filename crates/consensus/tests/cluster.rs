@@ -8,6 +8,8 @@ mod nodes;
 mod proposals;
 #[path = "cluster/replace.rs"]
 mod replace;
+#[path = "cluster/rollback.rs"]
+mod rollback;
 
 use std::time::Duration;
 

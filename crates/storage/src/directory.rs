@@ -5,12 +5,14 @@
 //! identity.json   who: written once, when the directory is created
 //! boot.json       which start this is: on disk before it is used
 //! sequence.json   how much the database has written at least
+//! fingerprint.json  shows whether the directory is a copy
 //! corrupt.json    present once the database has been found corrupt
 //! documents/NAME  small documents, replaced as a whole (the cluster map)
 //! store/          the database of the node's role
 //! ```
 
 mod document;
+mod fingerprint;
 mod identity;
 mod sequence;
 
@@ -63,6 +65,7 @@ struct Inner {
     path: PathBuf,
     node: NodeId,
     boot: Boot,
+    is_copy: bool,
     /// One document is replaced at a time.
     saving: Mutex<()>,
     _lock: File,
@@ -84,7 +87,12 @@ impl Directory {
         }
         let node = identity::open(&path, role)?;
         let boot = identity::next_boot(&path)?;
-        Ok(Self(Arc::new(Inner { path, node, boot, saving: Mutex::default(), _lock: lock })))
+        // Stores have their own check, which does not depend on the fingerprint.
+        let is_copy = role != Role::MessageStore && fingerprint::is_copy(&path)?;
+        if !is_copy {
+            fingerprint::renew(&path)?;
+        }
+        Ok(Self(Arc::new(Inner { path, node, boot, is_copy, saving: Mutex::default(), _lock: lock })))
     }
 
     pub fn node(&self) -> NodeId {
@@ -94,6 +102,20 @@ impl Directory {
     /// This start of the node.
     pub fn boot(&self) -> Boot {
         self.0.boot
+    }
+
+    /// Returns whether this is a voter's directory that was restored or moved from another file system. It stays so at
+    /// every start until [`Directory::accept_copy`] is called.
+    pub fn is_copy(&self) -> bool {
+        self.0.is_copy
+    }
+
+    /// Makes later starts treat this directory as the original. Blocks for two fsyncs.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn accept_copy(&self) -> Result<(), DirectoryError> {
+        fingerprint::renew(&self.0.path)
     }
 
     pub fn path(&self) -> &Path {

@@ -1,20 +1,22 @@
 //! Keeps one peer connected: dial, say hello, exchange until it breaks, wait, again.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
-use trunkline_types::NodeId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::{Boot, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::Pending;
 use super::{APART, IDLE_INTERVAL, IDLE_SILENCE_MAX, NoAnswer, Request, can_wait};
 use crate::backoff::backoff;
+use crate::rollback::RollbackGuard;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -25,16 +27,18 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 pub(super) async fn run(
     host: Host,
     peer: NodeId,
+    guard: Arc<RollbackGuard>,
     mut queue: mpsc::Receiver<Request>,
     is_up: watch::Sender<bool>,
 ) {
     let mut attempts = 0_u32;
     while !queue.is_closed() {
         let pending = Pending::default();
-        match tokio::time::timeout(CONNECT_TIMEOUT, dial(&host, peer)).await {
-            Ok(Ok((sender, receiver))) => {
+        match tokio::time::timeout(CONNECT_TIMEOUT, dial(&host, peer, &guard)).await {
+            Ok(Ok((sender, receiver, boot))) => {
                 is_up.send_replace(true);
-                let ended = exchange(&sender, receiver, &mut queue, &pending).await;
+                let record = |writes| guard.record(peer, boot, writes);
+                let ended = exchange(&sender, receiver, &mut queue, &pending, record).await;
                 is_up.send_replace(false);
                 attempts = 0;
                 tracing::debug!(%peer, ended, "a Raft connection has ended");
@@ -54,19 +58,24 @@ pub(super) async fn run(
 
 /// **Invariant** (I2): whoever answers is the peer. A node that has replaced it may have its address and an empty disk; what
 /// it says would count as the word of the one that is gone.
-async fn dial(host: &Host, peer: NodeId) -> Result<(Sender<RaftFrames>, Receiver<RaftFrames>), Status> {
+async fn dial(
+    host: &Host,
+    peer: NodeId,
+    guard: &RollbackGuard,
+) -> Result<(Sender<RaftFrames>, Receiver<RaftFrames>, Boot), Status> {
     let address = host.map().member(peer).map(|node| node.address.clone());
     let address = address.ok_or_else(|| Status::unavailable("the map does not know the peer"))?;
     let to = Peer::new(address, Class::Consensus);
     let (sender, mut receiver) =
         host.network.open(&to, raft_service::EXCHANGE, CallOptions::default()).await?;
-    let hello = RaftFrames { hello: Some(host.envelope()), frames: Vec::new() };
+    let hello = guard.hello(peer);
     sender.send(&hello).await.map_err(|_| Status::unavailable("the stream is closed"))?;
-    let answer = receiver.next().await?.and_then(|message| message.hello);
-    if answer.is_none_or(|hello| hello.node != peer.0) {
+    let answer = receiver.next().await?.unwrap_or_default();
+    let Some(envelope) = answer.hello.filter(|hello| hello.node == peer.0) else {
         return Err(Status::unavailable("another node answers at its address"));
-    }
-    Ok((sender, receiver))
+    };
+    guard.check_response(peer, envelope.boot(), &answer).await?;
+    Ok((sender, receiver, envelope.boot()))
 }
 
 /// Waits, and answers at once what cannot be sent meanwhile.
@@ -82,20 +91,26 @@ async fn exchange(
     receiver: Receiver<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
     pending: &Pending,
+    record_writes: impl Fn(u64),
 ) -> &'static str {
     tokio::select! {
         biased;
-        ended = read(receiver, pending) => ended,
+        ended = read(receiver, pending, record_writes) => ended,
         ended = write(sender, queue, pending) => ended,
     }
 }
 
-async fn read(mut receiver: Receiver<RaftFrames>, pending: &Pending) -> &'static str {
+async fn read(
+    mut receiver: Receiver<RaftFrames>,
+    pending: &Pending,
+    record_writes: impl Fn(u64),
+) -> &'static str {
     let (mut heard_at, mut look_after) = (Instant::now(), SILENCE_MAX);
     loop {
         match tokio::time::timeout(look_after, receiver.next()).await {
             Ok(Ok(Some(message))) => {
                 (heard_at, look_after) = (Instant::now(), SILENCE_MAX);
+                record_writes(message.writes);
                 message.frames.into_iter().for_each(|frame| pending.answer(frame));
             }
             Ok(Ok(None)) => return "the peer has ended it",

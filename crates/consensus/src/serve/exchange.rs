@@ -14,6 +14,7 @@ use super::answer::{self, Answered};
 use super::check_voter;
 use crate::link::{APART, IDLE_SILENCE_MAX};
 use crate::members::Members;
+use crate::rollback::RollbackGuard;
 
 /// Requests under way; beyond it the peer waits.
 const IN_FLIGHT_MAX: usize = 4_096;
@@ -31,14 +32,16 @@ enum Event {
 pub(super) async fn serve(
     host: Host,
     members: Arc<Members>,
+    guard: Arc<RollbackGuard>,
     mut requests: Receiver<RaftFrames>,
     responses: Responder<RaftFrames>,
 ) -> Result<(), Status> {
     let first = requests.next().await?.unwrap_or_default();
     let peer = check_voter(&host, first.hello.as_ref())?;
     let is_member = || host.map.borrow().member(peer).is_some();
-    let hello = RaftFrames { hello: Some(host.envelope()), frames: Vec::new() };
-    if responses.send(&hello).await.is_err() {
+    guard.check_request(&first).await?;
+    let hello = guard.hello(peer);
+    if responses.send(&hello).await.is_err() || hello.quarantined {
         return Ok(());
     }
     let (mut answers, mut ready) = (Answers::new(), Ready::default());
@@ -62,7 +65,7 @@ pub(super) async fn serve(
             }
         };
         if let Some(message) = message
-            && responses.send(&message).await.is_err()
+            && responses.send(&RaftFrames { writes: guard.writes(), ..message }).await.is_err()
         {
             return Ok(());
         }
@@ -121,6 +124,6 @@ impl Ready {
             self.frames.push(answered.frame);
         }
         (self.due, self.sent_at) = (None, Some(Instant::now()));
-        RaftFrames { hello: None, frames: std::mem::take(&mut self.frames) }
+        RaftFrames { frames: std::mem::take(&mut self.frames), ..RaftFrames::default() }
     }
 }

@@ -68,8 +68,8 @@ async fn a_first_voter_that_has_lost_its_disk_begins_no_second_history() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(!is_led(&empty) && empty.group.voters().is_empty());
     cluster.network.heal_all();
-    let ledger = agree(&[&voters[0], &voters[1], &empty], index).await;
-    assert_eq!(ledger.len(), 1);
+    crate::rollback::assert_refused(&empty).await;
+    assert_eq!(agree(&[&voters[0], &voters[1]], index).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -92,7 +92,9 @@ pub(crate) struct Cluster {
     pub(crate) network: SimulatedNetwork,
     pub(crate) map: ClusterMap,
     pub(crate) random: Random,
-    disks: BTreeMap<NodeId, MemoryStorage>,
+    pub(crate) disks: BTreeMap<NodeId, MemoryStorage>,
+    /// Voters whose next start is on a directory that is known to be a copy.
+    pub(crate) copies: Vec<NodeId>,
     starts: u32,
     options: Options,
 }
@@ -105,7 +107,7 @@ impl Cluster {
         network.follow(&map);
         let disk = || MemoryStorage::new().with_sync_latency(Duration::from_millis(1));
         let disks = map.nodes_of(Role::MessageId).map(|node| (node.id, disk())).collect();
-        Self { network, map, random, disks, starts: 0, options }
+        Self { network, map, random, disks, copies: Vec::new(), starts: 0, options }
     }
 
     pub(crate) fn ids(&self) -> Vec<NodeId> {
@@ -126,6 +128,9 @@ impl Cluster {
         let stopped = async move { drop(told.wait_for(|stop| *stop).await) };
         let opened = trunkline_consensus::open(node.host.clone(), storage, self.options.clone(), stopped);
         let (consensus, router) = opened.await.expect("the log opens");
+        if self.copies.contains(&id) {
+            node.host.process.spawn("quarantine", consensus.quarantine());
+        }
         node.listen(router);
         let ledger = Ledger::default();
         let group = consensus.start(GROUP, Box::new(ledger.clone())).await.expect("the group starts");

@@ -2,7 +2,7 @@
 //!
 //! Each file is a JSON object. Its first member, `checksum`, is the XXH3-64 of the object without that member.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -46,8 +46,16 @@ pub(super) fn load(path: &Path) -> Result<Option<Vec<u8>>, DirectoryError> {
 }
 
 pub(super) fn save(path: &Path, bytes: &[u8]) -> Result<(), DirectoryError> {
+    save_with(path, |_| bytes.to_vec())
+}
+
+/// Like [`save`], for content that depends on the metadata of the new file.
+pub(super) fn save_with(
+    path: &Path,
+    content: impl FnOnce(&Metadata) -> Vec<u8>,
+) -> Result<(), DirectoryError> {
     let beside = path.with_extension("new");
-    write(&beside, &seal(bytes)).map_err(DirectoryError::disk(&beside))?;
+    write(&beside, content).map_err(DirectoryError::disk(&beside))?;
     fs::rename(&beside, path).map_err(DirectoryError::disk(path))?;
     let folder = path.parent().expect("a document stands in a folder");
     sync_folder(folder)
@@ -58,8 +66,9 @@ fn sync_folder(folder: &Path) -> Result<(), DirectoryError> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(DirectoryError::disk(folder))
 }
 
-fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+fn write(path: &Path, content: impl FnOnce(&Metadata) -> Vec<u8>) -> std::io::Result<()> {
     let mut file = File::create(path)?;
-    file.write_all(bytes)?;
+    let bytes = seal(&content(&file.metadata()?));
+    file.write_all(&bytes)?;
     file.sync_all()
 }

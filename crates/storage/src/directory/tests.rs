@@ -136,3 +136,24 @@ fn every_flipped_bit_is_detected() {
         fs::write(&path, intact).unwrap();
     }
 }
+
+#[test]
+fn copies_are_recognized_until_accepted() {
+    let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let open = |path: &Path| Directory::open(path, Role::MessageId).unwrap();
+    let copy_files = |from: &Path, to: &Path| {
+        for name in ["identity.json", "boot.json", "fingerprint.json"] {
+            fs::copy(from.join(name), to.join(name)).unwrap();
+        }
+    };
+    assert!(!open(original.path()).is_copy());
+    copy_files(original.path(), copy.path());
+    assert!(!open(original.path()).is_copy(), "a restart");
+    copy_files(copy.path(), original.path());
+    for directory in [copy.path(), original.path()] {
+        assert!(open(directory).is_copy());
+        assert!(open(directory).is_copy(), "a second start");
+        open(directory).accept_copy().unwrap();
+        assert!(!open(directory).is_copy());
+    }
+}

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use trunkline_consensus::Node as Voter;
 use trunkline_ports::{Host, Router};
 use trunkline_runtime::{Service, Shutdown};
-use trunkline_storage::RocksStorage;
+use trunkline_storage::{Directory, RocksStorage};
 use trunkline_types::{ClusterMap, Role};
 
 use crate::boards::Board;
@@ -30,6 +30,7 @@ pub(super) struct Started {
 pub(super) struct Given<'a> {
     pub(super) host: &'a Host,
     pub(super) storage: Option<Arc<RocksStorage>>,
+    pub(super) directory: Option<Directory>,
     pub(super) options: &'a Options,
     pub(super) shutdown: &'a Shutdown,
     pub(super) registry: &'a mut Registry,
@@ -99,6 +100,20 @@ impl Given<'_> {
         let options = self.options.consensus.clone();
         let (node, raft) =
             trunkline_consensus::open(self.host.clone(), self.storage()?, options, stopped).await?;
+        if let Some(directory) = self.directory.clone().filter(Directory::is_copy) {
+            let (quarantine, name) = (node.quarantine(), self.host.identity.name.clone());
+            self.host.process.spawn("quarantine", async move {
+                quarantine.await;
+                match super::open::in_background(move || directory.accept_copy()).await {
+                    Ok(()) => {
+                        tracing::info!(node = name, "the copied data directory is current; voting again")
+                    }
+                    Err(error) => {
+                        tracing::warn!(node = name, %error, "the next start will check the copy again")
+                    }
+                }
+            });
+        }
         Ok((node, raft))
     }
 }

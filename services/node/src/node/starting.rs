@@ -71,6 +71,7 @@ pub(super) async fn start(
         host: host.clone(),
         known,
         storage: storage.clone(),
+        directory: directory.clone(),
         shutdown: shutdown.clone(),
         surroundings: surroundings.clone(),
         running: running.clone(),
@@ -85,7 +86,6 @@ pub(super) async fn start(
         };
         told.send_replace(stage);
     });
-    let metrics = surroundings.metrics.clone();
     let dropped = process.kill_on_drop();
     Ok(Node {
         host,
@@ -98,7 +98,7 @@ pub(super) async fn start(
         directory,
         running,
         stage,
-        metrics,
+        metrics: surroundings.metrics.clone(),
     })
 }
 
@@ -170,6 +170,7 @@ struct Start {
     host: Host,
     known: Arc<KnownMap>,
     storage: Option<Arc<RocksStorage>>,
+    directory: Option<trunkline_storage::Directory>,
     shutdown: Shutdown,
     surroundings: Surroundings,
     running: Arc<Running>,
@@ -218,6 +219,7 @@ impl Start {
         let given = Given {
             host: &self.host,
             storage: self.storage.clone(),
+            directory: self.directory.clone(),
             options: &self.surroundings.options,
             shutdown: &self.shutdown,
             registry: &mut registry,

@@ -1,0 +1,206 @@
+//! Keeps a voter that has lost state out of Raft.
+//!
+//! Raft is safe only if a voter remembers its votes and the entries that it has acknowledged. A voter that was restored
+//! from an older copy cannot know that it has forgotten some, so its peers remember for it:
+//!
+//! - Each voter counts its log writes per boot, and stores the count with each write.
+//! - Each response carries the count, and the caller stores the latest one.
+//! - A stream starts with each side sending the other's recorded progress. A voter whose disk lacks that progress
+//!   exchanges no frames.
+//!
+//! Only responses are recorded or can stop this node, because they come from an address in the cluster map, while anyone
+//! can open a stream and claim to be a voter.
+//!
+//! The peer that has the evidence may be down. A voter that knows that its directory is a copy is therefore
+//! *quarantined*: it exchanges no frames until every peer has been asked.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use prost::Message as _;
+use tokio::sync::watch;
+use trunkline_ports::{Batch, ConsensusError, Host, ScanLimit, Storage, StorageError};
+use trunkline_types::{Boot, NodeId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{RaftFrames, RaftProgress};
+
+use crate::keys;
+use crate::writer::Writer;
+
+/// Minimum time between two writes of the peers' progress.
+const SAVE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This voter's side of the protocol described in the module documentation.
+pub(crate) struct RollbackGuard {
+    host: Host,
+    storage: Arc<dyn Storage>,
+    writer: Writer,
+    /// The latest known progress of each peer.
+    peers: watch::Sender<BTreeMap<NodeId, RaftProgress>>,
+    /// Peers that have responded in this boot without evidence against this voter.
+    confirmed_by: watch::Sender<BTreeSet<NodeId>>,
+    quarantined: AtomicBool,
+}
+
+impl fmt::Debug for RollbackGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RollbackGuard").field("quarantined", &self.quarantined).finish_non_exhaustive()
+    }
+}
+
+impl RollbackGuard {
+    /// Loads the peers' progress and records this boot.
+    ///
+    /// # Errors
+    /// [`ConsensusError::Failed`] if an earlier boot was found to have lost state, or a storage error.
+    pub(crate) async fn open(
+        host: Host,
+        storage: Arc<dyn Storage>,
+        writer: Writer,
+    ) -> Result<Self, ConsensusError> {
+        if let Some(why) = storage.get(keys::STATE, keys::ROLLED_BACK).await? {
+            return Err(ConsensusError::Failed(String::from_utf8_lossy(&why).into_owned()));
+        }
+        let (from, to) = (keys::peer_progress(NodeId(0)), keys::peer_progress(NodeId(u64::MAX)));
+        let mut peers = BTreeMap::new();
+        for (key, value) in storage.scan(keys::STATE, from, to, ScanLimit::rows(usize::MAX)).await? {
+            let row = keys::peer_of(&key).zip(RaftProgress::decode(value).ok());
+            let (peer, progress) =
+                row.ok_or_else(|| StorageError::Corrupt("a peer's progress".to_owned()))?;
+            peers.insert(peer, progress);
+        }
+        // With this write, a handshake is enough for a peer to recognize any copy from before this boot.
+        writer.write(Batch::new()).await;
+        let (peers, confirmed_by) = (watch::Sender::new(peers), watch::Sender::default());
+        Ok(Self { host, storage, writer, peers, confirmed_by, quarantined: AtomicBool::new(false) })
+    }
+
+    /// Returns the number of log writes that this boot has fsynced.
+    pub(crate) fn writes(&self) -> u64 {
+        self.writer.writes()
+    }
+
+    /// Returns the first message of a stream to or from `peer`.
+    pub(crate) fn hello(&self, peer: NodeId) -> RaftFrames {
+        RaftFrames {
+            hello: Some(self.host.envelope()),
+            frames: Vec::new(),
+            writes: self.writes(),
+            receiver_progress: self.peers.borrow().get(&peer).copied(),
+            quarantined: self.quarantined.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns whether this voter's disk contains the progress that a peer's hello reports for it.
+    async fn has_progress(&self, hello: &RaftFrames) -> Result<bool, Status> {
+        let Some(RaftProgress { boot: Some(boot), writes }) = hello.receiver_progress else {
+            return Ok(true);
+        };
+        let row = self.storage.get(keys::STATE, keys::own_progress(boot.into())).await;
+        let row = row.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes) >= writes)
+    }
+
+    /// Checks the hello of a stream that a peer has opened.
+    pub(crate) async fn check_request(&self, hello: &RaftFrames) -> Result<(), Status> {
+        if self.has_progress(hello).await? {
+            return Ok(());
+        }
+        Err(Status::failed_precondition("this voter lacks writes that the caller has recorded for it"))
+    }
+
+    /// Checks the hello with which `peer` responded. Frames may be sent only after `Ok`.
+    ///
+    /// If the hello proves that this voter has lost state, the process stops and cannot start on this storage again.
+    pub(crate) async fn check_response(
+        &self,
+        peer: NodeId,
+        boot: Boot,
+        hello: &RaftFrames,
+    ) -> Result<(), Status> {
+        if !self.has_progress(hello).await? {
+            let why = format!(
+                "the data directory was rolled back or copied: it lacks Raft log writes that voter {peer} has seen. \
+                 Replace this node: start it with an empty data directory and run `trunkline nodes replace` \
+                 (docs/operations/damaged-state.md)"
+            );
+            let mut batch = Batch::new();
+            batch.put(keys::STATE, keys::ROLLED_BACK, why.clone());
+            // The process stops whether or not this succeeds.
+            let _ = self.storage.write(batch).await;
+            self.host.process.refuse(&why);
+            return Err(Status::failed_precondition(why));
+        }
+        self.confirmed_by.send_if_modified(|peers| peers.insert(peer));
+        if hello.quarantined || self.quarantined.load(Ordering::Relaxed) {
+            return Err(Status::unavailable("one of the two voters is quarantined"));
+        }
+        self.record(peer, boot, hello.writes);
+        Ok(())
+    }
+
+    /// Records the progress in a response, on a stream that has passed [`Self::check_response`].
+    pub(crate) fn record(&self, peer: NodeId, boot: Boot, writes: u64) {
+        let progress = RaftProgress { boot: Some(boot.into()), writes };
+        self.peers.send_if_modified(|peers| peers.insert(peer, progress) != Some(progress));
+    }
+
+    /// Saves the peers' progress whenever it changes.
+    ///
+    /// It bypasses the [`Writer`], because two idle voters would otherwise record each other's records forever.
+    pub(crate) async fn keep_saving(&self) {
+        let mut peers = self.peers.subscribe();
+        peers.mark_changed();
+        while peers.changed().await.is_ok() {
+            let mut batch = Batch::new();
+            for (peer, progress) in peers.borrow_and_update().iter() {
+                batch.put(keys::STATE, keys::peer_progress(*peer), progress.encode_to_vec());
+            }
+            if batch.is_empty() {
+                continue;
+            }
+            if let Err(error) = self.storage.write(batch).await {
+                return self.host.process.fail(&format!("the Raft log cannot be written: {error}"));
+            }
+            tokio::time::sleep(SAVE_INTERVAL).await;
+        }
+    }
+
+    /// Starts the quarantine at once. The future ends it when every other node of this role has responded without
+    /// evidence, and calls `connect` for the nodes that it still waits for.
+    pub(crate) fn quarantine<F: Fn(NodeId)>(
+        self: Arc<Self>,
+        connect: F,
+    ) -> impl Future<Output = ()> + use<F> {
+        self.quarantined.store(true, Ordering::Relaxed);
+        async move {
+            let (mut maps, mut confirmed_by) = (self.host.map.clone(), self.confirmed_by.subscribe());
+            let identity = &self.host.identity;
+            loop {
+                let map = maps.borrow_and_update().electing();
+                let confirmed = confirmed_by.borrow_and_update().clone();
+                let others = map.nodes_of(identity.role).filter(|node| node.id != identity.node);
+                let missing: Vec<_> = others.filter(|node| !confirmed.contains(&node.id)).collect();
+                if missing.is_empty() {
+                    break;
+                }
+                missing.iter().for_each(|node| connect(node.id));
+                tracing::warn!(
+                    node = identity.name,
+                    waiting_for = ?missing.iter().map(|node| &node.name).collect::<Vec<_>>(),
+                    "the data directory is a copy; refusing to vote until all other voters confirm that it is current \
+                     (docs/operations/damaged-state.md)"
+                );
+                tokio::select! {
+                    biased;
+                    Ok(()) = maps.changed() => {}
+                    _ = confirmed_by.changed() => {}
+                }
+            }
+            self.quarantined.store(false, Ordering::Relaxed);
+        }
+    }
+}

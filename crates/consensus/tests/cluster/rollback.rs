@@ -1,0 +1,85 @@
+//! Voters that restart on an older copy of their disk.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+use trunkline_ports::ProposeError;
+use trunkline_testkit::SimulatedNode;
+
+use crate::nodes::{Cluster, GROUP, Voter, agree, within};
+use crate::{entry, propose, steady, three};
+
+pub(crate) async fn assert_refused(voter: &Voter) {
+    let why = timeout(Duration::from_secs(30), voter.node.process.ended()).await.expect("it stops");
+    assert!(why.contains("was rolled back or copied"), "{why}");
+}
+
+/// Commits an entry on voters 0 and 1 only, crashes all three, and rolls the disk of `restored` back to before that
+/// entry. Returns the entry's index.
+async fn roll_back(cluster: &mut Cluster, restored: usize) -> u64 {
+    let voters = cluster.start_all().await;
+    let first = propose(&voters[0], 1).await;
+    agree(&[&voters[0], &voters[1], &voters[2]], first).await;
+    voters[2].node.process.crash();
+    let copy = cluster.disks[&voters[restored].id].duplicate();
+    let index = propose(&voters[0], 2).await;
+    sleep(Duration::from_secs(2)).await;
+    voters[..2].iter().for_each(|voter| voter.node.process.crash());
+    cluster.disks.insert(voters[restored].id, copy);
+    index
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_peer_exposes_a_rollback() {
+    for (restored, witness) in [(0, 1), (1, 0)] {
+        let mut cluster = Cluster::new(three(), steady());
+        let index = roll_back(&mut cluster, restored).await;
+        let ids = cluster.ids();
+        let witness = cluster.start(ids[witness]).await;
+        assert_refused(&cluster.start(ids[restored]).await).await;
+        let third = cluster.start(ids[2]).await;
+        assert_eq!(agree(&[&witness, &third], index).await[&index], entry(2));
+
+        let node = SimulatedNode::start(
+            &cluster.network,
+            &cluster.map,
+            cluster.map.node(ids[restored]).unwrap(),
+            99,
+        );
+        let disk = Arc::new(cluster.disks[&ids[restored]].reopen());
+        let again =
+            trunkline_consensus::open(node.host.clone(), disk, steady(), std::future::pending()).await;
+        assert!(again.is_err_and(|error| error.to_string().contains("was rolled back")), "a second start");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn known_copy_waits_for_every_peer() {
+    let mut cluster = Cluster::new(three(), steady());
+    let index = roll_back(&mut cluster, 0).await;
+    let ids = cluster.ids();
+    cluster.copies.push(ids[0]);
+    let (restored, third) = (cluster.start(ids[0]).await, cluster.start(ids[2]).await);
+    assert_eq!(third.group.propose(entry(3), within(20_000)).await, Err(ProposeError::NoQuorum(GROUP)));
+    let witness = cluster.start(ids[1]).await;
+    assert_refused(&restored).await;
+    assert_eq!(agree(&[&witness, &third], index).await[&index], entry(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_of_all_voters_resume() {
+    let mut cluster = Cluster::new(three(), steady());
+    let voters = cluster.start_all().await;
+    propose(&voters[0], 1).await;
+    voters.iter().for_each(|voter| voter.node.process.crash());
+    let backup = cluster.disks.iter().map(|(id, disk)| (*id, disk.duplicate())).collect();
+    let voters = cluster.start_all().await;
+    propose(&voters[0], 2).await;
+    voters.iter().for_each(|voter| voter.node.process.crash());
+    (cluster.disks, cluster.copies) = (backup, cluster.ids());
+    let voters = cluster.start_all().await;
+    let index = propose(&voters[0], 3).await;
+    let entries: Vec<_> = agree(&[&voters[0], &voters[1], &voters[2]], index).await.into_values().collect();
+    assert_eq!(entries, [entry(1), entry(3)]);
+}
