@@ -148,6 +148,7 @@ pub(crate) fn from_append(request: &AppendRequest) -> wire::RaftAppend {
         previous: request.prev_log_id.as_ref().map(spared),
         committed: request.leader_commit.as_ref().map(spared),
         runs,
+        applied: None,
     }
 }
 
@@ -282,7 +283,12 @@ mod tests {
         let at = |term, index| wire::RaftLogId { leader: leader(term), index };
         let append = |previous| {
             let run = wire::RaftRun { leader: leader(1), entries: vec![bytes::Bytes::from_static(&[0]); 2] };
-            wire::RaftAppend { vote: vote(1), previous: Some(previous), committed: None, runs: vec![run] }
+            wire::RaftAppend {
+                vote: vote(1),
+                previous: Some(previous),
+                runs: vec![run],
+                ..Default::default()
+            }
         };
         let max = PEER_NUMBER_MAX;
         assert!(to_append(append(at(1, max))).is_ok());

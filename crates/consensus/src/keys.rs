@@ -24,7 +24,7 @@ pub(crate) enum State {
 }
 
 /// The format of everything below; in [`STATE`], under a key that no group has.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 
 pub(crate) fn format() -> Bytes {
     Bytes::from_static(&[0xff; 5])

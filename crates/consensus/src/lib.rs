@@ -18,6 +18,7 @@ mod backoff;
 mod convert;
 mod entry;
 mod figures;
+mod hashes;
 mod keys;
 mod link;
 mod log;

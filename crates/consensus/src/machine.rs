@@ -8,9 +8,11 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use tokio::sync::{Notify, watch};
 use trunkline_ports::{Process, StateMachine, StorageError};
+use trunkline_wire::internal::AppliedHash;
 
 use crate::entry;
 use crate::figures::Counters;
+use crate::hashes::Hashes;
 use crate::raft::{
     Entry, EntryPayload, EntryResponder, LogId, OptionalSend, RaftSnapshotBuilder, RaftStateMachine,
     Snapshot, SnapshotMeta, StoredMembership, Types,
@@ -22,6 +24,7 @@ use crate::snapshot::{Snapshots, StoredSnapshot};
 pub(crate) struct Surroundings {
     pub(crate) process: Process,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) hashes: Hashes,
     /// Last index applied.
     pub(crate) applied: watch::Sender<u64>,
     /// Told when so many bytes were applied that a snapshot is due.
@@ -68,6 +71,7 @@ impl Machine {
 
     fn apply_one(&mut self, entry: &Entry, led: bool) -> Bytes {
         let log_id = entry.log_id;
+        self.surroundings.hashes.push(log_id.index(), &entry::encode(entry));
         let answer = match &entry.payload {
             EntryPayload::Blank => Bytes::new(),
             EntryPayload::Normal(command) => {
@@ -129,6 +133,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         self.bytes_since_snapshot = 0;
         Builder {
+            hash: self.surroundings.hashes.last().map_or(0, |last| last.hash),
             state: self.machine().snapshot(),
             meta: SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() },
             snapshots: self.snapshots.clone(),
@@ -147,7 +152,10 @@ impl RaftStateMachine<Types> for Machine {
             }
         })?;
         let index = meta.last_log_id.map_or(0, |last| last.index());
-        if let Err(why) = self.machine().restore(index, &bytes) {
+        let (hash, state) =
+            bytes.split_first_chunk().ok_or_else(|| self.unusable("it has no hash".to_owned()))?;
+        self.surroundings.hashes.restore(AppliedHash { index, hash: u64::from_be_bytes(*hash) });
+        if let Err(why) = self.machine().restore(index, state) {
             return Err(self.unusable(why));
         }
         let made_current = self.snapshots.make_current(snapshot, meta.clone()).await;
@@ -166,6 +174,8 @@ impl RaftStateMachine<Types> for Machine {
 
 /// A state that was copied at one moment, on its way to disk.
 pub(crate) struct Builder {
+    /// The running hash of the applied entries. Stored in the first 8 bytes.
+    hash: u64,
     state: Bytes,
     meta: SnapshotMeta,
     snapshots: Snapshots,
@@ -176,6 +186,7 @@ pub(crate) struct Builder {
 impl Builder {
     async fn store(&self) -> Result<StoredSnapshot, StorageError> {
         let mut writer = self.snapshots.begin();
+        writer.push(&self.hash.to_be_bytes()).await?;
         writer.push(&self.state).await?;
         let snapshot = writer.finish().await?;
         self.snapshots.make_current(snapshot.clone(), self.meta.clone()).await?;

@@ -24,10 +24,11 @@ use trunkline_ports::{
 };
 use trunkline_types::limits::FRAME_BYTES_MAX;
 use trunkline_types::{GroupId, NodeId};
-use trunkline_wire::internal::RaftLogId;
+use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::convert;
 use crate::figures::{Counters, Figures};
+use crate::hashes::Hashes;
 use crate::log::Log;
 use crate::machine::{Machine, Surroundings};
 use crate::network::Network;
@@ -71,6 +72,7 @@ pub(crate) struct Member {
     peers: Arc<Peers>,
     timing: Timing,
     counters: Arc<Counters>,
+    hashes: Hashes,
     leadership: watch::Receiver<Leadership>,
     heard: watch::Sender<Instant>,
     applied: watch::Receiver<u64>,
@@ -93,15 +95,16 @@ impl Member {
         shared: Shared,
     ) -> Result<Arc<Self>, ConsensusError> {
         let Shared { host, storage, writer, peers, options, stopped } = shared;
-        let timing = Timing::of(host.map().round_trip_worst());
+        let (me, timing) = (host.identity.node, Timing::of(host.map().round_trip_worst()));
         let log = Log::open(id, storage.clone(), writer, options.tail_bytes).await?;
         let snapshots = Snapshots::open(id, storage).await?;
-        let counters = Arc::new(Counters::default());
+        let (counters, hashes) = (Arc::new(Counters::default()), Hashes::default());
         let (applied_sender, applied) = watch::channel(0);
         let snapshot_due = Arc::new(Notify::new());
         let surroundings = Surroundings {
             process: host.process.clone(),
             counters: counters.clone(),
+            hashes: hashes.clone(),
             applied: applied_sender,
             snapshot_due: snapshot_due.clone(),
             snapshot_bytes: options.snapshot_bytes,
@@ -114,13 +117,13 @@ impl Member {
             peers: peers.clone(),
             snapshots: snapshots.clone(),
             log: log.clone(),
+            hashes: hashes.clone(),
             followers: Arc::default(),
             timing,
             metrics: Arc::default(),
         };
         let metrics = network.metrics.clone();
         let config = timing.config(&options).validate().map_err(failed)?;
-        let me = host.identity.node;
         // Connected before they are needed: an election is no time for that.
         for voter in membership::wanted(&host.map(), id).into_iter().filter(|voter| *voter != me) {
             peers.link(voter);
@@ -152,6 +155,7 @@ impl Member {
             peers,
             timing,
             counters,
+            hashes,
             leadership,
             heard,
             applied,
@@ -172,6 +176,17 @@ impl Member {
     /// The present leader has said something.
     pub(crate) fn hears_leader(&self) {
         self.heard.send_replace(Instant::now());
+    }
+
+    /// Stops the process and returns `true` if this voter has applied other entries than `leader`.
+    pub(crate) fn stop_if_diverged(&self, leader: NodeId, applied: AppliedHash) -> bool {
+        let Some(index) = self.hashes.mismatch(applied) else { return false };
+        self.host.process.refuse(&format!(
+            "{} has diverged: this voter and leader {leader} have applied different entries up to index {index}. \
+             See docs/operations/damaged-state.md",
+            self.id
+        ));
+        true
     }
 
     pub(crate) fn snapshots(&self) -> &Snapshots {
@@ -252,6 +267,10 @@ impl Group for Handle {
 
     fn applied(&self) -> watch::Receiver<u64> {
         self.0.applied.clone()
+    }
+
+    fn applied_hash(&self, index: u64) -> Option<u64> {
+        self.0.hashes.at(index)
     }
 
     fn transfer(&self, to: NodeId) {

@@ -18,6 +18,7 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::convert;
+use crate::hashes::Hashes;
 use crate::link::{Answer, Link, NoAnswer};
 use crate::log::Log;
 use crate::peers::Peers;
@@ -43,6 +44,7 @@ pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) snapshots: Snapshots,
     pub(crate) log: Log,
+    pub(crate) hashes: Hashes,
     pub(crate) followers: Arc<Followers>,
     pub(crate) timing: Timing,
     /// openraft's core owns this factory, and with it a reader of its own metrics: it logs an error where it has none,
@@ -65,7 +67,12 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    fn submit(&self, body: Body) -> oneshot::Receiver<Answer> {
+    fn submit(&self, mut body: Body) -> oneshot::Receiver<Answer> {
+        if let Body::Append(append) = &mut body
+            && append.runs.is_empty()
+        {
+            append.applied = self.network.hashes.last();
+        }
         self.link.submit(self.network.group, body)
     }
 

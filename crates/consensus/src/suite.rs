@@ -51,6 +51,7 @@ async fn machine(storage: &MemoryStorage, process: &Process) -> (Machine, Snapsh
     let surroundings = Surroundings {
         process: process.clone(),
         counters: Arc::new(Counters::default()),
+        hashes: crate::hashes::Hashes::default(),
         applied: watch::Sender::new(0),
         snapshot_due: Arc::new(Notify::new()),
         snapshot_bytes: u64::MAX,

@@ -93,6 +93,10 @@ pub trait Group: Send + Sync + 'static {
     /// Last index applied here.
     fn applied(&self) -> watch::Receiver<u64>;
 
+    /// Returns the running hash of all entries up to and including `index`. Two voters with different hashes at one
+    /// index have applied different entries. `None` if `index` is not among the entries applied recently.
+    fn applied_hash(&self, index: u64) -> Option<u64>;
+
     /// Hands leadership to another voter, if this node has it.
     fn transfer(&self, to: NodeId);
 

@@ -229,6 +229,12 @@ impl Group for MemoryGroup {
         self.watch(|member| member.applied.subscribe())
     }
 
+    /// Covers only the entry at `index`, which is enough because all members share one log.
+    fn applied_hash(&self, index: u64) -> Option<u64> {
+        let position = usize::try_from(index).ok()?.checked_sub(1)?;
+        self.with(|log| log.entries.get(position).map(|entry| trunkline_types::hash64(entry)))
+    }
+
     fn transfer(&self, to: NodeId) {
         let from = self.node;
         self.with(|log| {

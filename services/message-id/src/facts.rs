@@ -7,7 +7,7 @@ use trunkline_ordering::group::{Fact, Since, State};
 use trunkline_types::limits::{FACTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, ClusterMap, NodeId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{self, Behind, Facts, session_response::What};
+use trunkline_wire::internal::{self, AppliedHash, Behind, Facts, GroupCursor, session_response::What};
 
 use crate::convert::{facts_at, told};
 use crate::member::Member;
@@ -18,13 +18,22 @@ pub(crate) async fn pump(
     member: Arc<Member>,
     map: Arc<ClusterMap>,
     store: NodeId,
-    from: u64,
+    cursor: GroupCursor,
     words: Words,
 ) -> Result<(), Status> {
     let shape = member.read(State::shape);
     let held =
         shape.own_buckets().filter(|bucket| trunkline_placement::holds(&map, store, *bucket)).collect();
-    Pump { group: member.id().to_u32(), member, held, next: from, words, told_at: Instant::now() }.run().await
+    Pump {
+        group: member.id().to_u32(),
+        member,
+        held,
+        next: cursor.facts_from,
+        words,
+        told_at: Instant::now(),
+    }
+    .run(store, cursor.checkpoint)
+    .await
 }
 
 struct Pump {
@@ -39,11 +48,19 @@ struct Pump {
 }
 
 impl Pump {
-    async fn run(mut self) -> Result<(), Status> {
+    async fn run(mut self, store: NodeId, checkpoint: Option<AppliedHash>) -> Result<(), Status> {
         let mut applied = self.member.view.applied.clone();
         // A voter that is behind the store would take logs for open that the store knows to be closed.
         let reached = applied.wait_for(|applied| *applied + 1 >= self.next).await.is_ok();
         if !reached {
+            return std::future::pending().await;
+        }
+        if let Some(AppliedHash { index, hash }) = checkpoint
+            && self.member.group.applied_hash(index).is_some_and(|own| own != hash)
+        {
+            tracing::error!(group = %self.member.id(), %store, index, "a store's order differs from this voter's");
+            // The store stops when it receives this voter's hash.
+            self.tell(Vec::new(), index).await?;
             return std::future::pending().await;
         }
         self.tell_numbers().await?;
@@ -91,7 +108,8 @@ impl Pump {
 
     async fn tell(&mut self, at: Vec<internal::FactsAt>, applied: u64) -> Result<(), Status> {
         self.told_at = Instant::now();
-        self.words.say(What::Facts(Facts { group: self.group, at, applied })).await
+        let hash = self.member.group.applied_hash(applied).unwrap_or(0);
+        self.words.say(What::Facts(Facts { group: self.group, at, applied, hash })).await
     }
 
     /// The store must copy the index from another one, and comes back in another session.

@@ -12,7 +12,7 @@ use trunkline_types::limits::{HEARTBEAT_INTERVAL, SILENCE_MAX};
 use trunkline_types::{Boot, GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    Digest, Heartbeat, Held, RelayedFrame, Report, RestartReports, SessionHello, SessionRequest,
+    Digest, GroupCursor, Heartbeat, Held, RelayedFrame, Report, RestartReports, SessionHello, SessionRequest,
     SessionRequests, SessionResponses, SessionWelcome, relayed_frame, session_request, session_response,
 };
 use trunkline_wire::short::Restoring;
@@ -60,7 +60,7 @@ pub(crate) async fn serve(
         Reports { voter: voter.clone(), store, boot: envelope.boot(), path, groups, words: words.clone() };
     let pumps: FuturesUnordered<_> = wanted
         .into_iter()
-        .map(|(member, from)| facts::pump(member, map.clone(), store, from, words.clone()))
+        .map(|(member, cursor)| facts::pump(member, map.clone(), store, cursor, words.clone()))
         .collect();
     let mut map_changes = voter.host.map.clone();
     let changed = map_changes.wait_for(|now| now.version != map.version);
@@ -76,14 +76,14 @@ pub(crate) async fn serve(
 }
 
 /// The groups of a hello, each with the first fact index wanted.
-fn wanted(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, u64)>, Status> {
-    let mut wanted: Vec<(Arc<Member>, u64)> = Vec::new();
+fn wanted(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, GroupCursor)>, Status> {
+    let mut wanted: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
     for cursor in &hello.groups {
         let member = voter.member_packed(cursor.group)?;
         if wanted.iter().any(|(other, _)| other.number == member.number) {
             return Err(status::invalid("groups", "names a group twice"));
         }
-        wanted.push((member.clone(), cursor.facts_from));
+        wanted.push((member.clone(), *cursor));
     }
     Ok(wanted)
 }

@@ -19,7 +19,7 @@ use trunkline_ports::{Batch, Storage, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 use trunkline_types::{Boot, LogName, NodeId, Produced, ProducerId, TopicId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::Record;
+use trunkline_wire::internal::{AppliedHash, Record};
 
 use crate::copy_index::Snapshot;
 use crate::keys::{self, PayloadNo};
@@ -175,6 +175,12 @@ impl Commit {
     /// A boot of another store: written with what else is.
     pub(crate) fn seen(&mut self, node: NodeId, boot: Boot) {
         self.gathering.batch.put(keys::META, keys::seen_key(node), keys::seen_value(boot));
+    }
+
+    /// Adds the running hash of a group's latest facts to the next write.
+    pub(crate) fn checkpoint(&mut self, group: u16, applied: AppliedHash) {
+        let value = keys::pair_value(applied.index, applied.hash);
+        self.gathering.batch.put(keys::META, keys::checkpoint_key(group), value);
     }
 
     /// A topic's next ID or watermark has moved: written with what else is.

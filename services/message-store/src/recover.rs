@@ -6,6 +6,7 @@ use bytes::Bytes;
 use trunkline_ordering::store::{Boots, Catalog, Effect, LogNo};
 use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
 use trunkline_types::{Boot, Lane, NodeId};
+use trunkline_wire::internal::AppliedHash;
 
 use crate::error::StartError;
 use crate::keys::{self, LogRow, Meta, PayloadNo, TopicRow};
@@ -27,6 +28,8 @@ pub(crate) struct Recovered {
     /// so it is copied again.
     pub(crate) copying: BTreeMap<u16, u64>,
     pub(crate) undecided: Undecided,
+    /// The running hash of each group's latest facts.
+    pub(crate) checkpoints: BTreeMap<u16, AppliedHash>,
 }
 
 /// Payloads of records that are on disk and may lie beyond their log's end.
@@ -40,6 +43,7 @@ pub(crate) async fn recover(
 ) -> Result<Recovered, StartError> {
     check_format(storage).await?;
     let (mut copying, mut boots, mut begun) = (BTreeMap::new(), Boots::default(), Batch::new());
+    let mut checkpoints = BTreeMap::new();
     let mut catalog = Catalog::new(layout.held.clone(), layout.map.ordering_groups);
     recover_logs(storage, &mut catalog, me, boot).await?;
     let mut rows = Rows::new(keys::META);
@@ -52,6 +56,7 @@ pub(crate) async fn recover(
             Some(Meta::Begun(payload)) => payloads::drop_begun(&mut begun, payload),
             Some(Meta::Copying { group, upto }) => drop(copying.insert(group, upto)),
             Some(Meta::Everywhere { group, index }) => catalog.recover_everywhere(group, index),
+            Some(Meta::Checkpoint { group, applied }) => drop(checkpoints.insert(group, applied)),
             None if &key[..] == keys::FORMAT_KEY => {}
             None => return Err(StartError::Corrupt("meta")),
         }
@@ -94,7 +99,7 @@ pub(crate) async fn recover(
         storage.write(begun).await?;
     }
     let undecided = recover_undecided(storage, &catalog).await?;
-    Ok(Recovered { catalog, boots, effects, copying, undecided })
+    Ok(Recovered { catalog, boots, effects, copying, undecided, checkpoints })
 }
 
 async fn recover_undecided(storage: &dyn Storage, catalog: &Catalog) -> Result<Undecided, StartError> {

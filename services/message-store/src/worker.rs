@@ -130,7 +130,7 @@ pub(crate) struct Beginning {
 impl Worker {
     pub(crate) fn new(with: Beginning, storage: Arc<dyn Storage>) -> Self {
         let now = Instant::now();
-        let Recovered { catalog, boots, effects, copying, undecided } = with.recovered;
+        let Recovered { catalog, boots, effects, copying, undecided, checkpoints } = with.recovered;
         let fetches = Fetches::new(with.host.clone(), with.handle.clone(), with.chunk_disk);
         let buckets = with.layout.held.len();
         let mut worker = Self {
@@ -141,7 +141,7 @@ impl Worker {
             boots,
             behind: BTreeMap::new(),
             following: Following::default(),
-            sessions: Sessions::new(&with.layout),
+            sessions: Sessions::new(&with.layout, checkpoints),
             readers: Readers::default(),
             loads: Loads::new(storage.clone()),
             large: Large::new(fetches, undecided),

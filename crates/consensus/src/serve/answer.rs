@@ -47,8 +47,12 @@ async fn body_of_answer(member: &Arc<Member>, request: Body) -> Result<Option<Bo
     let raft = member.raft();
     Ok(match request {
         Body::Append(request) => {
+            let applied = request.applied;
             let request = convert::to_append(request)?;
             let leader = request.vote.leader_id;
+            if applied.is_some_and(|applied| member.stop_if_diverged(leader.node_id, applied)) {
+                return Ok(None);
+            }
             let response = raft.append_entries(request).await.ok();
             if response.as_ref().is_some_and(|response| !matches!(response, AppendResponse::HigherVote(_))) {
                 member.hears_leader();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use trunkline_ports::ProposeError;
+use trunkline_ports::{Batch, ProposeError, Storage as _};
 use trunkline_testkit::SimulatedNode;
 
 use crate::nodes::{Cluster, GROUP, Voter, agree, within};
@@ -24,6 +24,8 @@ async fn roll_back(cluster: &mut Cluster, restored: usize) -> u64 {
     voters[2].node.process.crash();
     let copy = cluster.disks[&voters[restored].id].duplicate();
     let index = propose(&voters[0], 2).await;
+    // The next write also stores that `index` is committed.
+    propose(&voters[0], 2).await;
     sleep(Duration::from_secs(2)).await;
     voters[..2].iter().for_each(|voter| voter.node.process.crash());
     cluster.disks.insert(voters[restored].id, copy);
@@ -82,4 +84,22 @@ async fn copies_of_all_voters_resume() {
     let index = propose(&voters[0], 3).await;
     let entries: Vec<_> = agree(&[&voters[0], &voters[1], &voters[2]], index).await.into_values().collect();
     assert_eq!(entries, [entry(1), entry(3)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn diverged_voter_stops() {
+    let mut cluster = Cluster::new(three(), steady());
+    let index = roll_back(&mut cluster, 0).await;
+    let ids = cluster.ids();
+    // The only peer with evidence is down, so these two commit other entries in the place of the lost one.
+    let voters = [cluster.start(ids[0]).await, cluster.start(ids[2]).await];
+    assert!(propose(&voters[1], 3).await >= index);
+    // Without its record of voter 0, the third voter cannot expose the rollback, and only the hash is left.
+    let disk = cluster.disks[&ids[1]].reopen();
+    let mut batch = Batch::new();
+    batch.delete_range(trunkline_consensus::SPACES[1], vec![0xfd], vec![0xfe]);
+    disk.write(batch).await.unwrap();
+    let diverged = cluster.start_on(ids[1], Some(Arc::new(disk))).await;
+    let why = timeout(Duration::from_secs(30), diverged.node.process.ended()).await.expect("it stops");
+    assert!(why.contains("has diverged"), "{why}");
 }

@@ -227,6 +227,10 @@ impl Group for BrokenGroup {
         self.inner.applied()
     }
 
+    fn applied_hash(&self, index: u64) -> Option<u64> {
+        self.inner.applied_hash(index)
+    }
+
     fn transfer(&self, to: NodeId) {
         self.inner.transfer(to);
     }

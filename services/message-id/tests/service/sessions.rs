@@ -280,3 +280,20 @@ async fn a_session_ends_when_its_voter_drains_or_the_map_changes() {
     let ended = stores[2].next().await.unwrap_err();
     assert_eq!(reason_of(&ended).as_deref(), Some(reason::STALE));
 }
+
+#[tokio::test(start_paused = true)]
+async fn diverged_store_gets_the_voters_hash_and_no_facts() {
+    let (cluster, _, mut stores) = with_stores().await;
+    stores[0].told(1).await;
+    let (index, hash) = (stores[0].applied, stores[0].hash);
+    for (claimed, gets_facts) in [(hash, true), (!hash, false)] {
+        let checkpoint = Some(internal::AppliedHash { index, hash: claimed });
+        let cursor = internal::GroupCursor { checkpoint, ..internal::GroupCursor::default() };
+        let store = node(Role::MessageStore, &"nyc".into(), 2);
+        let store = SimulatedNode::start(&cluster.network, &cluster.map, &store, 1);
+        let mut store = Store::resume(store, &cluster, "nyc", cursor, 1).await.unwrap();
+        store.told(index).await;
+        assert_eq!(!store.facts.is_empty(), gets_facts);
+        assert!(gets_facts || (store.applied, store.hash) == (index, hash));
+    }
+}

@@ -27,6 +27,8 @@ pub struct Store {
     /// Facts so far, index 0 first where they are of the session's start.
     pub facts: Vec<(u64, Fact)>,
     pub applied: u64,
+    /// The voter's running hash at `applied`.
+    pub hash: u64,
 }
 
 impl Store {
@@ -44,12 +46,23 @@ impl Store {
         facts_from: u64,
         session: u64,
     ) -> Result<Self, Status> {
+        Self::resume(node, cluster, voter, GroupCursor { facts_from, ..GroupCursor::default() }, session)
+            .await
+    }
+
+    pub async fn resume(
+        node: SimulatedNode,
+        cluster: &Cluster,
+        voter: &str,
+        cursor: GroupCursor,
+        session: u64,
+    ) -> Result<Self, Status> {
         let peer = Peer::new(cluster.address(voter), Class::Calls);
         let (sender, mut receiver) = node.host.network.open(&peer, SESSION, CallOptions::default()).await?;
         let group = cluster.group().to_u32();
         let hello = SessionHello {
             envelope: Some(node.host.envelope()),
-            groups: vec![GroupCursor { group, facts_from }],
+            groups: vec![GroupCursor { group, ..cursor }],
         };
         sender.send(&one(Says::Hello(hello))).await.unwrap();
         let mut heard = VecDeque::new();
@@ -62,7 +75,18 @@ impl Store {
             }
         });
         let heartbeats = Some(heartbeats);
-        Ok(Self { node, group, session, sender, receiver, heard, heartbeats, facts: Vec::new(), applied: 0 })
+        Ok(Self {
+            node,
+            group,
+            session,
+            sender,
+            receiver,
+            heard,
+            heartbeats,
+            facts: Vec::new(),
+            applied: 0,
+            hash: 0,
+        })
     }
 
     /// Says nothing more.
@@ -123,7 +147,7 @@ impl Store {
             for FactsAt { index, facts, .. } in facts.at.clone() {
                 self.facts.extend(facts.into_iter().map(|fact| (index, fact)));
             }
-            self.applied = facts.applied;
+            (self.applied, self.hash) = (facts.applied, facts.hash);
         }
         Ok(what)
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
 use trunkline_types::{Boot, NodeId};
+use trunkline_wire::internal::AppliedHash;
 
 use super::{Fields, PayloadNo};
 
@@ -15,6 +16,7 @@ const COPYING: u8 = b'c';
 const SEEN: u8 = b's';
 const EVERYWHERE: u8 = b'e';
 const BEGUN: u8 = b'p';
+const CHECKPOINT: u8 = b'h';
 const NOT_HELD: u32 = u32::MAX;
 
 pub(crate) fn facts_key(group: u16) -> Bytes {
@@ -45,6 +47,10 @@ pub(crate) fn everywhere_key(group: u16) -> Bytes {
     [&[EVERYWHERE][..], &group.to_be_bytes()].concat().into()
 }
 
+pub(crate) fn checkpoint_key(group: u16) -> Bytes {
+    [&[CHECKPOINT][..], &group.to_be_bytes()].concat().into()
+}
+
 pub(crate) fn begun_key(payload: PayloadNo) -> Bytes {
     [&[BEGUN][..], &payload.0.to_be_bytes()].concat().into()
 }
@@ -58,6 +64,7 @@ pub(crate) enum Meta {
     Copying { group: u16, upto: u64 },
     Seen { node: NodeId, boot: Boot },
     Everywhere { group: u16, index: u64 },
+    Checkpoint { group: u16, applied: AppliedHash },
     Begun(PayloadNo),
 }
 
@@ -76,6 +83,10 @@ pub(crate) fn meta(key: &[u8], value: &[u8]) -> Option<Meta> {
         SEEN => {
             let boot = Boot { counter: value.u32()?, random: value.u64()? };
             Some(Meta::Seen { node: NodeId(key.u64()?), boot })
+        }
+        CHECKPOINT => {
+            let applied = AppliedHash { index: value.u64()?, hash: value.u64()? };
+            Some(Meta::Checkpoint { group: key.u16()?, applied })
         }
         BEGUN => Some(Meta::Begun(PayloadNo(key.u64()?))),
         BOOT => Some(Meta::Boot { group: key.u16()?, node: NodeId(key.u64()?), counter: value.u32()? }),

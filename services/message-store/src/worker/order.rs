@@ -11,7 +11,7 @@ use trunkline_types::{LogName, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
-    Digest, Facts, GroupCursor, SessionHello, SessionRequest, SessionRequests, session_request,
+    AppliedHash, Digest, Facts, GroupCursor, SessionHello, SessionRequest, SessionRequests, session_request,
     session_response,
 };
 use trunkline_wire::short::Shortening;
@@ -74,11 +74,13 @@ impl GroupReports {
 pub(crate) struct Sessions {
     sessions: BTreeMap<usize, Session>,
     groups: BTreeMap<u16, GroupReports>,
+    /// The running hash of each group's latest facts. Each new session compares it with the voter's.
+    checkpoints: BTreeMap<u16, AppliedHash>,
 }
 
 impl Sessions {
-    pub(crate) fn new(layout: &Layout) -> Self {
-        let mut sessions = Self { sessions: BTreeMap::new(), groups: BTreeMap::new() };
+    pub(crate) fn new(layout: &Layout, checkpoints: BTreeMap<u16, AppliedHash>) -> Self {
+        let mut sessions = Self { sessions: BTreeMap::new(), groups: BTreeMap::new(), checkpoints };
         sessions.follow(layout);
         sessions
     }
@@ -211,6 +213,17 @@ impl Worker {
             return Ok(());
         }
         let applied = number(facts.applied, "facts.applied")?;
+        let hash = (facts.hash != 0).then_some(AppliedHash { index: applied, hash: facts.hash });
+        if let Some((own, voter)) = self.sessions.checkpoints.get(&group).zip(hash)
+            && own.index == voter.index
+            && own.hash != voter.hash
+        {
+            self.host.process.refuse(&format!(
+                "ordering-{group} has diverged: this store and its voter have different orders up to index \
+                 {applied}. See docs/operations/damaged-state.md"
+            ));
+            return Ok(());
+        }
         let (mut rows, mut settled) = (Vec::new(), Vec::new());
         let mut inconsistent = None;
         for at in facts.at {
@@ -228,6 +241,10 @@ impl Worker {
             if !rows.is_empty() {
                 known.standstill.is_over();
                 self.catalog.stage_index(group, known.applied, &mut rows, &mut settled);
+                if let Some(hash) = hash {
+                    self.sessions.checkpoints.insert(group, hash);
+                    self.commit.checkpoint(group, hash);
+                }
             }
         }
         self.take(rows, settled);
@@ -323,7 +340,7 @@ impl Worker {
 
     /// The next report, of the next group that has one.
     fn next_report(&mut self, plan: usize) -> Option<session_request::What> {
-        let Sessions { sessions, groups } = &mut self.sessions;
+        let Sessions { sessions, groups, .. } = &mut self.sessions;
         let session = sessions.get_mut(&plan)?;
         let last = session.last_group;
         let after = groups.range((Bound::Excluded(last), Bound::Unbounded));
@@ -343,7 +360,7 @@ impl Worker {
 
     /// What is due once a second. A digest comes after all reports of its group.
     fn next_due(&mut self, plan: usize) -> Option<session_request::What> {
-        let Sessions { sessions, groups } = &mut self.sessions;
+        let Sessions { sessions, groups, .. } = &mut self.sessions;
         let session = sessions.get_mut(&plan)?;
         loop {
             let group = match *session.due.front()? {
@@ -374,6 +391,7 @@ impl Worker {
         let cursor = |&group: &u16| GroupCursor {
             group: convert::packed(group),
             facts_from: self.catalog.facts_from(group),
+            checkpoint: self.sessions.checkpoints.get(&group).copied(),
         };
         let groups = groups.iter().map(cursor).collect();
         session_request::What::Hello(SessionHello { envelope: Some(self.host.envelope()), groups })

@@ -123,3 +123,16 @@ async fn logs_of_a_later_boot_expose_a_counter_that_was_rolled_back() {
 async fn whoever_saw_a_boot_knows_it_after_a_start_of_its_own() {
     a_second_directory_is_refused(true).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn restarted_store_stops_if_the_order_has_diverged() {
+    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    push(&cluster, topic, 0..5).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.crash(TWO);
+    cluster.orderer.diverge();
+    cluster.start(TWO).await;
+    let why = cluster.ended(TWO).await;
+    assert!(why.contains("has diverged"), "{why}");
+}

@@ -50,6 +50,8 @@ struct State {
     sessions: u64,
     stopped: bool,
     closing: bool,
+    /// Sent as the running hash at every index.
+    hash: u64,
     topics_held: BTreeMap<(NodeId, u64), TopicHeld>,
 }
 
@@ -68,6 +70,7 @@ impl Orderer {
             sessions: 0,
             stopped: false,
             closing: false,
+            hash: 1,
             topics_held: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)), changed: watch::channel(0).0 }
@@ -77,6 +80,11 @@ impl Orderer {
         let answer = act(&mut self.state.lock().unwrap());
         self.changed.send_modify(|version| *version += 1);
         answer
+    }
+
+    /// Behaves from now on like a voter that has applied other entries.
+    pub(crate) fn diverge(&self) {
+        self.with(|state| state.hash += 1);
     }
 
     pub(crate) fn create_topic(&self, name: &str) -> TopicId {

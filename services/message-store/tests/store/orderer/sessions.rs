@@ -39,6 +39,13 @@ impl Orderer {
                 state.groups.entry(*group).or_default().end_boots(store, boot.counter);
             }
         });
+        let hash = self.state.lock().unwrap().hash;
+        for cursor in &hello.groups {
+            if let Some(checkpoint) = cursor.checkpoint.filter(|checkpoint| checkpoint.hash != hash) {
+                let facts = Facts { group: cursor.group, at: Vec::new(), applied: checkpoint.index, hash };
+                send(&responses, session_response::What::Facts(facts)).await?;
+            }
+        }
         let mut names = Restoring::default();
         self.said(store, first, &mut names)?;
         let mut behind = BTreeSet::new();
@@ -106,6 +113,7 @@ impl Orderer {
             group: packed(group),
             at: vec![FactsAt { index: 0, facts, order_time_ms: 0 }],
             applied: from - 1,
+            hash: 0,
         };
         send(to, session_response::What::Facts(facts)).await
     }
@@ -131,7 +139,8 @@ impl Orderer {
         }
         let Some(last) = at.last().map(|at| at.index) else { return Ok(()) };
         *next = last + 1;
-        send(to, session_response::What::Facts(Facts { group: packed(group), at, applied: last })).await
+        let hash = self.state.lock().unwrap().hash;
+        send(to, session_response::What::Facts(Facts { group: packed(group), at, applied: last, hash })).await
     }
 
     fn report(&self, store: NodeId, report: Report) {

@@ -1,0 +1,91 @@
+//! The running hash of the entries that a group has applied, which shows after the fact that two voters have diverged.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use trunkline_types::hash64;
+use trunkline_wire::internal::AppliedHash;
+
+/// Number of hashes kept per group: 256 KiB, or about four minutes of a busy ordering group.
+const KEPT: usize = 16_384;
+
+/// One group's recent hashes at this voter. Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Hashes(Arc<Mutex<Inner>>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// Ascending by index.
+    recent: VecDeque<AppliedHash>,
+    /// A leader's hash at an index that this voter had not applied when it arrived.
+    pending: Option<AppliedHash>,
+}
+
+impl Inner {
+    fn at(&self, index: u64) -> Option<u64> {
+        let position = self.recent.binary_search_by_key(&index, |applied| applied.index).ok()?;
+        Some(self.recent[position].hash)
+    }
+}
+
+impl Hashes {
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Extends the hash by the next entry.
+    pub(crate) fn push(&self, index: u64, entry: &[u8]) {
+        let mut inner = self.inner();
+        let previous = inner.recent.back().map_or(0, |last| last.hash);
+        let hash = hash64([previous, index, hash64(entry)].map(u64::to_be_bytes).as_flattened());
+        if inner.recent.len() == KEPT {
+            inner.recent.pop_front();
+        }
+        inner.recent.push_back(AppliedHash { index, hash });
+    }
+
+    /// Continues from the hash in a snapshot.
+    pub(crate) fn restore(&self, snapshot: AppliedHash) {
+        self.inner().recent = VecDeque::from([snapshot]);
+    }
+
+    pub(crate) fn last(&self) -> Option<AppliedHash> {
+        self.inner().recent.back().copied()
+    }
+
+    pub(crate) fn at(&self, index: u64) -> Option<u64> {
+        self.inner().at(index)
+    }
+
+    /// Compares a leader's hash with this voter's, and returns the index of a mismatch.
+    ///
+    /// A follower is usually behind its leader, so a hash from the future is kept and compared in a later call.
+    pub(crate) fn mismatch(&self, leader: AppliedHash) -> Option<u64> {
+        let mut inner = self.inner();
+        let last = inner.recent.back().map(|last| last.index);
+        let candidates = [inner.pending, Some(leader)].into_iter().flatten();
+        inner.pending = candidates.clone().find(|other| Some(other.index) > last);
+        let mut differing =
+            candidates.filter(|other| inner.at(other.index).is_some_and(|own| own != other.hash));
+        differing.next().map(|other| other.index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lagging_follower_detects_an_earlier_difference() {
+        for (first_entry, expected) in [(b"a", None), (b"b", Some(2))] {
+            let (leader, follower) = (Hashes::default(), Hashes::default());
+            leader.push(1, b"a");
+            follower.push(1, first_entry);
+            leader.push(2, b"same");
+            assert_eq!(follower.mismatch(leader.last().unwrap()), None);
+            follower.push(2, b"same");
+            leader.push(3, b"same");
+            assert_eq!(follower.mismatch(leader.last().unwrap()), expected);
+        }
+    }
+}
