@@ -12,14 +12,22 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{Envelope, RaftKnowsRequest, RaftKnowsResponse, raft_service};
 
 use crate::members::Members;
+use crate::rollback::RollbackGuard;
 
-pub(crate) fn router(host: &Host, members: &Arc<Members>) -> Router {
+pub(crate) fn router(host: &Host, members: &Arc<Members>, guard: &Arc<RollbackGuard>) -> Router {
+    let guard = guard.clone();
     let (exchange_host, exchange_members) = (host.clone(), members.clone());
     let (install_host, install_members) = (host.clone(), members.clone());
     let (knows_host, knows_members) = (host.clone(), members.clone());
     Router::new()
         .streaming(raft_service::EXCHANGE, move |_, requests, responses| {
-            exchange::serve(exchange_host.clone(), exchange_members.clone(), requests, responses)
+            exchange::serve(
+                exchange_host.clone(),
+                exchange_members.clone(),
+                guard.clone(),
+                requests,
+                responses,
+            )
         })
         .streaming(raft_service::INSTALL_SNAPSHOT, move |_, chunks, responses| {
             install::serve(install_host.clone(), install_members.clone(), chunks, responses)
@@ -49,4 +57,19 @@ fn check(host: &Host, hello: Option<&Envelope>) -> Result<(), Status> {
         return Err(Status::failed_precondition(format!("this node belongs to cluster {}", map.cluster)));
     }
     host.check_standing(NodeId(hello.node))
+}
+
+/// Checks that the sender of `hello` may take part in Raft, and returns its ID.
+///
+/// A sender that is missing from the cluster map is accepted only if its map is newer, because it may be a new voter
+/// that brings this node that map. It cannot propose until this node knows it.
+fn check_voter(host: &Host, hello: Option<&Envelope>) -> Result<NodeId, Status> {
+    check(host, hello)?;
+    let (hello, map, role) = (hello.copied().unwrap_or_default(), host.map(), host.identity.role);
+    let sender = NodeId(hello.node);
+    if map.member(sender).map_or(hello.map_version > map.version, |node| node.role == role) {
+        return Ok(sender);
+    }
+    let version = map.version;
+    Err(Status::permission_denied(format!("node {sender} is not a {role} node in cluster map {version}")))
 }

@@ -51,6 +51,7 @@ async fn machine(storage: &MemoryStorage, process: &Process) -> (Machine, Snapsh
     let surroundings = Surroundings {
         process: process.clone(),
         counters: Arc::new(Counters::default()),
+        hashes: crate::hashes::Hashes::default(),
         applied: watch::Sender::new(0),
         snapshot_due: Arc::new(Notify::new()),
         snapshot_bytes: u64::MAX,
@@ -60,7 +61,7 @@ async fn machine(storage: &MemoryStorage, process: &Process) -> (Machine, Snapsh
 
 async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) -> Log {
     let storage = Arc::new(storage.clone());
-    let writer = Writer::start(storage.clone(), process);
+    let writer = Writer::start(storage.clone(), process, trunkline_types::Boot::default());
     Log::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
 }
 

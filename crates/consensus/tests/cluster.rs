@@ -4,8 +4,12 @@
 mod life;
 #[path = "cluster/nodes.rs"]
 mod nodes;
+#[path = "cluster/proposals.rs"]
+mod proposals;
 #[path = "cluster/replace.rs"]
 mod replace;
+#[path = "cluster/rollback.rs"]
+mod rollback;
 
 use std::time::Duration;
 

@@ -4,12 +4,17 @@
 //! lock            held while the directory is in use
 //! identity.json   who: written once, when the directory is created
 //! boot.json       which start this is: on disk before it is used
+//! sequence.json   how much the database has written at least
+//! fingerprint.json  shows whether the directory is a copy
+//! corrupt.json    present once the database has been found corrupt
 //! documents/NAME  small documents, replaced as a whole (the cluster map)
 //! store/          the database of the node's role
 //! ```
 
 mod document;
+mod fingerprint;
 mod identity;
+mod sequence;
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -17,6 +22,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use thiserror::Error;
 use trunkline_types::{Boot, NodeId, Role};
+
+pub(crate) use self::sequence::SequenceFile;
+use crate::error::REMEDY;
+
+const CORRUPT_MARKER: &str = "corrupt.json";
 
 /// Each is one line for the person who started the process.
 #[derive(Debug, Error)]
@@ -30,6 +40,11 @@ pub enum DirectoryError {
     /// Not made by us, or changed by someone else: a node never goes on under an identity that it cannot be sure of.
     #[error("{} cannot be understood: {why}", path.display())]
     Unreadable { path: PathBuf, why: String },
+    #[error("{} is corrupt: its checksum does not match. {REMEDY}", path.display())]
+    Checksum { path: PathBuf },
+    /// An earlier start found the database corrupt. `path` is the marker file, which contains the error.
+    #[error("the database is corrupt, as recorded in {}. {REMEDY}", path.display())]
+    MarkedCorrupt { path: PathBuf },
     #[error("{}: {source}", path.display())]
     Disk { path: PathBuf, source: std::io::Error },
 }
@@ -50,6 +65,7 @@ struct Inner {
     path: PathBuf,
     node: NodeId,
     boot: Boot,
+    is_copy: bool,
     /// One document is replaced at a time.
     saving: Mutex<()>,
     _lock: File,
@@ -65,9 +81,18 @@ impl Directory {
         let path = path.as_ref().to_owned();
         create_durably(&path.join(document::FOLDER)).map_err(DirectoryError::disk(&path))?;
         let lock = lock(&path)?;
+        let marker = path.join(CORRUPT_MARKER);
+        if marker.exists() {
+            return Err(DirectoryError::MarkedCorrupt { path: marker });
+        }
         let node = identity::open(&path, role)?;
         let boot = identity::next_boot(&path)?;
-        Ok(Self(Arc::new(Inner { path, node, boot, saving: Mutex::default(), _lock: lock })))
+        // Stores have their own check, which does not depend on the fingerprint.
+        let is_copy = role != Role::MessageStore && fingerprint::is_copy(&path)?;
+        if !is_copy {
+            fingerprint::renew(&path)?;
+        }
+        Ok(Self(Arc::new(Inner { path, node, boot, is_copy, saving: Mutex::default(), _lock: lock })))
     }
 
     pub fn node(&self) -> NodeId {
@@ -77,6 +102,20 @@ impl Directory {
     /// This start of the node.
     pub fn boot(&self) -> Boot {
         self.0.boot
+    }
+
+    /// Returns whether this is a voter's directory that was restored or moved from another file system. It stays so at
+    /// every start until [`Directory::accept_copy`] is called.
+    pub fn is_copy(&self) -> bool {
+        self.0.is_copy
+    }
+
+    /// Makes later starts treat this directory as the original. Blocks for two fsyncs.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn accept_copy(&self) -> Result<(), DirectoryError> {
+        fingerprint::renew(&self.0.path)
     }
 
     pub fn path(&self) -> &Path {
@@ -91,12 +130,14 @@ impl Directory {
     /// The document that was last saved under this name.
     ///
     /// # Errors
-    /// Of the disk.
+    /// [`DirectoryError::Checksum`] if the file is corrupt, or an I/O error.
     pub fn load(&self, name: &str) -> Result<Option<Vec<u8>>, DirectoryError> {
         document::load(&document::path(&self.0.path, name))
     }
 
-    /// Replaces a document, all or nothing; it is on disk when this returns. For a name that stands in the code:
+    /// Replaces a document, which must be a non-empty JSON object.
+    ///
+    /// The change is atomic and on disk when this returns. For a name that stands in the code:
     /// letters, digits and `-`. Blocks for two fsyncs: see [`Directory::save_in_background`].
     ///
     /// # Errors
@@ -121,6 +162,14 @@ impl Directory {
             let path = document::path(&self.0.path, name);
             Err(DirectoryError::Disk { path, source: std::io::Error::other(ended.to_string()) })
         })
+    }
+}
+
+/// Makes every later [`Directory::open`] of `directory` fail with [`DirectoryError::MarkedCorrupt`].
+pub(crate) fn mark_corrupt(directory: &Path, why: &str) {
+    let content = serde_json::json!({ "error": why }).to_string();
+    if let Err(error) = document::save(&directory.join(CORRUPT_MARKER), content.as_bytes()) {
+        tracing::warn!(%error, "cannot record that the database is corrupt");
     }
 }
 

@@ -22,7 +22,7 @@ use crate::front::Front;
 use crate::known_map::KnownMap;
 use crate::metrics::Metrics;
 use crate::node::{Node, Surroundings, stop_all};
-use crate::refusal::Refusal;
+use crate::refusal::{Kind, Refusal};
 use crate::signals::Signals;
 
 /// Runs roles of one datacenter: push, pop, message-id, subscription-position, message-store, probe.
@@ -53,7 +53,16 @@ impl Serve {
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Process::start(&config, &self.roles) => process?,
+            process = Process::start(&config, &self.roles) => process,
+        };
+        let process = match process {
+            // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
+            Err(refusal) if refusal.kind() == Kind::MarkedCorrupt => {
+                tracing::error!(%refusal, "not serving; waiting to be stopped");
+                signals.stop().await;
+                return Ok(());
+            }
+            other => other.map_err(exit_error)?,
         };
         let outcome = tokio::select! {
             biased;
@@ -62,8 +71,13 @@ impl Serve {
         };
         tracing::info!("stopping");
         signals.or_at_once(process.stop(Instant::now() + config.node.drain_timeout)).await;
-        Ok(outcome?)
+        outcome.map_err(exit_error)
     }
+}
+
+/// Converts a transient refusal into a plain error, because supervisors retry exit code 1 but not exit code 2.
+fn exit_error(refusal: Refusal) -> anyhow::Error {
+    if refusal.kind() == Kind::Transient { anyhow::anyhow!("{refusal}") } else { refusal.into() }
 }
 
 /// Everything that runs.
