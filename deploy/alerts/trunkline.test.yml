@@ -251,7 +251,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "Order time stands still, so nothing expires: clocks disagree"
+              summary: "The clocks of the message-id nodes have jumped"
               runbook: docs/operations/alerts.md#trunklineordertimeheld
       - eval_time: 10m
         alertname: TrunklineNodeSilent

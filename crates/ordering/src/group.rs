@@ -8,7 +8,7 @@
 //! - [`snapshot`]: the whole state as bytes.
 //! - [`leader`]: decides what to propose, from what live sessions of stores say now ([`sessions`], [`runs`],
 //!   [`replicas`]) and the state.
-//! - [`order_time`]: what the clocks of the voters agree on.
+//! - [`order_time`]: order time, which dates messages, and retention time, which expires them.
 //! - [`digest`]: one number for what a session holds.
 //!
 //! **Invariant** (I3): entries carry no IDs and no claim is believed against the state: each is checked when it is
@@ -40,7 +40,7 @@ pub use fact::{Fact, FactsAt, OrderedRun};
 pub use history::Since;
 pub use leader::{HeldTopic, HeldVector, Leader, LogReport, Proposal, ProposalId, Report, Source, Verdict};
 pub use logs::{Before, OpenLog};
-pub use order_time::{Clocks, OrderTime, lower_median};
+pub use order_time::{Clocks, EntryTime, OrderTime, agreed_clock};
 pub use producers::{LastPush, Producer, Producers};
 pub use replicas::{Replica, Replicas};
 pub use retention::Retention;

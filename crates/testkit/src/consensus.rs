@@ -77,6 +77,11 @@ impl MemoryCluster {
         }
     }
 
+    /// Commits an entry that no member has proposed.
+    pub fn commit(&self, group: GroupId, entry: Bytes) {
+        self.logs().entry(group).or_default().commit(entry);
+    }
+
     /// How many entries a group has committed.
     pub fn committed(&self, group: GroupId) -> u64 {
         self.logs().get(&group).map_or(0, |log| log.entries.len() as u64)

@@ -91,12 +91,14 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 // Ordering.
 /// Order time is measured in steps of so much: the entries of one step share it, and only the first carries it.
 pub const ORDER_TIME_STEP: Duration = Duration::from_millis(100);
-/// So many clocks outvote one that is wrong.
-pub const CLOCKS_TRUSTED_MIN: usize = 3;
-/// With fewer clocks, order time does not follow where they differ from elapsed time by more than this.
+/// Clocks that differ by no more than this are considered to agree.
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+/// A larger jump of the voters' clocks is reported to the operator.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
-/// Order time that is held for so long is told to the operator; voters that have just started hear each other before.
-pub const ORDER_TIME_HELD_TOLD_AFTER: Duration = Duration::from_secs(10);
+/// A jump of the voters' clocks that lasts this long is accepted without an operator's confirmation.
+pub const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
+/// How often an idle group commits its time. A restart of its voters loses this much retention time, plus the downtime.
+pub const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs that one report carries for one log; the rest follows once those are ordered.
 pub const REPORT_RUNS_PER_LOG_MAX: usize = 4_096;
 pub const ASSIGNMENT_RUNS_MAX: usize = 16_384;
@@ -156,7 +158,7 @@ pub const PRODUCER_RANGES_MAX: usize = 1_024;
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Producers that one store knows, of all topics; as above.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
-/// A producer is known for so long after its last push at least, by order time: 14 days, and an hour for what is on its
+/// A producer is known for so long after its last push at least, by retention time: 14 days, and an hour for what is on its
 /// way when they are over.
 pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_600);
 /// The same of one that a client drew for itself: longer than any client goes on with one push. (Kafka forgets idempotent

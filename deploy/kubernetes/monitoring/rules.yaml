@@ -216,7 +216,7 @@ spec:
           for: 5m
           labels: { severity: ticket }
           annotations:
-            summary: "Order time stands still, so nothing expires: clocks disagree"
+            summary: "The clocks of the message-id nodes have jumped"
             runbook: docs/operations/alerts.md#trunklineordertimeheld
         # The job that scrapes Trunkline must have that name.
         - alert: TrunklineNodeSilent

@@ -90,7 +90,7 @@ pub enum Command {
     /// dev only: start a node again on what is on its disk
     #[command(after_help = admin::STOP_EXAMPLES)]
     Start(admin::NodeArgs),
-    /// Order time that stands still because of clocks: go on
+    /// Handle a jump of the message-id nodes' clocks
     #[command(subcommand)]
     OrderTime(operator::OrderTime),
     /// Datacenters that are lost, and nothing should wait for

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 /// What can be done about order time.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum OrderTime {
-    /// Say that the clocks are right: a step that they show is taken, and messages expire again
+    /// Confirm that the clocks are right after a jump, so that order time follows them
     #[command(
         after_help = "Examples:\n  trunkline order-time confirm      # once `date` is right on every message-id machine"
     )]
@@ -45,7 +45,7 @@ pub(crate) async fn order_time(command: OrderTime, context: &mut Context) -> Res
         crate::output::json(context, &line)?;
         return Ok(());
     }
-    writeln!(context.stdout, "order time goes on in {} groups that were held", answer.groups)?;
+    writeln!(context.stdout, "accepted a clock jump in {} groups", answer.groups)?;
     for node in answer.silent {
         writeln!(context.stdout, "{node} does not answer")?;
     }

@@ -90,7 +90,7 @@ pub enum Command {
 /// How long messages are kept.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Kept {
-    /// Keep messages for so long, by order time, for example 12h or 30d [default: 100d]
+    /// Keep messages for so long, for example 12h or 30d [default: 100d]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention_age: Option<Duration>,
     /// Keep at least so many bytes of the newest messages, and not much more; 0: no limit

@@ -113,9 +113,7 @@ impl Driver {
                         leader.acknowledged(below);
                     }
                 }
-                Event::Confirmed => {
-                    self.time.confirm();
-                }
+                Event::Confirmed => self.time.confirm(),
                 Event::Map => self.map_changed(),
                 Event::Applied => self.advanced(),
                 Event::Reported(first) => {
@@ -166,7 +164,7 @@ impl Driver {
             self.map_version = map.version;
             let leader = Leader::new(replicas(&map, self.shape)).keeping(self.voter.options.fact_runs_kept);
             self.leading = Some((term, leader));
-            self.time.forget();
+            self.time.resign();
             self.duties_at = Instant::now() + HELD_INTERVAL;
             tracing::debug!(group = %self.member.id(), term, "leads");
         }
@@ -177,12 +175,13 @@ impl Driver {
         self.map_version = map.version;
         if let Some((_, leader)) = &mut self.leading {
             leader.set_replicas(replicas(&map, self.shape));
+            self.time.forget(); // A fence may reject the assignment that carried the time.
             self.duties_at = Instant::now(); // A fence may be due.
         }
     }
 
     fn advanced(&mut self) {
-        self.time.applied(self.member.read(State::order_time_ms));
+        self.time.applied(self.member.read(State::time));
         if let Some((_, leader)) = &mut self.leading {
             leader.advanced();
         }
@@ -237,7 +236,7 @@ impl Driver {
 
     fn duties(&mut self) {
         self.duties_at = Instant::now() + HELD_INTERVAL;
-        let now_ms = self.time.look();
+        let now = self.time.now();
         let may_propose = self.may_propose();
         let version = self.map_version;
         let Some((_, leader)) = &mut self.leading else { return };
@@ -246,14 +245,15 @@ impl Driver {
             return;
         }
         let proposals = self.member.read(|state| leader.duties(state, version, || self.time.propose()));
-        let trim = self.member.read(|state| leader.trims(state, now_ms));
-        self.ask_positions(now_ms);
+        let trim =
+            self.member.read(|state| leader.trims(state, now).or_else(|| leader.checkpoint_time(state, now)));
+        self.ask_positions(now.retention_ms);
         proposals.into_iter().chain(trim).for_each(|proposal| self.submit(proposal));
     }
 
     /// Messages that their topic keeps until they are acknowledged: how far are they?
-    fn ask_positions(&mut self, now_ms: Option<u64>) {
-        let (Some((_, leader)), Some(now_ms)) = (&mut self.leading, now_ms) else { return };
+    fn ask_positions(&mut self, now_ms: u64) {
+        let Some((_, leader)) = &mut self.leading else { return };
         if self.asking.is_some() || Instant::now() < self.ask_at {
             return;
         }

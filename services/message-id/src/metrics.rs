@@ -19,7 +19,7 @@ pub(crate) struct Figures {
     pub(crate) proposals_failed: Counter,
     /// Reports dropped because a queue was full or no leader could be reached.
     pub(crate) reports_dropped: Counter,
-    /// Groups led here whose order time stands still, since the clocks cannot be trusted.
+    /// Groups led here whose clocks have jumped, until the jump is undone or accepted.
     pub(crate) order_time_held: Gauge,
     /// How many times a store lacks some of a closed log, by the groups led here.
     pub(crate) logs_lacking: Gauge,
@@ -86,7 +86,7 @@ impl Figures {
         [
             (
                 "message_id_order_time_held",
-                "Groups led here whose order time stands still",
+                "Groups led here with a clock jump that is not accepted yet",
                 self.order_time_held.clone(),
             ),
             (

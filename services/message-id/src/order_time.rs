@@ -1,11 +1,9 @@
-//! One group's order time on this voter: proposed by the clocks of all voters while it leads.
+//! Drives one group's [`OrderTime`] with this voter's clocks, and reports clock jumps.
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
-use trunkline_ordering::group::OrderTime;
+use trunkline_ordering::group::{EntryTime, OrderTime, agreed_clock};
 use trunkline_types::GroupId;
-use trunkline_types::limits::ORDER_TIME_HELD_TOLD_AFTER;
 
 use crate::metrics::Share;
 use crate::voter::Voter;
@@ -14,76 +12,66 @@ pub(crate) struct GroupTime {
     voter: Arc<Voter>,
     group: GroupId,
     time: OrderTime,
-    /// 1 while this voter leads and order time is held.
+    /// This group's part of the gauge `message_id_order_time_held`.
     held: Share,
-    held_since: Option<Instant>,
-    told: bool,
+    was_held: bool,
 }
 
 impl GroupTime {
     pub(crate) fn new(voter: Arc<Voter>, group: GroupId) -> Self {
         let held = Share::of(&voter.figures.order_time_held);
-        Self { voter, group, time: OrderTime::default(), held, held_since: None, told: false }
+        Self { voter, group, time: OrderTime::default(), held, was_held: false }
     }
 
-    /// The group's state has come to this.
-    pub(crate) fn applied(&mut self, order_time_ms: u64) {
-        self.time.applied(order_time_ms, self.voter.clocks.elapsed());
+    /// Records the time of the group's state.
+    pub(crate) fn applied(&mut self, time: EntryTime) {
+        self.time.applied(time, self.voter.clocks.elapsed());
     }
 
-    /// A leadership begins, or a proposal was lost.
+    /// Makes the next assignment carry a time, because an earlier one may not take effect.
     pub(crate) fn forget(&mut self) {
         self.time.forget();
     }
 
-    /// For an entry that is proposed now.
-    pub(crate) fn propose(&mut self) -> u64 {
-        self.time.propose(self.clocks(), self.voter.clocks.elapsed())
+    /// Returns the times for an assignment, unless it shares those of the one before.
+    pub(crate) fn propose(&mut self) -> Option<EntryTime> {
+        self.time.propose(self.clock_ms(), self.voter.clocks.elapsed())
     }
 
-    /// Once a second while this voter leads, whether there is something to propose or not: where order time stands;
-    /// `None` while it is held, or there is none.
-    pub(crate) fn look(&mut self) -> Option<u64> {
-        let now = self.time.look(self.clocks(), self.voter.clocks.elapsed());
-        let is_held = self.time.is_held();
-        self.show(is_held);
-        now.or(Some(self.time.known_ms()).filter(|known| *known > 0)).filter(|_| !is_held)
+    /// Returns the current times and updates the gauge. The leader calls it once a second.
+    pub(crate) fn now(&mut self) -> EntryTime {
+        let now = self.time.now(self.clock_ms(), self.voter.clocks.elapsed());
+        self.report();
+        now
     }
 
-    /// An operator says that the clocks are right. True if order time was held.
-    pub(crate) fn confirm(&mut self) -> bool {
-        let was_held = self.time.confirm();
-        if was_held {
-            tracing::info!(group = %self.group, "an operator has confirmed the clocks: order time goes on");
+    /// Accepts a jump of the clocks, because an operator has confirmed them.
+    pub(crate) fn confirm(&mut self) {
+        if self.time.confirm() {
+            tracing::info!(group = %self.group, "an operator has confirmed the clocks");
         }
-        was_held
     }
 
-    /// This voter does not lead (any more).
+    /// Ends this voter's leadership, if it had one.
     pub(crate) fn resign(&mut self) {
         self.time.resign();
-        self.show(false);
+        self.report();
     }
 
-    fn clocks(&self) -> Vec<u64> {
-        self.voter.clocks.now(self.voter.host.process.wall_clock_ms())
+    fn clock_ms(&self) -> u64 {
+        agreed_clock(self.voter.clocks.now(self.voter.host.process.wall_clock_ms()))
     }
 
-    fn show(&mut self, is_held: bool) {
+    fn report(&mut self) {
+        let is_held = self.time.is_held();
         self.held.set(is_held.into());
-        if !is_held {
-            (self.held_since, self.told) = (None, false);
-            return;
-        }
-        let since = *self.held_since.get_or_insert_with(Instant::now);
-        if !self.told && since.elapsed() >= ORDER_TIME_HELD_TOLD_AFTER {
-            self.told = true;
+        if is_held && !self.was_held {
             tracing::warn!(
                 group = %self.group,
-                "order time stands still: fewer than three voters' clocks are heard, and they differ from elapsed \
-                 time by more than a minute. Messages are ordered all the same. It goes on when the clocks are right \
-                 or three voters agree, or an operator confirms them. Until then nothing is trimmed"
+                "the voters' clocks have jumped by more than a minute, or the group was down for that long; \
+                 retention ignores the jump. Correct the clocks, or run `trunkline order-time confirm` if they are right"
             );
         }
+        self.was_held = is_held;
     }
 }

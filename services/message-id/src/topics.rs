@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ordering::group::{Answer, Entry, Topic, lower_median};
+use trunkline_ordering::group::{Answer, Entry, Topic, agreed_clock};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX, SILENCE_MAX};
 use trunkline_types::{TopicId, TopicName};
 use trunkline_wire::internal::{
@@ -168,7 +168,7 @@ pub(crate) async fn find(
     };
     let clocks = voter.clocks.now(voter.host.process.wall_clock_ms());
     Ok(member.read(|state| {
-        let order_time_ms = state.order_time_ms().max(lower_median(clocks).unwrap_or(0));
+        let order_time_ms = state.time().order_ms.max(agreed_clock(clocks));
         let answer = match request.name.as_str() {
             "" => {
                 let deleted = state.topics().was_deleted(id);

@@ -91,19 +91,43 @@ pub(crate) async fn find(
     Ok(response)
 }
 
-/// The first of these IDs that was ordered at `at_ms` or later, or their end. Order time does not go back, so half of what is left is
-/// out of question at each step.
+/// Returns the first of `ids` with an order time of `at_ms` or later, or the end of `ids`.
+///
+/// Order time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late can only
+/// make the result lower, so no message is skipped. The search passes over them if a later row proves them too old.
 async fn first_at(
     storage: &dyn Storage,
     topic: TopicId,
     at_ms: u64,
     ids: Range<u64>,
 ) -> Result<u64, StorageError> {
+    let time_of = async |id| row_of(storage, topic, id).await.map(|row| row.map_or(0, |(_, ms)| ms));
+    let last_ms = time_of(ids.end.saturating_sub(1)).await?;
+    let mut from = ids.start;
+    loop {
+        let first = bisect(storage, topic, from..ids.end, |ms| ms >= at_ms).await?;
+        if first >= ids.end || time_of(first).await? <= last_ms {
+            return Ok(first);
+        }
+        from = bisect(storage, topic, first..ids.end, |ms| ms <= last_ms).await?;
+        if from <= first || time_of(from).await? >= at_ms {
+            return Ok(first);
+        }
+    }
+}
+
+/// Binary search for an ID whose order time `matches` while that of the ID before does not. The end of `ids` matches.
+async fn bisect(
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<u64>,
+    matches: impl Fn(u64) -> bool,
+) -> Result<u64, StorageError> {
     let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
     while low < high {
         let middle = low + (high - low) / 2;
         match row_of(storage, topic, middle).await? {
-            Some((first, ms)) if ms >= at_ms => high = first.max(low),
+            Some((first, ms)) if matches(ms) => high = first.max(low),
             // What has no row is older than all that has one.
             Some(_) | None => low = middle + 1,
         }
@@ -133,6 +157,19 @@ mod tests {
     use trunkline_types::Bucket;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn search_passes_over_rows_from_wrong_clocks() {
+        let (storage, topic) = (MemoryStorage::new(), TopicId::new(2, Bucket(0)));
+        let mut batch = Batch::new();
+        for (id, ms) in (1..).zip([100, 9_200, 9_300, 9_400, 9_500, 600, 700]) {
+            batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
+        }
+        storage.write(batch).await.unwrap();
+        for (at_ms, expected) in [(100, 1), (150, 2), (600, 2), (601, 7), (701, 8)] {
+            assert_eq!(first_at(&storage, topic, at_ms, 1..8).await, Ok(expected), "{at_ms}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_first_id_at_a_time_is_found_wherever_rows_begin_and_end() {

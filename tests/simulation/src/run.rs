@@ -89,7 +89,6 @@ impl Run {
         let oracle = Oracle::new(world, deployment, disks);
         oracle.with(|record| {
             record.brief.kept_for = plan.kept_for;
-            record.clocks = map.nodes_of(Role::MessageId).count();
         });
         let load = Load::start(world, &cluster, plan, &oracle).await;
         let errors: Arc<Mutex<Vec<String>>> = Arc::default();
@@ -154,7 +153,7 @@ impl Run {
             let left = left.count();
             if left == 0 || Instant::now() >= until {
                 self.oracle.with(|record| {
-                    record.brief.left = if record.order_time_may_be_ahead() { 0 } else { left };
+                    record.brief.left = left;
                 });
                 return copies;
             }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trunkline_types::{Boot, Bucket, Lane, LogName, NodeId, Ordinal, ProducerId, TopicId};
 
+use super::order_time::EntryTime;
 use super::retention::Retention;
 pub use trim::{Trim, TrimPart};
 
@@ -67,9 +68,8 @@ pub enum Entry {
 pub struct Assignment {
     /// The map under which its evidence was given: below the group's fence, all of it is refused.
     pub map_version: u64,
-    /// Milliseconds since 1970, proposed; order time never goes back. 0: it is that of the entry before;
-    /// [`HELD`](super::order_time::HELD): nobody knows how late it is.
-    pub order_time_ms: u64,
+    /// `None` if it shares the time of the entry before.
+    pub time: Option<EntryTime>,
     /// Facts at or below this index are on disk with stores of two datacenters; 0 where nothing new is.
     pub facts_trim: u64,
     pub logs: Vec<LogPart>,

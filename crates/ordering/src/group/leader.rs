@@ -14,6 +14,7 @@ use trunkline_types::{LogName, NodeId, TopicId};
 
 use super::entry::{Assignment, Entry, Kind, LogPart, LogReference, PartRun, Predecessor, ProducerReference};
 use super::logs::{Before, before};
+use super::order_time::EntryTime;
 use super::replicas::Replicas;
 pub use super::runs::Run;
 use super::runs::Runs;
@@ -262,12 +263,12 @@ impl Leader {
         }
     }
 
-    /// The next assignment, if anything can be ordered. `order_time_ms` is asked only if so.
+    /// The next assignment, if anything can be ordered. `time` is asked only if so.
     pub fn assign(
         &mut self,
         state: &State,
         map_version: u64,
-        order_time_ms: impl FnOnce() -> u64,
+        time: impl FnOnce() -> Option<EntryTime>,
     ) -> Option<Proposal> {
         if state.history().runs() >= FACT_RUNS_MAX {
             return None;
@@ -287,7 +288,7 @@ impl Leader {
             return None;
         }
         let facts_trim = self.take_trim(state).unwrap_or(0);
-        let assignment = Assignment { map_version, order_time_ms: order_time_ms(), facts_trim, logs: parts };
+        let assignment = Assignment { map_version, time: time(), facts_trim, logs: parts };
         Some(self.proposal(Entry::Assign(assignment), InFlight::Assignment(upto)))
     }
 

@@ -1,21 +1,55 @@
-//! Order time: what the clocks of the voters agree on, carried by entries, and the only time by which messages have
-//! an age. One wrong clock of three moves nothing; of fewer, none that jumps is followed.
+//! The two times of an ordering group. The leader proposes both, and entries carry them.
 //!
-//! Elapsed time is given by the caller, since any moment that stays the same.
+//! - **Retention time** decides when messages and producers expire. It counts the time that passes on the leaders'
+//!   monotonic clocks, so no wall clock affects it. It does not advance while all voters are down.
+//! - **Order time** is the wall-clock time at which messages got their IDs. It is used to seek and to report lag. It
+//!   follows the voters' clocks, except that it does not follow a backward jump at once, because a seek would skip
+//!   messages that are dated too early.
+//!
+//! Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use trunkline_types::NodeId;
-use trunkline_types::limits::{CLOCK_JUMP_MAX, CLOCKS_TRUSTED_MIN, ORDER_TIME_STEP, SILENCE_MAX};
+use trunkline_types::limits::{
+    CLOCK_JUMP_ACCEPTED_AFTER, CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, ORDER_TIME_STEP, SILENCE_MAX,
+    TIME_CHECKPOINT_INTERVAL,
+};
 
-/// In an entry, in the place of an order time: it is held. What is decided from then on is dated when it goes on: until
-/// then nobody knows how old it is.
-pub const HELD: u64 = 1;
-/// Of what was decided while order time was held.
-pub(super) const UNDATED: u64 = u64::MAX;
+/// The times that an entry carries. The state keeps the most recent ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryTime {
+    /// Order time, in milliseconds since 1970. It goes back when clocks that were ahead are corrected.
+    pub order_ms: u64,
+    /// Retention time, in milliseconds since an arbitrary start. It never goes back.
+    pub retention_ms: u64,
+    /// The part of `order_ms` that is due to a forward jump of the clocks that has not been accepted yet.
+    pub ahead_ms: u64,
+}
 
-/// What a clock showed (milliseconds since 1970), and when.
+impl EntryTime {
+    /// Returns the state's time after an entry that carries `next`. A late entry cannot move either time back.
+    #[must_use]
+    pub(super) fn advanced_to(self, next: Self) -> Self {
+        if next.retention_ms >= self.retention_ms || next.order_ms > self.order_ms {
+            Self { retention_ms: next.retention_ms.max(self.retention_ms), ..next }
+        } else {
+            self
+        }
+    }
+
+    /// Whether this time should be committed even if the group is idle: `committed` is old, or the clocks have jumped.
+    pub(super) fn needs_checkpoint(self, committed: Self) -> bool {
+        let elapsed_ms = self.retention_ms.saturating_sub(committed.retention_ms);
+        elapsed_ms >= ms(TIME_CHECKPOINT_INTERVAL)
+            || self.order_ms.abs_diff(committed.order_ms.saturating_add(elapsed_ms)) > ms(CLOCK_SKEW_MAX)
+            || self.ahead_ms.abs_diff(committed.ahead_ms) > ms(CLOCK_SKEW_MAX)
+    }
+}
+
+/// The value of a clock in milliseconds, and the monotonic time at which it was read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Reading {
     ms: u64,
@@ -27,7 +61,7 @@ impl Reading {
         at.saturating_sub(self.at) <= SILENCE_MAX
     }
 
-    /// What it shows later, if it goes right.
+    /// The value of the clock at a later time, if it does not jump.
     fn later(self, at: Duration) -> u64 {
         self.ms.saturating_add(ms(at.saturating_sub(self.at)))
     }
@@ -52,92 +86,100 @@ impl Clocks {
     }
 }
 
-/// What a voter knows of its group's order time, whether it leads or not.
+/// One voter's estimate of its group's times. Followers keep it too, so that a new leader continues from the old one.
 #[derive(Clone, Debug, Default)]
 pub struct OrderTime {
-    applied: Reading,
-    /// By this leadership; it may be lost.
-    proposed: Reading,
-    /// The clocks show a step that is not taken.
-    is_held: bool,
-    /// What the clocks showed when an operator confirmed them: from there on they go right.
-    confirmed: Option<Reading>,
-    confirms: bool,
+    applied: EntryTime,
+    retention: Reading,
+    /// The last accepted wall-clock time. Jumps are measured against it. `None` until the group has a time.
+    reference: Option<Reading>,
+    leading: Leading,
+}
+
+/// The part of [`OrderTime`] that lasts for one leadership.
+#[derive(Clone, Debug, Default)]
+struct Leading {
+    /// The highest retention time that this leader has computed.
+    issued_ms: Option<u64>,
+    /// The time in the last assignment that carried one.
+    proposed: Option<EntryTime>,
+    /// Since when the clocks have differed from the reference, and by how many milliseconds they differ now.
+    jump: Option<(Duration, u64)>,
+    is_confirmed: bool,
 }
 
 impl OrderTime {
-    /// The group's state has come to this order time.
-    pub fn applied(&mut self, order_time_ms: u64, at: Duration) {
-        if order_time_ms > self.applied.ms {
-            self.applied = Reading { ms: order_time_ms, at };
+    /// Records the time of the group's state after an entry was applied.
+    pub fn applied(&mut self, time: EntryTime, at: Duration) {
+        let is_new = std::mem::replace(&mut self.applied, time) != time;
+        // A leader does not restart from its own entries, because it would lose the commit latency each time.
+        if is_new && self.leading.issued_ms.is_none_or(|issued_ms| time.retention_ms > issued_ms) {
+            self.retention = Reading { ms: time.retention_ms, at };
+            self.reference = Some(Reading { ms: time.order_ms.saturating_sub(time.ahead_ms), at });
         }
     }
 
-    /// Another leadership begins, or something was lost that was proposed: it will not be taken for known.
+    /// Makes the next assignment carry a time. Call it when a proposal may have been lost.
     pub fn forget(&mut self) {
-        self.proposed = self.applied;
+        self.leading.proposed = None;
     }
 
-    /// This voter does not lead (any more). What was held, and confirmed, was so by what its clocks showed then.
+    /// Ends this voter's leadership, if it had one.
     pub fn resign(&mut self) {
-        *self = Self { applied: self.applied, proposed: self.applied, ..Self::default() };
+        self.leading = Leading::default();
     }
 
-    /// Where order time stands by these clocks, this voter's own among them; `None`: where it was.
-    pub fn look(&mut self, clocks: Vec<u64>, at: Duration) -> Option<u64> {
-        let clocks_heard = clocks.len();
-        let median = lower_median(clocks)?;
-        let known = self.known();
-        if std::mem::take(&mut self.confirms) {
-            self.confirmed = Some(Reading { ms: median, at });
+    /// Returns the current times. Only the leader calls it. `clock_ms` is the result of [`agreed_clock`].
+    pub fn now(&mut self, clock_ms: u64, at: Duration) -> EntryTime {
+        let mut reference_ms = self.reference.map_or(clock_ms, |reference| reference.later(at));
+        let jump_ms = clock_ms.abs_diff(reference_ms);
+        let since = self.leading.jump.map_or(at, |(since, _)| since);
+        let is_accepted = std::mem::take(&mut self.leading.is_confirmed)
+            || jump_ms <= ms(CLOCK_SKEW_MAX)
+            || at.saturating_sub(since) >= CLOCK_JUMP_ACCEPTED_AFTER;
+        if is_accepted {
+            self.reference = Some(Reading { ms: clock_ms, at });
+            reference_ms = clock_ms;
         }
-        // What was confirmed stands in for what was known, until order time goes on from there.
-        let confirmed = self.confirmed.filter(|confirmed| confirmed.at >= known.at);
-        let jump = median.abs_diff(confirmed.unwrap_or(known).later(at));
-        self.is_held = known.ms > 0 && clocks_heard < CLOCKS_TRUSTED_MIN && jump > ms(CLOCK_JUMP_MAX);
-        (!self.is_held && median > known.ms).then_some(median)
+        self.leading.jump = (!is_accepted).then_some((since, jump_ms));
+        let (order_ms, retention_ms) = (clock_ms.max(reference_ms), self.retention.later(at));
+        self.leading.issued_ms = Some(retention_ms);
+        EntryTime { order_ms, retention_ms, ahead_ms: order_ms - reference_ms }
     }
 
-    /// The same for an entry that is proposed now. 0: it shares the order time of the one before; or [`HELD`].
-    pub fn propose(&mut self, clocks: Vec<u64>, at: Duration) -> u64 {
-        let step = ms(ORDER_TIME_STEP);
-        match self.look(clocks, at) {
-            Some(now) if now >= self.known().ms.saturating_add(step) => {
-                self.proposed = Reading { ms: now, at };
-                now
-            }
-            _ if self.is_held => HELD,
-            Some(_) | None => 0,
+    /// Returns the times for an assignment, or `None` if it is within [`ORDER_TIME_STEP`] of the last one that had them.
+    pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
+        let (now, step_ms) = (self.now(clock_ms, at), ms(ORDER_TIME_STEP));
+        let is_same_step = |last: EntryTime| {
+            now.order_ms.abs_diff(last.order_ms) < step_ms
+                && now.retention_ms.abs_diff(last.retention_ms) < step_ms
+        };
+        if self.leading.proposed.is_some_and(is_same_step) {
+            return None;
         }
+        self.leading.proposed = Some(now);
+        Some(now)
     }
 
-    /// An operator says that the clocks are right: the step that they show is taken. True if order time was held.
-    /// (A step back is not: order time stands where it is until the clocks have come there, and is held no more.)
+    /// Accepts the current jump, because an operator has confirmed the clocks. Returns whether there was one.
     pub fn confirm(&mut self) -> bool {
-        self.confirms |= self.is_held;
-        self.is_held
+        self.leading.is_confirmed = self.leading.jump.is_some();
+        self.leading.is_confirmed
     }
 
-    /// With fewer than three clocks they show a step that differs from elapsed time: order time stands still, and
-    /// nothing may be trimmed by it.
+    /// Whether the clocks have jumped by more than [`CLOCK_JUMP_MAX`] and the jump has not been accepted.
     pub fn is_held(&self) -> bool {
-        self.is_held
-    }
-
-    /// Where it stood last, milliseconds since 1970; 0 for nowhere yet.
-    pub fn known_ms(&self) -> u64 {
-        self.known().ms
-    }
-
-    fn known(&self) -> Reading {
-        if self.proposed.ms > self.applied.ms { self.proposed } else { self.applied }
+        self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
     }
 }
 
-/// What most clocks have reached, be one of them wrong.
-pub fn lower_median(mut clocks: Vec<u64>) -> Option<u64> {
+/// Returns the highest clock within [`CLOCK_SKEW_MAX`] of the lower median, or 0 if there are no clocks.
+///
+/// The median outvotes a wrong clock. It is not used directly, because network delay makes remote clocks appear late.
+pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
     clocks.sort_unstable();
-    clocks.get(clocks.len().checked_sub(1)? / 2).copied()
+    let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return 0 };
+    clocks.into_iter().rfind(|clock| clock.abs_diff(median) <= ms(CLOCK_SKEW_MAX)).unwrap_or(median)
 }
 
 fn ms(duration: Duration) -> u64 {
@@ -145,155 +187,134 @@ fn ms(duration: Duration) -> u64 {
 }
 
 #[cfg(test)]
+impl EntryTime {
+    /// Both times at `ms`.
+    pub(super) fn at(ms: u64) -> Self {
+        Self { order_ms: ms, retention_ms: ms, ahead_ms: 0 }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
     const NOW: u64 = 1_800_000_000_000;
-    const DAY: i64 = 24 * 3_600_000;
+    const DAY: u64 = 24 * 3_600_000;
     const START: Duration = Duration::from_secs(1_000);
 
-    fn off(by: i64) -> u64 {
-        NOW.saturating_add_signed(by)
+    fn after(elapsed_ms: u64) -> Duration {
+        START + Duration::from_millis(elapsed_ms)
     }
 
-    /// Order time that stood at `NOW` at `START`.
-    fn known() -> OrderTime {
+    /// A voter that applied order time `NOW` and retention time 0 at `START`.
+    fn voter() -> OrderTime {
         let mut time = OrderTime::default();
-        time.applied(NOW, START);
+        time.applied(times(NOW, 0, 0), START);
         time
     }
 
-    #[test]
-    fn order_time_is_the_lower_median_of_the_clocks_and_with_fewer_than_three_no_jump_is_followed() {
-        // How far each clock is off, the leader's first; after ten seconds.
-        let cases: [(&str, &[i64], Option<i64>, bool); 14] = [
-            ("all right", &[0, 0, 0], Some(0), false),
-            ("the leader's 100 days ahead", &[100 * DAY, 0, 5], Some(5), false),
-            ("the leader's 100 days behind", &[-100 * DAY, 0, 5], Some(0), false),
-            ("another's ahead", &[0, 5, 100 * DAY], Some(5), false),
-            ("all agree on a jump", &[DAY, DAY, DAY], Some(DAY), false),
-            ("all agree on one back: it stands still", &[-DAY, -DAY, -DAY], None, false),
-            ("of four the lower of the two in the middle", &[30, 0, 20, 10], Some(10), false),
-            ("two: the lower one", &[9, 5], Some(5), false),
-            ("two, one ahead: the lower one", &[100 * DAY, 0], Some(0), false),
-            ("two, both ahead", &[100 * DAY, 100 * DAY], None, true),
-            ("two, one behind", &[0, -100 * DAY], None, true),
-            ("one, a little ahead", &[60_000], Some(60_000), false),
-            ("one, more than a minute ahead", &[60_001], None, true),
-            ("one, more than a minute behind", &[-60_001], None, true),
-        ];
-        let later = Duration::from_secs(10);
-        for (name, clocks, expected, held) in cases {
-            let mut time = known();
-            let readings = || clocks.iter().map(|by| off(*by) + ms(later)).collect();
-            let expected = expected.map(|by| off(by) + ms(later));
-            assert_eq!(time.look(readings(), START + later), expected, "{name}");
-            assert_eq!(time.is_held(), held, "{name}");
-            let proposed = expected.unwrap_or(if held { HELD } else { 0 });
-            assert_eq!(time.propose(readings(), START + later), proposed, "{name}");
-        }
-        assert_eq!(OrderTime::default().look(vec![], START), None, "no clock at all");
+    fn times(order_ms: u64, retention_ms: u64, ahead_ms: u64) -> EntryTime {
+        EntryTime { order_ms, retention_ms, ahead_ms }
     }
 
     #[test]
-    fn a_group_that_was_idle_for_long_has_no_jump() {
-        let later = Duration::from_secs(3_600);
-        assert_eq!(known().propose(vec![off(0) + ms(later)], START + later), off(0) + ms(later));
+    fn one_wrong_clock_is_outvoted() {
+        assert_eq!(agreed_clock(vec![NOW + DAY, NOW, NOW + 5]), NOW + 5);
+        assert_eq!(agreed_clock(vec![NOW - DAY, NOW, NOW + 5]), NOW + 5);
+        assert_eq!(agreed_clock(vec![NOW + DAY, NOW]), NOW);
+        assert_eq!(agreed_clock(vec![NOW - 70, NOW - 35, NOW]), NOW, "remote clocks arrive late");
     }
 
     #[test]
-    fn the_first_order_time_is_what_the_clocks_show() {
-        assert_eq!(OrderTime::default().propose(vec![off(DAY), off(0)], START), NOW);
+    fn forward_jump_leaves_retention_time_alone() {
+        let mut time = voter();
+        assert_eq!(time.now(NOW + DAY + 10, after(10)), times(NOW + DAY + 10, 10, DAY));
+        assert!(time.is_held());
+        assert_eq!(time.now(NOW + 20, after(20)), times(NOW + 20, 20, 0));
+        assert!(!time.is_held());
     }
 
     #[test]
-    fn order_time_is_held_until_the_clock_is_right_or_a_third_one_agrees() {
-        let ended: [(&str, &[i64]); 2] = [("set right", &[0]), ("two others", &[100 * DAY, 100 * DAY, 0])];
-        for (name, clocks) in ended {
-            let mut time = known();
-            assert_eq!(time.propose(vec![off(100 * DAY)], START), HELD);
-            assert_eq!(time.propose(vec![off(100 * DAY) + 1_000], START + Duration::from_secs(1)), HELD);
-            assert!(time.is_held(), "{name}: however often it is shown");
-            let readings = clocks.iter().map(|by| off(*by) + 2_000).collect();
-            assert!(time.propose(readings, START + Duration::from_secs(2)) > HELD, "{name}");
-            assert!(!time.is_held(), "{name}");
+    fn backward_jump_moves_neither_time() {
+        for jump_ms in [30_000, DAY] {
+            let mut time = voter();
+            assert_eq!(time.now(NOW - jump_ms, after(10)), times(NOW + 10, 10, 0));
+            assert_eq!(time.is_held(), jump_ms == DAY);
         }
     }
 
     #[test]
-    fn a_step_that_an_operator_confirms_is_taken_and_the_next_one_is_not() {
-        let second = Duration::from_secs(1);
-        for (name, by) in [("ahead", 100 * DAY), ("behind", -100 * DAY)] {
-            let mut time = known();
-            let look = |time: &mut OrderTime, by: i64, after: u32| {
-                time.look(vec![off(by) + ms(second * after)], START + second * after)
-            };
-            assert!(!time.confirm(), "{name}: there is nothing to confirm");
-            assert_eq!(look(&mut time, by, 1), None);
-            assert!(time.is_held() && time.confirm(), "{name}");
-            let taken = look(&mut time, by, 2);
-            assert_eq!(taken, (by > 0).then(|| off(by) + 2_000), "{name}: it never goes back");
-            assert!(!time.is_held(), "{name}");
-            taken.into_iter().for_each(|now| time.applied(now, START + second * 2));
-            look(&mut time, by, 3);
-            assert!(!time.is_held(), "{name}: it goes on");
-            look(&mut time, by + DAY, 4);
-            assert!(time.is_held(), "{name}: another step is another question");
-        }
+    fn restarted_leader_recovers_from_a_jump() {
+        let mut time = OrderTime::default();
+        time.applied(times(NOW + DAY, 500, DAY), START);
+        assert_eq!(time.now(NOW + 10, after(10)), times(NOW + 10, 510, 0));
+        assert!(!time.is_held());
     }
 
     #[test]
-    fn what_was_held_or_confirmed_ends_with_the_leadership() {
-        for taken in [false, true] {
-            let mut time = known();
-            time.look(vec![off(DAY)], START);
-            assert!(time.is_held() && time.confirm());
-            if taken {
-                assert_eq!(time.look(vec![off(DAY)], START), Some(off(DAY)));
-            }
-            time.resign();
-            assert!(!time.is_held() && !time.confirm(), "who does not lead has nothing to confirm");
-            assert_eq!(time.look(vec![off(DAY)], START), None, "it is another question");
+    fn jump_is_accepted_when_confirmed_or_old() {
+        let hour = ms(CLOCK_JUMP_ACCEPTED_AFTER);
+        for clock_ms in [NOW + DAY, NOW - DAY] {
+            let mut time = voter();
+            assert!(!time.confirm());
+            time.now(clock_ms, START);
+            let mut confirmed = time.clone();
+            assert!(confirmed.confirm());
+            assert_eq!(confirmed.now(clock_ms + 1, after(1)), times(clock_ms + 1, 1, 0));
+            confirmed.now(clock_ms + DAY, after(2));
+            assert!(confirmed.is_held(), "a confirmation covers one jump");
+
+            time.now(clock_ms + hour - 1, after(hour - 1));
             assert!(time.is_held());
+            assert_eq!(time.now(clock_ms + hour, after(hour)), times(clock_ms + hour, hour, 0));
+            assert!(!time.is_held());
         }
     }
 
     #[test]
-    fn entries_of_one_step_share_an_order_time() {
-        let mut time = known();
-        let mut at = |after: u64| {
-            let at = Duration::from_millis(after);
-            let shown = vec![off(0) + after; 3];
-            time.propose(shown, START + at).checked_sub(NOW)
-        };
-        assert_eq!(
-            [at(99), at(100), at(101), at(199), at(200), at(500)],
-            [None, Some(100), None, None, Some(200), Some(500)]
-        );
+    fn commit_latency_does_not_slow_retention_time() {
+        let mut time = voter();
+        let own = time.now(NOW + 100, after(100));
+        time.applied(own, after(170));
+        assert_eq!(time.now(NOW + 200, after(200)).retention_ms, 200);
+        time.resign();
+        time.applied(times(NOW + 900, 150, 0), after(900));
+        assert_eq!(time.now(NOW + 910, after(910)).retention_ms, 160, "it continues from the other leader");
     }
 
     #[test]
-    fn what_was_proposed_and_lost_is_proposed_again() {
-        let mut time = known();
-        let shown = || vec![off(150); 3];
-        let at = START + Duration::from_millis(150);
-        assert_eq!([time.propose(shown(), at), time.propose(shown(), at)], [off(150), 0]);
+    fn entries_of_one_step_share_a_time() {
+        let mut time = voter();
+        let mut propose = |at| time.propose(NOW + at, after(at)).map(|time| time.retention_ms);
+        assert_eq!([0, 99, 100, 199, 500].map(&mut propose), [Some(0), None, Some(100), None, Some(500)]);
         time.forget();
-        assert_eq!(time.propose(shown(), at), off(150));
-        time.applied(off(150), at);
-        time.forget();
-        assert_eq!(time.propose(shown(), at), 0);
-        time.applied(off(-5), at);
-        assert_eq!(time.propose(shown(), at), 0, "it never goes back");
+        assert_eq!(time.propose(NOW + 501, after(501)), Some(times(NOW + 501, 501, 0)));
     }
 
     #[test]
-    fn a_clock_goes_on_after_it_was_heard_and_one_that_falls_silent_is_none() {
+    fn late_entries_move_no_time_back() {
+        let state = times(NOW, 500, 0);
+        assert_eq!(state.advanced_to(times(NOW - 100, 400, 0)), state);
+        assert_eq!(state.advanced_to(times(NOW + 100, 400, 0)), times(NOW + 100, 500, 0));
+        assert_eq!(state.advanced_to(times(NOW - DAY, 600, 0)), times(NOW - DAY, 600, 0), "a correction");
+    }
+
+    #[test]
+    fn idle_groups_commit_old_or_jumped_times() {
+        let due = |time: EntryTime| time.needs_checkpoint(times(NOW + DAY, 0, DAY));
+        assert!(!due(times(NOW + DAY + 9_999, 9_999, DAY)));
+        assert!(due(times(NOW + DAY + 10_000, 10_000, DAY)));
+        assert!(due(times(NOW + 2 * DAY, 1, DAY)), "another jump");
+        assert!(due(times(NOW + DAY + 1, 1, 0)), "the jump was accepted");
+    }
+
+    #[test]
+    fn silent_clocks_are_dropped() {
         let mut clocks = Clocks::default();
-        clocks.hear(NodeId(1), off(0), START);
-        clocks.hear(NodeId(2), off(7), START);
-        clocks.hear(NodeId(1), off(500), START + Duration::from_millis(500));
-        assert_eq!(clocks.now(START + SILENCE_MAX), [off(0) + ms(SILENCE_MAX), off(7) + ms(SILENCE_MAX)]);
+        clocks.hear(NodeId(1), NOW, START);
+        clocks.hear(NodeId(2), NOW + 7, START);
+        clocks.hear(NodeId(1), NOW + 500, after(500));
+        assert_eq!(clocks.now(START + SILENCE_MAX), [NOW + ms(SILENCE_MAX), NOW + 7 + ms(SILENCE_MAX)]);
         assert_eq!(clocks.now(START + SILENCE_MAX + Duration::from_millis(1)).len(), 1);
         assert_eq!(clocks.now(START + 2 * SILENCE_MAX), Vec::<u64>::new());
     }

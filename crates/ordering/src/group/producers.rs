@@ -12,7 +12,6 @@ use trunkline_types::limits::{PRODUCER_DRAWN_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUC
 use trunkline_types::{IntervalSet, Produced, ProducerId, TopicId};
 
 use super::entry::ProducerReference;
-use super::order_time::UNDATED;
 
 /// What one producer has pushed to one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,18 +26,18 @@ pub struct Producer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastPush {
     pub index: u64,
-    /// `UNDATED` while it is held.
-    pub order_time_ms: u64,
+    /// Retention time of that entry.
+    pub retention_ms: u64,
 }
 
 impl Producer {
     /// Whether its last push is so long ago that it need not be remembered, where messages are kept for `age_ms`. An id
     /// that a client drew for itself is there to make a push again, and for nothing else.
-    pub fn is_over(&self, order_time_ms: u64, age_ms: u64) -> bool {
+    pub fn is_over(&self, retention_ms: u64, age_ms: u64) -> bool {
         let ms = |kept: Duration| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
         let kept =
             if self.id.is_drawn() { ms(PRODUCER_DRAWN_KEPT_MIN) } else { ms(PRODUCER_KEPT_MIN).max(age_ms) };
-        order_time_ms >= self.last.order_time_ms.saturating_add(kept)
+        retention_ms >= self.last.retention_ms.saturating_add(kept)
     }
 }
 
@@ -135,26 +134,18 @@ impl Producers {
         topic: TopicId,
         number: u32,
         index: u64,
-        order_time_ms: u64,
+        retention_ms: u64,
         age_ms: u64,
     ) -> Option<ProducerId> {
         let of = self.topics.get_mut(&topic)?;
         let known = of.known.get(&number)?;
-        if known.last.index != index || !known.is_over(order_time_ms, age_ms) {
+        if known.last.index != index || !known.is_over(retention_ms, age_ms) {
             return None;
         }
         let id = known.id;
         of.known.remove(&number);
         of.numbers.remove(&id);
         Some(id)
-    }
-
-    /// Order time goes on: those that have pushed while it was held have done so then.
-    pub(super) fn date(&mut self, order_time_ms: u64) {
-        let known = self.topics.values_mut().flat_map(|of| of.known.values_mut());
-        for producer in known.filter(|known| known.last.order_time_ms == UNDATED) {
-            producer.last.order_time_ms = order_time_ms;
-        }
     }
 
     /// The topic is deleted.
@@ -209,8 +200,8 @@ mod tests {
         Produced { producer: ProducerId([producer; 16]), sequence }
     }
 
-    fn at(index: u64, order_time_ms: u64) -> LastPush {
-        LastPush { index, order_time_ms }
+    fn at(index: u64, retention_ms: u64) -> LastPush {
+        LastPush { index, retention_ms }
     }
 
     #[test]

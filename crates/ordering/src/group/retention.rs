@@ -1,4 +1,4 @@
-//! How long a topic's messages are kept, and which of them are older than that by order time.
+//! How long a topic's messages are kept, and which of them are older than that by retention time.
 //!
 //! A topic remembers, at some moments, which IDs it had given by then ([`Ages`]): what was given at or before a moment
 //! is at least as old as that moment, whatever clocks show since. So nothing is ever taken for older than it is.
@@ -18,7 +18,7 @@ const MOMENTS_MAX: usize = 256;
 /// What a topic keeps. Beyond `age_ms` or `bytes`, whichever comes first, messages go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// Milliseconds of order time.
+    /// Milliseconds of retention time.
     pub age_ms: u64,
     /// Of records, newest first; 0: no limit.
     pub bytes: u64,
@@ -40,7 +40,7 @@ impl Default for Retention {
     }
 }
 
-/// (order time, ID): the IDs below were given at or before that time. Both ascend.
+/// (retention time, ID): the IDs below were given at or before that time. Both ascend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ages {
     moments: VecDeque<(u64, u64)>,

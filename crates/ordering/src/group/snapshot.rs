@@ -10,6 +10,7 @@ use super::entry::Predecessor;
 use super::fact::Fact;
 use super::history::History;
 use super::logs::{Before, Logs, OpenLog};
+use super::order_time::EntryTime;
 use super::producers::{LastPush, Producer, Producers};
 use super::retention::{Ages, Retention};
 use super::runs::Run;
@@ -34,8 +35,7 @@ pub enum InvalidSnapshot {
 struct Stored {
     shape: Shape,
     applied: u64,
-    order_time_ms: u64,
-    is_held: bool,
+    time: EntryTime,
     topic_counter: u64,
     topics: Vec<StoredTopic>,
     last_number: u32,
@@ -72,7 +72,7 @@ struct StoredProducer {
     id: ProducerId,
     /// [start, end) of sequences.
     ranges: Vec<(u64, u64)>,
-    /// index, order time.
+    /// index, retention time.
     last: (u64, u64),
 }
 
@@ -107,8 +107,7 @@ impl State {
         let stored = Stored {
             shape: self.shape,
             applied: self.applied,
-            order_time_ms: self.order_time_ms,
-            is_held: self.is_held,
+            time: self.time,
             topic_counter: self.topics.counter(),
             topics: self.topics.iter().map(store_topic).collect(),
             last_number: self.logs.last_number(),
@@ -147,8 +146,7 @@ impl State {
         Ok(Self {
             shape,
             applied: stored.applied,
-            order_time_ms: stored.order_time_ms,
-            is_held: stored.is_held,
+            time: stored.time,
             topics: Topics::from_parts(stored.topic_counter, topics),
             logs: Logs::from_parts(stored.last_number, open, closed, ended),
             producers: restore_producers(stored.producers),
@@ -197,7 +195,7 @@ fn store_producers(producers: &Producers) -> Vec<(TopicId, u32, Vec<StoredProduc
         number,
         id: known.id,
         ranges: ranges(&known.sequences),
-        last: (known.last.index, known.last.order_time_ms),
+        last: (known.last.index, known.last.retention_ms),
     };
     let topics = producers.topics();
     topics.map(|(topic, of)| (topic, of.last_number, of.known.iter().map(store).collect())).collect()
@@ -207,9 +205,9 @@ fn restore_producers(stored: Vec<(TopicId, u32, Vec<StoredProducer>)>) -> Produc
     let mut producers = Producers::default();
     for (topic, last_number, known) in stored {
         let restore = |stored: StoredProducer| {
-            let (index, order_time_ms) = stored.last;
+            let (index, retention_ms) = stored.last;
             let sequences = stored.ranges.into_iter().map(|(start, end)| start..end).collect();
-            (stored.number, Producer { id: stored.id, sequences, last: LastPush { index, order_time_ms } })
+            (stored.number, Producer { id: stored.id, sequences, last: LastPush { index, retention_ms } })
         };
         producers.restore(topic, last_number, known.into_iter().map(restore).collect());
     }

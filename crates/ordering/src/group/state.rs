@@ -11,7 +11,7 @@ use super::entry::{Assignment, Entry, Kind, LogPart, PartRun};
 use super::fact::{Fact, OrderedRun};
 use super::history::{History, Since};
 use super::logs::{Before, Logs, OpenLog};
-use super::order_time::{HELD, UNDATED};
+use super::order_time::EntryTime;
 use super::producers::{LastPush, Producers, fits};
 use super::retention::Retention;
 use super::runs::Run;
@@ -97,9 +97,7 @@ impl Answer {
 pub struct State {
     pub(super) shape: Shape,
     pub(super) applied: u64,
-    pub(super) order_time_ms: u64,
-    /// It was held, and has not gone on yet.
-    pub(super) is_held: bool,
+    pub(super) time: EntryTime,
     pub(super) topics: Topics,
     pub(super) logs: Logs,
     pub(super) producers: Producers,
@@ -114,8 +112,7 @@ impl State {
         Self {
             shape,
             applied: 0,
-            order_time_ms: 0,
-            is_held: false,
+            time: EntryTime::default(),
             topics: Topics::default(),
             logs: Logs::default(),
             producers: Producers::default(),
@@ -134,9 +131,9 @@ impl State {
         self.applied
     }
 
-    /// Milliseconds since 1970; never goes back.
-    pub fn order_time_ms(&self) -> u64 {
-        self.order_time_ms
+    /// The committed order time and retention time. All zero until an entry has carried them.
+    pub fn time(&self) -> EntryTime {
+        self.time
     }
 
     pub fn topics(&self) -> &Topics {
@@ -225,7 +222,7 @@ impl State {
             Entry::Trim(trim) => self.trim(trim, &mut facts),
             Entry::Fence { store, map_version } => self.fence_off(index, *store, *map_version, &mut facts),
         };
-        self.history.push(index, self.order_time_ms, facts);
+        self.history.push(index, self.time.order_ms, facts);
         answer
     }
 
@@ -259,20 +256,6 @@ impl State {
         Answer::Topic { id, options, created: true }
     }
 
-    /// Order time as an entry says it. Where it was held, what was decided since is as old as the time that it goes on
-    /// with: not older than it is, then, whatever the clocks had shown.
-    pub(super) fn pass_time(&mut self, order_time_ms: u64) {
-        if order_time_ms == HELD {
-            self.is_held = true;
-        } else if order_time_ms > self.order_time_ms {
-            self.order_time_ms = order_time_ms;
-            if std::mem::take(&mut self.is_held) {
-                self.topics.date(order_time_ms);
-                self.producers.date(order_time_ms);
-            }
-        }
-    }
-
     /// From here on the store has no boot that writes, and whatever counts on it is refused. Stores learn of the fence of
     /// [`FEWER_DATACENTERS`] as of a boot with the map's version.
     fn fence_off(&mut self, index: u64, store: NodeId, map_version: u64, facts: &mut Vec<Fact>) -> Answer {
@@ -294,7 +277,7 @@ impl State {
         if assignment.map_version < self.fence() {
             return Answer::Assigned { records: 0 };
         }
-        self.pass_time(assignment.order_time_ms);
+        self.time = assignment.time.map_or(self.time, |time| self.time.advanced_to(time));
         self.history.trim(assignment.facts_trim);
         let records = assignment.logs.iter().map(|part| self.assign_part(index, part, facts)).sum();
         Answer::Assigned { records }
@@ -334,8 +317,7 @@ impl State {
         part: &LogPart,
         room: usize,
     ) -> (Vec<OrderedRun>, Option<Run>) {
-        let order_time_ms = if self.is_held { UNDATED } else { self.order_time_ms };
-        let now = LastPush { index, order_time_ms };
+        let now = LastPush { index, retention_ms: self.time.retention_ms };
         let mut decided = Decided { runs: Vec::new(), max: room };
         let mut skip = log.ordered - part.from;
         // The record right before the next one to decide, whether that is the part's first or in the middle of it.
@@ -355,7 +337,7 @@ impl State {
                 (Standing::Deleted, _) => decided.push(run.topic, 0, run.count, None),
                 (Standing::Live, None) => {
                     let first_id =
-                        self.topics.take_ids(run.topic, run.count, now.order_time_ms).expect("it is live");
+                        self.topics.take_ids(run.topic, run.count, now.retention_ms).expect("it is live");
                     decided.push(run.topic, first_id, run.count, None)
                 }
                 (Standing::Live, Some(produced)) => self.decide_produced(run, produced, now, &mut decided),
@@ -392,7 +374,7 @@ impl State {
         let mut done = 0;
         for (count, is_new) in self.producers.take(run.topic, first, run.count, decided.room(), now) {
             let first_id = if is_new {
-                self.topics.take_ids(run.topic, count, now.order_time_ms).expect("it is live")
+                self.topics.take_ids(run.topic, count, now.retention_ms).expect("it is live")
             } else {
                 0
             };
@@ -413,7 +395,7 @@ impl State {
         producers: &[(u32, u64)],
         facts: &mut Vec<Fact>,
     ) -> Answer {
-        let (now, age_ms) = (self.order_time_ms, self.kept_for(topic));
+        let (now, age_ms) = (self.time.retention_ms, self.kept_for(topic));
         let forgotten = producers
             .iter()
             .filter_map(|&(number, index)| self.producers.forget(topic, number, index, now, age_ms));

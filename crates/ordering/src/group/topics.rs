@@ -7,7 +7,6 @@ use std::sync::Arc;
 use trunkline_types::limits::TOPICS_PER_GROUP_MAX;
 use trunkline_types::{Bucket, TopicId};
 
-use super::order_time::UNDATED;
 use super::retention::{Ages, Retention};
 
 /// A live topic.
@@ -24,16 +23,16 @@ pub struct Topic {
     pub configured: u64,
     /// The first message ID that is still there.
     pub trimmed: u64,
-    /// Order time when it last gave IDs; `UNDATED` while it is held.
+    /// Retention time at which it last assigned IDs.
     pub last_ms: u64,
     /// Which of its IDs are how old, at most as old as it keeps messages.
     pub ages: Ages,
 }
 
 impl Topic {
-    /// The IDs below it are all at least so old, at this order time.
-    pub fn older_than(&self, age_ms: u64, order_time_ms: u64) -> u64 {
-        match order_time_ms.checked_sub(age_ms) {
+    /// The IDs below it are all at least so old, at this retention time.
+    pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> u64 {
+        match retention_ms.checked_sub(age_ms) {
             Some(by) if by >= self.last_ms => self.next_id,
             Some(by) => self.ages.given_by(by),
             None => 1,
@@ -161,20 +160,13 @@ impl Topics {
         true
     }
 
-    /// Order time goes on: so old at most are the IDs that were given while it was held.
-    pub(super) fn date(&mut self, order_time_ms: u64) {
-        for topic in self.by_id.values_mut().filter(|topic| topic.last_ms == UNDATED) {
-            topic.last_ms = order_time_ms;
-        }
-    }
-
-    /// Gives `count` IDs at this order time; the first one. `None`: the topic is not live.
-    pub(super) fn take_ids(&mut self, id: TopicId, count: u64, order_time_ms: u64) -> Option<u64> {
+    /// Gives `count` IDs at this retention time; the first one. `None`: the topic is not live.
+    pub(super) fn take_ids(&mut self, id: TopicId, count: u64, retention_ms: u64) -> Option<u64> {
         let topic = self.by_id.get_mut(&id)?;
         let first = topic.next_id;
-        if order_time_ms > topic.last_ms {
-            topic.ages.note(topic.last_ms, first, order_time_ms, topic.retention.age_ms);
-            topic.last_ms = order_time_ms;
+        if retention_ms > topic.last_ms {
+            topic.ages.note(topic.last_ms, first, retention_ms, topic.retention.age_ms);
+            topic.last_ms = retention_ms;
         }
         topic.next_id += count;
         Some(first)

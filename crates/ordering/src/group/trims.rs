@@ -1,6 +1,6 @@
 //! How messages go: by a committed trim of their topic, or, where a record is no message, once every datacenter knows.
 //!
-//! **Invariant** (I10): what is trimmed by age is as old as that by the order time of the entry that trims it; what is
+//! **Invariant** (I10): what is trimmed by age is as old as that by the retention time of the entry that trims it; what is
 //! proposed under other options of the topic, or beyond what is ordered, is refused.
 
 use serde::{Deserialize, Serialize};
@@ -41,25 +41,25 @@ impl Gone {
 }
 
 impl Topic {
-    /// The IDs below it are no messages any more by the topic's own age, at this order time. `acknowledged`: the IDs
+    /// The IDs below it are no messages any more by the topic's own age, at this retention time. `acknowledged`: the IDs
     /// below it are, by every subscription; `None`: that is not known.
-    pub fn aged(&self, order_time_ms: u64, acknowledged: Option<u64>) -> u64 {
-        let by_age = self.older_than(self.retention.age_ms, order_time_ms);
-        self.unless_waited_for(by_age, order_time_ms, acknowledged)
+    pub fn aged(&self, retention_ms: u64, acknowledged: Option<u64>) -> u64 {
+        let by_age = self.older_than(self.retention.age_ms, retention_ms);
+        self.unless_waited_for(by_age, retention_ms, acknowledged)
     }
 
     /// So much of what is beyond a limit may go.
-    pub fn unless_waited_for(&self, below: u64, order_time_ms: u64, acknowledged: Option<u64>) -> u64 {
+    pub fn unless_waited_for(&self, below: u64, retention_ms: u64, acknowledged: Option<u64>) -> u64 {
         if self.retention.until_acknowledged_ms == 0 {
             return below;
         }
-        let at_last = self.older_than(self.retention.age_at_most_ms(), order_time_ms);
+        let at_last = self.older_than(self.retention.age_at_most_ms(), retention_ms);
         below.min(acknowledged.unwrap_or(1)).max(at_last)
     }
 
     /// Whether a trim below this ID can be right under its options.
-    fn may_trim(&self, below: u64, order_time_ms: u64) -> bool {
-        let by_age = || below <= self.older_than(self.retention.age_ms, order_time_ms);
+    fn may_trim(&self, below: u64, retention_ms: u64) -> bool {
+        let by_age = || below <= self.older_than(self.retention.age_ms, retention_ms);
         below > self.trimmed && below <= self.next_id && (self.retention.bytes > 0 || by_age())
     }
 }
@@ -88,11 +88,11 @@ impl State {
     }
 
     pub(super) fn trim(&mut self, trim: &Trim, facts: &mut Vec<Fact>) -> Answer {
-        self.pass_time(trim.order_time_ms);
+        self.time = self.time.advanced_to(trim.time);
         for &TrimPart { topic: id, configured, below } in &trim.topics {
-            let order_time_ms = self.order_time_ms;
+            let retention_ms = self.time.retention_ms;
             let topic = self.topics.get_mut(id).filter(|topic| topic.configured == configured);
-            if let Some(topic) = topic.filter(|topic| topic.may_trim(below, order_time_ms)) {
+            if let Some(topic) = topic.filter(|topic| topic.may_trim(below, retention_ms)) {
                 topic.trimmed = below;
                 topic.ages.forget_below(below);
                 facts.push(Fact::Trimmed { topic: id, below });

@@ -113,7 +113,7 @@ impl Topic {
     /// IDs from `first` on were ordered at this time. Whether that is worth a row: times come in steps, and go on from one
     /// row to the next.
     pub(super) fn was_ordered(&mut self, first: u64, order_time_ms: u64) -> bool {
-        let news = order_time_ms > 0 && self.last_ordered.is_none_or(|(_, last)| order_time_ms > last);
+        let news = order_time_ms > 0 && self.last_ordered.is_none_or(|(_, last)| order_time_ms != last);
         if news {
             self.last_ordered = Some((first, order_time_ms));
         }
@@ -282,6 +282,7 @@ mod tests {
         assert_eq!(topic.recent_order_time(13), None, "it has not been given yet");
         topic.forget_order_time();
         assert_eq!(topic.recent_order_time(12), None);
+        assert!(topic.was_ordered(13, 9_000) && topic.was_ordered(14, 800), "corrected clocks get a row");
     }
 
     /// So many runs of two messages; ID 2 n is record 3 n, and those below `durable` are on disk.

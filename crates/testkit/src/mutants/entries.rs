@@ -30,7 +30,7 @@ pub(super) enum Breaks {
     AppliesAsWritten,
     /// Facts are forgotten as soon as they are applied, whoever has them.
     ForgetsFacts,
-    /// Order time is what the leader's own clock shows.
+    /// Retention time is what the leader's own clock shows.
     OwnClock,
     /// Duplicates are told in another way.
     Duplicates(Dedupe),
@@ -203,11 +203,11 @@ impl Group for BrokenGroup {
                 Entry::Assign(assignment).encode().into()
             }
             (Breaks::OwnClock, Ok(Entry::Assign(mut assignment))) => {
-                assignment.order_time_ms = self.process.wall_clock_ms();
+                assignment.time.iter_mut().for_each(|time| time.retention_ms = self.process.wall_clock_ms());
                 Entry::Assign(assignment).encode().into()
             }
             (Breaks::OwnClock, Ok(Entry::Trim(mut trim))) => {
-                trim.order_time_ms = self.process.wall_clock_ms();
+                trim.time.retention_ms = self.process.wall_clock_ms();
                 Entry::Trim(trim).encode().into()
             }
             _ => entry,

@@ -50,12 +50,6 @@ impl Ordering {
         self.cluster.voter(datacenter).node.process.set_clock_offset_ms(offset_ms);
     }
 
-    fn crash(&mut self, datacenter: &str) {
-        let id = self.cluster.id(datacenter);
-        self.cluster.voter(datacenter).node.process.crash();
-        self.cluster.voters.retain(|voter| voter.node.host.identity.node != id);
-    }
-
     /// How far order time is ahead of the truth, in milliseconds.
     fn ahead(&self) -> f64 {
         let truth = EPOCH_MS + u64::try_from(self.began.elapsed().as_millis()).unwrap();
@@ -81,28 +75,17 @@ async fn a_leader_whose_clock_is_100_days_ahead_does_not_move_order_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clock_that_jumps_while_no_others_are_heard_is_not_followed_until_they_are() {
+async fn order_time_recovers_with_the_clocks() {
     let mut ordering = Ordering::new().await;
     ordering.order().await;
-    let (first, second) = ordering.cluster.others();
-    ordering.crash(&first);
-    ordering.crash(&second);
-    for _ in 0..40 {
-        tokio::time::sleep(Duration::from_secs(2)).await;
+    for offset_ms in [365 * DAY_MS, -365 * DAY_MS] {
+        DATACENTERS.iter().for_each(|datacenter| ordering.set_clock(datacenter, offset_ms));
+        until("the jump is reported", || ordering.is_held()).await;
         ordering.order().await;
-        assert!((-300.0..=0.0).contains(&ordering.ahead()), "a clock that goes right is followed");
+        assert!(ordering.ahead() >= -300.0, "messages are dated too early: {}", ordering.ahead());
+        DATACENTERS.iter().for_each(|datacenter| ordering.set_clock(datacenter, 0));
+        until("the report ends", || !ordering.is_held()).await;
+        ordering.order().await;
+        assert!((-300.0..=0.0).contains(&ordering.ahead()), "{}", ordering.ahead());
     }
-    ordering.set_clock(&ordering.leader, 100 * DAY_MS);
-    until("it is held", || ordering.is_held()).await;
-    let stood = ordering.cluster.figure(&ordering.leader, "message_id_order_time_ms");
-    ordering.order().await;
-    assert_eq!(ordering.cluster.figure(&ordering.leader, "message_id_order_time_ms"), stood);
-    let consensus = ordering.cluster.consensus.clone();
-    for datacenter in [&first, &second] {
-        consensus.stop(ordering.cluster.id(datacenter));
-        ordering.cluster.start(datacenter, 2).await;
-    }
-    until("the others are heard", || !ordering.is_held()).await;
-    ordering.order().await;
-    assert!((-300.0..=0.0).contains(&ordering.ahead()), "{}", ordering.ahead());
 }

@@ -1,14 +1,16 @@
 use std::time::Duration;
 
+use trunkline_ordering::group::{Entry, EntryTime, Trim};
 use trunkline_testkit::fixture::{SimulatedNode, node};
+use trunkline_testkit::process::EPOCH_MS;
 use trunkline_types::{LogName, Role};
 use trunkline_wire::internal::{LogReport, OrderCreateTopicRequest, Run, fact, order_service};
 use trunkline_wire::v1::TopicOptions;
 
-use crate::cluster::{Cluster, DATACENTERS};
+use crate::cluster::Cluster;
 use crate::store::{Store, holds};
 
-const DAY_MS: i64 = 24 * 3_600 * 1_000;
+const DAY_MS: u64 = 24 * 3_600 * 1_000;
 const PRODUCER: [u8; 16] = [7; 16];
 
 /// One record of the producer's.
@@ -96,11 +98,11 @@ impl Ordering {
         }
     }
 
-    /// All voters' clocks; and they have heard of each other's.
-    async fn set_clocks(&self, offset_ms: i64) {
-        for datacenter in DATACENTERS {
-            self.cluster.voter(datacenter).node.process.set_clock_offset_ms(offset_ms);
-        }
+    /// Advances the group's retention time to `retention_ms`.
+    async fn advance_to(&self, retention_ms: u64) {
+        let time = EntryTime { order_ms: EPOCH_MS, retention_ms, ahead_ms: 0 };
+        let entry = Entry::Trim(Trim { time, ..Trim::default() });
+        self.cluster.consensus.commit(self.cluster.group(), entry.encode().into());
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 }
@@ -120,12 +122,12 @@ async fn a_producer_is_forgotten_two_weeks_after_its_last_push_and_not_while_a_s
     assert_eq!([ordering.push(5).await, ordering.push(5).await], [1, 0]);
     ordering.seconds_pass(None).await;
     assert_eq!(ordering.push(5).await, 0, "after seconds it is known");
-    ordering.set_clocks(15 * DAY_MS).await;
+    ordering.advance_to(15 * DAY_MS).await;
     ordering.push(6).await;
-    ordering.set_clocks(16 * DAY_MS).await;
+    ordering.advance_to(16 * DAY_MS).await;
     ordering.seconds_pass(None).await;
     assert_eq!(ordering.push(5).await, 0, "a day after the last push it is known");
-    ordering.set_clocks(40 * DAY_MS).await;
+    ordering.advance_to(40 * DAY_MS).await;
     ordering.others_push().await;
     let last = ordering.stores.len() - 1;
     ordering.stores[last].fall_silent();
@@ -139,7 +141,7 @@ async fn a_producer_is_forgotten_two_weeks_after_its_last_push_and_not_while_a_s
     back.report(true, vec![LogReport { held, ..holds(log, held, &[]) }]).await;
     ordering.stores[last] = back;
     assert_eq!(ordering.push(5).await, 0, "one store may have had something of it");
-    ordering.set_clocks(60 * DAY_MS).await;
+    ordering.advance_to(60 * DAY_MS).await;
     ordering.others_push().await;
     ordering.seconds_pass(None).await;
     let told = |store: &Store| {

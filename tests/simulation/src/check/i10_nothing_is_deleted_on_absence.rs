@@ -28,7 +28,7 @@ pub(super) fn check(record: &Record) -> Findings {
                 .push(format!("{} is ID {} to {place}, and another elsewhere", receipt.message, receipt.id));
         }
     }
-    findings.extend(record.brief.findings(record.deployment.names.len(), record.clocks_are_trusted()));
+    findings.extend(record.brief.findings(record.deployment.names.len()));
     let none = Copies::default();
     for (name, seen) in record.named.iter().filter_map(|(name, seen)| Some((name, seen.first()?))) {
         let copies = record.copies_at_the_end.get(&seen.message).unwrap_or(&none).datacenters();
@@ -41,32 +41,9 @@ pub(super) fn check(record: &Record) -> Findings {
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{copies, local, ms, named, record};
+    use super::super::small::{copies, local, named, record};
     use super::*;
-    use crate::faults::Kind;
-    use crate::oracle::{Fault, ResolvedReceipt};
-
-    #[test]
-    fn of_three_clocks_one_may_be_wrong_while_all_are_heard() {
-        let fault = |kind, from: u64, nodes: &[&str]| Fault {
-            kind,
-            from: ms(from),
-            until: Some(ms(from + 1_000)),
-            nodes: nodes.iter().map(|&node| node.to_owned()).collect(),
-            datacenters: [].into(),
-        };
-        let trusted = |others: &[Fault]| {
-            let mut record = record();
-            record.clocks = 3;
-            record.faults.push(fault(Kind::Clock, 20_000, &[]));
-            record.faults.extend_from_slice(others);
-            record.clocks_are_trusted()
-        };
-        assert!(trusted(&[]) && trusted(&[fault(Kind::Crash, 20_500, &["nyc-message-store-1"])]));
-        assert!(trusted(&[fault(Kind::Crash, 5_000, &["nyc-message-id-1"])]), "long before");
-        assert!(!trusted(&[fault(Kind::Clock, 20_500, &[])]));
-        assert!(!trusted(&[fault(Kind::Crash, 18_000, &["nyc-message-id-1"])]), "seed 787");
-    }
+    use crate::oracle::ResolvedReceipt;
 
     #[test]
     fn what_has_gone_is_found() {

@@ -112,14 +112,19 @@ impl Injector {
         let by = [1_000, 30_000, 3_600_000, 100 * DAY_MS][crate::plan::index(&self.random, 4)];
         let by = i64::try_from(self.random.below(by)).unwrap_or(0);
         let by = if self.random.one_in(2) { by } else { -by };
-        let begun = self.begins(Kind::Clock, [], [], &format!("{node} is off by {by} ms"));
-        if let Some(process) = self.cluster().process(&node) {
-            process.set_clock_offset_ms(by);
+        // In half of the jumps, all ordering voters agree on the wrong time.
+        let mut nodes = vec![node];
+        if self.random.one_in(2) {
+            nodes.extend(self.cluster().map().nodes_of(Role::MessageId).map(|voter| voter.name.clone()));
         }
+        let set_offset = |offset_ms| {
+            let processes = nodes.iter().filter_map(|node| self.cluster().process(node));
+            processes.for_each(|process| process.set_clock_offset_ms(offset_ms));
+        };
+        let begun = self.begins(Kind::Clock, [], [], &format!("{} off by {by} ms", nodes.join(", ")));
+        set_offset(by);
         self.wait(500, 8_000).await;
-        if let Some(process) = self.cluster().process(&node) {
-            process.set_clock_offset_ms(0);
-        }
+        set_offset(0);
         self.ends(begun);
     }
 }

@@ -10,8 +10,7 @@ use super::disks::Disks;
 use super::record::Message;
 use crate::load::FIRST;
 
-/// So much older than it is may a message look: the entries of one step share their order time, clients hear a little
-/// late, and other voters' clocks are known as they were when they said it, 1.5 s ago on the slowest links.
+/// How early a message may expire. The entries of one step share their time, and clients get responses late.
 const AHEAD: Duration = Duration::from_millis(2_000);
 
 #[derive(Clone, Copy, Debug)]
@@ -97,11 +96,11 @@ impl Brief {
     }
 
     /// Younger than the topic keeps messages, or not in every datacenter.
-    pub fn findings(&self, datacenters: usize, clocks_are_trusted: bool) -> Vec<String> {
+    pub fn findings(&self, datacenters: usize) -> Vec<String> {
         let mut findings: Vec<String> = self.wrong.clone();
         for (id, (sent, said, copies)) in &self.expired {
             let age = said.saturating_sub(*sent);
-            if clocks_are_trusted && age + AHEAD < self.kept_for {
+            if age + AHEAD < self.kept_for {
                 let (age, kept) = (age.as_millis(), self.kept_for.as_millis());
                 findings.push(format!("ID {id} was expired after {age} ms, and is kept for {kept} ms"));
             }
@@ -134,18 +133,18 @@ mod tests {
     fn what_expires_too_early_or_is_not_everywhere_is_found() {
         let mut brief = brief();
         brief.expired.insert(1, (ms(1_000), ms(6_000), 3));
-        assert_eq!(brief.findings(3, true), Vec::<String>::new());
+        assert_eq!(brief.findings(3), Vec::<String>::new());
         brief.expired.insert(2, (ms(1_000), ms(3_000), 2));
         assert_eq!(
-            brief.findings(3, true),
+            brief.findings(3),
             [
                 "ID 2 was expired after 2000 ms, and is kept for 5000 ms",
                 "ID 2 was expired, and had been on disk in 2 datacenter(s)"
             ]
         );
-        assert_eq!(brief.findings(3, false).len(), 1, "where clocks say nothing");
+        brief.expired.remove(&2);
         brief.left = 7;
-        assert_eq!(brief.findings(2, false), ["7 messages are on disk at the end that should have gone"]);
+        assert_eq!(brief.findings(2), ["7 messages are on disk at the end that should have gone"]);
     }
 
     #[test]

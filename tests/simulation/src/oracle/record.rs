@@ -244,17 +244,9 @@ pub struct Fault {
     pub datacenters: BTreeSet<String>,
 }
 
-/// Until connections are made again after a fault.
-const HEARD_AGAIN_WITHIN: Duration = Duration::from_secs(8);
-
 impl Fault {
     pub fn overlaps(&self, from: Duration, until: Duration) -> bool {
         self.from <= until && self.until.is_none_or(|end| end >= from)
-    }
-
-    /// Whether some message-id node may not have been heard.
-    fn keeps_a_clock_away(&self) -> bool {
-        !self.datacenters.is_empty() || self.nodes.iter().any(|node| node.contains("-message-id-"))
     }
 
     /// Whether it touched a datacenter's push server or one of its stores.
@@ -317,8 +309,6 @@ pub struct Record {
     pub copies_at_the_end: BTreeMap<Message, Copies>,
     /// Topics whose messages do not stay.
     pub brief: Brief,
-    /// How many clocks there are to vote on order time.
-    pub clocks: usize,
 }
 
 impl Record {
@@ -332,33 +322,6 @@ impl Record {
 
     pub(super) fn push_mut(&mut self, message: Message) -> &mut Push {
         &mut self.pushes[usize::try_from(message.0).expect("it was counted in memory")]
-    }
-
-    /// Times at which a clock was wrong.
-    fn wrong_clocks(&self) -> Vec<(Duration, Duration)> {
-        let wrong = self.faults.iter().filter(|fault| fault.kind == Kind::Clock);
-        wrong.map(|fault| (fault.from, fault.until.unwrap_or(Duration::MAX))).collect()
-    }
-
-    /// Two clocks were wrong at a time: order time may have gone ahead, and stand still until the right ones come there.
-    pub fn order_time_may_be_ahead(&self) -> bool {
-        let wrong = self.wrong_clocks();
-        let overlaps = |(at, &(from, until)): (usize, &(Duration, Duration))| {
-            wrong[at + 1..].iter().any(|&(other, its_end)| other <= until && its_end >= from)
-        };
-        wrong.iter().enumerate().any(overlaps)
-    }
-
-    /// Whether order time was right all the time: of three clocks or more one at most was wrong at a time, while all were
-    /// heard.
-    pub fn clocks_are_trusted(&self) -> bool {
-        let wrong = self.wrong_clocks();
-        let all_are_heard = |&(from, until): &(Duration, Duration)| {
-            let from = from.saturating_sub(HEARD_AGAIN_WITHIN);
-            !self.faults.iter().any(|other| other.keeps_a_clock_away() && other.overlaps(from, until))
-        };
-        let one_at_a_time = self.clocks >= 3 && !self.order_time_may_be_ahead();
-        wrong.is_empty() || (one_at_a_time && wrong.iter().all(all_are_heard))
     }
 
     /// All messages with what became of their push.

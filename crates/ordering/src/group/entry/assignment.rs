@@ -2,7 +2,8 @@
 //! each byte of them is paid per message.
 //!
 //! ```text
-//! assignment  map version << 2 | 2 if order time follows | 1 if a trim follows, [order time], [trim], part…
+//! assignment  map version << 2 | 2 if a time follows | 1 if a trim follows, [time], [trim], part…
+//! time        order time, retention time, how far order time is ahead
 //! part        short number, or 0 and (name, predecessor); from; run…
 //! run         topic counter << 2 | 2 if a count follows | 1 if it is the part's last, [count]; no count is 1
 //!             counter 0: as the record before. Count 0: with a producer, which follows
@@ -16,7 +17,7 @@ use trunkline_types::LogName;
 
 use super::{Assignment, Kind, LogPart, LogReference, PartRun, Predecessor, ProducerReference, log_name};
 
-const WITH_ORDER_TIME: u64 = 2;
+const WITH_TIME: u64 = 2;
 const WITH_TRIM: u64 = 1;
 const WITH_COUNT: u64 = 2;
 const LAST: u64 = 1;
@@ -30,12 +31,12 @@ struct Named {
 }
 
 pub(super) fn serialize<S: Serializer>(assignment: &Assignment, to: S) -> Result<S::Ok, S::Error> {
-    let Assignment { map_version, order_time_ms, facts_trim, logs } = assignment;
-    let with = |value: u64, flag: u64| if value > 0 { flag } else { 0 };
-    let flags = with(*order_time_ms, WITH_ORDER_TIME) | with(*facts_trim, WITH_TRIM);
-    let mut bytes = put(Vec::new(), &(map_version << 2 | flags));
-    for given in [order_time_ms, facts_trim].into_iter().filter(|given| **given > 0) {
-        bytes = put(bytes, given);
+    let Assignment { map_version, time, facts_trim, logs } = assignment;
+    let with = |is_present: bool, flag: u64| if is_present { flag } else { 0 };
+    let flags = with(time.is_some(), WITH_TIME) | with(*facts_trim > 0, WITH_TRIM);
+    let mut bytes = time.iter().fold(put(Vec::new(), &(map_version << 2 | flags)), put);
+    if *facts_trim > 0 {
+        bytes = put(bytes, facts_trim);
     }
     to.serialize_bytes(&logs.iter().fold(bytes, put_part))
 }
@@ -87,13 +88,13 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Assignme
 
 fn read(mut bytes: &[u8]) -> postcard::Result<Assignment> {
     let head: u64 = take(&mut bytes)?;
-    let mut given = |flag| if head & flag > 0 { take(&mut bytes) } else { Ok(0) };
-    let (order_time_ms, facts_trim) = (given(WITH_ORDER_TIME)?, given(WITH_TRIM)?);
+    let time = if head & WITH_TIME > 0 { Some(take(&mut bytes)?) } else { None };
+    let facts_trim = if head & WITH_TRIM > 0 { take(&mut bytes)? } else { 0 };
     let mut logs = Vec::new();
     while !bytes.is_empty() {
         logs.push(take_part(&mut bytes)?);
     }
-    Ok(Assignment { map_version: head >> 2, order_time_ms, facts_trim, logs })
+    Ok(Assignment { map_version: head >> 2, time, facts_trim, logs })
 }
 
 fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {

@@ -30,7 +30,12 @@ fn golden_bytes() {
         runs: vec![run(7, 2)],
     };
     let numbered = LogPart { log: LogReference::Number(6), from: 300, runs: vec![run(7, 1), run(200, 3)] };
-    let assign = Assignment { map_version: 1, order_time_ms: 2, facts_trim: 3, logs: vec![named, numbered] };
+    let assign = Assignment {
+        map_version: 1,
+        time: Some(EntryTime::at(2)),
+        facts_trim: 3,
+        logs: vec![named, numbered],
+    };
     let opening = LogPart { log: LogReference::Number(5), from: 9, runs: Vec::new() };
     let opening = Assignment { map_version: 1, logs: vec![opening], ..Assignment::default() };
     let runs = vec![
@@ -51,7 +56,10 @@ fn golden_bytes() {
         (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[4, 1, 0x81, 0x80, 28]),
         (
             Entry::Assign(assign),
-            &[4, 2, 25, 7, 2, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 31, 2, 6, 0xac, 2, 28, 0xa3, 6, 3],
+            &[
+                4, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 31, 2, 6, 0xac, 2, 28,
+                0xa3, 6, 3,
+            ],
         ),
         (Entry::Assign(opening), &[4, 2, 5, 4, 5, 9, 3, 0]),
         (Entry::EndBoots { node: NodeId(2), counter: 4 }, &[4, 3, 2, 4]),
@@ -64,11 +72,11 @@ fn golden_bytes() {
         ),
         (
             Entry::Trim(Trim {
-                order_time_ms: 2,
+                time: EntryTime::at(2),
                 everywhere: 3,
                 topics: vec![TrimPart { topic: TopicId(7), configured: 8, below: 300 }],
             }),
-            &[4, 7, 2, 3, 1, 7, 8, 0xac, 2],
+            &[4, 7, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
         (Entry::Fence { store: NodeId(2), map_version: 300 }, &[4, 8, 2, 0xac, 2]),
     ];
@@ -141,13 +149,13 @@ fn a_message_costs_a_few_bytes_of_consensus() {
         for kind in [plain, if shape.alone { Kind::AsBefore } else { produced }] {
             let run = PartRun { kind, count: (messages / logs) as u64 };
             let part = LogPart { log: LogReference::Number(number), from, runs: vec![run] };
-            let entry = |order_time_ms| {
+            let entry = |time| {
                 let logs = vec![part.clone(); logs];
-                let assignment = Assignment { map_version: 3, order_time_ms, facts_trim: 0, logs };
+                let assignment = Assignment { map_version: 3, time, facts_trim: 0, logs };
                 1 + Entry::Assign(assignment).encode().len()
             };
             // Ten steps of order time in each second.
-            let bytes = 10 * entry(NOW) + (entries_per_second - 10) * entry(0);
+            let bytes = 10 * entry(Some(EntryTime::at(NOW))) + (entries_per_second - 10) * entry(None);
             let per_message = bytes as f64 / (entries_per_second * messages) as f64;
             assert!(per_message <= shape.bytes_max, "{name}, {kind:?}: {per_message}");
         }
@@ -157,7 +165,7 @@ fn a_message_costs_a_few_bytes_of_consensus() {
 proptest! {
     #[test]
     fn an_assignment_survives_its_bytes(
-        times in (0u64..1 << 62, any::<u64>(), any::<u64>()),
+        times in (0u64..1 << 62, any::<Option<u64>>(), any::<u64>()),
         numbers in prop::collection::vec((1..u32::MAX, any::<u64>()), 0..5),
         runs in prop::collection::vec((1u64..1 << 48, 1..u64::MAX, 0u8..4, any::<u64>(), 1..u32::MAX), 0..9),
         ordinal: u32, end: u64, overtaking: bool,
@@ -177,7 +185,7 @@ proptest! {
             logs.push(LogPart { log: LogReference::Number(number), from, runs: runs.clone() });
         }
         let entry = Entry::Assign(Assignment {
-            map_version: times.0, order_time_ms: times.1, facts_trim: times.2, logs,
+            map_version: times.0, time: times.1.map(EntryTime::at), facts_trim: times.2, logs,
         });
         prop_assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }

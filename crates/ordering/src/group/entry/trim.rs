@@ -3,11 +3,13 @@
 use serde::{Deserialize, Serialize};
 use trunkline_types::TopicId;
 
+use crate::group::EntryTime;
+
 /// Messages that are not kept any more, and how far every datacenter knows what was decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    /// Milliseconds since 1970, proposed; order time never goes back. 0: it is that of the entry before.
-    pub order_time_ms: u64,
+    /// The time at which the ages of the messages were judged.
+    pub time: EntryTime,
     /// Facts at or below this index are on disk in every datacenter: what they decide to be no message, and what is
     /// left of the topics that they delete, may go. 0 where nothing new is.
     pub everywhere: u64,

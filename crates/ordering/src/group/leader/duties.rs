@@ -8,7 +8,7 @@ use super::super::entry::{Assignment, Entry};
 use super::super::logs::OpenLog;
 use super::super::producers::Producer;
 use super::super::state::State;
-use super::{InFlight, Leader, Proposal, Run};
+use super::{EntryTime, InFlight, Leader, Proposal, Run};
 
 /// Logs that one entry closes.
 const CLOSINGS_MAX: usize = 1_024;
@@ -19,7 +19,7 @@ impl Leader {
         &mut self,
         state: &State,
         map_version: u64,
-        order_time_ms: impl FnOnce() -> u64,
+        time: impl FnOnce() -> Option<EntryTime>,
     ) -> Vec<Proposal> {
         self.sessions.tick();
         self.trim = self.trim.max(self.trimmable(state));
@@ -28,8 +28,7 @@ impl Leader {
         proposals.extend(self.closings(state));
         proposals.extend(self.forgettings(state));
         if let Some(facts_trim) = self.take_trim(state) {
-            let order_time_ms = order_time_ms();
-            let assignment = Assignment { map_version, order_time_ms, facts_trim, logs: Vec::new() };
+            let assignment = Assignment { map_version, time: time(), facts_trim, logs: Vec::new() };
             proposals.push(self.proposal(Entry::Assign(assignment), InFlight::Assignment(Vec::new())));
         }
         proposals
@@ -103,7 +102,7 @@ impl Leader {
         if self.in_flight.values().any(|what| matches!(what, InFlight::Forgetting)) {
             return None;
         }
-        let now = state.order_time_ms();
+        let now = state.time().retention_ms;
         let (mut looked_at, mut forgotten) = (0, Vec::new());
         let mut topic = None;
         for (key, known) in state.producers().after(self.looked_at).take(PRODUCERS_LOOKED_AT_MAX) {

@@ -87,7 +87,7 @@ impl Group {
     }
 
     fn assign(&mut self) -> Option<Proposal> {
-        self.leader.assign(&self.state, 1, || 0)
+        self.leader.assign(&self.state, 1, || None)
     }
 
     /// Applies what the leader proposes, until it proposes nothing.
@@ -103,7 +103,7 @@ impl Group {
     }
 
     fn duties(&mut self) -> Vec<Entry> {
-        let duties = self.leader.duties(&self.state, 1, || 0);
+        let duties = self.leader.duties(&self.state, 1, || None);
         duties.iter().for_each(|proposal| self.commit(proposal));
         duties.into_iter().map(|proposal| proposal.entry).collect()
     }

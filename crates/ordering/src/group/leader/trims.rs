@@ -9,7 +9,7 @@ use trunkline_types::limits::{POSITIONS_ASKED_MAX, TRIM_TOPICS_LOOKED_AT, TRIM_T
 use super::super::entry::{Entry, Trim, TrimPart};
 use super::super::state::State;
 use super::super::topics::Topic;
-use super::{InFlight, Leader, Proposal};
+use super::{EntryTime, InFlight, Leader, Proposal};
 
 /// Ticks after which what subscriptions have acknowledged must be asked again.
 const ACKNOWLEDGED_TICKS_MAX: u64 = 15;
@@ -31,31 +31,38 @@ pub(super) struct Trims {
 }
 
 impl Leader {
-    /// Once a second, after [`Leader::duties`]: what may go. `order_time_ms`: where order time stands; `None`: it
-    /// is held, and nothing is trimmed by it.
-    pub fn trims(&mut self, state: &State, order_time_ms: Option<u64>) -> Option<Proposal> {
+    /// Returns the trim that is due at `time`, if any. Call it once a second, after [`Leader::duties`].
+    pub fn trims(&mut self, state: &State, time: EntryTime) -> Option<Proposal> {
         self.trims.ticks += 1;
         let ticks = self.trims.ticks;
         self.trims.acknowledged.retain(|_, (_, said_at)| ticks - *said_at <= ACKNOWLEDGED_TICKS_MAX);
         if self.in_flight.values().any(|what| matches!(what, InFlight::Trim)) {
             return None;
         }
-        let topics = order_time_ms.map(|now_ms| self.trimmable_topics(state, now_ms)).unwrap_or_default();
+        let topics = self.trimmable_topics(state, time.retention_ms);
         let everywhere = self.known_everywhere(state);
         if topics.is_empty() && everywhere == 0 {
             return None;
         }
-        let order_time_ms = order_time_ms.filter(|_| !topics.is_empty()).unwrap_or(0);
-        Some(self.proposal(Entry::Trim(Trim { order_time_ms, everywhere, topics }), InFlight::Trim))
+        Some(self.proposal(Entry::Trim(Trim { time, everywhere, topics }), InFlight::Trim))
+    }
+
+    /// Returns an entry that only commits `time`, if the committed time is stale. Without it, a restart would lose the
+    /// retention time that has passed in an idle group.
+    pub fn checkpoint_time(&mut self, state: &State, time: EntryTime) -> Option<Proposal> {
+        let is_due = !state.topics().is_empty() && time.needs_checkpoint(state.time());
+        let is_free = !self.in_flight.values().any(|what| matches!(what, InFlight::Trim));
+        (is_due && is_free)
+            .then(|| self.proposal(Entry::Trim(Trim { time, ..Trim::default() }), InFlight::Trim))
     }
 
     /// Topics of which something is beyond its age or bytes, and may still be waited for: what all subscriptions have
     /// acknowledged is to be asked. The next ones, where there are many.
     ///
     /// Each with its next ID. No answer holds from there on: somebody may subscribe before that is given.
-    pub fn waited_for(&mut self, state: &State, order_time_ms: u64) -> Vec<(TopicId, u64)> {
+    pub fn waited_for(&mut self, state: &State, retention_ms: u64) -> Vec<(TopicId, u64)> {
         let waits = |topic: &&Topic| {
-            let beyond = topic.older_than(topic.retention.age_ms, order_time_ms).max(self.beyond(topic));
+            let beyond = topic.older_than(topic.retention.age_ms, retention_ms).max(self.beyond(topic));
             topic.retention.until_acknowledged_ms > 0 && beyond > topic.trimmed
         };
         let (topics, asked) = (state.topics(), self.trims.asked);

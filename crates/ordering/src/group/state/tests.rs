@@ -35,7 +35,7 @@ fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
 }
 
 fn assign(logs: Vec<LogPart>) -> Entry {
-    Entry::Assign(Assignment { map_version: 1, order_time_ms: 0, facts_trim: 0, logs })
+    Entry::Assign(Assignment { map_version: 1, time: None, facts_trim: 0, logs })
 }
 
 fn create(name: &str) -> Entry {
@@ -318,14 +318,19 @@ fn a_reader_of_old_facts_learns_the_numbers_of_logs_closed_since() {
 fn facts_stay_until_a_committed_trim_and_order_time_never_goes_back() {
     let mut group = Group::new();
     group.assign(named(log(1, 1, 1), 1, &[(1, 1)]));
-    let timed = |order_time_ms, facts_trim| {
-        Entry::Assign(Assignment { map_version: 1, order_time_ms, facts_trim, logs: Vec::new() })
+    let timed = |ms, facts_trim| {
+        Entry::Assign(Assignment {
+            map_version: 1,
+            time: Some(EntryTime::at(ms)),
+            facts_trim,
+            logs: Vec::new(),
+        })
     };
     group.apply(&timed(50, 2));
     assert_eq!(group.state.facts_since(2), Since::Gone { from: 3 });
     assert_eq!(group.facts(3).len(), 2);
     group.apply(&timed(40, 1));
-    assert_eq!((group.state.order_time_ms(), group.facts(3).len()), (50, 2));
+    assert_eq!((group.state.time().order_ms, group.facts(3).len()), (50, 2));
 }
 
 #[test]

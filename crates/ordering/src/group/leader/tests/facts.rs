@@ -36,7 +36,7 @@ fn a_trim_whose_proposal_was_lost_is_proposed_again() {
     group.index += 1;
     group.state.apply(group.index, &Entry::EndBoots { node: NodeId(9), counter: 1 });
     (1..=4).for_each(|store| group.held(store, 1, &[]));
-    let lost = group.leader.duties(&group.state, 1, || 0);
+    let lost = group.leader.duties(&group.state, 1, || None);
     assert_eq!(lost.len(), 1, "{lost:?}");
     assert_eq!(group.duties(), [], "it is under way");
     group.leader.completed(&group.state, lost[0].id, false);

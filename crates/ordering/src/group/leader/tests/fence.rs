@@ -48,7 +48,7 @@ fn a_proposal_in_flight_that_counts_a_destroyed_disk_is_refused_and_what_others_
     group.commit(&in_flight);
     assert_eq!(group.ordered(log(1, 1, 1)), 1, "it came behind the fence");
     group.first(4, 1, vec![says(log(1, 1, 1), 1, 3, &[(1, 2)])]);
-    let again = group.leader.assign(&group.state, 2, || 0);
+    let again = group.leader.assign(&group.state, 2, || None);
     assert_eq!(parts(&again), [(1, 2)]);
     group.commit(&again.expect("above"));
     assert_eq!(group.ordered(log(1, 1, 1)), 3);
@@ -63,7 +63,7 @@ fn what_was_refused_for_an_old_map_is_tried_at_once_under_the_new_one() {
     group.settle();
     assert_eq!((group.ordered(log(1, 1, 1)), group.assign()), (1, None), "it waits");
     group.leader.set_replicas(without_three());
-    let proposal = group.leader.assign(&group.state, 2, || 0).expect("news");
+    let proposal = group.leader.assign(&group.state, 2, || None).expect("news");
     group.commit(&proposal);
     assert_eq!(group.ordered(log(1, 1, 1)), 4);
 }
@@ -72,14 +72,14 @@ fn what_was_refused_for_an_old_map_is_tried_at_once_under_the_new_one() {
 fn a_fence_is_proposed_until_it_is_there_and_by_whoever_leads() {
     let mut group = reported();
     group.leader.set_replicas(without_three());
-    let lost = group.leader.duties(&group.state, 2, || 0);
+    let lost = group.leader.duties(&group.state, 2, || None);
     assert_eq!(lost.len(), 1);
-    assert_eq!(group.leader.duties(&group.state, 2, || 0), [], "it is under way");
+    assert_eq!(group.leader.duties(&group.state, 2, || None), [], "it is under way");
     group.leader.completed(&group.state, lost[0].id, false);
     assert_eq!(group.duties(), [Entry::Fence { store: NodeId(3), map_version: 2 }]);
     assert_eq!(group.duties(), []);
     let mut next = Leader::new(without_three());
-    assert_eq!(next.duties(&group.state, 2, || 0), []);
+    assert_eq!(next.duties(&group.state, 2, || None), []);
 }
 
 #[test]

@@ -102,7 +102,7 @@ fn quiet() -> Group {
     let retention = Retention { age_ms: 1_000, ..Retention::default() };
     group.apply(&Entry::ConfigureTopic { topic: TOPIC, configured, options: Vec::new(), retention });
     let now = u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap();
-    group.apply(&Entry::Assign(Assignment { order_time_ms: now, ..Assignment::default() }));
+    group.apply(&Entry::Assign(Assignment { time: Some(EntryTime::at(now)), ..Assignment::default() }));
     STORES.into_iter().for_each(|store| group.hear_all(store, 3));
     group
 }

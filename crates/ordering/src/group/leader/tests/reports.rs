@@ -20,7 +20,7 @@ fn only_the_newest_report_of_a_live_session_counts() {
         ("its voter says that it is gone", |group| group.leader.gone(source(3), 1)),
         ("it was silent", |group| {
             for _ in 0..=SILENT_TICKS_MAX {
-                group.leader.duties(&group.state, 1, || 0);
+                group.leader.duties(&group.state, 1, || None);
             }
         }),
         ("its digest differs", |group| {

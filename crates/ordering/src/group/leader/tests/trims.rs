@@ -1,7 +1,6 @@
 //! What a leader lets go, and what the state makes of it.
 
 use super::*;
-use crate::group::order_time::HELD;
 use crate::group::{Fact, HeldTopic, Kind, TrimPart};
 use trunkline_types::limits::POSITIONS_ASKED_MAX;
 
@@ -18,11 +17,11 @@ fn group_keeping(retention: Retention, hours: u64) -> (Group, TopicId) {
     (group, TopicId::new(2, BUCKET))
 }
 
-fn give(group: &mut Group, order_time_ms: u64) {
-    give_to(group, 2, order_time_ms);
+fn give(group: &mut Group, now_ms: u64) {
+    give_to(group, 2, now_ms);
 }
 
-fn give_to(group: &mut Group, topic_counter: u64, order_time_ms: u64) {
+fn give_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
     let from = group.state.logs().ordered(&log(1, 1, 1)).unwrap_or(1);
     let part = LogPart {
         log: LogReference::Name { name: log(1, 1, 1), predecessor: None },
@@ -31,7 +30,7 @@ fn give_to(group: &mut Group, topic_counter: u64, order_time_ms: u64) {
     };
     group.apply(&Entry::Assign(Assignment {
         map_version: 1,
-        order_time_ms,
+        time: Some(EntryTime::at(now_ms)),
         facts_trim: 0,
         logs: vec![part],
     }));
@@ -46,7 +45,7 @@ fn says_topic(group: &mut Group, store: u64, topic: TopicId, readable: u64, beyo
 
 /// Commits what the leader lets go now: below which ID.
 fn trimmed(group: &mut Group, now_ms: u64) -> Option<u64> {
-    let proposal = group.leader.trims(&group.state, Some(now_ms))?;
+    let proposal = group.leader.trims(&group.state, EntryTime::at(now_ms))?;
     group.commit(&proposal);
     group.state.topics().get(TopicId::new(2, BUCKET)).map(|topic| topic.trimmed)
 }
@@ -84,11 +83,17 @@ fn messages_go_by_order_time_as_far_as_every_datacenter_has_them() {
 }
 
 #[test]
-fn nothing_is_trimmed_while_order_time_is_held() {
-    let (mut group, topic) = group_keeping(Retention { age_ms: HOUR, ..Retention::default() }, 9);
-    STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 91, 1));
-    assert_eq!(group.leader.trims(&group.state, None), None);
-    assert!(trimmed(&mut group, START + 9 * HOUR).is_some());
+fn order_time_expires_nothing() {
+    let (mut group, topic) = group_keeping(Retention { age_ms: HOUR, ..Retention::default() }, 1);
+    STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 11, 1));
+    let jumped = EntryTime { order_ms: START + 9_000 * HOUR, ..EntryTime::at(START + 1) };
+    assert_eq!(group.leader.trims(&group.state, jumped), None);
+    let checkpoint = group.leader.checkpoint_time(&group.state, jumped).unwrap();
+    group.commit(&checkpoint);
+    assert_eq!(group.state.time(), jumped);
+    assert_eq!(State::restore(SHAPE, &group.state.snapshot()), Ok(group.state.clone()));
+    assert_eq!(trimmed(&mut group, START + HOUR - 1), None);
+    assert_eq!(trimmed(&mut group, START + HOUR), Some(11));
 }
 
 #[test]
@@ -128,28 +133,11 @@ fn what_was_counted_under_other_limits_says_nothing_of_these() {
 #[test]
 fn a_burst_is_not_kept_longer_for_a_push_that_comes_much_later() {
     let (mut group, topic) = group_keeping(Retention { age_ms: 24 * HOUR, ..Retention::default() }, 0);
-    for order_time_ms in [START, START + 1_000, START + 2_000, START + 23 * HOUR] {
-        give(&mut group, order_time_ms);
+    for now_ms in [START, START + 1_000, START + 2_000, START + 23 * HOUR] {
+        give(&mut group, now_ms);
     }
     STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 41, 1));
     assert_eq!(trimmed(&mut group, START + 25 * HOUR), Some(31));
-}
-
-#[test]
-fn what_got_its_id_while_order_time_was_held_is_as_old_as_the_time_that_it_goes_on_with() {
-    let (mut group, topic) = group_keeping(Retention { age_ms: 5 * HOUR, ..Retention::default() }, 3);
-    give(&mut group, HELD);
-    give(&mut group, 0);
-    STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 51, 1));
-    assert_eq!(State::restore(SHAPE, &group.state.snapshot()), Ok(group.state.clone()));
-    let later = START + 2_400 * HOUR;
-    assert_eq!(
-        trimmed(&mut group, later),
-        Some(31),
-        "the clocks were right, and were 100 days behind before"
-    );
-    assert_eq!(trimmed(&mut group, later + 4 * HOUR), None);
-    assert_eq!(trimmed(&mut group, later + 5 * HOUR), Some(51));
 }
 
 #[test]
@@ -189,7 +177,7 @@ fn what_is_not_acknowledged_is_kept_until_its_bound() {
     assert_eq!(group.leader.waited_for(&group.state, now), []);
     group.leader.acknowledged([(topic, 200)].into());
     for _ in 0..20 {
-        assert_eq!(group.leader.trims(&group.state, Some(now)), None);
+        assert_eq!(group.leader.trims(&group.state, EntryTime::at(now)), None);
     }
     assert_eq!(trimmed(&mut group, now + HOUR), None, "an old answer counts no more");
 }
@@ -202,7 +190,7 @@ fn a_trim_is_refused_where_the_state_does_not_bear_it_out() {
     let part = |below| TrimPart { topic, configured, below };
     let (then, later) = (START + 7 * HOUR, START + 99 * HOUR);
     let other = TopicId::new(3, BUCKET);
-    for (name, part, order_time_ms, taken) in [
+    for (name, part, now_ms, taken) in [
         ("as old as that", part(41), then, true),
         ("younger", part(42), then, false),
         ("younger by the order time that is known, though it comes with an earlier one", part(91), 1, false),
@@ -211,7 +199,7 @@ fn a_trim_is_refused_where_the_state_does_not_bear_it_out() {
         ("of no topic", TrimPart { topic: other, ..part(31) }, then, false),
     ] {
         let mut state = group.state.clone();
-        let trim = crate::group::Trim { order_time_ms, everywhere: 0, topics: vec![part] };
+        let trim = crate::group::Trim { time: EntryTime::at(now_ms), everywhere: 0, topics: vec![part] };
         let answer = state.apply(group.index + 1, &Entry::Trim(trim));
         assert_eq!(answer, Answer::Noted(taken.into()), "{name}");
         let restored = State::restore(SHAPE, &state.snapshot());
@@ -243,21 +231,21 @@ fn a_topic_is_configured_from_the_options_that_were_seen() {
 #[test]
 fn what_is_no_message_goes_once_every_datacenter_knows() {
     let (mut group, topic) = group_keeping(Retention::default(), 1);
-    assert_eq!(group.leader.trims(&group.state, Some(START)), None, "everything is a message");
+    assert_eq!(group.leader.trims(&group.state, EntryTime::at(START)), None, "everything is a message");
     group.apply(&Entry::DeleteTopic { topic });
     let deleted = group.index;
-    let everywhere = |group: &mut Group| match group.leader.trims(&group.state, None)?.entry {
+    let everywhere = |group: &mut Group| match group.leader.trims(&group.state, EntryTime::at(START))?.entry {
         Entry::Trim(trim) => Some(trim.everywhere),
         _ => None,
     };
     for (store, index) in [(1, deleted), (2, 0), (3, deleted - 1)] {
         group.held(store, index, &[]);
     }
-    let known = group.leader.trims(&group.state, None);
+    let known = group.leader.trims(&group.state, EntryTime::at(START));
     assert_eq!(known, None, "one datacenter does not know, and it is early to say how far it does");
     group.held(4, deleted + 3, &[]);
     assert_eq!(everywhere(&mut group), Some(deleted));
-    assert_eq!(group.leader.trims(&group.state, None), None, "it is under way");
+    assert_eq!(group.leader.trims(&group.state, EntryTime::at(START)), None, "it is under way");
     group.apply(&Entry::Trim(crate::group::Trim { everywhere: deleted, ..crate::group::Trim::default() }));
     assert_eq!((group.state.gone().everywhere(), group.state.gone().waits_for()), (deleted, None));
     // A straggler of the deleted topic.

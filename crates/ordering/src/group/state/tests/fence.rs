@@ -5,7 +5,7 @@ use trunkline_types::FEWER_DATACENTERS;
 use super::*;
 
 fn under(map_version: u64, logs: Vec<LogPart>) -> Entry {
-    Entry::Assign(Assignment { map_version, order_time_ms: 70, facts_trim: 0, logs })
+    Entry::Assign(Assignment { map_version, time: Some(EntryTime::at(70)), facts_trim: 0, logs })
 }
 
 fn fence(store: u64, map_version: u64) -> Entry {
@@ -28,7 +28,7 @@ fn what_was_proposed_under_a_map_before_the_fence_is_refused_when_it_is_applied(
         let applied = group.state.applied();
         assert_eq!(State { applied, ..before.clone() }, group.state, "{name}: nothing of it is left");
     }
-    let trim = Assignment { map_version: 4, order_time_ms: 0, facts_trim: group.index, logs: Vec::new() };
+    let trim = Assignment { map_version: 4, time: None, facts_trim: group.index, logs: Vec::new() };
     group.apply(&Entry::Assign(trim));
     assert_eq!(group.state.history(), before.history(), "the store may have been one that had them");
     let part = || vec![numbered(1, 3, &[(1, 1)])];

@@ -56,8 +56,8 @@ impl Group {
         assert!(matches!(taken, Answer::Configured { taken: true, .. }));
     }
 
-    fn time(&mut self, order_time_ms: u64) {
-        self.apply(&Entry::Assign(Assignment { order_time_ms, ..Assignment::default() }));
+    fn time(&mut self, ms: u64) {
+        self.apply(&Entry::Assign(Assignment { time: Some(EntryTime::at(ms)), ..Assignment::default() }));
     }
 }
 
