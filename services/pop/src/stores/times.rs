@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 use trunkline_types::TopicId;
-use trunkline_types::limits::SILENCE_MAX;
+use trunkline_types::limits::{ORDER_TIME_STEP, SILENCE_MAX};
 use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::FIND_TIME;
 use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
@@ -11,14 +11,17 @@ use super::{ReadError, Stores};
 use crate::error;
 
 impl Stores {
-    /// The first ID that was ordered at this time or later; the next one where all were ordered before, as far as the
-    /// store that is asked has the facts.
+    /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader may also
+    /// get messages that were ordered up to [`ORDER_TIME_STEP`] earlier.
     pub(crate) async fn first_at(
         &self,
         topic: TopicId,
         at_ms: u64,
         deadline: Instant,
     ) -> Result<u64, Status> {
+        // The messages of one step are all dated at its start.
+        let step_ms = u64::try_from(ORDER_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
+        let at_ms = at_ms.saturating_sub(step_ms - 1);
         // 0 is not to be asked for, and nothing was ordered then.
         Ok(self.find_time(topic, at_ms.max(1), 0, deadline).await?.first_id.max(1))
     }

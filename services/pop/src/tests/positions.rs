@@ -150,7 +150,8 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
     world.push("t", 5);
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     // Every message was pushed at 1,000 ms by its push server's clock, whatever that shows.
-    for (ms, first) in [(0, 1), (1_000, 1), (1_001, 6), (2_000, 6), (2_001, 11), (99_000, 11)] {
+    // A message that is dated 1,000 may have been ordered as late as 1,099.
+    for (ms, first) in [(0, 1), (1_000, 1), (1_099, 1), (1_100, 6), (2_099, 6), (2_100, 11), (99_000, 11)] {
         assert_eq!(world.seek("sea", at_ms(ms), "").await.unwrap().position + 1, first, "{ms}");
         let request = v1::ReadRequest {
             topic: "t".to_owned(),
