@@ -1,6 +1,7 @@
 //! One HTTP/2 connection to a peer, as tonic's client wants it.
 
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
@@ -8,6 +9,9 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::io::InspectReader;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
@@ -30,6 +34,9 @@ pub(crate) const FRAME_SIZE: u32 = 64 * 1024;
 pub(crate) struct Connection {
     requests: SendRequest<Body>,
     address: Arc<str>,
+    /// The time of the last read from the socket. Receivers are woken only by the first read.
+    last_read: watch::Receiver<Option<Instant>>,
+    timed_out_at: Arc<OnceLock<Instant>>,
 }
 
 pub(crate) fn unreachable(address: &str, why: impl std::fmt::Display) -> Status {
@@ -43,6 +50,10 @@ impl Connection {
         address: Arc<str>,
         process: &Process,
     ) -> Result<Self, Status> {
+        let (reads, last_read) = watch::channel(None);
+        let socket = InspectReader::new(socket, move |_: &[u8]| {
+            reads.send_if_modified(|last| last.replace(Instant::now()).is_none());
+        });
         let (socket, turns) = gather(socket);
         let mut builder = Builder::new(CallerExecutor::new(process.clone(), turns));
         builder
@@ -56,13 +67,31 @@ impl Connection {
             .max_concurrent_reset_streams(STREAMS_PER_CONNECTION_MAX as usize);
         let (requests, connection) =
             builder.handshake(TokioIo::new(socket)).await.map_err(|error| unreachable(&address, error))?;
-        let to = address.clone();
+        let handle = Self { requests, address, last_read, timed_out_at: Arc::default() };
+        let Self { address: to, last_read, timed_out_at, .. } = handle.clone();
+        let opened = Instant::now();
         process.spawn("connection", async move {
-            if let Err(error) = connection.await {
+            // Dropping `connection` closes the handles, so it has to outlive the update of `timed_out_at`.
+            let mut connection = pin!(connection);
+            if let Err(error) = connection.as_mut().await {
                 tracing::debug!(%to, %error, "connection lost");
             }
+            // hyper can report a keepalive timeout as a clean end, so the result does not tell.
+            if last_read.borrow().unwrap_or(opened).elapsed() >= KEEPALIVE_TIMEOUT {
+                timed_out_at.get_or_init(Instant::now);
+            }
         });
-        Ok(Self { requests, address })
+        Ok(handle)
+    }
+
+    /// Waits for the peer's first bytes. Returns false if the connection ends before.
+    pub(crate) async fn peer_responds(&self) -> bool {
+        self.last_read.clone().wait_for(Option::is_some).await.is_ok()
+    }
+
+    /// When the connection was closed because the peer was silent, if it was.
+    pub(crate) fn timed_out_at(&self) -> Option<Instant> {
+        self.timed_out_at.get().copied()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -25,16 +25,30 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub(crate) async fn connect(&self, address: &Arc<str>) -> Result<Connection, Status> {
+    /// Connects to `address`. With `verify`, also waits for the peer's first bytes, because the kernel accepts
+    /// connections for a paused process.
+    pub(crate) async fn connect(&self, address: &Arc<str>, verify: bool) -> Result<Connection, DialError> {
         let attempt = async {
-            let socket = self.dial.dial(address).await.map_err(|error| unreachable(address, error))?;
-            Connection::over(socket, address.clone(), &self.process).await
+            let socket = self.dial.dial(address).await.map_err(|error| unreachable(address, error));
+            let socket = socket.map_err(DialError::Failed)?;
+            let connection = Connection::over(socket, address.clone(), &self.process).await;
+            let connection = connection.map_err(DialError::Failed)?;
+            if verify && !connection.peer_responds().await {
+                return Err(DialError::TimedOut);
+            }
+            Ok(connection)
         };
-        match timeout(CONNECT_TIMEOUT, attempt).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(unreachable(address, "no answer to a connection attempt")),
-        }
+        timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or(Err(DialError::TimedOut))
     }
+}
+
+/// Why a connection attempt failed.
+#[derive(Debug)]
+pub(crate) enum DialError {
+    /// The peer did not respond.
+    TimedOut,
+    /// Any other reason, such as a refused connection.
+    Failed(Status),
 }
 
 /// Real sockets, and where a node stands in `wan`, which lies between it and the others in `dev`.

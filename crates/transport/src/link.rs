@@ -2,6 +2,9 @@
 //!
 //! While an attempt runs, calls wait for it; after it has failed, calls fail at once until the next may begin: a
 //! circuit breaker. The first attempt after a loss begins at once.
+//!
+//! A peer that has timed out is different, because every attempt would cost its callers another timeout. Calls to it
+//! fail at once, while attempts continue in the background.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,20 +12,32 @@ use std::time::Duration;
 use http::Uri;
 use http::uri::{Authority, Scheme};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 use trunkline_types::limits::{OVERLOAD_RETRY, REDIAL_FIRST, REDIAL_MAX, STREAMS_PER_CONNECTION_MAX};
 use trunkline_wire::status;
 
 use crate::connection::{Connection, unreachable};
-use crate::dial::Dialer;
+use crate::dial::{DialError, Dialer};
+
+/// A timeout is remembered for this long after the last call to the peer.
+const TIMEOUT_REMEMBERED_FOR: Duration = Duration::from_secs(10);
 
 type Outcome = Option<Result<Connection, Status>>;
 
 #[derive(Debug)]
 enum State {
-    Down { failures: u32, until: Instant, why: Option<Status> },
+    Down {
+        failures: u32,
+        until: Instant,
+        why: Option<Status>,
+    },
     Dialing(watch::Receiver<Outcome>),
+    /// The peer has timed out. `task` is closed once the task that probes the peer has ended.
+    Probing {
+        task: watch::Receiver<Outcome>,
+        last_call: Instant,
+    },
     Up(Connection),
 }
 
@@ -86,17 +101,25 @@ impl Link {
 
     fn find(self: &Arc<Self>) -> Found {
         let mut state = self.state();
-        let failures = match &*state {
+        let failures = match &mut *state {
             State::Up(connection) if !connection.is_closed() => return Found::Up(connection.clone()),
+            State::Up(closed) if closed.timed_out_at().is_some_and(is_remembered) => {
+                *state = self.probe();
+                return Found::Down(self.unresponsive());
+            }
             // Nobody dials any more where the process that did has ended.
             State::Dialing(dialing) if dialing.has_changed().is_ok() => {
                 return Found::Dialing(dialing.clone());
+            }
+            State::Probing { task, last_call } if task.has_changed().is_ok() => {
+                *last_call = Instant::now();
+                return Found::Down(self.unresponsive());
             }
             State::Down { until, why: Some(why), .. } if Instant::now() < *until => {
                 return Found::Down(why.clone());
             }
             State::Down { failures, .. } => *failures,
-            State::Up(_) | State::Dialing(_) => 0,
+            State::Up(_) | State::Dialing(_) | State::Probing { .. } => 0,
         };
         let dialing = self.dial(failures);
         *state = State::Dialing(dialing.clone());
@@ -107,18 +130,50 @@ impl Link {
         let (told, dialing) = watch::channel(None);
         let link = self.clone();
         self.dialer.process.spawn("dial", async move {
-            let outcome = link.dialer.connect(&link.address).await;
-            *link.state() = match &outcome {
-                Ok(connection) => State::Up(connection.clone()),
-                Err(why) => State::Down {
-                    failures: failures.saturating_add(1),
-                    until: Instant::now() + link.pause(failures),
-                    why: Some(why.clone()),
-                },
+            let result = link.dialer.connect(&link.address, false).await;
+            let mut state = link.state();
+            let (next, outcome) = match result {
+                Ok(connection) => (State::Up(connection.clone()), Ok(connection)),
+                Err(DialError::TimedOut) => (link.probe(), Err(link.unresponsive())),
+                Err(DialError::Failed(why)) => (link.down(failures, why.clone()), Err(why)),
             };
+            *state = next;
+            drop(state);
             told.send_replace(Some(outcome));
         });
         dialing
+    }
+
+    /// Starts a task that dials until the peer responds or refuses, or until calls stop. The caller holds the lock.
+    fn probe(self: &Arc<Self>) -> State {
+        let (running, task) = watch::channel(None);
+        let link = self.clone();
+        self.dialer.process.spawn("probe", async move {
+            let _running = running;
+            let next = loop {
+                match link.dialer.connect(&link.address, true).await {
+                    Ok(connection) => break State::Up(connection),
+                    Err(DialError::Failed(why)) => break link.down(0, why),
+                    Err(DialError::TimedOut) if link.is_in_use() => sleep(link.pause(0)).await,
+                    Err(DialError::TimedOut) => return,
+                }
+            };
+            *link.state() = next;
+        });
+        State::Probing { task, last_call: Instant::now() }
+    }
+
+    fn is_in_use(&self) -> bool {
+        matches!(*self.state(), State::Probing { last_call, .. } if is_remembered(last_call))
+    }
+
+    fn down(&self, failures: u32, why: Status) -> State {
+        let until = Instant::now() + self.pause(failures);
+        State::Down { failures: failures.saturating_add(1), until, why: Some(why) }
+    }
+
+    fn unresponsive(&self) -> Status {
+        unreachable(&self.address, "it does not respond")
     }
 
     /// Exponential, with full jitter above the half.
@@ -127,5 +182,86 @@ impl Link {
         let jitter =
             self.dialer.process.random() % u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
         half + Duration::from_micros(jitter)
+    }
+}
+
+fn is_remembered(since: Instant) -> bool {
+    since.elapsed() < TIMEOUT_REMEMBERED_FOR
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use futures::FutureExt as _;
+    use futures::future::BoxFuture;
+    use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+    use trunkline_runtime::OsProcess;
+    use trunkline_types::limits::{CONNECT_TIMEOUT, SILENCE_MAX};
+
+    use super::*;
+    use crate::socket::{Dial, Socket};
+
+    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+
+    /// A paused process: connections are accepted, but never served.
+    #[derive(Debug, Default)]
+    struct Paused(Mutex<Vec<DuplexStream>>);
+
+    impl Dial for Paused {
+        fn dial(&self, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+            let (near, far) = duplex(1 << 16);
+            self.0.lock().unwrap().push(far);
+            std::future::ready(Ok(Box::new(near) as Box<dyn Socket>)).boxed()
+        }
+    }
+
+    /// A host that drops all packets.
+    #[derive(Debug)]
+    struct Unreachable;
+
+    impl Dial for Unreachable {
+        fn dial(&self, _: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
+            std::future::pending().boxed()
+        }
+    }
+
+    fn link(dial: Arc<dyn Dial>) -> Arc<Link> {
+        Arc::new(Link::new("peer:1".into(), Dialer { process: OsProcess::new(|_| ()).process(), dial }))
+    }
+
+    async fn assert_fails_fast(link: &Arc<Link>) {
+        for _ in 0..50 {
+            assert!(matches!(link.connection().now_or_never(), Some(Err(_))));
+            tokio::time::advance(Duration::from_millis(300)).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_peer_costs_one_timeout() {
+        let peer = Arc::new(Paused::default());
+        let link = link(peer.clone());
+        link.connection().await.unwrap();
+        sleep(SILENCE_MAX + Duration::from_millis(10)).await;
+        assert_fails_fast(&link).await;
+
+        let dials = peer.0.lock().unwrap().len();
+        while peer.0.lock().unwrap().len() == dials {
+            sleep(Duration::from_millis(10)).await;
+        }
+        let mut resumed = peer.0.lock().unwrap().pop().unwrap();
+        resumed.write_all(&EMPTY_SETTINGS_FRAME).await.unwrap();
+        sleep(Duration::from_millis(1)).await;
+        assert!(matches!(link.connection().now_or_never(), Some(Ok(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unreachable_peer_costs_one_timeout() {
+        let (link, began) = (link(Arc::new(Unreachable)), Instant::now());
+        link.connection().await.unwrap_err();
+        assert_eq!(began.elapsed(), CONNECT_TIMEOUT);
+        assert_fails_fast(&link).await;
+        sleep(2 * TIMEOUT_REMEMBERED_FOR).await;
+        assert_eq!(Arc::strong_count(&link), 1, "the probe ends when calls stop");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX, SUSPECT_AFTER};
 use trunkline_wire::Status;
 use trunkline_wire::internal::node_service::IDENTIFY;
 use trunkline_wire::internal::order_service::SESSION;
@@ -36,35 +36,40 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
     loop {
         let Some(voter) = plan.voters.get(at) else { return };
         let nearest = plan.voters.first().filter(|_| at > 0);
-        let mut up = false;
-        let session = session_once(&host, &handle, number, voter, &mut up);
-        let ended = tokio::select! {
+        let mut heard = None;
+        let session = session_once(&host, &handle, number, voter, &mut heard);
+        let is_nearest_back = tokio::select! {
             biased;
-            ended = session => ended,
-            () = nearest_answers(&host, nearest, &mut probe) => Ok(()),
+            ended = session => {
+                if let Err(status) = ended {
+                    tracing::debug!(%voter, %status, "a session has ended");
+                }
+                false
+            }
+            () = nearest_answers(&host, nearest, &mut probe) => true,
         };
-        if let Err(status) = ended {
-            tracing::debug!(%voter, %status, "a session has ended");
-        }
-        if up {
+        if heard.is_some() {
             backoff.reset();
         }
-        if up && at == 0 {
+        if heard.is_some() && at == 0 {
             probe.reset();
         }
-        at = if up { 0 } else { (at + 1) % plan.voters.len() };
+        // Dialing a voter that has gone silent would cost a second timeout.
+        let was_responsive = heard.is_some_and(|heard| heard.elapsed() < SUSPECT_AFTER);
+        at = if was_responsive || is_nearest_back { 0 } else { (at + 1) % plan.voters.len() };
         if at == 0 {
             backoff.wait(&host.process).await;
         }
     }
 }
 
+/// Runs one session until it ends. Sets `heard` to the time of the voter's last message.
 async fn session_once(
     host: &Host,
     handle: &Handle,
     plan: usize,
     voter: &Arc<str>,
-    up: &mut bool,
+    heard: &mut Option<Instant>,
 ) -> Result<(), Status> {
     let peer = Peer::new(voter.clone(), Class::Calls);
     let opening = host.network.open(&peer, SESSION, CallOptions::default());
@@ -74,7 +79,7 @@ async fn session_once(
     handle.tell(Input::SessionUp { plan, stream, outlet }).await?;
     tokio::select! {
         biased;
-        ended = receive(handle, plan, stream, &mut receiver, up) => ended,
+        ended = receive(handle, plan, stream, &mut receiver, heard) => ended,
         ended = send_all(&mut inlet, &sender) => ended,
     }
 }
@@ -84,12 +89,12 @@ async fn receive(
     plan: usize,
     stream: u64,
     receiver: &mut Receiver<SessionResponses>,
-    up: &mut bool,
+    heard: &mut Option<Instant>,
 ) -> Result<(), Status> {
     loop {
         let message = timeout(SILENCE_MAX, receiver.next()).await.map_err(|_| silent())??;
         let Some(message) = message else { return Ok(()) };
-        *up = true;
+        *heard = Some(Instant::now());
         for what in message.responses.into_iter().filter_map(|response| response.what) {
             handle.tell(Input::SessionFrame { plan, stream, what }).await?;
         }

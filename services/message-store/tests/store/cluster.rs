@@ -99,6 +99,10 @@ impl Cluster {
         self.map.nodes.iter().find(|node| node.name == name).unwrap()
     }
 
+    pub(crate) fn voter(&self, name: &str) -> &SimulatedNode {
+        self.voters.iter().find(|voter| voter.host.identity.name == name).unwrap()
+    }
+
     pub(crate) fn disk(&self, name: &str) -> &MemoryStorage {
         &self.disks[name]
     }

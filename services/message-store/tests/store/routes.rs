@@ -86,3 +86,17 @@ async fn a_sibling_takes_over_from_a_relay_that_stops_and_gives_back_to_one_that
     let crossed = (cluster.wan_bytes() - before) / (6.0 * 50.0 * 5_000.0);
     assert!((2.0..2.1).contains(&crossed), "one relay per bucket and datacenter again: {crossed}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn paused_voter_costs_one_timeout() {
+    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher("nyc-message-store-1").await;
+    pusher.push(topic, &bodies("a", 0..1)).await;
+    cluster.all("nyc-message-store-1", topic, 1).await;
+    cluster.voter("nyc-message-id-1").process.pause();
+    let began = tokio::time::Instant::now();
+    pusher.push(topic, &bodies("a", 1..2)).await;
+    cluster.all("nyc-message-store-1", topic, 2).await;
+    assert!(began.elapsed() < Duration::from_millis(2_500), "{:?}", began.elapsed());
+}

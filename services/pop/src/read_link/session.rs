@@ -8,7 +8,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use trunkline_ports::{CallOptions, Host, Peer, Receiver, Sender, StreamClosed};
 use trunkline_runtime::{Backoff, Ticks};
 use trunkline_types::NodeId;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX, SUSPECT_AFTER};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 use trunkline_wire::status::{self, reason};
@@ -136,6 +136,8 @@ impl Session {
                         answer.answers.into_iter().for_each(|answered| self.asked.answered(answered));
                     }
                     Ok(None) => return End::Broken(unavailable("the store has ended the stream")),
+                    // The transport's keepalive has noticed the silence first. A redial would cost a second timeout.
+                    Err(_) if heard.elapsed() >= SUSPECT_AFTER => return End::Silent,
                     Err(why) => return End::Broken(why),
                 },
                 Some(sent) = OptionFuture::from(sending.as_mut()) => {

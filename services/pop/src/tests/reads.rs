@@ -77,3 +77,21 @@ async fn a_wait_goes_on_at_another_store_when_its_own_is_gone() {
     let (answer, ()) = futures::join!(reading, meanwhile);
     assert_eq!(answer.unwrap().messages[0].message_id, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn silent_store_costs_one_timeout() {
+    use trunkline_testkit::network::Side;
+
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let cut_and_push = async {
+        tokio::time::sleep(Duration::from_millis(3_150)).await;
+        world.network.cut(&Side::node("nyc-pop-1"), &Side::node(&world.stores("nyc", "t")[0]));
+        world.push("t", 1);
+        Instant::now()
+    };
+    let (popped, began) = tokio::join!(world.pop("nyc", "a", Vec::new(), 1, 9_000), cut_and_push);
+    assert_eq!(ids(&popped.unwrap()), [1]);
+    let waited = began.elapsed();
+    assert!((1_500..2_600).contains(&waited.as_millis()), "{waited:?}");
+}
