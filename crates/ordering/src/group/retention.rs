@@ -7,13 +7,16 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Where no silence lies between, moments are as far apart, at least, as this fraction of the time that a topic keeps messages ...
+/// The spacing of moments is at most this fraction of the retention age, for messages within that age.
 const OF_THE_AGE: u64 = 64;
-/// ... and where there are many, as this fraction of the time that has passed since. So what is kept too long is a
-/// sixteenth of its age at most.
+/// The spacing is also at most this fraction of the moments' own age, so that a lowered retention takes effect at once.
 const OF_THE_PAST: u64 = 16;
-/// Enough for all within a thousand times the age that a topic keeps messages for.
-const MOMENTS_MAX: usize = 256;
+/// The spacing of the newest moments, unless [`OF_THE_AGE`] asks for less.
+const SPACING_MS: u64 = 1_000;
+/// Moments are thinned out whenever their number reaches a multiple of this.
+const THINNED_EVERY: usize = 32;
+/// Enough for ten years of a topic that is never idle. The oldest moments are dropped beyond it.
+const MOMENTS_MAX: usize = 1_024;
 
 /// What a topic keeps. Beyond `age_ms` or `bytes`, whichever comes first, messages go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +52,7 @@ pub struct Ages {
 impl Ages {
     /// The IDs below `id` were given at or before `at_ms`, and `id` is at `now_ms`; the topic keeps messages for `kept_ms`.
     pub(super) fn note(&mut self, at_ms: u64, id: u64, now_ms: u64, kept_ms: u64) {
-        let apart = kept_ms / OF_THE_AGE;
+        let apart = (kept_ms / OF_THE_AGE).min(SPACING_MS);
         // Else what came before a long silence would be as young as what comes after it.
         let silence_follows = now_ms >= at_ms.saturating_add(apart);
         let is_due = |(last, _): &(u64, u64)| {
@@ -59,25 +62,27 @@ impl Ages {
             return;
         }
         self.moments.push_back((at_ms, id));
-        if self.moments.len() > MOMENTS_MAX {
-            self.thin_out(at_ms, apart);
+        if self.moments.len().is_multiple_of(THINNED_EVERY) {
+            self.thin_out(at_ms, kept_ms);
         }
     }
 
     /// Of those long past fewer are remembered.
-    fn thin_out(&mut self, now_ms: u64, apart: u64) {
+    fn thin_out(&mut self, now_ms: u64, kept_ms: u64) {
         let before = std::mem::take(&mut self.moments);
-        let mut kept: VecDeque<(u64, u64)> = VecDeque::with_capacity(MOMENTS_MAX);
+        let mut kept: VecDeque<(u64, u64)> = VecDeque::with_capacity(before.len() + THINNED_EVERY);
         for (at, moment) in before.iter().enumerate().rev() {
             // One is left out where its neighbors are near enough to each other without it.
             let earlier = at.checked_sub(1).map(|at| before[at].0);
             let is_needed = match (earlier, kept.front()) {
                 (Some(earlier), Some((later, _))) => {
-                    later - earlier > apart.max((now_ms - earlier) / OF_THE_PAST)
+                    let age_ms = now_ms - later;
+                    let limit_ms = if age_ms < kept_ms { kept_ms / OF_THE_AGE } else { u64::MAX };
+                    later - earlier > limit_ms.min(age_ms / OF_THE_PAST)
                 }
                 _ => true,
             };
-            if is_needed && kept.len() < MOMENTS_MAX {
+            if is_needed && kept.len() < MOMENTS_MAX - 1 {
                 kept.push_front(*moment);
             }
         }
@@ -136,7 +141,21 @@ mod tests {
             let too_long = (exact - known) * 1_000;
             assert!(known <= exact && too_long <= old / 16 + age / 32, "of {old} ms {too_long} too long");
         }
-        assert!(ages.len() <= 256, "{}", ages.len());
+        assert!(ages.len() <= 400, "{}", ages.len());
+    }
+
+    #[test]
+    fn lowered_retention_applies_to_old_messages() {
+        let (mut ages, day) = (Ages::default(), 24 * 3_600);
+        // One ID per second for three days, under a retention of 100 days.
+        for second in 1..=3 * day {
+            ages.note(second * 1_000, second + 1, (second + 1) * 1_000, 100 * day * 1_000);
+        }
+        for age in [1, 20, 600, 3_600, day, 2 * day] {
+            let (expired, due) = (ages.given_by((3 * day - age) * 1_000) - 1, 3 * day - age);
+            assert!((due - age / 15..=due).contains(&expired), "{age} s: {expired} of {due}");
+        }
+        assert!(ages.len() <= 300, "{}", ages.len());
     }
 
     proptest! {
