@@ -110,7 +110,7 @@ impl Subscriptions {
             self.dispatch.describe(key, stored, patience),
             self.stores.ends(key.topic, deadline)
         );
-        let (mut subscription, watermark) = (public(stored), ends?.watermark);
+        let (mut subscription, ends) = (public(stored), ends?);
         // One of a generation before has nothing to say; one of a later generation says more than this voter.
         let present = (stored.instance, stored.generation);
         let situation = situation.filter(|said| (said.instance, said.generation) >= present);
@@ -120,8 +120,9 @@ impl Subscriptions {
             subscription.position = said.position.max(committed);
             subscription.generation = said.generation;
         }
-        let position = subscription.position;
-        let lag_messages = watermark.saturating_sub(position);
+        // Expired messages are not lag, although the position passes them only when a client acknowledges the notice.
+        let position = subscription.position.max(ends.earliest.saturating_sub(1));
+        let lag_messages = ends.watermark.saturating_sub(position);
         let lag_time = if lag_messages == 0 {
             Some(Duration::ZERO)
         } else {

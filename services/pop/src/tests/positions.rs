@@ -178,6 +178,21 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn expired_messages_are_not_lag() {
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push("t", 10);
+    for (earliest, lag, oldest) in [(1, 10, 1), (8, 3, 8), (11, 0, 0)] {
+        world.trim("t", earliest);
+        let (subscription, status) = world.describe("nyc").await.unwrap();
+        assert_eq!(
+            (subscription.position, status.lag_messages, status.oldest_unacknowledged),
+            (0, lag, oldest)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lag_in_time_is_since_the_oldest_unacknowledged_message_was_ordered() {
     let world = World::new().await;
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
