@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use trunkline_ports::Process;
 
+/// A connection that lasts this long counts as a success.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+
 /// Grows from `first` to `max`; [`Backoff::reset`] after a success.
 #[derive(Clone, Debug)]
 pub struct Backoff {
@@ -19,6 +22,17 @@ impl Backoff {
 
     pub fn reset(&mut self) {
         self.attempts = 0;
+    }
+
+    /// Resets the delay if a connection that has ended had `lasted` for a second, and returns whether it had.
+    ///
+    /// A handshake alone is no success, because a broken peer may fail right after each one.
+    pub fn reset_if_stable(&mut self, lasted: Duration) -> bool {
+        let is_stable = lasted >= STABLE_AFTER;
+        if is_stable {
+            self.reset();
+        }
+        is_stable
     }
 
     /// The next delay: between half of and the whole exponential step.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
@@ -29,16 +29,16 @@ pub(crate) fn silent() -> Status {
 pub(crate) async fn follow(host: Host, handle: Handle, node: NodeId, address: Arc<str>) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
-        let mut up = false;
-        if let Err(status) = follow_once(&host, &handle, node, &address, &mut up).await {
+        let mut opened = None;
+        if let Err(status) = follow_once(&host, &handle, node, &address, &mut opened).await {
             if status.code() == Code::DataLoss {
                 tracing::warn!(%node, %status, "a holder's stream is ended");
             } else {
                 tracing::debug!(%node, %status, "a holder's stream has ended");
             }
         }
-        if up {
-            backoff.reset();
+        if let Some(opened) = opened {
+            backoff.reset_if_stable(opened.elapsed());
         }
         if handle.tell(Input::HolderDown { node }).await.is_err() {
             return;
@@ -52,7 +52,7 @@ async fn follow_once(
     handle: &Handle,
     node: NodeId,
     address: &Arc<str>,
-    up: &mut bool,
+    opened: &mut Option<Instant>,
 ) -> Result<(), Status> {
     let peer = Peer::new(address.clone(), Class::Follow);
     let opening = host.network.open(&peer, FOLLOW, CallOptions::default());
@@ -68,7 +68,7 @@ async fn follow_once(
     let (outlet, mut inlet) = handle.outlet();
     let stream = handle.stream();
     handle.tell(Input::HolderUp { node, boot, stream, outlet }).await?;
-    *up = true;
+    *opened = Some(Instant::now());
     tokio::select! {
         biased;
         ended = receive(handle, node, stream, &mut receiver) => ended,

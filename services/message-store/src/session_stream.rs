@@ -36,7 +36,7 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
     loop {
         let Some(voter) = plan.voters.get(at) else { return };
         let nearest = plan.voters.first().filter(|_| at > 0);
-        let mut heard = None;
+        let (began, mut heard) = (Instant::now(), None);
         let session = session_once(&host, &handle, number, voter, &mut heard);
         let is_nearest_back = tokio::select! {
             biased;
@@ -48,15 +48,13 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
             }
             () = nearest_answers(&host, nearest, &mut probe) => true,
         };
-        if heard.is_some() {
-            backoff.reset();
-        }
-        if heard.is_some() && at == 0 {
+        let was_stable = heard.is_some() && backoff.reset_if_stable(began.elapsed());
+        if was_stable && at == 0 {
             probe.reset();
         }
         // Dialing a voter that has gone silent would cost a second timeout.
         let was_responsive = heard.is_some_and(|heard| heard.elapsed() < SUSPECT_AFTER);
-        at = if was_responsive || is_nearest_back { 0 } else { (at + 1) % plan.voters.len() };
+        at = if (was_stable && was_responsive) || is_nearest_back { 0 } else { (at + 1) % plan.voters.len() };
         if at == 0 {
             backoff.wait(&host.process).await;
         }

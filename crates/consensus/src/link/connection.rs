@@ -34,9 +34,13 @@ pub(super) async fn run(
         match tokio::time::timeout(CONNECT_TIMEOUT, dial(&host, peer)).await {
             Ok(Ok((sender, receiver))) => {
                 is_up.send_replace(true);
+                let opened = Instant::now();
                 let ended = exchange(&sender, receiver, &mut queue, &pending).await;
                 is_up.send_replace(false);
-                attempts = 0;
+                // A peer that fails right after each handshake does not reset the backoff.
+                if opened.elapsed() >= BACKOFF_MAX {
+                    attempts = 0;
+                }
                 tracing::debug!(%peer, ended, "a Raft connection has ended");
             }
             Ok(Err(status)) => tracing::debug!(%peer, %status, "a Raft connection could not be made"),

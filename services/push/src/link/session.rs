@@ -63,12 +63,13 @@ impl Session {
         loop {
             match self.refusing(connect(self.host.clone(), self.peer.clone(), self.node)).await {
                 Ok(stream) => {
-                    backoff.reset();
+                    let opened = Instant::now();
                     self.streams += 1;
                     self.state.send_replace(LinkState::Open(stream.boot, self.streams));
                     let why = self.append(stream).await;
                     tracing::debug!(store = %self.node, %why, "the stream of appends has ended");
                     self.pending.lose();
+                    backoff.reset_if_stable(opened.elapsed());
                 }
                 Err(why) => tracing::debug!(store = %self.node, %why, "no stream of appends"),
             }
@@ -210,4 +211,39 @@ async fn connect(host: Host, peer: Peer, node: NodeId) -> Result<Stream, Status>
     timeout(CONNECT_TIMEOUT, connecting)
         .await
         .unwrap_or_else(|_| Err(Status::unavailable("the store does not answer")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use trunkline_ports::Router;
+    use trunkline_testkit::fixture::node;
+    use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};
+    use trunkline_types::Role;
+
+    use super::*;
+    use crate::link::Link;
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_after_the_handshake_back_off() {
+        let (map, network) = (MapBuilder::of(&["nyc"]).build(), SimulatedNetwork::new(&Random::new(7)));
+        network.follow(&map);
+        let [push, store] = [Role::Push, Role::MessageStore].map(|role| node(role, &"nyc".into(), 1));
+        let [pushing, storing] = [&push, &store].map(|node| SimulatedNode::start(&network, &map, node, 1));
+        let dials = Arc::new(AtomicUsize::new(0));
+        let (counter, hello) = (dials.clone(), Some(storing.host.envelope()));
+        storing.listen(Router::new().streaming(store_service::APPEND, move |_, _, responses| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            async move {
+                responses.send(&AppendResponse { hello, results: Vec::new() }).await.unwrap();
+                Ok(())
+            }
+        }));
+        let _link = Link::start(&pushing.host, &store);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let dials = dials.load(Ordering::Relaxed);
+        assert!((10..30).contains(&dials), "{dials}");
+    }
 }
