@@ -44,7 +44,9 @@ pub(crate) const APART: Duration = Duration::from_millis(8);
 /// breaks, the transport notices by itself. Well below the 2 s of silence that version 0.1 takes for the end.
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Without a word for so long, such a connection has ended.
-pub(crate) const IDLE_SILENCE_MAX: Duration = IDLE_INTERVAL.saturating_mul(3);
+pub(crate) fn idle_timeout() -> Duration {
+    IDLE_INTERVAL + trunkline_ports::process::failure_timeout()
+}
 
 /// Whether a request, and its answer, may wait for company: an append without entries, which says what is committed, or
 /// only that the leader is there. The next entries are a few milliseconds away. A read that is confirmed by it waits up to twice

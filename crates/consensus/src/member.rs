@@ -91,7 +91,7 @@ impl Member {
         shared: Shared,
     ) -> Result<Arc<Self>, ConsensusError> {
         let Shared { host, storage, writer, peers, options, stopped } = shared;
-        let timing = Timing::of(host.map().round_trip_worst());
+        let timing = Timing::of(host.map().round_trip_worst(), &options);
         let log = Log::open(id, storage.clone(), writer, options.tail_bytes).await?;
         let snapshots = Snapshots::open(id, storage).await?;
         let counters = Arc::new(Counters::default());

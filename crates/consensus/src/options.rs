@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// The default and the minimum of [`Options::election_timeout`].
+pub(crate) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(380);
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
 /// Local tunables of a node's Raft groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
@@ -23,6 +27,9 @@ pub struct Options {
     /// How often leaders are compared with where they should be. Zero: never.
     #[serde(with = "humantime_serde")]
     pub balance_interval: Duration,
+    /// A leader's lease: voters wait at least this long for it before they elect another. Long round trips raise it.
+    #[serde(with = "humantime_serde")]
+    pub election_timeout: Duration,
 }
 
 impl Default for Options {
@@ -37,6 +44,7 @@ impl Default for Options {
             entries_per_append_max: 512,
             proposals_bytes_max: 16 << 20,
             balance_interval: Duration::from_secs(3),
+            election_timeout: ELECTION_TIMEOUT_MIN,
         }
     }
 }
@@ -57,6 +65,11 @@ impl Options {
         }
         if self.proposals_bytes_max < 1 << 20 {
             return Err(format!("proposals-bytes-max: {} is below 1048576", self.proposals_bytes_max));
+        }
+        if !(ELECTION_TIMEOUT_MIN..=ELECTION_TIMEOUT_MAX).contains(&self.election_timeout) {
+            return Err(format!(
+                "election-timeout: must be from {ELECTION_TIMEOUT_MIN:?} to {ELECTION_TIMEOUT_MAX:?}"
+            ));
         }
         Ok(())
     }

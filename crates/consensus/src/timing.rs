@@ -11,7 +11,6 @@ use crate::raft::{Config, SnapshotPolicy};
 
 /// Each group has its own heartbeats, to each follower: most of what an idle cluster says.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
-const ELECTION_MAX_LEAST: Duration = Duration::from_millis(380);
 /// What an answer may be late beside the round trip before a lease lapses.
 const SLACK: Duration = Duration::from_millis(10);
 /// A heartbeat and its answer may each wait for company.
@@ -35,10 +34,10 @@ pub(crate) struct Timing {
 
 impl Timing {
     /// `round_trip` is the worst between any two voters.
-    pub(crate) fn of(round_trip: Duration) -> Self {
+    pub(crate) fn of(round_trip: Duration, options: &Options) -> Self {
         let heartbeat = HEARTBEAT_MIN.max(round_trip * 13 / 10);
         // openraft's ticks let a heartbeat be a fifth late.
-        let election_max = ELECTION_MAX_LEAST.max(heartbeat * 5 / 4 + round_trip + SLACK + COMPANY);
+        let election_max = options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK + COMPANY);
         Self {
             heartbeat,
             election_min: (heartbeat + ABOVE_HEARTBEAT).max(election_max / 2),
@@ -79,10 +78,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn election_timeout_is_configurable() {
+        let options = Options { election_timeout: Duration::from_secs(3), ..Options::default() };
+        let config = Timing::of(Duration::from_millis(72), &options).config(&options).validate().unwrap();
+        assert_eq!((config.election_timeout_min, config.election_timeout_max), (1_500, 3_000));
+    }
+
+    #[test]
     fn times_follow_the_round_trip_and_openraft_accepts_them() {
         let table = [(0, 200, 205, 380), (72, 200, 205, 380), (150, 200, 213, 426), (300, 390, 406, 813)];
         for (round_trip, heartbeat, min, max) in table {
-            let timing = Timing::of(Duration::from_millis(round_trip));
+            let timing = Timing::of(Duration::from_millis(round_trip), &Options::default());
             let times = [timing.heartbeat, timing.election_min, timing.election_max].map(millis);
             assert_eq!(times, [heartbeat, min, max], "at {round_trip} ms");
             assert!(timing.config(&Options::default()).validate().is_ok(), "at {round_trip} ms");

@@ -3,12 +3,21 @@
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
+use trunkline_types::limits::SILENCE_MAX;
 
 tokio::task_local! {
     static CURRENT: Process;
+}
+
+/// How long a peer may be silent before its streams are closed, as configured for the calling task's process.
+///
+/// Returns the default of 2 s outside a task that was spawned through a [`Process`].
+pub fn failure_timeout() -> Duration {
+    CURRENT.try_with(Process::failure_timeout).unwrap_or(SILENCE_MAX)
 }
 
 /// What stands behind a [`Process`]: the operating system, or the simulator.
@@ -17,6 +26,10 @@ pub trait ProcessPort: Send + Sync + 'static {
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()>;
     /// Milliseconds since 1970. May jump. Never decides anything about safety.
     fn wall_clock_ms(&self) -> u64;
+    /// See [`failure_timeout`].
+    fn failure_timeout(&self) -> Duration {
+        SILENCE_MAX
+    }
     /// 64 random bits.
     fn random(&self) -> u64;
     /// Ends the process as a crash would: for what must not go on, such as a failed fsync.
@@ -50,6 +63,11 @@ impl Process {
     /// Milliseconds since 1970, for people and for order time's proposals.
     pub fn wall_clock_ms(&self) -> u64 {
         self.0.wall_clock_ms()
+    }
+
+    /// See [`failure_timeout`].
+    pub fn failure_timeout(&self) -> Duration {
+        self.0.failure_timeout()
     }
 
     pub fn random(&self) -> u64 {

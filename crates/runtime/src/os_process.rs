@@ -5,7 +5,7 @@ use std::future::Future as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use rand::Rng as _;
@@ -13,11 +13,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trunkline_ports::{Process, ProcessPort};
+use trunkline_types::limits::SILENCE_MAX;
 
 /// One node's tasks within an operating system process. [`OsProcess::kill`] ends them all, as `trunkline stop` does
 /// in `dev`, where one operating system process runs every node.
 #[derive(Clone)]
 pub struct OsProcess {
+    failure_timeout: Duration,
     killed: Killed,
     tasks: TaskTracker,
     on_failure: Arc<dyn Fn(&str) + Send + Sync>,
@@ -49,13 +51,25 @@ impl OsProcess {
     pub fn new(on_failure: impl Fn(&str) + Send + Sync + 'static) -> Self {
         let on_failure = Arc::new(on_failure);
         let on_refusal = on_failure.clone();
-        Self { killed: Killed::default(), tasks: TaskTracker::new(), on_failure, on_refusal }
+        Self {
+            failure_timeout: SILENCE_MAX,
+            killed: Killed::default(),
+            tasks: TaskTracker::new(),
+            on_failure,
+            on_refusal,
+        }
     }
 
     /// The same with another end for what is no fault of the program. No task of this process is polled again by then.
     #[must_use]
     pub fn refusing(self, on_refusal: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { on_refusal: Arc::new(on_refusal), ..self }
+    }
+
+    /// Sets how long a peer may be silent before its streams are closed. The default is 2 s.
+    #[must_use]
+    pub fn with_failure_timeout(self, failure_timeout: Duration) -> Self {
+        Self { failure_timeout, ..self }
     }
 
     pub fn process(&self) -> Process {
@@ -104,6 +118,10 @@ impl ProcessPort for OsProcess {
             .await;
         };
         tokio::spawn(self.tasks.track_future(guarded))
+    }
+
+    fn failure_timeout(&self) -> Duration {
+        self.failure_timeout
     }
 
     #[allow(clippy::disallowed_methods, reason = "this is the replacement")]

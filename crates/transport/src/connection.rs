@@ -17,8 +17,7 @@ use tonic::body::Body;
 use tonic::client::GrpcService;
 use trunkline_ports::Process;
 use trunkline_types::limits::{
-    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
-    STREAMS_PER_CONNECTION_MAX,
+    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
 };
 use trunkline_wire::status::{self, reason};
 
@@ -55,6 +54,7 @@ impl Connection {
             reads.send_if_modified(|last| last.replace(Instant::now()).is_none());
         });
         let (socket, turns) = gather(socket);
+        let keepalive_timeout = process.failure_timeout().saturating_sub(KEEPALIVE_INTERVAL);
         let mut builder = Builder::new(CallerExecutor::new(process.clone(), turns));
         builder
             .timer(TokioTimer::new())
@@ -62,7 +62,7 @@ impl Connection {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_SIZE)
             .keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_timeout(keepalive_timeout)
             .keep_alive_while_idle(true)
             .max_concurrent_reset_streams(STREAMS_PER_CONNECTION_MAX as usize);
         let (requests, connection) =
@@ -77,7 +77,7 @@ impl Connection {
                 tracing::debug!(%to, %error, "connection lost");
             }
             // hyper can report a keepalive timeout as a clean end, so the result does not tell.
-            if last_read.borrow().unwrap_or(opened).elapsed() >= KEEPALIVE_TIMEOUT {
+            if last_read.borrow().unwrap_or(opened).elapsed() >= keepalive_timeout {
                 timed_out_at.get_or_init(Instant::now);
             }
         });

@@ -256,6 +256,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn failure_timeout_is_configurable() {
+        let process = OsProcess::new(|_| ()).with_failure_timeout(Duration::from_secs(7)).process();
+        let dialer = Dialer { process: process.clone(), dial: Arc::new(Paused::default()) };
+        let connection = dialer.connect(&"peer:1".into(), false).await.unwrap();
+        sleep(Duration::from_millis(6_900)).await;
+        assert!(!connection.is_closed());
+        sleep(Duration::from_millis(200)).await;
+        assert!(connection.is_closed());
+
+        let (sender, seen) = tokio::sync::oneshot::channel();
+        process.spawn("service", async { sender.send(trunkline_ports::process::failure_timeout()).unwrap() });
+        assert_eq!(seen.await, Ok(Duration::from_secs(7)));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn unreachable_peer_costs_one_timeout() {
         let (link, began) = (link(Arc::new(Unreachable)), Instant::now());
         link.connection().await.unwrap_err();

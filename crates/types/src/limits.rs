@@ -56,7 +56,7 @@ pub const STREAM_QUEUE_MAX: usize = 64;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// No count, place or term that a peer may name reaches beyond this: it leaves room to count on without overflow.
 pub const PEER_NUMBER_MAX: u64 = 1 << 48;
-/// A stream that was silent for so long is given up.
+/// A stream that was silent for so long is given up. This is the default and the minimum of `timeouts.failure`.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// If a stream breaks after this much silence, its peer is probably paused or unreachable, and another one is tried first.
 pub const SUSPECT_AFTER: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
@@ -65,10 +65,9 @@ pub const SHORT_NUMBERS_MAX: u32 = 1 << 16;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Connections.
-/// A connection that answers no HTTP/2 ping for so long is given up; together with the interval, `SILENCE_MAX`.
+/// How often a connection is pinged. It is closed if no response arrives within the rest of the failure timeout.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The same, seen from a listener: it only has to get rid of dead callers, for streams have heartbeats.
+/// Pings of a listener: it only has to get rid of dead callers, for streams have heartbeats.
 pub const LISTENER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub const LISTENER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Who has connected says its first bytes within this time: only then is there anyone to ping.
@@ -301,8 +300,7 @@ const _: () = assert!(READS_UNDER_WAY_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(READ_AHEAD_BYTES_MAX < HELD_BYTES_MAX);
 const _: () = assert!(HANDED_OUT_COMMIT_AT < HANDED_OUT_MAX && HANDED_OUT_MAX < DELIVERY_WINDOW_MAX);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < SILENCE_MAX.as_millis());
-const _: () =
-    assert!(KEEPALIVE_INTERVAL.as_millis() + KEEPALIVE_TIMEOUT.as_millis() <= SILENCE_MAX.as_millis());
+const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < SILENCE_MAX.as_millis());
 const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);
 const _: () = assert!(APPEND_QUEUE_BYTES_MAX * 4 <= STORAGE_QUEUE_BYTES_MAX);

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Peer, Receiver, Sender};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{
-    HEARTBEAT_INTERVAL, REDIAL_FIRST, REDIAL_MAX, RELAY_QUEUE_MAX, SILENCE_MAX, WORDS_BYTES_MAX,
+    HEARTBEAT_INTERVAL, REDIAL_FIRST, REDIAL_MAX, RELAY_QUEUE_MAX, WORDS_BYTES_MAX,
 };
 use trunkline_types::{ClusterMap, GroupId, NodeId};
 use trunkline_wire::Message as _;
@@ -111,7 +112,7 @@ async fn keep(voter: Arc<Voter>, peer: NodeId, mut outgoing: mpsc::Receiver<Outg
 /// One connection, until it breaks.
 async fn connected(voter: &Arc<Voter>, peer: NodeId, outgoing: &mut mpsc::Receiver<Outgoing>) {
     let Some(address) = voter.host.map().member(peer).map(|node| node.address.clone()) else { return };
-    let deadline = Instant::now() + SILENCE_MAX;
+    let deadline = Instant::now() + failure_timeout();
     let to = Peer::new(address, Class::Calls);
     let opening = voter.host.network.open(&to, RELAY, CallOptions::default());
     let Ok(Ok((sender, mut receiver))) = timeout_at(deadline, opening).await else { return };
@@ -149,7 +150,7 @@ impl Stream<'_> {
     async fn run(mut self, mut receiver: Receiver<RelayResponse>, outgoing: &mut mpsc::Receiver<Outgoing>) {
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent_at = Instant::now() + SILENCE_MAX;
+        let mut silent_at = Instant::now() + failure_timeout();
         loop {
             let mut frames = Vec::new();
             tokio::select! {
@@ -158,7 +159,7 @@ impl Stream<'_> {
                 _ = heartbeat.tick() => {}
                 response = receiver.next() => {
                     let Ok(Some(response)) = response else { return };
-                    silent_at = Instant::now() + SILENCE_MAX;
+                    silent_at = Instant::now() + failure_timeout();
                     self.answered(response);
                     continue;
                 }
@@ -171,7 +172,7 @@ impl Stream<'_> {
                 () = tokio::time::sleep_until(silent_at) => return,
             }
             let request = request(self.voter, None, frames);
-            let sent = timeout_at(Instant::now() + SILENCE_MAX, self.sender.send(&request)).await;
+            let sent = timeout_at(Instant::now() + failure_timeout(), self.sender.send(&request)).await;
             if !matches!(sent, Ok(Ok(()))) {
                 return;
             }

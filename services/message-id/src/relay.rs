@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::limits::{HEARTBEAT_INTERVAL, SILENCE_MAX, STREAM_QUEUE_MAX};
+use trunkline_types::limits::{HEARTBEAT_INTERVAL, STREAM_QUEUE_MAX};
 use trunkline_types::{Boot, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
@@ -73,7 +74,8 @@ pub(crate) async fn serve(
     mut requests: Receiver<RelayRequest>,
     responses: Responder<RelayResponse>,
 ) -> Result<(), Status> {
-    let first = timeout_at(Instant::now() + SILENCE_MAX, requests.next()).await.map_err(|_| silent())??;
+    let first =
+        timeout_at(Instant::now() + failure_timeout(), requests.next()).await.map_err(|_| silent())??;
     let RelayRequest { hello, clock_ms, .. } = first.unwrap_or_default();
     voter.host.check(hello.as_ref())?;
     let peer = NodeId(hello.unwrap_or_default().node);
@@ -101,7 +103,7 @@ impl Inbound {
         let mut changes = self.voter.routes.subscribe();
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent_at = Instant::now() + SILENCE_MAX;
+        let mut silent_at = Instant::now() + failure_timeout();
         let shutdown = self.voter.shutdown.clone();
         let mut names = Restoring::default();
         loop {
@@ -117,7 +119,7 @@ impl Inbound {
                 // Last but for the silence: it may always be ready.
                 request = requests.next() => {
                     let Some(request) = request? else { return Ok(()) };
-                    silent_at = Instant::now() + SILENCE_MAX;
+                    silent_at = Instant::now() + failure_timeout();
                     self.voter.clocks.hear(self.peer, request.clock_ms);
                     for mut frame in request.frames {
                         names.restore_frame(&mut frame)?;
@@ -128,7 +130,7 @@ impl Inbound {
                 () = tokio::time::sleep_until(silent_at) => return Err(silent()),
             }
             let response = RelayResponse { hello: None, restarts, reaches: reached(&self.voter) };
-            let sent = timeout_at(Instant::now() + SILENCE_MAX, self.responses.send(&response)).await;
+            let sent = timeout_at(Instant::now() + failure_timeout(), self.responses.send(&response)).await;
             sent.map_err(|_| silent())?.map_err(|_| silent())?;
         }
     }

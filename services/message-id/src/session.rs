@@ -7,8 +7,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::limits::{HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Boot, GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
@@ -34,7 +35,8 @@ pub(crate) async fn serve(
     mut requests: Receiver<SessionRequests>,
     responses: Responder<SessionResponses>,
 ) -> Result<(), Status> {
-    let first = timeout_at(Instant::now() + SILENCE_MAX, requests.next()).await.map_err(|_| silent())??;
+    let first =
+        timeout_at(Instant::now() + failure_timeout(), requests.next()).await.map_err(|_| silent())??;
     let mut first = first.unwrap_or_default().requests.into_iter();
     let Some(session_request::What::Hello(hello)) = first.next().and_then(|request| request.what) else {
         return Err(Status::invalid_argument("malformed message: the first one is no hello"));
@@ -137,7 +139,7 @@ impl Reports {
         self.follow_routes(&routes.borrow_and_update().clone());
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent_at = Instant::now() + SILENCE_MAX;
+        let mut silent_at = Instant::now() + failure_timeout();
         let mut names = Restoring::default();
         self.all_said(first, &mut names)?;
         loop {
@@ -159,7 +161,7 @@ impl Reports {
                 // Last but for the silence: it may always be ready.
                 request = requests.next() => {
                     let Some(message) = request? else { return Ok(()) };
-                    silent_at = Instant::now() + SILENCE_MAX;
+                    silent_at = Instant::now() + failure_timeout();
                     self.all_said(message.requests.into_iter(), &mut names)?;
                 }
                 () = tokio::time::sleep_until(silent_at) => return Err(silent()),

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use trunkline_ordering::group::{Replica, Replicas, Shape};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Group, Host};
 use trunkline_runtime::{Shutdown, Ticks};
-use trunkline_types::limits::SILENCE_MAX;
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::status::{self, reason};
@@ -71,7 +71,7 @@ impl Voter {
     /// Whether this voter has for too long reached a group's leader through another voter only: what that one commits
     /// does not come here either.
     pub(crate) fn is_bypassed(&self, group: u16) -> bool {
-        self.bypassed.borrow().get(&group).is_some_and(|since| since.elapsed() >= SILENCE_MAX)
+        self.bypassed.borrow().get(&group).is_some_and(|since| since.elapsed() >= failure_timeout())
     }
 
     /// A way back to whoever sends reports through this voter.

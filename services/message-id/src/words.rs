@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_ports::Responder;
-use trunkline_types::limits::{SILENCE_MAX, STREAM_QUEUE_MAX, WORDS_BYTES_MAX};
+use trunkline_ports::process::failure_timeout;
+use trunkline_types::limits::{STREAM_QUEUE_MAX, WORDS_BYTES_MAX};
 use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::What};
 use trunkline_wire::{Message as _, Status};
 
@@ -32,7 +33,7 @@ impl Words {
     /// A store that does not read for too long is gone.
     pub(crate) async fn say(&self, what: What) -> Result<(), Status> {
         let sent =
-            timeout_at(Instant::now() + SILENCE_MAX, self.0.send(SessionResponse { what: Some(what) }));
+            timeout_at(Instant::now() + failure_timeout(), self.0.send(SessionResponse { what: Some(what) }));
         sent.await.map_err(|_| silent())?.map_err(|_| silent())
     }
 }
@@ -56,7 +57,7 @@ async fn send_all(
             message.responses.push(response);
             next = if bytes < WORDS_BYTES_MAX { said.try_recv().ok() } else { None };
         }
-        let sent = timeout_at(Instant::now() + SILENCE_MAX, responses.send(&message)).await;
+        let sent = timeout_at(Instant::now() + failure_timeout(), responses.send(&message)).await;
         sent.map_err(|_| silent())?.map_err(|_| silent())?;
     }
     Err(silent())

@@ -11,10 +11,11 @@ use futures::StreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 use trunkline_ordering::store::{Accepted, LogNo, Run};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Responder, ScanLimit, Storage};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{
-    CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE, LOGS_COPIED_LISTED, SILENCE_MAX,
+    CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE, LOGS_COPIED_LISTED,
 };
 use trunkline_types::{Lane, LogName, TopicId, checksum};
 use trunkline_wire::convert::{Malformed, number};
@@ -162,7 +163,7 @@ impl Fetching {
         let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next };
         sender.send(&request).await.map_err(|_| silent())?;
         while log.next < log.end {
-            let frame = timeout(SILENCE_MAX * 2, receiver.next()).await.map_err(|_| silent())??;
+            let frame = timeout(failure_timeout() * 2, receiver.next()).await.map_err(|_| silent())??;
             let Some(frame) = frame else { return Err(Status::unavailable("it ends short there, too")) };
             let permit = self.handle.follow_room(frame.encoded_len()).await?;
             let copied = check(log, frame)?;
@@ -228,7 +229,7 @@ pub(crate) async fn serve(
     let (log, mut from) = (convert::log_name(request.log)?, number(request.from, "from")?);
     let Some(at) = doors.locate(log).await? else { return Ok(()) };
     let send = async |from, records| {
-        let sent = timeout(SILENCE_MAX, responses.send(&CopyLogResponse { from, records })).await;
+        let sent = timeout(failure_timeout(), responses.send(&CopyLogResponse { from, records })).await;
         sent.map_err(|_| silent())?.map_err(|_| Status::unavailable("the stream is closed"))
     };
     while from < at.durable {

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{NodeId, checksum};
 use trunkline_wire::internal::follow_service::FOLLOW;
 use trunkline_wire::internal::{Envelope, FollowRequest, FollowResponse};
@@ -84,7 +85,7 @@ async fn receive(
 ) -> Result<(), Status> {
     let mut names = Restoring::default();
     loop {
-        let frame = timeout(SILENCE_MAX, receiver.next()).await.map_err(|_| silent())??;
+        let frame = timeout(failure_timeout(), receiver.next()).await.map_err(|_| silent())??;
         let Some(mut frame) = frame else { return Ok(()) };
         names.restore(&mut frame)?;
         let bytes = frame.encoded_len();
@@ -114,7 +115,7 @@ async fn requests(inlet: &mut Inlet<FollowRequest>, sender: &Sender<FollowReques
 }
 
 async fn send(sender: &Sender<FollowRequest>, frame: &FollowRequest) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, sender.send(frame)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), sender.send(frame)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }
 
@@ -149,7 +150,7 @@ async fn take(
 ) -> Result<(), Status> {
     let mut names = Restoring::default();
     loop {
-        let frame = timeout(SILENCE_MAX, requests.next()).await.map_err(|_| silent())??;
+        let frame = timeout(failure_timeout(), requests.next()).await.map_err(|_| silent())??;
         let Some(mut frame) = frame else { return Ok(()) };
         names.restore(&mut frame)?;
         if frame.encoded_len() > 0 {
@@ -176,6 +177,6 @@ async fn answers(
 }
 
 async fn answer(responses: &Responder<FollowResponse>, frame: &FollowResponse) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, responses.send(frame)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(frame)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Host, Receiver, Responder, Router, Storage, StorageError};
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{LogName, TopicId, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::convert::number;
@@ -272,6 +273,6 @@ async fn answers(
 }
 
 async fn answer(responses: &Responder<AppendResponse>, response: &AppendResponse) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, responses.send(response)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -4,8 +4,9 @@
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until, timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadAnswered, ReadsRequest, ReadsResponse, read_answered};
 use trunkline_wire::status::{self, reason};
@@ -53,7 +54,7 @@ async fn take(
         if !asked.is_empty() || !abandoned.is_empty() || taken_bytes > 0 {
             doors.handle.tell(Input::Reads { stream, asked, abandoned, taken_bytes }).await?;
         }
-        let next = timeout(SILENCE_MAX, requests.next()).await.map_err(|_| silent())??;
+        let next = timeout(failure_timeout(), requests.next()).await.map_err(|_| silent())??;
         let Some(next) = next else { return Ok(()) };
         request = next;
     }
@@ -116,6 +117,6 @@ fn answered(
 }
 
 async fn send(responses: &Responder<ReadsResponse>, response: &ReadsResponse) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, responses.send(response)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

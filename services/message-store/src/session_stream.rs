@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX, SUSPECT_AFTER};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
 use trunkline_wire::Status;
 use trunkline_wire::internal::node_service::IDENTIFY;
 use trunkline_wire::internal::order_service::SESSION;
@@ -90,7 +91,7 @@ async fn receive(
     heard: &mut Option<Instant>,
 ) -> Result<(), Status> {
     loop {
-        let message = timeout(SILENCE_MAX, receiver.next()).await.map_err(|_| silent())??;
+        let message = timeout(failure_timeout(), receiver.next()).await.map_err(|_| silent())??;
         let Some(message) = message else { return Ok(()) };
         *heard = Some(Instant::now());
         for what in message.responses.into_iter().filter_map(|response| response.what) {
@@ -109,7 +110,7 @@ async fn send_all(
             Ok(None) => return Ok(()),
             Err(_) => heartbeat(),
         };
-        let sent = timeout(SILENCE_MAX, sender.send(&message)).await.map_err(|_| silent())?;
+        let sent = timeout(failure_timeout(), sender.send(&message)).await.map_err(|_| silent())?;
         sent.map_err(|_| Status::unavailable("the stream is closed"))?;
     }
 }

@@ -1,7 +1,9 @@
 //! What an operator may tune, by section of the file.
 
+use std::time::Duration;
+
 use serde::Deserialize;
-use trunkline_types::limits::CLIENT_CALLS_MAX;
+use trunkline_types::limits::{CLIENT_CALLS_MAX, LISTENER_KEEPALIVE_TIMEOUT, SILENCE_MAX};
 
 /// Each service's own options, and those of what the process shares.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -12,6 +14,7 @@ pub struct Options {
     pub message_id: trunkline_message_id::Options,
     pub message_store: trunkline_message_store::Options,
     pub probe: trunkline_probe::Options,
+    pub timeouts: Timeouts,
     pub storage: trunkline_storage::Options,
     pub consensus: trunkline_consensus::Options,
     pub clients: Clients,
@@ -29,10 +32,35 @@ impl Options {
         self.message_id.validate().map_err(in_section("message-id"))?;
         self.message_store.validate().map_err(in_section("message-store"))?;
         self.probe.validate().map_err(in_section("probe"))?;
+        self.timeouts.validate().map_err(in_section("timeouts"))?;
         self.storage.validate().map_err(in_section("storage"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
         if self.clients.calls_max == 0 {
             return Err("[clients] calls-max: must be at least 1".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// The section `[timeouts]`: failure detection between nodes.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Timeouts {
+    /// How long a peer may be silent before its connections and streams are closed. From 2 s, the default, to 20 s.
+    #[serde(with = "humantime_serde")]
+    pub failure: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self { failure: SILENCE_MAX }
+    }
+}
+
+impl Timeouts {
+    fn validate(&self) -> Result<(), String> {
+        if !(SILENCE_MAX..=LISTENER_KEEPALIVE_TIMEOUT).contains(&self.failure) {
+            return Err(format!("failure: must be from {SILENCE_MAX:?} to {LISTENER_KEEPALIVE_TIMEOUT:?}"));
         }
         Ok(())
     }

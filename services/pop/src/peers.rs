@@ -10,8 +10,9 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer};
-use trunkline_types::limits::{HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::pop_peer_service::PING;
 use trunkline_wire::internal::{Dispatcher, PingRequest};
 
@@ -109,14 +110,14 @@ impl Peers {
         let mut answers = 0;
         loop {
             let began = Instant::now();
-            match self.ping(&to, began + SILENCE_MAX / 2).await {
+            match self.ping(&to, began + failure_timeout() / 2).await {
                 Some(true) => {
                     heard = Instant::now();
                     answers += 1;
                     pulse.send_replace(Pulse::Alive(answers));
                 }
                 Some(false) => drop(pulse.send_replace(Pulse::Dead)),
-                None if heard.elapsed() >= SILENCE_MAX => drop(pulse.send_replace(Pulse::Dead)),
+                None if heard.elapsed() >= failure_timeout() => drop(pulse.send_replace(Pulse::Dead)),
                 None => {}
             }
             tokio::time::sleep_until(began + HEARTBEAT_INTERVAL).await;

@@ -6,14 +6,15 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
 use trunkline_types::NodeId;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::Pending;
-use super::{APART, IDLE_INTERVAL, IDLE_SILENCE_MAX, NoAnswer, Request, can_wait};
+use super::{APART, IDLE_INTERVAL, NoAnswer, Request, can_wait, idle_timeout};
 use crate::backoff::backoff;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
@@ -95,19 +96,19 @@ async fn exchange(
 }
 
 async fn read(mut receiver: Receiver<RaftFrames>, pending: &Pending) -> &'static str {
-    let (mut heard_at, mut look_after) = (Instant::now(), SILENCE_MAX);
+    let (mut heard_at, mut look_after) = (Instant::now(), failure_timeout());
     loop {
         match tokio::time::timeout(look_after, receiver.next()).await {
             Ok(Ok(Some(message))) => {
-                (heard_at, look_after) = (Instant::now(), SILENCE_MAX);
+                (heard_at, look_after) = (Instant::now(), failure_timeout());
                 message.frames.into_iter().for_each(|frame| pending.answer(frame));
             }
             Ok(Ok(None)) => return "the peer has ended it",
             Ok(Err(_)) => return "it broke",
             Err(_) => {
                 let silent_at = match pending.since() {
-                    Some(since) => heard_at.max(since) + SILENCE_MAX,
-                    None => heard_at + IDLE_SILENCE_MAX,
+                    Some(since) => heard_at.max(since) + failure_timeout(),
+                    None => heard_at + idle_timeout(),
                 };
                 if silent_at <= Instant::now() {
                     return "the peer is silent";

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Leadership, Process};
 use trunkline_types::NodeId;
-use trunkline_types::limits::SILENCE_MAX;
 
 use crate::machine::Machine;
 use crate::peers::Peers;
@@ -57,7 +57,7 @@ impl Follow {
                     Some(since) => acked_at.map_or(since, |at| at.max(since)),
                     None => heard_at,
                 };
-                let silent_at = word_at + SILENCE_MAX;
+                let silent_at = word_at + failure_timeout();
                 let leader = server.current_leader.filter(|_| Instant::now() < silent_at);
                 (Leadership { term, leader, is_here: leads && (alone || is_confirmed) }, leads, silent_at)
             };
@@ -84,7 +84,7 @@ impl Follow {
     /// Resolves when no leader was heard for too long.
     async fn silent(&self) {
         loop {
-            let silent_at = *self.heard.borrow() + SILENCE_MAX;
+            let silent_at = *self.heard.borrow() + failure_timeout();
             if silent_at <= Instant::now() {
                 return;
             }

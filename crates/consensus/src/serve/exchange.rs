@@ -12,7 +12,7 @@ use trunkline_wire::internal::{RaftFrame, RaftFrames};
 
 use super::answer::{self, Answered};
 use super::check;
-use crate::link::{APART, IDLE_SILENCE_MAX};
+use crate::link::{APART, idle_timeout};
 use crate::members::Members;
 
 /// Requests under way; beyond it the peer waits.
@@ -74,7 +74,7 @@ async fn next(requests: &mut Receiver<RaftFrames>, answers: &mut Answers, due: O
         biased;
         Some(answer) = answers.next() => Event::Answer(answer),
         () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Event::Due,
-        message = timeout(IDLE_SILENCE_MAX, requests.next()), if has_room => {
+        message = timeout(idle_timeout(), requests.next()), if has_room => {
             message.map_or(Event::Silence, Event::Message)
         }
     }

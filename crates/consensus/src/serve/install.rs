@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Host, Receiver, Responder, StorageError};
 use trunkline_types::GroupId;
-use trunkline_types::limits::SILENCE_MAX;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{SnapshotChunk, SnapshotHead, SnapshotInstalled};
 
@@ -41,7 +41,7 @@ pub(super) async fn serve(
 }
 
 async fn next(chunks: &mut Receiver<SnapshotChunk>) -> Result<Option<SnapshotChunk>, Status> {
-    let next = tokio::time::timeout(SILENCE_MAX, chunks.next()).await;
+    let next = tokio::time::timeout(failure_timeout(), chunks.next()).await;
     next.unwrap_or_else(|_| Err(Status::unavailable("the sender is silent")))
 }
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{CopiedTopic, GONE};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, SILENCE_MAX};
+use trunkline_types::limits::CONNECT_TIMEOUT;
 use trunkline_types::{Bucket, LogName, NodeId, Produced, TopicId};
 use trunkline_wire::convert::{Malformed, number, produced_run};
 use trunkline_wire::internal::follow_service::COPY_INDEX;
@@ -137,7 +138,7 @@ async fn fetch_once(
     sender.send(&request).await.map_err(|_| silent())?;
     let stream = handle.stream();
     let mut check = None;
-    while let Some(frame) = timeout(SILENCE_MAX * 5, receiver.next()).await.map_err(|_| silent())?? {
+    while let Some(frame) = timeout(failure_timeout() * 5, receiver.next()).await.map_err(|_| silent())?? {
         let permit = handle.follow_room(frame.encoded_len()).await?;
         let check = check.get_or_insert_with(|| Check::new(buckets.clone(), frame.facts_index));
         let part = check.take(frame)?;

@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trunkline_ordering::store::LogNo;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender, Storage, StorageError};
 use trunkline_types::LogName;
-use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_ASKED_MAX, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_ASKED_MAX};
 use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{ReadPayloadRequest, ReadPayloadResponse, RecordPlace, read_payload_request};
@@ -120,7 +121,7 @@ impl Fetches {
                         return Ok(());
                     }
                 }
-                response = timeout_at(heard + SILENCE_MAX, source.receiver.next()), if waits => {
+                response = timeout_at(heard + failure_timeout(), source.receiver.next()), if waits => {
                     let response = response.map_err(|_| silent())??.ok_or_else(silent)?;
                     heard = Instant::now();
                     if !response.chunk.is_empty() {
@@ -177,12 +178,12 @@ impl Source {
     }
 
     async fn say(&mut self, request: ReadPayloadRequest) -> Result<(), Status> {
-        let sent = timeout(SILENCE_MAX, self.sender.send(&request)).await.map_err(|_| silent())?;
+        let sent = timeout(failure_timeout(), self.sender.send(&request)).await.map_err(|_| silent())?;
         sent.map_err(|_| Status::unavailable("the stream is closed"))
     }
 
     async fn hear(&mut self) -> Result<ReadPayloadResponse, Status> {
-        timeout(SILENCE_MAX, self.receiver.next()).await.map_err(|_| silent())??.ok_or_else(silent)
+        timeout(failure_timeout(), self.receiver.next()).await.map_err(|_| silent())??.ok_or_else(silent)
     }
 }
 

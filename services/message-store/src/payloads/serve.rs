@@ -7,8 +7,9 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use trunkline_ordering::store::LogNo;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{LogName, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, number};
@@ -157,6 +158,6 @@ async fn answer(
     responses: &Responder<ReadPayloadResponse>,
     response: &ReadPayloadResponse,
 ) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, responses.send(response)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Process, Receiver, Responder};
-use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, PAYLOAD_IDLE_MAX, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, PAYLOAD_IDLE_MAX};
 use trunkline_types::{TopicId, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
@@ -116,6 +117,6 @@ async fn take_chunks(
 }
 
 async fn answer(responses: &Responder<UploadResponse>, response: UploadResponse) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, responses.send(&response)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(&response)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -32,6 +32,7 @@ pub(super) async fn start(
 ) -> Result<Node, Refusal> {
     let bound = Bound::to(&plan.listen).await?;
     let process = OsProcess::new(fail(plan.name.clone())).refusing(refuse(plan.name.clone()));
+    let process = process.with_failure_timeout(surroundings.options.timeouts.failure);
     let opened = open::open(&plan, surroundings, process.process()).await?;
     let (directory, storage) = opened.unzip();
     let (cluster, round_trips) = (&surroundings.cluster_name, surroundings.round_trips.clone());

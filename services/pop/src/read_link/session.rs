@@ -5,10 +5,11 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Host, Peer, Receiver, Sender, StreamClosed};
 use trunkline_runtime::{Backoff, Ticks};
 use trunkline_types::NodeId;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX, SUSPECT_AFTER};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 use trunkline_wire::status::{self, reason};
@@ -119,7 +120,7 @@ impl Session {
                 biased;
                 // First, for it is due only now and then: what follows may always be ready.
                 now = beat.tick() => {
-                    if now.saturating_duration_since(heard) >= SILENCE_MAX {
+                    if now.saturating_duration_since(heard) >= failure_timeout() {
                         return End::Silent;
                     }
                     self.asked.sweep();

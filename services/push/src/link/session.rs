@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Host, Peer, Receiver, Sender, StreamClosed};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{Boot, NodeId};
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, AppendResponse, StoreFindTopicRequest, store_service,
@@ -125,11 +126,11 @@ impl Session {
                     let now = Instant::now();
                     self.pending.forget_overdue(now);
                     let silence = now.saturating_duration_since(heard);
-                    if silence >= SILENCE_MAX {
+                    if silence >= failure_timeout() {
                         return Status::unavailable("the store is silent");
                     }
                     if silence >= ASK_AFTER && asking.is_none() {
-                        asking = Some(self.ask(heard + SILENCE_MAX));
+                        asking = Some(self.ask(heard + failure_timeout()));
                     }
                 }
                 Some(batch) = self.queue.recv(), if sending.is_none() => {

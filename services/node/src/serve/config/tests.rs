@@ -86,6 +86,15 @@ fn what_cannot_work_is_refused_in_the_words_of_the_file() {
 }
 
 #[test]
+fn failure_timeout_is_read_and_bounded() {
+    let config = |value: &str| read(&format!("{NYC}[timeouts]\nfailure = \"{value}\"")).expect("readable");
+    assert_eq!(config("5s").options().timeouts.failure.as_secs(), 5);
+    assert_eq!(config("5s").validate(&[Role::Pop]), Ok(()));
+    let refusal = config("1s").validate(&[Role::Pop]).expect_err("refused");
+    assert_eq!(refusal.to_string(), "[timeouts] failure: must be from 2s to 20s");
+}
+
+#[test]
 fn every_example_is_valid() {
     let folder = "../../deploy/examples";
     let mut examples = 0;
