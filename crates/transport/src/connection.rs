@@ -53,7 +53,7 @@ impl Connection {
         let socket = InspectReader::new(socket, move |_: &[u8]| {
             reads.send_if_modified(|last| last.replace(Instant::now()).is_none());
         });
-        let (socket, turns) = gather(socket);
+        let (socket, turns) = gather(Box::new(socket) as Box<dyn Socket>);
         let keepalive_timeout = process.failure_timeout().saturating_sub(KEEPALIVE_INTERVAL);
         let mut builder = Builder::new(CallerExecutor::new(process.clone(), turns));
         builder

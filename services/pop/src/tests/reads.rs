@@ -88,7 +88,7 @@ async fn silent_store_costs_one_timeout() {
         tokio::time::sleep(Duration::from_millis(3_150)).await;
         world.network.cut(&Side::node("nyc-pop-1"), &Side::node(&world.stores("nyc", "t")[0]));
         world.push("t", 1);
-        Instant::now()
+        tokio::time::Instant::now()
     };
     let (popped, began) = tokio::join!(world.pop("nyc", "a", Vec::new(), 1, 9_000), cut_and_push);
     assert_eq!(ids(&popped.unwrap()), [1]);
