@@ -7,7 +7,7 @@ use trunkline_types::{LogName, Role};
 use trunkline_wire::internal::{LogReport, OrderCreateTopicRequest, Run, fact, order_service};
 use trunkline_wire::v1::TopicOptions;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, DATACENTERS};
 use crate::store::{Store, holds};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
