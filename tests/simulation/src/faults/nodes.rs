@@ -118,8 +118,10 @@ impl Injector {
             nodes.extend(self.cluster().map().nodes_of(Role::MessageId).map(|voter| voter.name.clone()));
         }
         let set_offset = |offset_ms| {
-            let processes = nodes.iter().filter_map(|node| self.cluster().process(node));
-            processes.for_each(|process| process.set_clock_offset_ms(offset_ms));
+            let cluster = self.cluster();
+            for process in nodes.iter().filter_map(|node| cluster.process(node)) {
+                process.set_clock_offset_ms(offset_ms);
+            }
         };
         let begun = self.begins(Kind::Clock, [], [], &format!("{} off by {by} ms", nodes.join(", ")));
         set_offset(by);
