@@ -13,7 +13,8 @@ const OF_THE_AGE: u64 = 64;
 const OF_THE_PAST: u64 = 16;
 /// The spacing of the newest moments, unless [`OF_THE_AGE`] asks for less.
 const SPACING_MS: u64 = 1_000;
-/// Moments are thinned out whenever their number reaches a multiple of this.
+/// Moments are thinned out once there are this many, and again whenever their number is a multiple of [`THINNED_EVERY`].
+const THINNED_FROM: usize = 256;
 const THINNED_EVERY: usize = 32;
 /// Enough for ten years of a topic that is never idle. The oldest moments are dropped beyond it.
 const MOMENTS_MAX: usize = 1_024;
@@ -62,7 +63,7 @@ impl Ages {
             return;
         }
         self.moments.push_back((at_ms, id));
-        if self.moments.len().is_multiple_of(THINNED_EVERY) {
+        if self.moments.len() >= THINNED_FROM && self.moments.len().is_multiple_of(THINNED_EVERY) {
             self.thin_out(at_ms, kept_ms);
         }
     }
