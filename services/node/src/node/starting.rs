@@ -31,8 +31,7 @@ pub(super) async fn start(
     front: Option<Arc<Parts>>,
 ) -> Result<Node, Refusal> {
     let bound = Bound::to(&plan.listen).await?;
-    let process = OsProcess::new(fail(plan.name.clone())).refusing(refuse(plan.name.clone()));
-    let process = process.with_failure_timeout(surroundings.options.timeouts.failure);
+    let process = os_process(&plan, surroundings);
     let opened = open::open(&plan, surroundings, process.process()).await?;
     let (directory, storage) = opened.unzip();
     let (cluster, round_trips) = (&surroundings.cluster_name, surroundings.round_trips.clone());
@@ -101,6 +100,11 @@ pub(super) async fn start(
         stage,
         metrics,
     })
+}
+
+fn os_process(plan: &Plan, surroundings: &Surroundings) -> OsProcess {
+    let process = OsProcess::new(fail(plan.name.clone())).refusing(refuse(plan.name.clone()));
+    process.with_failure_timeout(surroundings.options.timeouts.failure)
 }
 
 /// A node that was replaced stays out, whatever is in its directory.
