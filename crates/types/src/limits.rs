@@ -56,7 +56,7 @@ pub const STREAM_QUEUE_MAX: usize = 64;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// No count, place or term that a peer may name reaches beyond this: it leaves room to count on without overflow.
 pub const PEER_NUMBER_MAX: u64 = 1 << 48;
-/// A stream that was silent for so long is given up. This is the default and the minimum of `timeouts.failure`.
+/// A stream is closed after this much silence. This is the default and the minimum of `timeouts.failure`.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// If a stream breaks after this much silence, its peer is probably paused or unreachable, and another one is tried first.
 pub const SUSPECT_AFTER: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
