@@ -95,7 +95,7 @@ impl Member {
         shared: Shared,
     ) -> Result<Arc<Self>, ConsensusError> {
         let Shared { host, storage, writer, peers, options, stopped } = shared;
-        let (me, timing) = (host.identity.node, Timing::of(host.map().round_trip_worst()));
+        let (me, timing) = (host.identity.node, Timing::of(host.map().round_trip_worst(), &options));
         let log = Log::open(id, storage.clone(), writer, options.tail_bytes).await?;
         let snapshots = Snapshots::open(id, storage).await?;
         let (counters, hashes) = (Arc::new(Counters::default()), Hashes::default());

@@ -61,17 +61,18 @@ pub const STREAM_QUEUE_MAX: usize = 64;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// No count, place or term that a peer may name reaches beyond this: it leaves room to count on without overflow.
 pub const PEER_NUMBER_MAX: u64 = 1 << 48;
-/// A stream that was silent for so long is given up.
+/// A stream is closed after this much silence. This is the default and the minimum of `timeouts.failure`.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// If a stream breaks after this much silence, its peer is probably paused or unreachable, and another one is tried first.
+pub const SUSPECT_AFTER: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
 /// Names that have a short number in one direction of one stream; beyond it the next one takes the oldest one's.
 pub const SHORT_NUMBERS_MAX: u32 = 1 << 16;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Connections.
-/// A connection that answers no HTTP/2 ping for so long is given up; together with the interval, `SILENCE_MAX`.
+/// How often a connection is pinged. It is closed if no response arrives within the rest of the failure timeout.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
-pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The same, seen from a listener: it only has to get rid of dead callers, for streams have heartbeats.
+/// Pings of a listener: it only has to get rid of dead callers, for streams have heartbeats.
 pub const LISTENER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub const LISTENER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Who has connected says its first bytes within this time: only then is there anyone to ping.
@@ -109,12 +110,14 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 // Ordering.
 /// Order time is measured in steps of so much: the entries of one step share it, and only the first carries it.
 pub const ORDER_TIME_STEP: Duration = Duration::from_millis(100);
-/// So many clocks outvote one that is wrong.
-pub const CLOCKS_TRUSTED_MIN: usize = 3;
-/// With fewer clocks, order time does not follow where they differ from elapsed time by more than this.
+/// Clocks that differ by no more than this are considered to agree.
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+/// A larger jump of the voters' clocks is reported to the operator.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
-/// Order time that is held for so long is told to the operator; voters that have just started hear each other before.
-pub const ORDER_TIME_HELD_TOLD_AFTER: Duration = Duration::from_secs(10);
+/// A jump of the voters' clocks that lasts this long is accepted without an operator's confirmation.
+pub const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
+/// How often an idle group commits its time. A restart of its voters loses this much retention time, plus the downtime.
+pub const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs that one report carries for one log; the rest follows once those are ordered.
 pub const REPORT_RUNS_PER_LOG_MAX: usize = 4_096;
 pub const ASSIGNMENT_RUNS_MAX: usize = 16_384;
@@ -174,7 +177,7 @@ pub const PRODUCER_RANGES_MAX: usize = 1_024;
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Producers that one store knows, of all topics; as above.
 pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
-/// A producer is known for so long after its last push at least, by order time: 14 days, and an hour for what is on its
+/// A producer is known for so long after its last push at least, by retention time: 14 days, and an hour for what is on its
 /// way when they are over.
 pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_600);
 /// The same of one that a client drew for itself: longer than any client goes on with one push. (Kafka forgets idempotent
@@ -315,8 +318,7 @@ const _: () = assert!(READS_UNDER_WAY_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(READ_AHEAD_BYTES_MAX < HELD_BYTES_MAX);
 const _: () = assert!(HANDED_OUT_COMMIT_AT < HANDED_OUT_MAX && HANDED_OUT_MAX < DELIVERY_WINDOW_MAX);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < SILENCE_MAX.as_millis());
-const _: () =
-    assert!(KEEPALIVE_INTERVAL.as_millis() + KEEPALIVE_TIMEOUT.as_millis() <= SILENCE_MAX.as_millis());
+const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < SILENCE_MAX.as_millis());
 const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);
 const _: () = assert!(CLIENT_POLLS_MAX + 5 * CLIENT_CALLS_MAX < STREAMS_PER_CONNECTION_MAX as usize);

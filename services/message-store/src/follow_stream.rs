@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{NodeId, checksum};
 use trunkline_wire::internal::follow_service::FOLLOW;
 use trunkline_wire::internal::{Envelope, FollowRequest, FollowResponse};
@@ -29,16 +30,16 @@ pub(crate) fn silent() -> Status {
 pub(crate) async fn follow(host: Host, handle: Handle, node: NodeId, address: Arc<str>) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
-        let mut up = false;
-        if let Err(status) = follow_once(&host, &handle, node, &address, &mut up).await {
+        let mut opened = None;
+        if let Err(status) = follow_once(&host, &handle, node, &address, &mut opened).await {
             if status.code() == Code::DataLoss {
                 tracing::warn!(%node, %status, "a holder's stream is ended");
             } else {
                 tracing::debug!(%node, %status, "a holder's stream has ended");
             }
         }
-        if up {
-            backoff.reset();
+        if let Some(opened) = opened {
+            backoff.reset_if_stable(opened.elapsed());
         }
         if handle.tell(Input::HolderDown { node }).await.is_err() {
             return;
@@ -52,7 +53,7 @@ async fn follow_once(
     handle: &Handle,
     node: NodeId,
     address: &Arc<str>,
-    up: &mut bool,
+    opened: &mut Option<Instant>,
 ) -> Result<(), Status> {
     let peer = Peer::new(address.clone(), Class::Follow);
     let opening = host.network.open(&peer, FOLLOW, CallOptions::default());
@@ -68,7 +69,7 @@ async fn follow_once(
     let (outlet, mut inlet) = handle.outlet();
     let stream = handle.stream();
     handle.tell(Input::HolderUp { node, boot, stream, outlet }).await?;
-    *up = true;
+    *opened = Some(Instant::now());
     tokio::select! {
         biased;
         ended = receive(handle, node, stream, &mut receiver) => ended,
@@ -84,7 +85,7 @@ async fn receive(
 ) -> Result<(), Status> {
     let mut names = Restoring::default();
     loop {
-        let frame = timeout(SILENCE_MAX, receiver.next()).await.map_err(|_| silent())??;
+        let frame = timeout(failure_timeout(), receiver.next()).await.map_err(|_| silent())??;
         let Some(mut frame) = frame else { return Ok(()) };
         names.restore(&mut frame)?;
         let bytes = frame.encoded_len();
@@ -114,7 +115,7 @@ async fn requests(inlet: &mut Inlet<FollowRequest>, sender: &Sender<FollowReques
 }
 
 async fn send(sender: &Sender<FollowRequest>, frame: &FollowRequest) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, sender.send(frame)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), sender.send(frame)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }
 
@@ -149,7 +150,7 @@ async fn take(
 ) -> Result<(), Status> {
     let mut names = Restoring::default();
     loop {
-        let frame = timeout(SILENCE_MAX, requests.next()).await.map_err(|_| silent())??;
+        let frame = timeout(failure_timeout(), requests.next()).await.map_err(|_| silent())??;
         let Some(mut frame) = frame else { return Ok(()) };
         names.restore(&mut frame)?;
         if frame.encoded_len() > 0 {
@@ -176,6 +177,6 @@ async fn answers(
 }
 
 async fn answer(responses: &Responder<FollowResponse>, frame: &FollowResponse) -> Result<(), Status> {
-    let sent = timeout(SILENCE_MAX, responses.send(frame)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(frame)).await.map_err(|_| silent())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -7,14 +7,15 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
-use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SILENCE_MAX};
+use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{Boot, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::Pending;
-use super::{APART, IDLE_INTERVAL, IDLE_SILENCE_MAX, NoAnswer, Request, can_wait};
+use super::{APART, IDLE_INTERVAL, NoAnswer, Request, can_wait, idle_timeout};
 use crate::backoff::backoff;
 use crate::rollback::RollbackGuard;
 
@@ -37,10 +38,14 @@ pub(super) async fn run(
         match tokio::time::timeout(CONNECT_TIMEOUT, dial(&host, peer, &guard)).await {
             Ok(Ok((sender, receiver, boot))) => {
                 is_up.send_replace(true);
+                let opened = Instant::now();
                 let record = |writes| guard.record(peer, boot, writes);
                 let ended = exchange(&sender, receiver, &mut queue, &pending, record).await;
                 is_up.send_replace(false);
-                attempts = 0;
+                // A peer that fails right after each handshake does not reset the backoff.
+                if opened.elapsed() >= BACKOFF_MAX {
+                    attempts = 0;
+                }
                 tracing::debug!(%peer, ended, "a Raft connection has ended");
             }
             Ok(Err(status)) => tracing::debug!(%peer, %status, "a Raft connection could not be made"),
@@ -105,11 +110,11 @@ async fn read(
     pending: &Pending,
     record_writes: impl Fn(u64),
 ) -> &'static str {
-    let (mut heard_at, mut look_after) = (Instant::now(), SILENCE_MAX);
+    let (mut heard_at, mut look_after) = (Instant::now(), failure_timeout());
     loop {
         match tokio::time::timeout(look_after, receiver.next()).await {
             Ok(Ok(Some(message))) => {
-                (heard_at, look_after) = (Instant::now(), SILENCE_MAX);
+                (heard_at, look_after) = (Instant::now(), failure_timeout());
                 record_writes(message.writes);
                 message.frames.into_iter().for_each(|frame| pending.answer(frame));
             }
@@ -117,8 +122,8 @@ async fn read(
             Ok(Err(_)) => return "it broke",
             Err(_) => {
                 let silent_at = match pending.since() {
-                    Some(since) => heard_at.max(since) + SILENCE_MAX,
-                    None => heard_at + IDLE_SILENCE_MAX,
+                    Some(since) => heard_at.max(since) + failure_timeout(),
+                    None => heard_at + idle_timeout(),
                 };
                 if silent_at <= Instant::now() {
                     return "the peer is silent";

@@ -150,7 +150,8 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
     world.push("t", 5);
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     // Every message was pushed at 1,000 ms by its push server's clock, whatever that shows.
-    for (ms, first) in [(0, 1), (1_000, 1), (1_001, 6), (2_000, 6), (2_001, 11), (99_000, 11)] {
+    // A message that is dated 1,000 may have been ordered as late as 1,099.
+    for (ms, first) in [(0, 1), (1_000, 1), (1_099, 1), (1_100, 6), (2_099, 6), (2_100, 11), (99_000, 11)] {
         assert_eq!(world.seek("sea", at_ms(ms), "").await.unwrap().position + 1, first, "{ms}");
         let request = v1::ReadRequest {
             topic: "t".to_owned(),
@@ -174,6 +175,21 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
     };
     let refused = world.call("mci", pop_service::READ, &both, Duration::from_secs(5)).await.unwrap_err();
     assert_eq!(refused.message(), "from_time cannot be set together with from");
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_messages_are_not_lag() {
+    let world = World::new().await;
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    world.push("t", 10);
+    for (earliest, lag, oldest) in [(1, 10, 1), (8, 3, 8), (11, 0, 0)] {
+        world.trim("t", earliest);
+        let (subscription, status) = world.describe("nyc").await.unwrap();
+        assert_eq!(
+            (subscription.position, status.lag_messages, status.oldest_unacknowledged),
+            (0, lag, oldest)
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
