@@ -5,9 +5,12 @@
 //! - [`backoff`]: delays between attempts, with jitter, bounded.
 //! - [`replaced`]: a node whose place another has stops.
 //! - [`ticks`]: moments at which several senders speak together.
+//! - [`cache`], [`metadata`]: a bounded cache, and the protocol that invalidates cached topics and subscriptions.
 //! - [`os_process`]: [`trunkline_ports::Process`] on tokio and the operating system.
 
 pub mod backoff;
+pub mod cache;
+pub mod metadata;
 pub mod os_process;
 pub mod replaced;
 pub mod service;
@@ -15,6 +18,7 @@ pub mod shutdown;
 pub mod ticks;
 
 pub use backoff::Backoff;
+pub use cache::Cache;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
 pub use shutdown::Shutdown;

@@ -175,11 +175,6 @@ pub const TOPIC_LOOKUPS_MAX: usize = 1_024;
 /// Names that nobody nearby knows, which voters elsewhere are asked about or are to create: these may hang as long as
 /// a datacenter is cut off.
 pub const TOPIC_CREATIONS_MAX: usize = 1_024;
-/// After which a push server looks up again what a topic's options are, beside those who push to it; or hears that no topic of
-/// its group has changed.
-pub const TOPIC_OPTIONS_YOUNG: Duration = Duration::from_secs(20);
-/// After which a push waits for that, if somebody nearby answers: with what the group takes to tell them, 30 s.
-pub const TOPIC_OPTIONS_AGE_MAX: Duration = Duration::from_secs(28);
 
 // Message store.
 /// After which a push that a full disk refused may try again: someone must make room first.

@@ -7,6 +7,10 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_ordering::group::{Answer, Entry, Shape, State};
 use trunkline_ports::{Process, StateMachine};
+use trunkline_runtime::metadata::Feed;
+use trunkline_types::GroupId;
+use trunkline_wire::internal::MetadataChange;
+use trunkline_wire::{Message as _, v1};
 
 use crate::metrics::Figures;
 use crate::shared_state::SharedState;
@@ -19,8 +23,6 @@ pub(crate) struct View {
     pub(crate) applied: watch::Receiver<u64>,
     /// This node's wall clock when something was last applied, in milliseconds since 1970.
     pub(crate) applied_at_ms: Arc<AtomicU64>,
-    /// No later index has changed or deleted a topic.
-    pub(crate) topics_changed: Arc<AtomicU64>,
 }
 
 pub(crate) struct Machine {
@@ -28,24 +30,18 @@ pub(crate) struct Machine {
     state: SharedState,
     applied: watch::Sender<u64>,
     applied_at_ms: Arc<AtomicU64>,
-    topics_changed: Arc<AtomicU64>,
+    feed: Feed,
     process: Process,
     figures: Figures,
 }
 
 impl Machine {
-    pub(crate) fn new(shape: Shape, process: Process, figures: Figures) -> (Self, View) {
+    pub(crate) fn new(shape: Shape, process: Process, figures: Figures, feed: Feed) -> (Self, View) {
         let state = SharedState::new(State::new(shape));
         let (applied, watched) = watch::channel(0);
         let applied_at_ms = Arc::new(AtomicU64::new(0));
-        let topics_changed = Arc::new(AtomicU64::new(0));
-        let view = View {
-            state: state.clone(),
-            applied: watched,
-            applied_at_ms: applied_at_ms.clone(),
-            topics_changed: topics_changed.clone(),
-        };
-        (Self { shape, state, applied, applied_at_ms, topics_changed, process, figures }, view)
+        let view = View { state: state.clone(), applied: watched, applied_at_ms: applied_at_ms.clone() };
+        (Self { shape, state, applied, applied_at_ms, feed, process, figures }, view)
     }
 
     fn tell(&self, index: u64) {
@@ -67,11 +63,10 @@ impl StateMachine for Machine {
                 return Bytes::new();
             }
         };
-        if matches!(entry, Entry::ConfigureTopic { .. } | Entry::DeleteTopic { .. }) {
-            // Before the state: whoever sees this too early only looks once more.
-            self.topics_changed.store(index, Ordering::Relaxed);
-        }
         let answer = self.state.write(|state| state.apply(index, &entry));
+        if let Some(change) = topic_change(index, &entry, &answer) {
+            self.feed.record(GroupId::ordering(self.shape.group), change);
+        }
         if let Answer::Assigned { records } = answer {
             self.figures.records_ordered.inc_by(records);
         }
@@ -89,13 +84,28 @@ impl StateMachine for Machine {
 
     fn restore(&mut self, index: u64, snapshot: &[u8]) -> Result<(), String> {
         let state = State::restore(self.shape, snapshot).map_err(|error| error.to_string())?;
-        // Any entry that it stands for may have changed one.
-        self.topics_changed.store(index, Ordering::Relaxed);
         self.state.write(|old| {
             *old = state;
             old.skip(index);
         });
+        self.feed.restored(GroupId::ordering(self.shape.group), index);
         self.tell(index);
         Ok(())
+    }
+}
+
+/// The change that makes cached copies of a topic stale, if the applied entry caused one.
+fn topic_change(index: u64, entry: &Entry, answer: &Answer) -> Option<MetadataChange> {
+    let change = MetadataChange { index, ..MetadataChange::default() };
+    match (entry, answer) {
+        (Entry::DeleteTopic { topic }, Answer::Deleted(true)) => {
+            Some(MetadataChange { topic_id: topic.0, topic_deleted: true, ..change })
+        }
+        (_, Answer::Configured { id, options, taken: true }) => {
+            let v1::TopicOptions { default_ack_level, message_bytes_max, .. } =
+                v1::TopicOptions::decode(&options[..]).unwrap_or_default();
+            Some(MetadataChange { topic_id: id.0, default_ack_level, message_bytes_max, ..change })
+        }
+        _ => None,
     }
 }

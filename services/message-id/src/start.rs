@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
 use trunkline_ports::{Consensus, Group, Host, Router};
+use trunkline_runtime::metadata::Feed;
 use trunkline_runtime::{Service, Shutdown, Ticks, replaced};
 use trunkline_types::limits::RELAY_QUEUE_MAX;
 use trunkline_types::{ClusterMap, GroupId, NodeId};
@@ -54,10 +55,11 @@ pub async fn start(
     }
     let mut members = BTreeMap::new();
     let mut reports = Vec::new();
+    let feed = Feed::default();
     for number in
         (0..map.ordering_groups).filter(|n| is_voter(&map, GroupId::ordering(*n), host.identity.node))
     {
-        let (member, queue) = start_member(&host, consensus.as_ref(), &map, number, &figures).await?;
+        let (member, queue) = start_member(&host, consensus.as_ref(), &map, number, &figures, &feed).await?;
         members.insert(number, member.clone());
         reports.push((member, queue));
     }
@@ -81,7 +83,7 @@ pub async fn start(
     if let Some(group) = &map_group {
         run_map_group(&voter, group);
     }
-    Ok(Started { service: service(voter, map_group, consensus), map: known })
+    Ok(Started { service: service(voter, map_group, consensus, &feed), map: known })
 }
 
 /// Now, or once it has the place that the map gives it.
@@ -105,9 +107,12 @@ async fn start_member(
     map: &ClusterMap,
     number: u16,
     figures: &Figures,
+    feed: &Feed,
 ) -> Result<(Arc<Member>, mpsc::Receiver<Relayed>), StartError> {
-    let (machine, view) = Machine::new(shape(map, number), host.process.clone(), figures.clone());
+    let (machine, view) =
+        Machine::new(shape(map, number), host.process.clone(), figures.clone(), feed.clone());
     let group = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
+    feed.attach(&host.process, group.clone());
     let (reports, queue) = mpsc::channel(RELAY_QUEUE_MAX);
     Ok((Arc::new(Member { number, group, view, reports }), queue))
 }
@@ -130,8 +135,13 @@ fn run_map_group(voter: &Arc<Voter>, group: &MapGroup) {
     process.spawn("replacement", replacement::drive(voter.clone(), group.clone()));
 }
 
-fn service(voter: Arc<Voter>, map_group: Option<MapGroup>, consensus: Arc<dyn Consensus>) -> Service {
-    let internal = grpc::router(&voter, map_group.as_ref());
+fn service(
+    voter: Arc<Voter>,
+    map_group: Option<MapGroup>,
+    consensus: Arc<dyn Consensus>,
+    feed: &Feed,
+) -> Service {
+    let internal = grpc::router(&voter, map_group.as_ref()).merge(feed.router(&voter.host));
     let map_group = map_group.map(|map_group| map_group.group);
     let (reported, ready) = (voter.clone(), voter);
     Service {

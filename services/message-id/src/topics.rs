@@ -26,6 +26,8 @@ use crate::voter::Voter;
 const DELETE_ATTEMPTS: usize = 3;
 /// The same of a change of options that meets another one.
 const UPDATE_ATTEMPTS: usize = 5;
+/// Maximum wait for this voter to apply a creation that the leader has committed.
+const APPLY_WAIT: Duration = Duration::from_millis(200);
 
 /// # Errors
 /// `ALREADY_EXISTS` where it has other options and was not asked for automatically; `RESOURCE_EXHAUSTED` at the
@@ -39,22 +41,36 @@ pub(crate) async fn create(
     let options = request.options.unwrap_or_default();
     check_options(&options)?;
     let (retention, options) = (retention(&options), options_bytes(&options));
-    let known = member.read(|state| {
-        let found = state.topics().named(&request.name).map(|topic| (topic.id, topic.options.to_vec()));
-        (found, state.applied(), state.topics().len())
-    });
+    // The response that follows from this voter's state, if no entry is needed.
+    let without_entry = || {
+        member.read(|state| match state.topics().named(&request.name) {
+            Some(topic) => {
+                let existing =
+                    Answer::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
+                Some((state.applied(), existing))
+            }
+            None if state.topics().len() >= voter.options.topics_per_group_max => {
+                Some((state.applied(), Answer::TooManyTopics))
+            }
+            None => None,
+        })
+    };
+    let mut known = without_entry();
+    if known.is_some() {
+        // This voter may not have applied a deletion that has already been acknowledged.
+        member.confirm(deadline).await?;
+        known = without_entry();
+    }
     let (index, answer) = match known {
-        // What is there already costs no quorum; if it has been deleted just now, it was there when asked.
-        (Some((id, there)), applied, _) if request.automatic || there == options => {
-            (applied, Answer::Topic { id, options: there, created: false })
-        }
-        (None, _, topics) if topics >= voter.options.topics_per_group_max => return Err(too_many()),
-        _ => {
+        Some(known) => known,
+        None => {
             let (name, options) = (request.name.clone(), options.clone());
-            let entry = Entry::CreateTopic { name, options, retention };
-            member.commit(&entry, deadline).await?
+            member.commit(&Entry::CreateTopic { name, options, retention }, deadline).await?
         }
     };
+    // An automatic creation skips `AwaitVisible`, so wait here to let other servers list the topic. The topic exists
+    // even if this voter is too far behind.
+    let _ = member.wait_applied(index, deadline.min(Instant::now() + APPLY_WAIT)).await;
     match answer {
         Answer::Topic { options: there, created: false, .. } if !request.automatic && there != options => {
             Err(status::already_exists(format!("topic {:?} exists with other options", request.name)))
@@ -176,8 +192,7 @@ pub(crate) async fn find(
             }
             name => found(state.topics().named(name)),
         };
-        let (index, changed) = (state.applied(), member.view.topics_changed.load(Ordering::Relaxed));
-        OrderFindTopicResponse { order_time_ms, index, changed, ..answer }
+        OrderFindTopicResponse { order_time_ms, index: state.applied(), ..answer }
     }))
 }
 

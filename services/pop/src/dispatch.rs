@@ -72,6 +72,7 @@ impl Dispatch {
         let until = errand.deadline();
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         let mut known = None;
+        self.tools.positions.fresh(key).await;
         loop {
             match self.tools.table.find(key) {
                 Found::Dispatched(handle) => match errand.here(&handle).await {
@@ -106,6 +107,7 @@ impl Dispatch {
         key: &Key,
         until: Instant,
     ) -> Result<Handle, NotDispatcher> {
+        self.tools.positions.fresh(key).await;
         while target.node == self.tools.host.identity.node.0 && Instant::now() < until {
             match self.tools.table.find(key) {
                 Found::Dispatched(handle) => return Ok(handle),
@@ -232,6 +234,7 @@ impl Dispatch {
                 return Err(error::overloaded("this pop server dispatches as many subscriptions as it may"));
             }
         };
+        let last_change = self.tools.positions.required_index(key);
         match self.tools.positions.acquire(key, token_seen, until).await {
             Ok(Acquire::Acquired(subscription)) => {
                 self.tools.metrics.acquired("acquired");
@@ -239,7 +242,13 @@ impl Dispatch {
                 let (handle, inbox) = Handle::new();
                 let worker =
                     Worker::new(self.tools.clone(), key.clone(), topic.clone(), &subscription, inbox);
-                let place = claim.dispatch(handle);
+                let place = claim.dispatch(handle.clone());
+                // A change that was reported during the acquisition found no worker to notify.
+                if self.tools.positions.required_index(key) != last_change
+                    || self.tools.topics.is_known_deleted(key.topic)
+                {
+                    handle.invalidate();
+                }
                 self.tools.host.process.spawn("pop-dispatcher", worker.run(place));
                 Ok(None)
             }

@@ -239,20 +239,16 @@ impl Calls {
         if self.shutdown.is_draining() {
             return Err(error::draining());
         }
-        let known = self.topics.popped(topic);
+        let known = self.topics.cached(topic).await;
         let mut said = None;
         if let Some(id) = known {
             let key = validate::key(id, consumer);
             let answer = match errand(&key) {
-                Ok(errand) => self.dispatch.run(&key, topic, &errand).await,
+                Ok(errand) => self.run(&key, topic, &errand).await,
                 Err(error) => Err(error),
             };
             match answer {
                 Err(error) if may_be_of_the_topic(&error) => said = Some(error),
-                Err(error) => {
-                    self.topics.doubt(topic);
-                    return Err(error);
-                }
                 answer => return answer,
             }
         }
@@ -263,7 +259,17 @@ impl Calls {
             return Err(error);
         }
         let key = validate::key(id, consumer);
-        self.dispatch.run(&key, topic, &errand(&key)?).await
+        self.run(&key, topic, &errand(&key)?).await
+    }
+
+    /// Runs the call at the dispatcher. Discards the result if the topic was deleted in the meantime, because a
+    /// dispatcher in another datacenter may learn of the deletion later than this server.
+    async fn run<E: Errand>(&self, key: &Key, topic: &TopicName, errand: &E) -> Result<E::Answer, Status> {
+        let answer = self.dispatch.run(key, topic, errand).await;
+        if self.topics.is_known_deleted(key.topic) {
+            return Err(error::not_subscribed(topic, &key.consumer));
+        }
+        answer
     }
 
     async fn forward_pop(

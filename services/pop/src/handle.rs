@@ -87,6 +87,7 @@ pub(crate) struct Handle {
     /// Boxed, for a channel keeps room for 32 to 64 of them even while it is empty, and there are tens of thousands.
     commands: mpsc::Sender<Box<Command>>,
     gone: Arc<Notify>,
+    stale: Arc<Notify>,
 }
 
 /// Where the worker hears of calls.
@@ -95,6 +96,8 @@ pub(crate) struct Inbox {
     pub(crate) commands: mpsc::Receiver<Box<Command>>,
     /// Told when a caller is gone before its answer.
     pub(crate) gone: Arc<Notify>,
+    /// Notified when the subscription or its topic may have changed.
+    pub(crate) stale: Arc<Notify>,
 }
 
 /// Tells the worker when its call is dropped.
@@ -111,8 +114,16 @@ impl Drop for Caller<'_> {
 impl Handle {
     pub(crate) fn new() -> (Self, Inbox) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
-        let gone = Arc::new(Notify::new());
-        (Self { commands, gone: gone.clone() }, Inbox { commands: receiver, gone })
+        let (gone, stale) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        (
+            Self { commands, gone: gone.clone(), stale: stale.clone() },
+            Inbox { commands: receiver, gone, stale },
+        )
+    }
+
+    /// Makes the worker check its subscription and topic before it serves another call.
+    pub(crate) fn invalidate(&self) {
+        self.stale.notify_one();
     }
 
     /// `from_here`: the caller is in this datacenter.

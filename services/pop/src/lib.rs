@@ -12,6 +12,7 @@
 //! - `table`: the subscriptions dispatched here; `handle`: one of them; `routes`: where others are.
 //! - `errand`: a call that may be done here or forwarded; `reply`: what is said to it.
 //! - `consume`: Consume, a stream that pops for its client. `dead_letters`: what nobody could process, to another topic.
+//! - `invalidation`: notifies dispatchers of metadata changes.
 //! - `lease`: what a dispatcher begins with.
 //! - `callers`, `memory`, `under_way`, `tools`: of a worker, who waits, what it holds, what it waits for, what it uses.
 //! - `read_link`: the stream on which one store is read.
@@ -31,6 +32,7 @@ mod error;
 mod fetching;
 mod grpc;
 mod handle;
+mod invalidation;
 mod lease;
 mod memory;
 mod metrics;
@@ -97,11 +99,12 @@ pub async fn start(
     options.validate()?;
     let metrics = Metrics::new(metrics);
     let nearest = Nearest::new(host.clone());
-    let topics = Topics::new(nearest.clone(), options.topic_known_for, options.auto_create_topics);
-    let positions = Positions::new(nearest.clone());
+    let table = Table::new(options.dispatched_max, metrics.dispatched.clone());
+    let (topic_changes, subscription_changes) = invalidation::watch(&host, &table);
+    let topics = Topics::new(nearest.clone(), topic_changes, options.auto_create_topics);
+    let positions = Positions::new(nearest.clone(), subscription_changes);
     let stores = Stores::new(nearest.clone(), metrics.clone());
     let dead_letters = DeadLetters::new(nearest.clone(), topics.clone());
-    let table = Table::new(options.dispatched_max, metrics.dispatched.clone());
     let dispatch = Dispatch::new(Tools {
         host: host.clone(),
         positions: positions.clone(),

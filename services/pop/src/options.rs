@@ -21,9 +21,6 @@ pub struct Options {
     /// A subscription that nobody pops and that owes nothing is given up after it.
     #[serde(with = "humantime_serde")]
     pub idle_after: Duration,
-    /// A topic's id is asked for again after it; by who pops, where something fails.
-    #[serde(with = "humantime_serde")]
-    pub topic_known_for: Duration,
 }
 
 impl Default for Options {
@@ -33,7 +30,6 @@ impl Default for Options {
             dispatched_max: 50_000,
             held_bytes_max: ByteSize::mib(512),
             idle_after: Duration::from_secs(600),
-            topic_known_for: Duration::from_secs(5),
         }
     }
 }

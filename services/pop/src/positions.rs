@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_delivery::position::{Counts, LetterNames};
+use trunkline_runtime::metadata::Watcher;
 use trunkline_types::{ConsumerName, GroupId, IntervalSet, TopicId, TopicName};
 use trunkline_wire::convert::from_letter_names;
 use trunkline_wire::internal::position_service::{
@@ -76,11 +77,27 @@ pub(crate) enum Acquire {
 pub(crate) struct Positions {
     nearest: Nearest,
     commits: Commits,
+    changes: Watcher,
 }
 
 impl Positions {
-    pub(crate) fn new(nearest: Nearest) -> Arc<Self> {
-        Arc::new(Self { commits: Commits::new(nearest.clone()), nearest })
+    pub(crate) fn new(nearest: Nearest, changes: Watcher) -> Arc<Self> {
+        Arc::new(Self { commits: Commits::new(nearest.clone()), nearest, changes })
+    }
+
+    /// Returns when this server's dispatcher of `key`, if it has one, has been notified of all visible changes.
+    pub(crate) async fn fresh(&self, key: &Key) {
+        self.changes.fresh(self.group(key)).await;
+    }
+
+    /// The lowest index at which a read of the subscription is known to be up to date.
+    pub(crate) fn required_index(&self, key: &Key) -> u64 {
+        self.changes.read(self.group(key), |log| log.required_index(key.topic, key.consumer.as_str()))
+    }
+
+    /// Returns when the change of `key` at `index` is visible through every server of this datacenter.
+    async fn await_visible(&self, key: &Key, index: u64, deadline: Instant) -> Result<(), Status> {
+        self.changes.await_visible(self.group(key), index, deadline).await
     }
 
     /// A subscription as the nearest voter knows it, or that there certainly is none.
@@ -127,6 +144,7 @@ impl Positions {
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             confirmed,
+            at_least: if confirmed { 0 } else { self.required_index(key) },
         };
         let answer = self.nearest.ask(&self.voters(key), FIND_SUBSCRIPTION, &request, deadline).await?;
         Ok(answer.subscription.filter(|_| answer.found))
@@ -149,6 +167,7 @@ impl Positions {
             start_id,
         };
         let answer = self.nearest.ask(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
+        self.await_visible(key, answer.index, deadline).await?;
         answer.subscription.ok_or_else(malformed)
     }
 
@@ -226,6 +245,7 @@ impl Positions {
                 consumer: consumer.to_owned(),
                 after_topic,
                 after_consumer,
+                at_least: self.changes.listing_index(group),
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
             let page = self.nearest.ask(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;

@@ -27,7 +27,12 @@ impl Reading {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
         let until = (Instant::now() + wait).min(deadline);
         loop {
-            let Some(topic) = self.topics.resolve(&name, deadline).await? else {
+            let mut topic = self.topics.resolve(&name, deadline).await?;
+            if topic.is_some_and(|topic| request.topic_id > topic.0) {
+                // IDs grow, so the reader may know of a re-creation that has not reached this datacenter yet.
+                topic = self.topics.confirm(&name, deadline).await?;
+            }
+            let Some(topic) = topic else {
                 return Err(error::no_topic(&name));
             };
             if request.topic_id > 0 && request.topic_id != topic.0 {
@@ -47,6 +52,7 @@ impl Reading {
                     return Err(error::no_topic(&name));
                 }
                 Ok(Err(error)) => return Err(error.into()),
+                Ok(Ok(_)) if self.topics.is_known_deleted(topic) => return Err(error::no_topic(&name)),
                 Ok(Ok(batch)) => batch,
                 Err(_) => return Err(error::out_of_time("no store could be read")),
             };

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use rustc_hash::FxHashMap;
+use trunkline_runtime::Cache;
 use trunkline_wire::internal::{Dispatcher, NotDispatcher, StoredSubscription};
 
 use crate::positions::Key;
@@ -38,19 +38,22 @@ impl Route {
 }
 
 /// Routes that have worked. Wrong ones are found out where they lead.
-#[derive(Debug, Default)]
-pub(crate) struct Routes(Mutex<FxHashMap<Key, Route>>);
+#[derive(Debug)]
+pub(crate) struct Routes(Mutex<Cache<Key, Route>>);
+
+impl Default for Routes {
+    fn default() -> Self {
+        Self(Mutex::new(Cache::new(REMEMBERED_MAX)))
+    }
+}
 
 impl Routes {
     pub(crate) fn get(&self, key: &Key) -> Option<Route> {
-        self.0.lock().expect("nobody panics while holding it").get(key).cloned()
+        self.0.lock().expect("nobody panics while holding it").get(key)
     }
 
     pub(crate) fn put(&self, key: &Key, route: &Route) {
         let mut routes = self.0.lock().expect("nobody panics while holding it");
-        if routes.len() >= REMEMBERED_MAX {
-            routes.clear();
-        }
         routes.insert(key.clone(), route.clone());
     }
 

@@ -92,6 +92,17 @@ impl Table {
         dispatched.collect()
     }
 
+    /// Calls [`Handle::invalidate`] on the dispatched subscriptions that match.
+    pub(crate) fn invalidate(&self, matches: impl Fn(&Key) -> bool) {
+        for (key, slot) in self.slots.lock().expect("the lock is not poisoned").iter() {
+            if let Slot::Dispatched(handle) = slot
+                && matches(key)
+            {
+                handle.invalidate();
+            }
+        }
+    }
+
     /// How many subscriptions are dispatched.
     pub(crate) fn count(&self) -> watch::Receiver<usize> {
         self.count.subscribe()

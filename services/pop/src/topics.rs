@@ -1,15 +1,17 @@
-//! Topics by name.
+//! Topics by name. Cache entries do not expire: each use checks them against the changes that the voters report (see
+//! [`trunkline_runtime::metadata`]).
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::select;
 use futures::stream::FuturesUnordered;
-use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout};
-use trunkline_types::{TopicId, TopicName};
+use trunkline_runtime::Cache;
+use trunkline_runtime::metadata::{ChangeLog, Watcher};
+use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{CREATE_TOPIC, FIND_TOPIC};
 use trunkline_wire::internal::{
@@ -20,69 +22,59 @@ use trunkline_wire::internal::{
 use crate::error;
 use crate::nearest::{Candidate, Nearest};
 
-const CACHED_MAX: usize = 65_536;
-/// Who pops goes on with an id for so long: a subscription's dispatcher hears from stores that the topic is deleted, and
-/// says so. A topic keeps its name for as long as it lives.
-const POPPED_FOR: Duration = Duration::from_secs(600);
+const CACHED_MAX: usize = 131_072;
 /// An answer from this datacenter comes within this, or not.
 const LOCAL_PATIENCE: Duration = Duration::from_millis(500);
 /// A voter of this datacenter that has not answered by then may hang: the replicas are asked beside it.
 const VOTER_PATIENCE: Duration = Duration::from_millis(50);
 
+/// A topic's ID, and an index of its group at which the topic existed.
+type Known = (TopicId, u64);
+
 pub(crate) struct Topics {
     nearest: Nearest,
-    known: Mutex<FxHashMap<TopicName, (TopicId, Instant)>>,
-    known_for: Duration,
+    changes: Watcher,
+    known: Mutex<Cache<TopicName, Known>>,
     auto_create: bool,
 }
 
 impl Topics {
-    pub(crate) fn new(nearest: Nearest, known_for: Duration, auto_create: bool) -> Arc<Self> {
-        Arc::new(Self { nearest, known: Mutex::default(), known_for, auto_create })
+    pub(crate) fn new(nearest: Nearest, changes: Watcher, auto_create: bool) -> Arc<Self> {
+        Arc::new(Self { nearest, changes, known: Mutex::new(Cache::new(CACHED_MAX)), auto_create })
     }
 
-    /// From memory, for those who ask the topic's subscriptions.
-    pub(crate) fn popped(&self, name: &TopicName) -> Option<TopicId> {
-        self.remembered(name, POPPED_FOR)
+    /// The topic's ID, if it is cached and the entry is still valid.
+    pub(crate) async fn cached(&self, name: &TopicName) -> Option<TopicId> {
+        let (id, index) = self.cache().get(name)?;
+        let group = self.group(name);
+        self.changes.fresh(group).await;
+        self.changes.read(group, |log| index >= log.floor() && !log.is_deleted(id)).then_some(id)
     }
 
-    fn remembered(&self, name: &TopicName, age_max: Duration) -> Option<TopicId> {
-        let known = self.known.lock().expect("nobody panics while holding it");
-        known.get(name).filter(|(_, since)| since.elapsed() < age_max).map(|(id, _)| *id)
+    /// Whether a voter has recently reported the deletion of this topic. Makes no call.
+    pub(crate) fn is_known_deleted(&self, id: TopicId) -> bool {
+        self.changes.read(self.nearest.host().map().ordering_group(id.bucket()), |log| log.is_deleted(id))
     }
 
     pub(crate) fn forget(&self, name: &TopicName) {
-        self.known.lock().expect("nobody panics while holding it").remove(name);
-    }
-
-    /// Something has failed, perhaps because the id is not the name's any more: unless it was found a moment ago.
-    pub(crate) fn doubt(&self, name: &TopicName) {
-        let mut known = self.known.lock().expect("nobody panics while holding it");
-        if known.get(name).is_some_and(|(_, since)| since.elapsed() >= self.known_for) {
-            known.remove(name);
-        }
+        self.cache().remove(name);
     }
 
     /// A topic's id, or that it certainly does not exist.
     pub(crate) async fn find(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
-        let found = match self.find_here(name, deadline).await {
-            Some(id) => Some(id),
-            None => self.confirm(name, deadline).await?,
-        };
-        match found {
-            Some(id) => self.remember(name, id),
-            None => self.forget(name),
+        match self.find_here(name, deadline).await {
+            Some(known) if !self.is_known_deleted(known.0) => Ok(Some(self.remember(name, known))),
+            _ => self.confirm(name, deadline).await,
         }
-        Ok(found)
     }
 
-    /// From memory, for a short while; else [`Topics::find`].
+    /// The cached ID, or else the result of [`Topics::find`].
     pub(crate) async fn resolve(
         &self,
         name: &TopicName,
         deadline: Instant,
     ) -> Result<Option<TopicId>, Status> {
-        match self.remembered(name, self.known_for) {
+        match self.cached(name).await {
             Some(id) => Ok(Some(id)),
             None => self.find(name, deadline).await,
         }
@@ -91,7 +83,7 @@ impl Topics {
     /// Whether the nearest voter that answers knows that it is deleted, which is final. One that is behind, or none that
     /// answers, does not.
     pub(crate) async fn is_deleted(&self, id: TopicId, deadline: Instant) -> bool {
-        self.ask_by_id(id, deadline).await.is_ok_and(|answer| answer.deleted)
+        self.is_known_deleted(id) || self.ask_by_id(id, deadline).await.is_ok_and(|answer| answer.deleted)
     }
 
     /// Where order time stands now, by the nearest voter that answers.
@@ -135,13 +127,12 @@ impl Topics {
         let voters = self.voters(name);
         let created = self.nearest.ask(&voters, CREATE_TOPIC, &request, deadline).await?;
         let topic = created.topic.ok_or_else(|| Status::internal("malformed message: topic"))?;
-        self.remember(name, TopicId(topic.topic_id));
-        Ok((TopicId(topic.topic_id), created.created))
+        Ok((self.remember(name, (TopicId(topic.topic_id), created.index)), created.created))
     }
 
     /// By a voter or a replica of this datacenter: what they do not know may still exist. One that hangs does not use
     /// up the other's time.
-    async fn find_here(&self, name: &TopicName, deadline: Instant) -> Option<TopicId> {
+    async fn find_here(&self, name: &TopicName, deadline: Instant) -> Option<Known> {
         let until = deadline.min(Instant::now() + LOCAL_PATIENCE);
         let mut voter = pin!(self.find_at_voters(name, until));
         let found = timeout(VOTER_PATIENCE, &mut voter).await;
@@ -159,13 +150,16 @@ impl Topics {
         }
     }
 
-    async fn find_at_voters(&self, name: &TopicName, until: Instant) -> Option<TopicId> {
+    async fn find_at_voters(&self, name: &TopicName, until: Instant) -> Option<Known> {
         let voters = local(&self.voters(name));
         let answer = self.nearest.ask(&voters, FIND_TOPIC, &self.question(name, false), until).await.ok()?;
-        answer.topic.filter(|_| answer.found).map(|topic| TopicId(topic.topic_id))
+        let topic = answer.topic.filter(|_| answer.found && answer.index >= self.floor(name))?;
+        Some((TopicId(topic.topic_id), answer.index))
     }
 
-    async fn find_at_replicas(&self, name: &TopicName, until: Instant) -> Option<TopicId> {
+    async fn find_at_replicas(&self, name: &TopicName, until: Instant) -> Option<Known> {
+        // A replica reports no index. Assume that it has applied the changes that are too old for the change log.
+        let floor = self.floor(name);
         let replicas = local(&self.nearest.stores(name.bucket(self.nearest.host().map().buckets)));
         let envelope = Some(self.nearest.host().envelope());
         let request = StoreFindTopicRequest { envelope, name: name.as_str().to_owned() };
@@ -176,17 +170,25 @@ impl Topics {
         let mut answers: FuturesUnordered<_> = replicas.iter().map(ask).collect();
         while let Some(answer) = answers.next().await {
             if let Some(answer) = answer.ok().filter(|answer| answer.found) {
-                return Some(TopicId(answer.topic_id));
+                return Some((TopicId(answer.topic_id), floor));
             }
         }
         None
     }
 
     /// By the group's leader, through the nearest voter that can ask it.
-    async fn confirm(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
+    pub(crate) async fn confirm(
+        &self,
+        name: &TopicName,
+        deadline: Instant,
+    ) -> Result<Option<TopicId>, Status> {
         let voters = self.voters(name);
         let answer = self.nearest.ask(&voters, FIND_TOPIC, &self.question(name, true), deadline).await?;
-        Ok(answer.topic.filter(|_| answer.found).map(|topic| TopicId(topic.topic_id)))
+        let Some(topic) = answer.topic.filter(|_| answer.found) else {
+            self.forget(name);
+            return Ok(None);
+        };
+        Ok(Some(self.remember(name, (TopicId(topic.topic_id), answer.index))))
     }
 
     fn question(&self, name: &TopicName, confirmed: bool) -> OrderFindTopicRequest {
@@ -194,17 +196,26 @@ impl Topics {
         OrderFindTopicRequest { envelope, name: name.as_str().to_owned(), topic_id: 0, confirmed }
     }
 
-    fn voters(&self, name: &TopicName) -> Arc<[Candidate]> {
+    fn group(&self, name: &TopicName) -> GroupId {
         let map = self.nearest.host().map();
-        self.nearest.voters(map.ordering_group(name.bucket(map.buckets)))
+        map.ordering_group(name.bucket(map.buckets))
     }
 
-    fn remember(&self, name: &TopicName, id: TopicId) {
-        let mut known = self.known.lock().expect("nobody panics while holding it");
-        if known.len() >= CACHED_MAX {
-            known.clear();
-        }
-        known.insert(name.clone(), (id, Instant::now()));
+    fn voters(&self, name: &TopicName) -> Arc<[Candidate]> {
+        self.nearest.voters(self.group(name))
+    }
+
+    fn floor(&self, name: &TopicName) -> u64 {
+        self.changes.read(self.group(name), ChangeLog::floor)
+    }
+
+    fn remember(&self, name: &TopicName, known: Known) -> TopicId {
+        self.cache().insert(name.clone(), known);
+        known.0
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache<TopicName, Known>> {
+        self.known.lock().expect("the lock is not poisoned")
     }
 }
 

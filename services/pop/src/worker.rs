@@ -155,6 +155,7 @@ impl Worker {
             tokio::select! {
                 biased;
                 () = &mut stopped => break,
+                () = self.inbox.stale.notified() => self.revalidate().await,
                 (read, result) = finished(&mut self.read) => self.was_read(read.number, result),
                 (read, result) = finished(&mut self.waiting_read) => self.was_read(read.number, result),
                 (commit, result) = finished(&mut self.commit) => self.was_committed(&commit, result),

@@ -62,8 +62,10 @@ impl Server {
         let name = validate::topic(request.topic)?;
         let options = request.options.unwrap_or_default();
         validate::topic_options(&options)?;
-        let (topic, index) = self.voters.create(&name, options, false, answer_by(deadline)).await?;
+        let until = answer_by(deadline);
+        let (topic, index) = self.voters.create(&name, options, false, until).await?;
         self.topics.remember(&name, &topic, index);
+        self.voters.await_visible(&name, index, until).await?;
         Ok(CreateTopicResponse { topic: Some(topic) })
     }
 
@@ -92,6 +94,7 @@ impl Server {
         let (options, until) = (request.options.unwrap_or_default(), answer_by(deadline));
         let (topic, index) = self.voters.update(&name, options, mask, until).await?;
         self.topics.remember(&name, &topic, index);
+        self.voters.await_visible(&name, index, until).await?;
         Ok(UpdateTopicResponse { topic: Some(topic) })
     }
 
@@ -103,12 +106,7 @@ impl Server {
     ) -> Result<DeleteTopicResponse, Status> {
         let _inside = self.admission.enter()?;
         let (name, until) = (validate::topic(name)?, answer_by(deadline));
-        let known = self.voters.find_nearby(&name, until).await;
         self.voters.delete(&name, until).await?;
-        // What is deleted through this server is not pushed to from its memory; what is not, goes on (I7).
-        if let Some(topic) = known.and_then(|known| known.topic) {
-            self.topics.forget(&name, TopicId(topic.topic_id));
-        }
         Ok(DeleteTopicResponse {})
     }
 }

@@ -29,7 +29,11 @@ fn push(server: &Server) -> Router {
             async move {
                 let _inside = server.admission.enter()?;
                 let until: Instant = bounded(context.deadline);
-                trace::under(context.trace, receipt::get(&server.host, &request.receipt, until)).await
+                trace::under(
+                    context.trace,
+                    receipt::get(&server.host, &server.voters, &request.receipt, until),
+                )
+                .await
             }
         })
 }

@@ -2,16 +2,22 @@
 
 use tokio::time::Instant;
 use trunkline_ports::Host;
-use trunkline_types::Receipt;
 use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_types::{MessageId, Receipt};
 use trunkline_wire::Status;
 use trunkline_wire::status::{invalid, reason, unavailable};
 use trunkline_wire::v1::{GetReceiptResponse, ReceiptState};
 
 use crate::replicas::{self, Known};
+use crate::topics::Voters;
 
 /// Reads a receipt's text and says what its replicas know of it.
-pub(crate) async fn get(host: &Host, text: &str, deadline: Instant) -> Result<GetReceiptResponse, Status> {
+pub(crate) async fn get(
+    host: &Host,
+    voters: &Voters,
+    text: &str,
+    deadline: Instant,
+) -> Result<GetReceiptResponse, Status> {
     let receipt = Receipt::from_text(text).map_err(|error| invalid("receipt", error.to_string()))?;
     let map = host.map();
     if receipt.cluster != map.cluster {
@@ -20,8 +26,12 @@ pub(crate) async fn get(host: &Host, text: &str, deadline: Instant) -> Result<Ge
     if u32::from(receipt.log.bucket.0) >= map.buckets {
         return Err(invalid("receipt", "names a bucket that is not there"));
     }
-    let known =
+    let mut known =
         replicas::ask(host, &receipt, deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline)).await;
+    // Stores apply a deletion a moment after the voters do.
+    if voters.is_deleted(receipt.topic) && !known.never_stored {
+        known.decided = Some(MessageId(0));
+    }
     answer(&receipt, &known)
 }
 
@@ -52,7 +62,7 @@ fn answer(receipt: &Receipt, known: &Known) -> Result<GetReceiptResponse, Status
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Boot, ClusterId, Lane, LogName, MessageId, NodeId, Ordinal, Sequence, TopicId};
+    use trunkline_types::{Boot, ClusterId, Lane, LogName, NodeId, Ordinal, Sequence, TopicId};
     use trunkline_wire::Code;
 
     use super::*;

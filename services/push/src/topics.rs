@@ -1,8 +1,8 @@
 //! Finds topics by name: remembered, else by a voter's table, else by a local replica, else created.
 //!
-//! A name is looked up once at a time, however many pushes wait for it.
+//! A name is looked up once at a time, however many pushes wait for it. Cache entries do not expire: each use checks
+//! them against the changes that the voters report (see [`trunkline_runtime::metadata`]).
 
-mod cache;
 mod voters;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,19 +13,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_placement::replicas_in;
 use trunkline_ports::{Class, Host, Peer};
-use trunkline_types::limits::{
-    DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX, TOPIC_OPTIONS_AGE_MAX,
-    TOPIC_OPTIONS_YOUNG,
-};
-use trunkline_types::{GroupId, TopicId, TopicName};
-use trunkline_wire::internal::{OrderFindTopicResponse, StoreFindTopicRequest, store_service};
+use trunkline_runtime::Cache;
+use trunkline_runtime::metadata::ChangeLog;
+use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
+use trunkline_types::{TopicId, TopicName};
+use trunkline_wire::internal::{StoreFindTopicRequest, store_service};
 use trunkline_wire::v1::{self, AckLevel, TopicOptions};
 use trunkline_wire::{Message as _, Status};
 
 use crate::error;
 use crate::options::Options;
 use crate::trace;
-use cache::{Cache, Known};
 pub(crate) use voters::Voters;
 
 /// A replica or voter of this datacenter that takes longer is passed over.
@@ -65,22 +63,17 @@ impl Topic {
 type Found = Result<Topic, Status>;
 type Lookup = watch::Receiver<Option<Found>>;
 
-/// What a voter has said of all topics of a group.
+/// A cache entry.
 #[derive(Clone, Copy, Debug)]
-struct Unchanged {
-    /// None was changed or deleted after this index,
-    since: u64,
-    /// as of this one,
+struct Known {
+    topic: Topic,
+    /// The entry reflects all changes up to this index of the topic's group.
     index: u64,
-    /// and this time.
-    at: Instant,
 }
 
 #[derive(Debug)]
 struct State {
-    cache: Cache,
-    /// So that the options of thousands of topics need not be looked up one by one.
-    unchanged: BTreeMap<GroupId, Unchanged>,
+    cache: Cache<TopicName, Known>,
     lookups: BTreeMap<TopicName, Lookup>,
     /// Topics that a coordinator said have ended, the latest last: a voter or replica that has not heard of it yet
     /// is not believed.
@@ -102,8 +95,7 @@ pub(crate) struct Topics {
 impl Topics {
     pub(crate) fn new(host: &Host, voters: Voters, options: &Options) -> Self {
         let cache = Cache::new(options.topics_cached_max);
-        let (unchanged, lookups) = (BTreeMap::new(), BTreeMap::new());
-        let state = State { cache, unchanged, lookups, ended: VecDeque::new() };
+        let state = State { cache, lookups: BTreeMap::new(), ended: VecDeque::new() };
         Self {
             host: host.clone(),
             voters,
@@ -116,6 +108,15 @@ impl Topics {
 
     /// The topic of this name, created if need be. Every error is certain: nothing was stored.
     pub(crate) async fn find_or_create(&self, name: &TopicName, deadline: Instant) -> Found {
+        let topic = self.resolve(name, deadline).await?;
+        // This call may have joined a lookup that started before the topic was deleted.
+        if self.voters.is_deleted(topic.id) { self.resolve(name, deadline).await } else { Ok(topic) }
+    }
+
+    async fn resolve(&self, name: &TopicName, deadline: Instant) -> Found {
+        if self.state().cache.get(name).is_some() {
+            self.voters.changes.fresh(self.voters.group(name)).await;
+        }
         let mut lookup = match self.begin(name) {
             Begun::Known(topic) => return Ok(topic),
             Begun::Old(topic, mut lookup) => {
@@ -137,7 +138,9 @@ impl Topics {
     /// A coordinator said that this topic has ended: the name is looked up anew.
     pub(crate) fn forget(&self, name: &TopicName, id: TopicId) {
         let mut state = self.state();
-        state.cache.remove(name, id);
+        if state.cache.get(name).is_some_and(|known| known.topic.id == id) {
+            state.cache.remove(name);
+        }
         if !state.ended.contains(&id) {
             if state.ended.len() >= ENDED_MAX {
                 state.ended.pop_front();
@@ -152,7 +155,7 @@ impl Topics {
 
     /// Keeps what another call has learned.
     pub(crate) fn remember(&self, name: &TopicName, topic: &v1::Topic, index: u64) {
-        let known = Known { topic: Topic::of(topic), at: Instant::now(), index };
+        let known = Known { topic: Topic::of(topic), index };
         self.state().cache.insert(name.clone(), known);
     }
 
@@ -162,45 +165,32 @@ impl Topics {
 
     fn begin(&self, name: &TopicName) -> Begun {
         let mut state = self.state();
-        let known = self.known(&mut state, name);
-        if let Some((topic, _)) = known.filter(|(_, age)| *age < TOPIC_OPTIONS_YOUNG) {
-            return Begun::Known(topic);
+        let known = state.cache.get(name).filter(|known| !self.voters.is_deleted(known.topic.id));
+        let known = known.map(|known| self.updated(name, known));
+        if let Some(known) = known.filter(|known| known.index >= self.floor(name)) {
+            return Begun::Known(known.topic);
         }
-        // Its options may have changed: it is looked up, first beside those who push to it.
         let under_way = state.lookups.get(name).cloned();
         match (known, under_way.or_else(|| self.spawn_look_up(&mut state, name))) {
-            (Some((topic, age)), Some(lookup)) if age >= TOPIC_OPTIONS_AGE_MAX => Begun::Old(topic, lookup),
-            (Some((topic, _)), _) => Begun::Known(topic),
+            (Some(known), Some(lookup)) => Begun::Old(known.topic, lookup),
+            (Some(known), None) => Begun::Known(known.topic),
             (None, Some(lookup)) => Begun::Lookup(lookup),
             (None, None) => Begun::Full,
         }
     }
 
-    /// The topic, and how old that is: by what was found under its name, or said of its group since.
-    fn known(&self, state: &mut State, name: &TopicName) -> Option<(Topic, Duration)> {
-        let (now, Known { topic, mut at, index }) = (Instant::now(), state.cache.get(name)?);
-        if now.saturating_duration_since(at) >= TOPIC_OPTIONS_YOUNG
-            && let Some(said) = state.unchanged.get(&self.voters.group(name))
-            && (said.since..=said.index).contains(&index)
-            && said.at > at
-        {
-            at = said.at;
-            state.cache.confirm(name, at);
-        }
-        Some((topic, now.saturating_duration_since(at)))
-    }
-
-    /// Keeps what a voter that was asked at `at` has said of the topic's group. One that is behind another, or of an earlier
-    /// version, says nothing.
-    fn hear(&self, name: &TopicName, answer: &OrderFindTopicResponse, at: Instant) {
-        let (group, index) = (self.voters.group(name), answer.index);
-        let mut state = self.state();
-        let said = state.unchanged.get(&group).copied();
-        let said = said.unwrap_or(Unchanged { since: 1, index: 1, at });
-        if index >= said.index {
-            let (since, at) = (answer.changed.max(said.since), at.max(said.at));
-            state.unchanged.insert(group, Unchanged { since, index, at });
-        }
+    /// Applies the topic's latest update to a cache entry, so that an update needs no lookup.
+    fn updated(&self, name: &TopicName, known: Known) -> Known {
+        self.voters.changes.read(self.voters.group(name), |log| match log.latest(known.topic.id, "") {
+            Some(change) if change.index > known.index && !change.topic_deleted => {
+                let (default_ack_level, message_bytes_max) =
+                    (change.default_ack_level, change.message_bytes_max);
+                let options =
+                    TopicOptions { default_ack_level, message_bytes_max, ..TopicOptions::default() };
+                Known { topic: Topic::new(known.topic.id, &options), index: change.index }
+            }
+            _ => known,
+        })
     }
 
     /// `None`: too many are under way.
@@ -210,21 +200,21 @@ impl Topics {
         state.lookups.insert(name.clone(), lookup.clone());
         let (topics, name, traced) = (self.clone(), name.clone(), trace::current());
         self.host.process.spawn("find-topic", async move {
-            let began = Instant::now();
             let looking = topics.look_up(&name, turn, Instant::now() + DEADLINE_DEFAULT);
             let found = trace::under(traced, looking).await;
             let mut state = topics.state();
             state.lookups.remove(&name);
-            if let Ok((topic, index)) = found {
-                state.cache.insert(name, Known { topic, at: began, index });
+            let found = found.map(|(topic, index)| topics.updated(&name, Known { topic, index }));
+            if let Ok(known) = found {
+                state.cache.insert(name, known);
             }
             drop(state);
-            told.send_replace(Some(found.map(|(topic, _)| topic)));
+            told.send_replace(Some(found.map(|known| known.topic)));
         });
         Some(lookup)
     }
 
-    /// Also the index of its group at which it was so, 0 where that is not known.
+    /// Returns the topic and an index of its group up to which the result is known to be correct.
     async fn look_up(
         &self,
         name: &TopicName,
@@ -232,7 +222,8 @@ impl Topics {
         deadline: Instant,
     ) -> Result<(Topic, u64), Status> {
         let nearby = self.find_nearby(name).await;
-        let ended = nearby.is_some_and(|(topic, _)| self.has_ended(topic.id));
+        let ended =
+            nearby.is_some_and(|(topic, _)| self.has_ended(topic.id) || self.voters.is_deleted(topic.id));
         if let Some(found) = nearby.filter(|_| !ended) {
             return Ok(found);
         }
@@ -242,8 +233,9 @@ impl Topics {
         if self.auto_create && !ended {
             return self.create(name, deadline).await;
         }
+        let floor = self.floor(name);
         match self.voters.find_confirmed(name, deadline).await {
-            Ok(Some((topic, _))) => Ok((Topic::of(&topic), 0)),
+            Ok(Some((topic, _))) => Ok((Topic::of(&topic), floor)),
             Ok(None) if self.auto_create => self.create(name, deadline).await,
             Ok(None) => Err(error::no_such_topic(name)),
             Err(error) => Err(error::before_storing(&error)),
@@ -265,17 +257,22 @@ impl Topics {
         if let Ok(Some(found)) = at_voter {
             return Some(found);
         }
+        // A replica reports no index. Assume that it has applied the changes that are too old for the change log.
+        let floor = self.floor(name);
         match self.find_at_replica(name).await {
             None if at_voter.is_err() => asking.await,
-            found => found.map(|topic| (topic, 0)),
+            found => found.map(|topic| (topic, floor)),
         }
     }
 
     async fn find_at_voter(&self, name: &TopicName) -> Option<(Topic, u64)> {
-        let asked = Instant::now();
-        let answer = self.voters.find_nearby(name, asked + LOCAL_ANSWER_MAX).await?;
-        self.hear(name, &answer, asked);
-        Some((Topic::of(answer.topic.as_ref()?), answer.index))
+        let answer = self.voters.find_nearby(name, Instant::now() + LOCAL_ANSWER_MAX).await?;
+        let topic = answer.topic.as_ref().filter(|_| answer.index >= self.floor(name))?;
+        Some((Topic::of(topic), answer.index))
+    }
+
+    fn floor(&self, name: &TopicName) -> u64 {
+        self.voters.changes.read(self.voters.group(name), ChangeLog::floor)
     }
 
     async fn find_at_replica(&self, name: &TopicName) -> Option<Topic> {
@@ -300,7 +297,7 @@ impl Topics {
 
 enum Begun {
     Known(Topic),
-    /// Remembered for so long that its options may not be those any more.
+    /// The cache entry is older than the change log, so it may be stale.
     Old(Topic, Lookup),
     Lookup(Lookup),
     Full,

@@ -2,18 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use trunkline_delivery::position::{Answer, Entry};
 use trunkline_placement::voters;
 use trunkline_ports::{Consensus, Group, Host};
+use trunkline_runtime::metadata::Feed;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
+use trunkline_wire::status::{self, reason};
 
 use crate::error::{self, StartError};
 use crate::machine::{Machine, State};
 use crate::metrics::Metrics;
+
+/// Maximum wait for this voter to reach the index that a read requires.
+const CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// One group: propose here, read there.
 #[derive(Clone)]
@@ -22,9 +28,22 @@ pub(crate) struct Member {
     pub(crate) state: State,
 }
 
+impl Member {
+    /// Returns when this voter has applied `index`, or `UNAVAILABLE` so that the caller tries the next voter.
+    pub(crate) async fn catch_up(&self, index: u64) -> Result<(), Status> {
+        let mut applied = self.group.applied();
+        if let Ok(Ok(_)) = timeout(CATCH_UP_WAIT, applied.wait_for(|applied| *applied >= index)).await {
+            return Ok(());
+        }
+        let message = format!("the voter of {} has not caught up; retry", self.group.id());
+        Err(status::not_stored(&status::unavailable(reason::NO_QUORUM, message)))
+    }
+}
+
 pub(crate) struct Groups {
     members: BTreeMap<GroupId, Member>,
     pub(crate) metrics: Metrics,
+    pub(crate) feed: Feed,
 }
 
 impl Groups {
@@ -35,18 +54,25 @@ impl Groups {
     ) -> Result<Self, StartError> {
         let (map, target) = (host.map(), host.map().target());
         let votes = |map, id| voters(map, id).iter().any(|voter| voter.id == host.identity.node);
-        let mut members = BTreeMap::new();
+        let (mut members, feed) = (BTreeMap::new(), Feed::default());
         for id in (0..map.position_groups).map(GroupId::position) {
             if !votes(&map, id) && !votes(&target, id) {
                 continue;
             }
             let state = State::default();
-            let machine = Machine::new(state.clone(), host.process.clone(), metrics.subscriptions.clone());
+            let machine = Machine::new(
+                state.clone(),
+                host.process.clone(),
+                metrics.subscriptions.clone(),
+                id,
+                feed.clone(),
+            );
             let started = consensus.start(id, Box::new(machine)).await;
             let group = started.map_err(|source| StartError::Group { group: id, source })?;
+            feed.attach(&host.process, group.clone());
             members.insert(id, Member { group, state });
         }
-        Ok(Self { members, metrics })
+        Ok(Self { members, metrics, feed })
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Member> + '_ {
@@ -71,12 +97,23 @@ impl Groups {
         entry: &Entry,
         deadline: Instant,
     ) -> Result<Answer, Status> {
+        Ok(self.propose_indexed(member, call, entry, deadline).await?.1)
+    }
+
+    /// Commits an entry, and returns its Raft index and its result.
+    pub(crate) async fn propose_indexed(
+        &self,
+        member: &Member,
+        call: &'static str,
+        entry: &Entry,
+        deadline: Instant,
+    ) -> Result<(u64, Answer), Status> {
         let committed = member.group.propose(entry.encode().into(), deadline).await.map_err(|error| {
             self.metrics.proposed(call, "failed");
             error::propose(&error)
         })?;
         let answer = Answer::decode(&committed.answer);
-        answer.map_err(|unreadable| Status::internal(unreadable.to_string()))
+        Ok((committed.index, answer.map_err(|unreadable| Status::internal(unreadable.to_string()))?))
     }
 
     /// Every group has a leader, by what this node knows.

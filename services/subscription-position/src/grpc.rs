@@ -62,7 +62,7 @@ pub(crate) fn router(host: Host, groups: Arc<Groups>) -> Router {
             COMMIT_ALL,
             on(&calls, |calls, until, request| async move { calls.commit_all(request, until).await }),
         )
-        .unary(LIST_SUBSCRIPTIONS, on(&calls, |calls, _, request| async move { calls.list(request) }))
+        .unary(LIST_SUBSCRIPTIONS, on(&calls, |calls, _, request| async move { calls.list(request).await }))
         .unary(
             SEEK_SUBSCRIPTION,
             on(&calls, |calls, until, request| async move { calls.seek(request, until).await }),
@@ -107,7 +107,8 @@ impl Calls {
             options: convert::options(request.options)?,
             start_id: request.start_id,
         });
-        let (subscription, created) = match self.groups.propose(member, "create", &entry, until).await? {
+        let (index, answer) = self.groups.propose_indexed(member, "create", &entry, until).await?;
+        let (subscription, created) = match answer {
             Answer::Created(subscription) => (subscription, true),
             Answer::Existing(subscription) => (subscription, false),
             Answer::Differs(existing) => return Err(self.refuse("create", differs(&existing))),
@@ -119,7 +120,7 @@ impl Calls {
             other => return Err(unexpected(&other)),
         };
         self.groups.metrics.proposed("create", if created { "created" } else { "existing" });
-        Ok(CreateSubscriptionResponse { subscription: Some(convert::stored(&subscription)), created })
+        Ok(CreateSubscriptionResponse { subscription: Some(convert::stored(&subscription)), created, index })
     }
 
     async fn find(
@@ -130,6 +131,7 @@ impl Calls {
         self.host.check(request.envelope.as_ref())?;
         let (topic, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.of(&self.host, topic, &consumer)?;
+        member.catch_up(request.at_least).await?;
         if request.confirmed {
             member.group.confirm(until).await.map_err(|error| error::propose(&error))?;
         }
@@ -173,8 +175,8 @@ impl Calls {
             number: request.number,
             start_id: request.start_id,
         });
-        let (sought, subscription, deposed) = match self.groups.propose(member, "seek", &entry, until).await?
-        {
+        let (index, answer) = self.groups.propose_indexed(member, "seek", &entry, until).await?;
+        let (sought, subscription, deposed) = match answer {
             Answer::Sought { subscription, deposed } => (true, subscription, deposed),
             Answer::Changed(present) => (false, present, None),
             Answer::NotFound => return Err(self.refuse("seek", not_found())),
@@ -183,6 +185,7 @@ impl Calls {
         self.groups.metrics.proposed("seek", if sought { "sought" } else { "overtaken" });
         Ok(SeekSubscriptionResponse {
             sought,
+            index,
             subscription: Some(convert::stored(&subscription)),
             deposed: deposed.as_ref().map(convert::to_dispatcher),
         })
@@ -203,14 +206,15 @@ impl Calls {
             seen: convert::options(request.seen)?,
             options: convert::options(request.options)?,
         });
-        let (updated, subscription) = match self.groups.propose(member, "update", &entry, until).await? {
+        let (index, answer) = self.groups.propose_indexed(member, "update", &entry, until).await?;
+        let (updated, subscription) = match answer {
             Answer::Updated(subscription) => (true, subscription),
             Answer::Changed(present) => (false, present),
             Answer::NotFound => return Err(self.refuse("update", not_found())),
             other => return Err(unexpected(&other)),
         };
         self.groups.metrics.proposed("update", if updated { "updated" } else { "overtaken" });
-        Ok(UpdateSubscriptionResponse { updated, subscription: Some(convert::stored(&subscription)) })
+        Ok(UpdateSubscriptionResponse { updated, index, subscription: Some(convert::stored(&subscription)) })
     }
 
     async fn delete(
@@ -222,13 +226,14 @@ impl Calls {
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.of(&self.host, topic_id, &consumer)?;
         let entry = Entry::Delete(Delete { topic_id, consumer, instance: request.instance });
-        let deposed = match self.groups.propose(member, "delete", &entry, until).await? {
+        let (index, answer) = self.groups.propose_indexed(member, "delete", &entry, until).await?;
+        let deposed = match answer {
             Answer::Deleted { deposed } => deposed,
             Answer::NotFound => return Err(self.refuse("delete", not_found())),
             other => return Err(unexpected(&other)),
         };
         self.groups.metrics.proposed("delete", "deleted");
-        Ok(DeleteSubscriptionResponse { deposed: deposed.as_ref().map(convert::to_dispatcher) })
+        Ok(DeleteSubscriptionResponse { index, deposed: deposed.as_ref().map(convert::to_dispatcher) })
     }
 
     /// As the group's leader knows it now: a subscription that was there when this was asked is not passed over.
@@ -252,10 +257,11 @@ impl Calls {
         Ok(LowestPositionsResponse { topics: request.topic_ids.into_iter().map(lowest).collect() })
     }
 
-    fn list(&self, request: PositionListRequest) -> Result<PositionListResponse, Status> {
+    async fn list(&self, request: PositionListRequest) -> Result<PositionListResponse, Status> {
         self.host.check(request.envelope.as_ref())?;
         let id = GroupId::from_u32(request.group).ok_or(Malformed("group"))?;
         let member = self.groups.get(id)?;
+        member.catch_up(request.at_least).await?;
         let topic = if request.topic.is_empty() { None } else { Some(convert::topic(request.topic)?) };
         let consumer =
             if request.consumer.is_empty() { None } else { Some(convert::consumer(request.consumer)?) };

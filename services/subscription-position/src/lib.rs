@@ -44,7 +44,7 @@ pub async fn start(
     let (status, ready) = (groups.clone(), groups.clone());
     host.process.spawn("sweep", sweep::run(host.clone(), groups.clone()));
     Ok(Service {
-        internal: grpc::router(host, groups),
+        internal: groups.feed.router(&host).merge(grpc::router(host, groups)),
         public: Router::new(),
         status: Arc::new(move || status.status()),
         ready: Arc::new(move || ready.are_led()),

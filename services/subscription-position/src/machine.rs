@@ -6,6 +6,9 @@ use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
 use trunkline_delivery::position::{Entry, Positions, snapshot};
 use trunkline_ports::{Process, StateMachine};
+use trunkline_runtime::metadata::Feed;
+use trunkline_types::GroupId;
+use trunkline_wire::internal::MetadataChange;
 
 /// One group's state: written by its machine only, read by whoever answers calls.
 #[derive(Clone, Debug, Default)]
@@ -21,11 +24,19 @@ pub(crate) struct Machine {
     state: State,
     process: Process,
     subscriptions: Gauge,
+    group: GroupId,
+    feed: Feed,
 }
 
 impl Machine {
-    pub(crate) fn new(state: State, process: Process, subscriptions: Gauge) -> Self {
-        Self { state, process, subscriptions }
+    pub(crate) fn new(
+        state: State,
+        process: Process,
+        subscriptions: Gauge,
+        group: GroupId,
+        feed: Feed,
+    ) -> Self {
+        Self { state, process, subscriptions, group, feed }
     }
 
     fn change(&self, change: impl FnOnce(&mut Positions) -> Bytes) -> Bytes {
@@ -42,7 +53,14 @@ impl Machine {
 impl StateMachine for Machine {
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         match Entry::decode(entry) {
-            Ok(entry) => self.change(|positions| positions.apply(index, entry).encode().into()),
+            Ok(entry) => {
+                let change = subscription_change(index, &entry);
+                let answer = self.change(|positions| positions.apply(index, entry).encode().into());
+                if let Some(change) = change {
+                    self.feed.record(self.group, change);
+                }
+                answer
+            }
             Err(unreadable) => {
                 // To skip it would be another state than the other voters have.
                 self.process.refuse(&unreadable.to_string());
@@ -55,12 +73,29 @@ impl StateMachine for Machine {
         snapshot::encode(&self.state.read()).into()
     }
 
-    fn restore(&mut self, _index: u64, bytes: &[u8]) -> Result<(), String> {
+    fn restore(&mut self, index: u64, bytes: &[u8]) -> Result<(), String> {
         let mut outcome = Ok(());
         self.change(|positions| {
             outcome = snapshot::restore(positions, bytes).map_err(|unreadable| unreadable.to_string());
             Bytes::new()
         });
+        self.feed.restored(self.group, index);
         outcome
     }
+}
+
+/// The change that a subscription's dispatcher must check, if the entry can cause one.
+fn subscription_change(index: u64, entry: &Entry) -> Option<MetadataChange> {
+    let (topic, consumer) = match entry {
+        Entry::Seek(seek) => (seek.topic_id, &seek.consumer),
+        Entry::Update(update) => (update.topic_id, &update.consumer),
+        Entry::Delete(delete) => (delete.topic_id, &delete.consumer),
+        _ => return None,
+    };
+    Some(MetadataChange {
+        index,
+        topic_id: topic.0,
+        consumer: consumer.as_str().to_owned(),
+        ..Default::default()
+    })
 }

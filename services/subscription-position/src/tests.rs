@@ -171,7 +171,13 @@ impl Cluster {
 
     fn find(&self, confirmed: bool) -> FindSubscriptionRequest {
         let consumer = "c".to_owned();
-        FindSubscriptionRequest { envelope: self.envelope(), topic_id: TOPIC, consumer, confirmed }
+        FindSubscriptionRequest {
+            envelope: self.envelope(),
+            topic_id: TOPIC,
+            consumer,
+            confirmed,
+            at_least: 0,
+        }
     }
 
     fn group(&self) -> GroupId {

@@ -241,6 +241,14 @@ impl Cluster {
         self.running.insert(name.to_owned(), Running { node: started, service });
     }
 
+    /// Starts one more push or pop server.
+    pub fn add_server(&mut self, node: Node) {
+        let name = node.name.clone();
+        self.disks.insert(name.clone(), Disk::new(&self.world, &name, &self.map));
+        self.nodes.insert(name.clone(), node);
+        self.begin(&name);
+    }
+
     /// Waits until all that runs says it is ready.
     pub async fn wait_until_ready(&self) {
         for (name, running) in &self.running {

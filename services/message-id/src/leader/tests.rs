@@ -23,7 +23,8 @@ async fn overwhelmed() -> (Driver, mpsc::Sender<Relayed>, mpsc::Receiver<Relayed
     let own = node(Role::MessageId, &"nyc".into(), 1);
     let host = SimulatedNode::start(&network, &map, &own, 1).host;
     let figures = Figures::default();
-    let (machine, view) = Machine::new(crate::voter::shape(&map, 0), host.process.clone(), figures.clone());
+    let (machine, view) =
+        Machine::new(crate::voter::shape(&map, 0), host.process.clone(), figures.clone(), Default::default());
     let consensus = MemoryCluster::new(&map).consensus(own.id);
     let group = consensus.start(GroupId::ordering(0), Box::new(machine)).await.unwrap();
     let (reports, queue) = mpsc::channel(RELAY_QUEUE_MAX);

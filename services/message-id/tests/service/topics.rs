@@ -1,11 +1,14 @@
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_message_id::Options;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, TopicId};
 use trunkline_wire::internal::{
-    OrderCreateTopicRequest, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
-    OrderFindTopicResponse, OrderListTopicsRequest, OrderUpdateTopicRequest, order_service,
+    AwaitVisibleRequest, MetadataChange, OrderCreateTopicRequest, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest,
+    OrderUpdateTopicRequest, WatchChangesRequest, WatchCursor, metadata_service, order_service,
 };
 use trunkline_wire::status::{is_not_stored, reason, reason_of};
 use trunkline_wire::{Code, Message as _, Status, v1};
@@ -86,24 +89,48 @@ async fn a_topic_is_found_by_name_and_id_everywhere_until_it_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_says_since_when_no_topic_was_changed() {
+async fn feed_reports_updates_and_deletions() {
     let cluster = Cluster::new().await;
-    cluster.create("nyc", "orders").await.unwrap();
-    let there = find(&cluster, "sea", "orders", 0).await.unwrap();
-    assert_eq!(there.changed, 0, "a creation changes none that somebody knows");
+    let topic_id = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
+    let envelope = Some(cluster.caller.host.envelope());
     let request = OrderUpdateTopicRequest {
-        envelope: Some(cluster.caller.host.envelope()),
+        envelope,
         name: "orders".to_owned(),
-        options: Some(labeled("b")),
-        update_mask: vec!["labels".to_owned()],
+        options: Some(v1::TopicOptions { message_bytes_max: 7, ..Default::default() }),
+        update_mask: vec!["message_bytes_max".to_owned()],
     };
     let updated = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap().index;
-    let other = cluster.create("nyc", &cluster.neighbor(1)).await.unwrap().index;
-    let changed = find(&cluster, "sea", "orders", 0).await.unwrap();
-    assert_eq!((changed.changed, changed.index), (updated, other));
-    assert!(there.index < updated, "what was learned before is to be looked up again");
-    let deleted = delete(&cluster, "mci", &cluster.neighbor(1)).await.unwrap().index;
-    assert_eq!(find(&cluster, "sea", "orders", 0).await.unwrap().changed, deleted);
+    let deleted = delete(&cluster, "mci", "orders").await.unwrap().index;
+    let cursors = vec![WatchCursor { group: cluster.group().to_u32(), seen: 0, lease: false }];
+    let request = WatchChangesRequest { envelope, cursors, wait: false };
+    let response = cluster.call("sea", metadata_service::WATCH_CHANGES, request).await.unwrap();
+    let change = |index| MetadataChange { index, topic_id, ..Default::default() };
+    let expected = [
+        MetadataChange { message_bytes_max: 7, ..change(updated) },
+        MetadataChange { topic_deleted: true, ..change(deleted) },
+    ];
+    assert_eq!(response.groups[0].changes, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_waits_for_lease_holders() {
+    let cluster = Cluster::new().await;
+    cluster.create("nyc", "orders").await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let (envelope, group) = (Some(cluster.caller.host.envelope()), cluster.group().to_u32());
+    let poll = async |seen| {
+        let cursors = vec![WatchCursor { group, seen, lease: true }];
+        let request = WatchChangesRequest { envelope, cursors, wait: false };
+        cluster.call("nyc", metadata_service::WATCH_CHANGES, request).await.unwrap();
+    };
+    let index = delete(&cluster, "nyc", "orders").await.unwrap().index;
+    // A holder that has not acknowledged the deletion delays the write until its lease expires.
+    for (seen, expected_ms) in [(index - 1, 900..1_100), (index, 0..10)] {
+        poll(seen).await;
+        let (started, request) = (Instant::now(), AwaitVisibleRequest { envelope, group, index });
+        cluster.call("nyc", metadata_service::AWAIT_VISIBLE, request).await.unwrap();
+        assert!(expected_ms.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,7 +221,8 @@ async fn without_a_quorum_nothing_is_created_and_that_is_certain() {
     cluster.consensus.lead(cluster.group(), None);
     let refused = cluster.create("nyc", &cluster.neighbor(1)).await.unwrap_err();
     assert_eq!((refused.code(), is_not_stored(&refused)), (Code::Unavailable, true));
-    assert!(!cluster.create("nyc", "orders").await.unwrap().created, "what is there costs no quorum");
+    let unconfirmed = cluster.create("nyc", "orders").await.unwrap_err();
+    assert_eq!(unconfirmed.code(), Code::Unavailable, "the topic may have been deleted elsewhere");
     assert_eq!(find(&cluster, "nyc", "orders", 0).await.unwrap_err().code(), Code::Unavailable);
     assert_eq!(delete(&cluster, "nyc", "orders").await.unwrap_err().code(), Code::Unavailable);
 }

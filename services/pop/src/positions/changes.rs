@@ -43,6 +43,7 @@ impl Positions {
         match self.nearest.ask(&self.voters(key), SEEK_SUBSCRIPTION, &request, deadline).await {
             Ok(answer) => {
                 let present = answer.subscription.ok_or_else(malformed)?;
+                self.await_visible(key, answer.index, deadline).await?;
                 let done = answer.sought;
                 Ok(if done {
                     Attempt::Done((present, answer.deposed))
@@ -73,6 +74,7 @@ impl Positions {
         match self.nearest.ask(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
             Ok(answer) => {
                 let present = answer.subscription.ok_or_else(malformed)?;
+                self.await_visible(key, answer.index, deadline).await?;
                 Ok(if answer.updated { Attempt::Done(present) } else { Attempt::Changed(Box::new(present)) })
             }
             Err(error) if error.code() == Code::NotFound => Ok(Attempt::NotFound),
@@ -94,7 +96,10 @@ impl Positions {
             instance,
         };
         match self.nearest.ask(&self.voters(key), DELETE_SUBSCRIPTION, &request, deadline).await {
-            Ok(answer) => Ok(Attempt::Done(answer.deposed)),
+            Ok(answer) => {
+                self.await_visible(key, answer.index, deadline).await?;
+                Ok(Attempt::Done(answer.deposed))
+            }
             Err(error) if error.code() == Code::NotFound => Ok(Attempt::NotFound),
             Err(error) => Err(error),
         }

@@ -90,12 +90,9 @@ async fn a_dispatcher_that_cannot_be_told_of_a_seek_finds_out_and_moves_nothing(
     let began = Instant::now();
     assert_eq!(world.seek("sea", At::MessageId(3), "").await.unwrap().position, 2);
     assert!(began.elapsed() < Duration::from_secs(1), "nobody waits long for it: {:?}", began.elapsed());
-    // It knows of nothing; what it takes for acknowledged, it cannot commit.
-    let popped = world.pop("nyc", "a", held, 1, 0).await.unwrap();
-    assert_eq!(ids(&popped), [13]);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // The change feed reports the seek to the dispatcher, so the old tokens acknowledge nothing.
+    let again = world.pop("nyc", "a", held, 20, 0).await.unwrap();
     assert_eq!(world.describe("mci").await.unwrap().0.position, 2);
-    let again = world.pop("nyc", "a", tokens(&popped), 20, 0).await.unwrap();
     assert_eq!(ids(&again), (3..=20).collect::<Vec<_>>());
 }
 
@@ -138,7 +135,7 @@ async fn a_dispatcher_that_was_not_told_finds_out_also_where_nothing_is_committe
         }
     };
     assert_eq!(ids(&again), [1, 2]);
-    assert!(began.elapsed() < Duration::from_secs(25), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

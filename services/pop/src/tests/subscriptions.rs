@@ -157,22 +157,20 @@ async fn however_seldom_a_topic_is_popped_voters_are_not_asked_for_it_each_time(
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_of_a_deleted_topic_that_are_in_memory_come_a_few_seconds_more_at_most() {
+async fn deleted_topic_is_not_delivered_from_memory() {
     let world = World::new().await;
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     world.push("t", 100);
-    let mut echo = tokens(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap());
+    for at in ["nyc", "sea"] {
+        assert_eq!(world.pop(at, at, Vec::new(), 1, 0).await.unwrap().len(), 1);
+    }
     world.delete("t");
-    let deleted = Instant::now();
-    let ended = loop {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        match world.pop("nyc", "a", echo, 1, 0).await {
-            Ok(one) => echo = tokens(&one),
-            Err(ended) => break ended,
-        }
-    };
-    assert_eq!(reason_of(&ended).1, reason::NOT_SUBSCRIBED);
-    assert!(deleted.elapsed() < Duration::from_secs(8), "{:?}", deleted.elapsed());
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    assert_eq!(world.metric("nyc", "pop_dispatched"), 0);
+    for at in ["nyc", "sea"] {
+        let ended = world.pop(at, at, Vec::new(), 1, 0).await.unwrap_err();
+        assert_eq!(reason_of(&ended).1, reason::NOT_SUBSCRIBED, "{at}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -209,7 +207,7 @@ async fn subscriptions_are_listed_by_topic_then_consumer_in_pages() {
         .values()
         .filter(|node| node.host.identity.role == Role::MessageId)
         .for_each(|node| node.process.crash());
-    assert_eq!(list("b", 0).await, "b/x b/x b/y", "nobody says that they are deleted");
+    assert_eq!(list("b", 0).await, "b/x", "the deletion is known without a voter");
 }
 
 #[tokio::test(start_paused = true)]

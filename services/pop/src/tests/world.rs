@@ -14,6 +14,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Class, Handler, Network, Peer, Receiver, Sender};
+use trunkline_runtime::metadata::Feed;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::fixture::node;
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode};
@@ -71,6 +72,8 @@ struct Data {
 pub(super) struct Truth {
     data: Arc<Mutex<Data>>,
     changed: watch::Sender<u64>,
+    /// Shared by all message-id nodes. `changed` serves as the Raft index of every ordering group.
+    feed: Feed,
 }
 
 impl Truth {
@@ -118,7 +121,7 @@ impl World {
         // Clients stand beside the pop server that they call: the way to it counts nothing here.
         let caller = network.network(&caller_process);
         let mut world = Self {
-            truth: Truth { data: Arc::default(), changed: watch::Sender::new(0) },
+            truth: Truth { data: Arc::default(), changed: watch::Sender::new(0), feed: Feed::default() },
             memory: MemoryCluster::new(&map),
             nodes: BTreeMap::new(),
             pops: BTreeMap::new(),
@@ -146,7 +149,7 @@ impl World {
         let started = SimulatedNode::start(&self.network, &self.map, node, 1);
         match node.role {
             Role::MessageStore => started.listen(self.truth.store(&started.host)),
-            Role::MessageId => started.listen(self.truth.voter(&self.map)),
+            Role::MessageId => started.listen(self.truth.voter(&started.host)),
             _ => {
                 let consensus = Arc::new(self.memory.consensus(node.id));
                 let mut metrics = Registry::default();

@@ -1,6 +1,7 @@
-//! How a dispatcher hears of seeks, of other options, and of the end: it is told; else its next commit says so; and where
-//! nothing is to be committed, it looks. That its topic is deleted, stores say to whoever reads; where it hands out from
-//! memory alone, it asks.
+//! How a dispatcher learns of a seek, an update or a deletion.
+//!
+//! The server that made the change notifies the dispatcher, and the voters' change feed does too. If both fail, the
+//! dispatcher finds out from its next commit, its next read, or a periodic check.
 
 use std::time::Duration;
 
@@ -22,8 +23,22 @@ const COMMITTED_AFTER: Duration = Duration::from_secs(1);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages in memory are handed out for so long without a word of their topic.
 const UNHEARD_MAX: Duration = Duration::from_secs(5);
+/// Maximum time for which calls wait while the worker reads a changed subscription.
+const REVALIDATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Worker {
+    /// Applies a change that the feed has reported. The worker delivers nothing in the meantime.
+    pub(super) async fn revalidate(&mut self) {
+        if self.tools.topics.is_known_deleted(self.key.topic) {
+            return self.topic_is_deleted();
+        }
+        match self.tools.positions.find(&self.key, Instant::now() + REVALIDATE_TIMEOUT).await {
+            Ok(Some(present)) => self.changed(Change::Is(Box::new(present))),
+            Ok(None) => self.changed(Change::Deleted(self.tenure.instance)),
+            Err(_) => self.look(),
+        }
+    }
+
     /// Sought, deleted or taken over: nothing more is handed out, and who waits is to look again. Other options: they
     /// count from here on, or for the next dispatcher.
     pub(super) fn changed(&mut self, change: Change) {

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::{Receiver, Responder, Router};
+use trunkline_runtime::metadata::Feed;
 use trunkline_testkit::{SimulatedNetwork, SimulatedNode};
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{Bucket, ClusterMap, Lane, LogName, Node, Ordinal, TopicId, TopicName};
+use trunkline_types::{Bucket, ClusterMap, GroupId, Lane, LogName, Node, Ordinal, TopicId, TopicName};
 use trunkline_wire::internal::{
     Accepted, AppendRecord, AppendRequest, AppendResponse, Appended, Duplicate, Everywhere,
     OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicResponse, OrderListTopicsResponse,
@@ -273,8 +275,9 @@ pub(super) struct Table {
     pub(super) created: std::sync::atomic::AtomicU64,
     /// How often voters were asked for a topic.
     pub(super) asked: std::sync::atomic::AtomicU64,
-    /// The index that last changed a topic, as voters say it; they have applied that and no more.
-    pub(super) changed: std::sync::atomic::AtomicU64,
+    /// The Raft index of every group.
+    pub(super) index: watch::Sender<u64>,
+    pub(super) feed: Feed,
     /// Its voters reach no quorum, and say so when their caller's time is over.
     pub(super) is_cut_off: std::sync::atomic::AtomicBool,
 }
@@ -334,19 +337,23 @@ pub(super) fn listen_voter(
     let voter = SimulatedNode::start(network, map, node, 1);
     let (find, create, delete, list) = (table.clone(), table.clone(), table.clone(), table.clone());
     let (buckets, whole) = (map.buckets, map.clone());
-    let router = Router::new()
+    for group in (0..map.ordering_groups).map(GroupId::ordering) {
+        table.feed.attach_fake(group, table.index.subscribe());
+    }
+    let router = table
+        .feed
+        .router(&voter.host)
         .unary(order_service::FIND_TOPIC, move |_, request| {
             let found = find.get(&request.name);
             let topic = found.map(|id| find.topic(&request.name, id));
             find.asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            let changed = find.changed.load(std::sync::atomic::Ordering::Relaxed);
+            let index = *find.index.borrow();
             async move {
                 Ok(OrderFindTopicResponse {
                     found: found.is_some(),
                     topic,
                     next_id: 42,
-                    index: changed,
-                    changed,
+                    index,
                     ..Default::default()
                 })
             }
@@ -357,7 +364,7 @@ pub(super) fn listen_voter(
                 create.quorum(context.deadline).await?;
                 let topic = create.topic(&request.name, create.create(&request.name, buckets));
                 tokio::time::sleep(Duration::from_millis(40)).await;
-                let index = create.changed.load(std::sync::atomic::Ordering::Relaxed);
+                let index = *create.index.borrow();
                 Ok(OrderCreateTopicResponse {
                     topic: Some(topic),
                     created: true,

@@ -6,14 +6,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_ports::CallOptions;
 use trunkline_testkit::network::Side;
-use trunkline_types::limits::TOPIC_OPTIONS_YOUNG;
+use trunkline_types::{GroupId, Receipt, TopicId};
 use trunkline_wire::Code;
+use trunkline_wire::internal::MetadataChange;
 use trunkline_wire::status::{is_not_stored, reason, reason_of};
 use trunkline_wire::v1::{
     AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, topic_service,
 };
 
-use super::Cluster;
+use super::{Cluster, only};
 
 fn soon() -> CallOptions {
     CallOptions::until(Instant::now() + Duration::from_secs(10))
@@ -90,25 +91,48 @@ async fn a_creation_in_a_datacenter_that_is_cut_off_says_so_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_answer_says_of_all_topics_of_a_group_that_none_was_changed() {
+async fn cache_is_refreshed_only_after_missed_changes() {
     let cluster = Cluster::start().await;
-    let names: Vec<String> = (0..50).map(|n| format!("t{n}")).collect();
-    // Until all of them have to be looked up again.
-    let asked_by_pushes = async || {
+    let lookups = async || {
+        tokio::time::sleep(Duration::from_secs(60)).await;
         let before = cluster.table.asked.load(Ordering::Relaxed);
-        for name in &names {
-            cluster.push(name, AckLevel::Local, Duration::from_secs(1)).await.expect("pushed");
+        for n in 0..50 {
+            cluster.push(&format!("t{n}"), AckLevel::Local, Duration::from_secs(1)).await.expect("pushed");
         }
-        tokio::time::sleep(TOPIC_OPTIONS_YOUNG).await;
         cluster.table.asked.load(Ordering::Relaxed) - before
     };
-    cluster.table.changed.store(100, Ordering::Relaxed);
-    asked_by_pushes().await;
-    for _ in 0..4 {
-        let asked = asked_by_pushes().await;
-        assert!((2..10).contains(&asked), "{asked} for two groups");
-    }
-    cluster.table.changed.store(200, Ordering::Relaxed);
-    assert_eq!(asked_by_pushes().await, 50, "any of them may be another one now");
-    assert!(asked_by_pushes().await < 10);
+    assert_eq!([lookups().await, lookups().await], [50, 0]);
+    cluster.table.index.send_replace(200);
+    (0..cluster.map.ordering_groups).for_each(|n| cluster.table.feed.restored(GroupId::ordering(n), 200));
+    assert_eq!([lookups().await, lookups().await], [50, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn push_follows_reported_changes() {
+    let cluster = Cluster::start().await;
+    let push = async || {
+        let response =
+            cluster.push("orders", AckLevel::Unspecified, Duration::from_secs(5)).await.expect("pushed");
+        let result = only(&response).0;
+        (Receipt::from_text(&result.receipt).expect("a receipt").topic, result.reached())
+    };
+    let report = async |topic: TopicId, change: MetadataChange| {
+        let index = change.index;
+        let change = MetadataChange { topic_id: topic.0, ..change };
+        cluster.table.feed.record(cluster.map.ordering_group(topic.bucket()), change);
+        cluster.table.index.send_replace(index);
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    };
+    let (old, level) = push().await;
+    assert_eq!(level, AckLevel::Local);
+    let default_ack_level = AckLevel::Ordered.into();
+    report(old, MetadataChange { index: 1, default_ack_level, ..Default::default() }).await;
+    assert_eq!(push().await, (old, AckLevel::Ordered));
+    // The stores have not applied the deletion: they still resolve the name and accept records.
+    cluster.ranked("orders").into_iter().for_each(|store| store.knows("orders", old.0));
+    cluster.table.delete("orders");
+    report(old, MetadataChange { index: 2, topic_deleted: true, ..Default::default() }).await;
+    let pushed = push().await;
+    assert_ne!(pushed.0, old);
+    assert_eq!(pushed, (TopicId(cluster.table.create("orders", cluster.map.buckets)), AckLevel::Local));
 }

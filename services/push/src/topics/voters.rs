@@ -8,7 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_placement::{voters_by_nearness, voters_in};
 use trunkline_ports::{Class, Host, Peer};
-use trunkline_types::{GroupId, Node, TopicName};
+use trunkline_runtime::metadata::Watcher;
+use trunkline_types::{GroupId, Node, TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderDeleteTopicRequest, OrderFindTopicRequest, OrderFindTopicResponse,
     OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest, order_service,
@@ -60,11 +61,29 @@ pub(crate) struct Voters {
     host: Host,
     /// Per group, the highest index at which something was changed through this server: lists wait for it.
     changed: Arc<Mutex<BTreeMap<u32, u64>>>,
+    /// Recent updates and deletions of topics, through any server.
+    pub(crate) changes: Watcher,
 }
 
 impl Voters {
     pub(crate) fn new(host: &Host) -> Self {
-        Self { host: host.clone(), changed: Arc::default() }
+        let changes = Watcher::start(host, (0..host.map().ordering_groups).map(GroupId::ordering), |_| {});
+        Self { host: host.clone(), changed: Arc::default(), changes }
+    }
+
+    /// Whether a voter has recently reported the deletion of this topic.
+    pub(crate) fn is_deleted(&self, topic: TopicId) -> bool {
+        self.changes.read(self.host.map().ordering_group(topic.bucket()), |log| log.is_deleted(topic))
+    }
+
+    /// Returns when the change of `name` at `index` is visible through every server of this datacenter.
+    pub(crate) async fn await_visible(
+        &self,
+        name: &TopicName,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        self.changes.await_visible(self.group(name), index, deadline).await
     }
 
     pub(super) fn group(&self, name: &TopicName) -> GroupId {
@@ -102,7 +121,7 @@ impl Voters {
         Ok(answer.topic.filter(|_| answer.found).map(|topic| (topic, answer.next_id)))
     }
 
-    /// The topic and its next message ID as the nearest voter has them; if it has none, as the leader does.
+    /// The topic and its next message ID as the nearest voter has them; if it has none or is behind, as the leader does.
     pub(crate) async fn find_anywhere(
         &self,
         name: &TopicName,
@@ -110,7 +129,8 @@ impl Voters {
     ) -> Result<Option<(Topic, u64)>, Status> {
         let request = self.find(name, false);
         let answer = self.call(self.group(name), order_service::FIND_TOPIC, &request, deadline).await?;
-        match answer.topic.filter(|_| answer.found) {
+        let required = |id| self.changes.read(self.group(name), |log| log.required_index(TopicId(id), ""));
+        match answer.topic.filter(|topic| answer.found && answer.index >= required(topic.topic_id)) {
             Some(topic) => Ok(Some((topic, answer.next_id))),
             None => self.find_confirmed(name, deadline).await,
         }
@@ -156,12 +176,13 @@ impl Voters {
         Ok((topic, answer.index))
     }
 
-    /// Commits a deletion; returns whether there was such a topic.
+    /// Commits a deletion and waits until it is visible in this datacenter. Returns whether the topic existed.
     pub(crate) async fn delete(&self, name: &TopicName, deadline: Instant) -> Result<bool, Status> {
         let request =
             OrderDeleteTopicRequest { envelope: Some(self.host.envelope()), name: name.as_str().to_owned() };
         let answer = self.call(self.group(name), order_service::DELETE_TOPIC, &request, deadline).await?;
         self.note(answer.group, answer.index);
+        self.await_visible(name, answer.index, deadline).await?;
         Ok(answer.deleted)
     }
 
@@ -182,7 +203,7 @@ impl Voters {
             prefix: prefix.to_owned(),
             after: after.to_owned(),
             limit,
-            at_least: at_least.unwrap_or(0),
+            at_least: at_least.unwrap_or(0).max(self.changes.listing_index(group)),
         };
         self.call(group, order_service::LIST_TOPICS, &request, deadline).await
     }

@@ -3,6 +3,7 @@
 mod frames;
 mod growth;
 mod latency;
+mod metadata;
 mod over_http2;
 mod seeds;
 mod the_runner;

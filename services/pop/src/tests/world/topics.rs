@@ -2,7 +2,7 @@
 
 use trunkline_types::checksum;
 use trunkline_wire::Message as _;
-use trunkline_wire::internal::{Record, RecordBody};
+use trunkline_wire::internal::{MetadataChange, Record, RecordBody};
 
 use super::{World, chunked};
 
@@ -79,10 +79,11 @@ impl World {
     }
 
     pub(in crate::tests) fn delete(&self, topic: &str) {
-        self.truth.with(|data| {
-            let id = data.ids.remove(topic).unwrap();
-            data.deleted.insert(id);
-        });
+        let id = self.truth.with(|data| data.ids.remove(topic).unwrap());
+        self.truth.with(|data| data.deleted.insert(id));
+        let index = *self.truth.changed.borrow() + 1;
+        let change = MetadataChange { index, topic_id: id.0, topic_deleted: true, ..Default::default() };
+        self.truth.feed.record(self.map.ordering_group(id.bucket()), change);
         self.truth.changed.send_modify(|version| *version += 1);
     }
 

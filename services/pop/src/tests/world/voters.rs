@@ -1,7 +1,7 @@
 //! Message-id nodes find topics and create them.
 
-use trunkline_ports::Router;
-use trunkline_types::{ClusterMap, TopicId, TopicName};
+use trunkline_ports::{Host, Router};
+use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName};
 use trunkline_wire::internal::{OrderCreateTopicResponse, OrderFindTopicResponse, order_service};
 use trunkline_wire::v1;
 
@@ -19,9 +19,13 @@ impl Truth {
         })
     }
 
-    pub(super) fn voter(&self, map: &ClusterMap) -> Router {
-        let (finds, creates, map) = (self.clone(), self.clone(), map.clone());
-        Router::new()
+    pub(super) fn voter(&self, host: &Host) -> Router {
+        let (finds, creates, map) = (self.clone(), self.clone(), host.map());
+        for group in (0..map.ordering_groups).map(GroupId::ordering) {
+            self.feed.attach_fake(group, self.changed.subscribe());
+        }
+        self.feed
+            .router(host)
             .unary(order_service::FIND_TOPIC, move |_, request| {
                 let (found, deleted, order_time_ms) = finds.with(|data| {
                     data.finds += u64::from(!request.name.is_empty());
@@ -33,6 +37,7 @@ impl Truth {
                     found: found.is_some(),
                     topic,
                     deleted,
+                    index: *finds.changed.borrow(),
                     order_time_ms,
                     ..OrderFindTopicResponse::default()
                 };

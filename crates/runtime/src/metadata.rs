@@ -1,0 +1,28 @@
+//! Keeps the metadata caches of push and pop servers consistent with the Raft groups.
+//!
+//! Each voter keeps a [`Feed`] of recent changes. Each server runs a [`Watcher`], which long-polls the nearest voter of
+//! every group and holds a lease from it. The protocol has three rules:
+//!
+//! 1. A server that commits a change calls [`Watcher::await_visible`] before it responds. That call returns when every
+//!    server in the datacenter has acknowledged the change or lost its lease.
+//! 2. A server calls [`Watcher::fresh`] before it uses a cache entry. That call is free while the lease is valid.
+//! 3. While the nearest voter is down or has no leader, a watcher also polls the next voter. If no voter responds, the
+//!    server continues with its last known metadata (I7).
+//!
+//! Leases use the monotonic clock and affect only freshness. No invariant depends on them.
+
+mod feed;
+mod log;
+mod watcher;
+
+use std::time::Duration;
+
+pub use feed::Feed;
+pub use log::ChangeLog;
+pub use watcher::{Invalidated, Watcher};
+
+/// Duration of a lease. The server counts from sending its poll and the voter from receiving it, so the server's lease
+/// ends first.
+const LEASE: Duration = Duration::from_secs(1);
+/// Maximum wait of a long poll. Two consecutive polls must fit into one lease.
+const POLL_WAIT: Duration = Duration::from_millis(400);

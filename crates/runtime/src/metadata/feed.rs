@@ -1,0 +1,175 @@
+//! The voter's side: serves `MetadataService`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use trunkline_ports::{CallContext, Group, Host, Process, Router};
+use trunkline_types::{GroupId, NodeId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
+use trunkline_wire::internal::{
+    AwaitVisibleRequest, AwaitVisibleResponse, GroupChanges, MetadataChange, WatchChangesRequest,
+    WatchChangesResponse, WatchCursor,
+};
+use trunkline_wire::status::{self, reason};
+
+use super::{ChangeLog, LEASE, POLL_WAIT};
+
+/// The recent metadata changes of a node's groups, and the servers that hold leases on them. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Feed {
+    /// By packed group ID.
+    groups: watch::Sender<BTreeMap<u32, GroupFeed>>,
+    started: Instant,
+}
+
+#[derive(Debug, Default)]
+struct GroupFeed {
+    log: ChangeLog,
+    /// `None` until the group has started.
+    applied: Option<watch::Receiver<u64>>,
+    is_current: bool,
+    leases: BTreeMap<NodeId, Lease>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    seen: u64,
+    until: Instant,
+}
+
+impl Default for Feed {
+    fn default() -> Self {
+        Self { groups: watch::Sender::default(), started: Instant::now() }
+    }
+}
+
+impl Feed {
+    /// Records a change. A state machine calls this after it has updated its state and before `apply` returns.
+    pub fn record(&self, group: GroupId, change: MetadataChange) {
+        self.update(group, |feed| feed.log.push(change));
+    }
+
+    /// Records that the group's state was replaced by a snapshot at `index`, which may contain any change.
+    pub fn restored(&self, group: GroupId, index: u64) {
+        self.update(group, |feed| feed.log.discard_until(index));
+    }
+
+    /// Starts to serve a group, and tracks whether this voter has caught up with the group's leader.
+    pub fn attach(&self, process: &Process, group: Arc<dyn Group>) {
+        self.update(group.id(), |feed| feed.applied = Some(group.applied()));
+        let feed = self.clone();
+        process.spawn("metadata-feed", async move {
+            let mut leadership = group.leadership();
+            loop {
+                let has_leader = leadership.borrow_and_update().leader.is_some();
+                feed.update(group.id(), |feed| feed.is_current = false);
+                if has_leader && group.confirm(Instant::now() + 2 * LEASE).await.is_err() {
+                    sleep(POLL_WAIT).await;
+                    continue;
+                }
+                feed.update(group.id(), |feed| feed.is_current = has_leader);
+                if leadership.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Starts to serve a group that has no Raft member and is always current. For tests with fake voters.
+    pub fn attach_fake(&self, group: GroupId, applied: watch::Receiver<u64>) {
+        self.update(group, |feed| (feed.applied, feed.is_current) = (Some(applied), true));
+    }
+
+    /// The handlers of `MetadataService`.
+    pub fn router(&self, host: &Host) -> Router {
+        let (watching, awaiting) = ((self.clone(), host.clone()), (self.clone(), host.clone()));
+        Router::new()
+            .unary(WATCH_CHANGES, move |_, request: WatchChangesRequest| {
+                let (feed, host) = watching.clone();
+                async move {
+                    host.check(request.envelope.as_ref())?;
+                    Ok(feed.watch(request).await)
+                }
+            })
+            .unary(AWAIT_VISIBLE, move |context: CallContext, request: AwaitVisibleRequest| {
+                let (feed, host) = awaiting.clone();
+                async move {
+                    host.check(request.envelope.as_ref())?;
+                    let visible = timeout_at(context.deadline, feed.await_visible(&request)).await;
+                    visible.ok().flatten().ok_or_else(|| not_visible(&request))
+                }
+            })
+    }
+
+    fn update(&self, group: GroupId, change: impl FnOnce(&mut GroupFeed)) {
+        self.groups.send_modify(|groups| change(groups.entry(group.to_u32()).or_default()));
+    }
+
+    async fn watch(&self, request: WatchChangesRequest) -> WatchChangesResponse {
+        let (now, node) = (Instant::now(), NodeId(request.envelope.unwrap_or_default().node));
+        self.groups.send_modify(|groups| {
+            for cursor in request.cursors.iter().filter(|cursor| cursor.lease) {
+                if let Some(feed) = groups.get_mut(&cursor.group) {
+                    feed.leases.retain(|_, lease| lease.until > now);
+                    feed.leases.insert(node, Lease { seen: cursor.seen, until: now + LEASE });
+                }
+            }
+        });
+        // One cursor per group, so that repeated cursors cannot multiply the size of the response.
+        let cursors: BTreeMap<u32, &WatchCursor> =
+            request.cursors.iter().map(|cursor| (cursor.group, cursor)).collect();
+        if request.wait {
+            let has_changes = |groups: &BTreeMap<u32, GroupFeed>| {
+                cursors.values().any(|cursor| {
+                    groups.get(&cursor.group).is_some_and(|feed| feed.log.last_until(u64::MAX) > cursor.seen)
+                })
+            };
+            // A timeout is a response without changes.
+            let _ = timeout(POLL_WAIT, self.groups.subscribe().wait_for(has_changes)).await;
+        }
+        let groups = self.groups.borrow();
+        let changes = cursors.values().filter_map(|cursor| {
+            let feed = groups.get(&cursor.group)?;
+            // The borrow blocks `record`, so the log contains every change up to `applied`.
+            let applied = *feed.applied.as_ref()?.borrow();
+            Some(GroupChanges {
+                group: cursor.group,
+                changes: feed.log.after(cursor.seen).cloned().collect(),
+                floor: feed.log.floor(),
+                index: applied.max(feed.log.last_until(u64::MAX)),
+                current: feed.is_current,
+            })
+        });
+        WatchChangesResponse { groups: changes.collect() }
+    }
+
+    /// Returns `None` if the group does not run on this node.
+    async fn await_visible(&self, request: &AwaitVisibleRequest) -> Option<AwaitVisibleResponse> {
+        let mut groups = self.groups.subscribe();
+        let mut applied = groups.borrow().get(&request.group)?.applied.clone()?;
+        applied.wait_for(|applied| *applied >= request.index).await.ok()?;
+        loop {
+            let pending_until = {
+                let groups = groups.borrow_and_update();
+                let feed = groups.get(&request.group)?;
+                let target = feed.log.last_until(request.index);
+                // A previous run of this process may have granted leases that are still valid.
+                let previous = Lease { seen: 0, until: self.started + LEASE };
+                let pending = feed.leases.values().chain([&previous]).filter(|lease| lease.seen < target);
+                pending.map(|lease| lease.until).max()
+            };
+            match pending_until.filter(|until| *until > Instant::now()) {
+                Some(until) => drop(timeout_at(until, groups.changed()).await),
+                None => return Some(AwaitVisibleResponse {}),
+            }
+        }
+    }
+}
+
+fn not_visible(request: &AwaitVisibleRequest) -> Status {
+    let message = format!("index {} of group {} is not visible on this node", request.index, request.group);
+    status::unavailable(reason::NO_QUORUM, message)
+}

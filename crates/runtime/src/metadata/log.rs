@@ -1,0 +1,77 @@
+//! The recent metadata changes of one group.
+
+use std::collections::VecDeque;
+
+use trunkline_types::TopicId;
+use trunkline_wire::internal::MetadataChange;
+
+/// Changes kept per group. With 64 groups and the longest names, a response with all of them is below 3 MiB.
+const CHANGES_MAX: usize = 128;
+
+/// All metadata changes of one group after the Raft index [`floor`](Self::floor), as far as they have been received.
+#[derive(Debug, Default)]
+pub struct ChangeLog {
+    floor: u64,
+    changes: VecDeque<MetadataChange>,
+}
+
+impl ChangeLog {
+    /// The index up to which changes have been discarded. A cache entry that was read at a lower index may be stale.
+    pub fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    /// The latest change of a subscription, or of the topic itself if `consumer` is empty.
+    pub fn latest(&self, topic: TopicId, consumer: &str) -> Option<&MetadataChange> {
+        self.changes.iter().rev().find(|change| change.topic_id == topic.0 && change.consumer == consumer)
+    }
+
+    /// The lowest index at which a read of this topic or subscription is known to be up to date.
+    pub fn required_index(&self, topic: TopicId, consumer: &str) -> u64 {
+        self.latest(topic, consumer).map_or(self.floor, |change| change.index)
+    }
+
+    /// Whether the log contains the deletion of this topic.
+    pub fn is_deleted(&self, topic: TopicId) -> bool {
+        self.latest(topic, "").is_some_and(|change| change.topic_deleted)
+    }
+
+    /// The index of the last change that is not after `index`, or the floor.
+    pub(super) fn last_until(&self, index: u64) -> u64 {
+        self.changes.iter().rev().map(|change| change.index).find(|at| *at <= index).unwrap_or(self.floor)
+    }
+
+    pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &MetadataChange> {
+        self.changes.range(self.changes.partition_point(|change| change.index <= index)..)
+    }
+
+    pub(super) fn push(&mut self, change: MetadataChange) {
+        if self.changes.len() == CHANGES_MAX {
+            self.discard_until(self.changes[0].index);
+        }
+        self.changes.push_back(change);
+    }
+
+    pub(super) fn discard_until(&mut self, index: u64) {
+        self.floor = self.floor.max(index);
+        self.changes.drain(..self.changes.partition_point(|change| change.index <= index));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_raises_the_floor() {
+        let mut log = ChangeLog::default();
+        let deletion =
+            |n| MetadataChange { index: 10 * n, topic_id: n, topic_deleted: true, ..Default::default() };
+        (1..=128).for_each(|n| log.push(deletion(n)));
+        assert_eq!((log.floor(), log.is_deleted(TopicId(1))), (0, true));
+        log.push(deletion(129));
+        assert_eq!((log.floor(), log.is_deleted(TopicId(1))), (10, false));
+        assert_eq!([1, 2].map(|n| log.required_index(TopicId(n), "")), [10, 20]);
+        assert_eq!((log.last_until(35), log.last_until(15), log.after(1_270).count()), (30, 10, 2));
+    }
+}

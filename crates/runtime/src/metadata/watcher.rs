@@ -1,0 +1,266 @@
+//! The push or pop server's side: follows the voters' feeds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use trunkline_placement::voters_by_nearness;
+use trunkline_ports::{CallOptions, Class, Host, Peer};
+use trunkline_types::{ClusterMap, GroupId, Node, NodeId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
+use trunkline_wire::internal::{
+    AwaitVisibleRequest, GroupChanges, MetadataChange, WatchChangesRequest, WatchCursor,
+};
+use trunkline_wire::status::{self, reason};
+
+use super::{ChangeLog, LEASE, POLL_WAIT};
+use crate::Backoff;
+
+/// After a lease expires, calls wait this long for a new one. Then they use the last known metadata without waiting.
+const RENEWAL_WAIT: Duration = Duration::from_millis(200);
+const RETRY_FIRST: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_millis(250);
+
+/// The cached metadata that has become stale.
+#[derive(Clone, Copy, Debug)]
+pub enum Invalidated<'a> {
+    /// One topic or subscription.
+    One(&'a MetadataChange),
+    /// Possibly anything in this group, because the voter discarded changes before the watcher received them.
+    Group(GroupId),
+}
+
+/// A server's view of the recent metadata changes of a set of groups. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Watcher {
+    host: Host,
+    groups: watch::Sender<BTreeMap<GroupId, GroupView>>,
+}
+
+#[derive(Debug, Default)]
+struct GroupView {
+    log: ChangeLog,
+    /// All changes up to this index have been processed.
+    seen: u64,
+    lease_until: Option<Instant>,
+    /// Set by the first call that finds the lease expired.
+    renewal_deadline: Option<Instant>,
+    /// The voters that reported being current, and when each report expires.
+    current_until: BTreeMap<NodeId, Instant>,
+}
+
+impl GroupView {
+    fn has_lease(&self) -> bool {
+        self.lease_until.is_some_and(|until| until > Instant::now())
+    }
+
+    /// Until when one of `voters` is current. `None` if none is current now.
+    fn covered_until(&self, voters: &[NodeId]) -> Option<Instant> {
+        let until = voters.iter().filter_map(|voter| self.current_until.get(voter)).max();
+        until.copied().filter(|until| *until > Instant::now())
+    }
+
+    fn merge(&mut self, group: GroupId, changes: GroupChanges, invalidate: &impl Fn(Invalidated<'_>)) {
+        if changes.floor > self.seen {
+            self.log.discard_until(changes.floor);
+            invalidate(Invalidated::Group(group));
+        }
+        // Another voter may have delivered some of these changes already.
+        for change in changes.changes.into_iter().filter(|change| change.index > self.seen) {
+            invalidate(Invalidated::One(&change));
+            self.log.push(change);
+        }
+        self.seen = self.seen.max(changes.index);
+    }
+}
+
+/// The groups that one node votes in, each with the voters that are nearer to this server.
+type Memberships = Vec<(GroupId, Vec<NodeId>)>;
+
+impl Watcher {
+    /// Starts to watch `groups` for the life of the process.
+    ///
+    /// `invalidate` is called for each change before the change is acknowledged. It must not block or call the watcher.
+    pub fn start(
+        host: &Host,
+        groups: impl Iterator<Item = GroupId>,
+        invalidate: impl Fn(Invalidated<'_>) + Send + Sync + 'static,
+    ) -> Self {
+        let groups = watch::Sender::new(groups.map(|group| (group, GroupView::default())).collect());
+        let watcher = Self { host: host.clone(), groups };
+        let (running, mut maps) = (watcher.clone(), host.map.clone());
+        host.process.spawn("metadata-watcher", async move {
+            loop {
+                let map: Arc<ClusterMap> = maps.borrow_and_update().clone();
+                tokio::select! {
+                    biased;
+                    Ok(()) = maps.changed() => {}
+                    () = running.poll_voters(&map, &invalidate) => return,
+                }
+            }
+        });
+        watcher
+    }
+
+    /// Returns when cached metadata of `group` may be checked against [`Watcher::read`] and used.
+    ///
+    /// Returns at once while the lease is valid, and within 200 ms otherwise.
+    pub async fn fresh(&self, group: GroupId) {
+        if self.view(group, GroupView::has_lease) {
+            return;
+        }
+        let mut deadline = Instant::now() + RENEWAL_WAIT;
+        self.groups.send_if_modified(|groups| {
+            if let Some(view) = groups.get_mut(&group).filter(|view| !view.has_lease()) {
+                deadline = *view.renewal_deadline.get_or_insert(deadline);
+            }
+            false
+        });
+        if deadline > Instant::now() {
+            let mut groups = self.groups.subscribe();
+            let renewed = groups.wait_for(|groups| groups.get(&group).is_some_and(GroupView::has_lease));
+            // After a timeout the caller continues with the last known metadata.
+            let _ = timeout_at(deadline, renewed).await;
+        }
+    }
+
+    /// Reads the known changes of `group`.
+    pub fn read<R>(&self, group: GroupId, read: impl FnOnce(&ChangeLog) -> R) -> R {
+        self.view(group, |view| read(&view.log))
+    }
+
+    /// The index that a voter must have applied for a listing to be up to date. Zero if no current voter is reachable,
+    /// so that a datacenter that is cut off can list its last known metadata.
+    pub fn listing_index(&self, group: GroupId) -> u64 {
+        self.view(group, |view| {
+            let is_connected = view.current_until.values().any(|until| *until > Instant::now());
+            if is_connected { view.seen } else { 0 }
+        })
+    }
+
+    /// Returns when the change committed at `index` is visible through every server of this datacenter.
+    ///
+    /// This normally takes a few milliseconds. It takes about a second if a server has just failed, or while the
+    /// nearest voter is down, because the other servers need that long to switch to the next voter.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if `deadline` passes first. The change is committed even then.
+    pub async fn await_visible(&self, group: GroupId, index: u64, deadline: Instant) -> Result<(), Status> {
+        let map = self.host.map();
+        let switched_at = Instant::now() + LEASE + RETRY_MAX + 2 * map.round_trip_worst();
+        let until = switched_at.min(deadline);
+        if let Some(voter) = voters_by_nearness(&map, group, &self.host.identity.datacenter).first() {
+            let request =
+                AwaitVisibleRequest { envelope: Some(self.host.envelope()), group: group.to_u32(), index };
+            let peer = Peer::new(voter.address.as_str(), Class::Calls);
+            if self.host.network.call(&peer, AWAIT_VISIBLE, &request, CallOptions::until(until)).await.is_ok()
+            {
+                return Ok(());
+            }
+        }
+        sleep_until(until).await;
+        if until < switched_at {
+            let message =
+                "the change is committed but not yet visible on every server; retry with a longer deadline";
+            return Err(status::unavailable(reason::UNREACHABLE, message));
+        }
+        Ok(())
+    }
+
+    /// A group that is not watched has no known changes. A client can name one, for example in a forged receipt.
+    fn view<R>(&self, group: GroupId, read: impl FnOnce(&GroupView) -> R) -> R {
+        read(self.groups.borrow().get(&group).unwrap_or(&GroupView::default()))
+    }
+
+    async fn poll_voters(&self, map: &ClusterMap, invalidate: &impl Fn(Invalidated<'_>)) {
+        let mut nodes: BTreeMap<NodeId, (&Node, Memberships)> = BTreeMap::new();
+        let groups: Vec<GroupId> = self.groups.borrow().keys().copied().collect();
+        for group in groups {
+            let mut nearer = Vec::new();
+            for voter in voters_by_nearness(map, group, &self.host.identity.datacenter) {
+                nodes.entry(voter.id).or_insert((voter, Vec::new())).1.push((group, nearer.clone()));
+                nearer.push(voter.id);
+            }
+        }
+        let mut polls = Vec::new();
+        for (voter, memberships) in nodes.values() {
+            let round_trip = map.round_trip(&self.host.identity.datacenter, &voter.datacenter);
+            polls.push(self.poll_voter(voter, memberships, round_trip, invalidate));
+        }
+        join_all(polls).await;
+    }
+
+    /// Polls one voter forever, for those of its groups in which no nearer voter is current.
+    async fn poll_voter(
+        &self,
+        voter: &Node,
+        memberships: &Memberships,
+        round_trip: Duration,
+        invalidate: &impl Fn(Invalidated<'_>),
+    ) {
+        let peer = Peer::new(voter.address.as_str(), Class::Calls);
+        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+        // The groups of the last successful poll, and the end of its lease.
+        let mut last: Option<(Vec<u32>, Instant)> = None;
+        loop {
+            let cursors = self.uncovered(memberships).await;
+            let (sent, polled): (_, Vec<u32>) =
+                (Instant::now(), cursors.iter().map(|cursor| cursor.group).collect());
+            let wait = last
+                .take()
+                .is_some_and(|(groups, until)| groups == polled && sent + POLL_WAIT + round_trip < until);
+            let request = WatchChangesRequest { envelope: Some(self.host.envelope()), cursors, wait };
+            let until = sent + LEASE + 2 * round_trip;
+            let response =
+                self.host.network.call(&peer, WATCH_CHANGES, &request, CallOptions::until(until)).await;
+            let succeeded = response.is_ok();
+            self.groups.send_modify(|groups| {
+                for view in groups.values_mut() {
+                    view.current_until.remove(&voter.id);
+                }
+                for changes in response.unwrap_or_default().groups {
+                    let Some(group) = GroupId::from_u32(changes.group) else { continue };
+                    let Some(view) = groups.get_mut(&group) else { continue };
+                    if changes.current {
+                        view.current_until.insert(voter.id, until);
+                    }
+                    view.merge(group, changes, invalidate);
+                    (view.lease_until, view.renewal_deadline) = (view.lease_until.max(Some(until)), None);
+                }
+            });
+            if succeeded {
+                last = Some((polled, until));
+                backoff.reset();
+            } else {
+                backoff.wait(&self.host.process).await;
+            }
+        }
+    }
+
+    /// Waits until some of `memberships` have no nearer voter that is current, and returns their cursors.
+    async fn uncovered(&self, memberships: &Memberships) -> Vec<WatchCursor> {
+        let mut updates = self.groups.subscribe();
+        loop {
+            let (mut cursors, mut check_at) = (Vec::new(), Instant::now() + LEASE);
+            for (group, nearer) in memberships {
+                self.view(*group, |view| match view.covered_until(nearer) {
+                    Some(until) => check_at = check_at.min(until),
+                    None => cursors.push(WatchCursor {
+                        group: group.to_u32(),
+                        seen: view.seen,
+                        lease: nearer.is_empty(),
+                    }),
+                });
+            }
+            if !cursors.is_empty() {
+                return cursors;
+            }
+            // Check again after an update or a timeout.
+            let _ = timeout_at(check_at, updates.changed()).await;
+        }
+    }
+}

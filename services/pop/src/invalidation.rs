@@ -1,0 +1,38 @@
+//! Notifies this server's dispatchers of the metadata changes that voters report.
+
+use std::sync::Arc;
+
+use trunkline_ports::Host;
+use trunkline_runtime::metadata::{Invalidated, Watcher};
+use trunkline_types::{ConsumerName, GroupId, TopicId};
+
+use crate::positions::Key;
+use crate::table::{Found, Table};
+
+/// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
+pub(crate) fn watch(host: &Host, table: &Arc<Table>) -> (Watcher, Watcher) {
+    let (map, dispatched) = (host.map(), table.clone());
+    let topics = Watcher::start(host, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
+        // A missed deletion needs no notification: new calls look the name up again, and workers poll for deletions.
+        if let Invalidated::One(change) = stale
+            && change.topic_deleted
+        {
+            dispatched.invalidate(|key| key.topic.0 == change.topic_id);
+        }
+    });
+    let (groups, dispatched) = ((0..map.position_groups).map(GroupId::position), table.clone());
+    let subscriptions = Watcher::start(host, groups, move |stale| match stale {
+        Invalidated::One(change) => {
+            if let Ok(consumer) = ConsumerName::new(change.consumer.clone())
+                && let Found::Dispatched(handle) =
+                    dispatched.find(&Key { topic: TopicId(change.topic_id), consumer })
+            {
+                handle.invalidate();
+            }
+        }
+        Invalidated::Group(group) => {
+            dispatched.invalidate(|key| map.position_group(key.topic, key.consumer.as_str()) == group);
+        }
+    });
+    (topics, subscriptions)
+}
