@@ -60,13 +60,13 @@ impl Client {
         answer.subscription.ok_or_else(unnamed)
     }
 
-    /// Ends a subscription; one that is not there has ended.
+    /// Deletes a subscription. Returns false if it did not exist, or if an earlier attempt of this call deleted it.
     ///
     /// # Errors
     /// The call's status.
-    pub async fn delete_subscription(&self, topic: &str, consumer: &str) -> Result<(), Status> {
+    pub async fn delete_subscription(&self, topic: &str, consumer: &str) -> Result<bool, Status> {
         let request = DeleteSubscriptionRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
-        self.simple(pop_service::DELETE_SUBSCRIPTION, &request).await.map(drop)
+        self.simple(pop_service::DELETE_SUBSCRIPTION, &request).await.map(|response| response.deleted)
     }
 
     /// Acknowledges deliveries of a subscription by their tokens; answers when that is committed.

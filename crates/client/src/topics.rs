@@ -53,14 +53,14 @@ impl Client {
         self.simple(topic_service::GET_TOPIC, &GetTopicRequest { topic: topic.to_owned() }).await
     }
 
-    /// Deleting what is not there is fine.
+    /// Deletes a topic. Returns false if it did not exist, or if an earlier attempt of this call deleted it.
     ///
     /// # Errors
     /// The call's status.
-    pub async fn delete_topic(&self, topic: &str) -> Result<(), Status> {
+    pub async fn delete_topic(&self, topic: &str) -> Result<bool, Status> {
         self.simple(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.to_owned() })
             .await
-            .map(drop)
+            .map(|response| response.deleted)
     }
 
     /// A short call that answers the same the second time.

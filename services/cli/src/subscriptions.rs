@@ -173,7 +173,11 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             update(topic, consumer, changes, &connection, context).await
         }
         Command::Delete { topic, consumer, connection } => {
-            context.client(&connection)?.delete_subscription(&topic, &consumer).await?;
+            if !context.client(&connection)?.delete_subscription(&topic, &consumer).await? {
+                return Err(Failure::Failed(format!(
+                    "consumer {consumer} is not subscribed to topic {topic}"
+                )));
+            }
             if connection.json {
                 output::json(context, &Deleted { topic: &topic, consumer: &consumer, deleted: true })?;
             } else {

@@ -189,7 +189,11 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             describe(context, &connection, &found, Some((answer.earliest, answer.watermark)))
         }
         Command::Delete { topic, connection } => {
-            context.client(&connection)?.delete_topic(&topic).await?;
+            if !context.client(&connection)?.delete_topic(&topic).await? {
+                return Err(Failure::Failed(format!(
+                    "there is no topic {topic}; `trunkline topics list` shows all topics"
+                )));
+            }
             if connection.json {
                 output::json(context, &Deleted { topic: &topic, deleted: true })?;
             } else {

@@ -85,21 +85,22 @@ impl Administration {
         Err(error::contended())
     }
 
+    /// Returns whether the subscription existed.
     pub(crate) async fn delete(
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<bool, Status> {
         // With its topic it has gone already.
-        let Some(topic) = self.topics.find(name, deadline).await? else { return Ok(()) };
+        let Some(topic) = self.topics.find(name, deadline).await? else { return Ok(false) };
         let key = Key { topic, consumer: consumer.clone() };
         let mut seen = self.positions.find(&key, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let Some(instance) = seen.map(|seen| seen.instance) else { return Ok(()) };
+            let Some(instance) = seen.map(|seen| seen.instance) else { return Ok(false) };
             if let Attempt::Done(deposed) = self.positions.delete(&key, instance, deadline).await? {
                 self.tell(&key, deposed, Change::Deleted(instance), deadline).await;
-                return Ok(());
+                return Ok(true);
             }
             // What was seen is gone; another may have been created since.
             seen = self.positions.confirmed(&key, deadline).await?;

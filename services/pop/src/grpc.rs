@@ -219,8 +219,8 @@ impl Calls {
         request: v1::DeleteSubscriptionRequest,
     ) -> Result<v1::DeleteSubscriptionResponse, Status> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
-        self.administration.delete(&topic, &consumer, validate::deadline(&context)).await?;
-        Ok(v1::DeleteSubscriptionResponse {})
+        let deleted = self.administration.delete(&topic, &consumer, validate::deadline(&context)).await?;
+        Ok(v1::DeleteSubscriptionResponse { deleted })
     }
 
     async fn read(&self, context: CallContext, request: v1::ReadRequest) -> Result<v1::ReadResponse, Status> {

@@ -106,8 +106,7 @@ impl Server {
     ) -> Result<DeleteTopicResponse, Status> {
         let _inside = self.admission.enter()?;
         let (name, until) = (validate::topic(name)?, answer_by(deadline));
-        self.voters.delete(&name, until).await?;
-        Ok(DeleteTopicResponse {})
+        Ok(DeleteTopicResponse { deleted: self.voters.delete(&name, until).await? })
     }
 }
 

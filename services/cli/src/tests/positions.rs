@@ -58,7 +58,7 @@ fn world() -> (World, Asked) {
         })
         .unary(pop_service::DELETE_SUBSCRIPTION, move |_, request| {
             note(&delete, format!("{}/{}", request.topic, request.consumer));
-            async move { Ok(DeleteSubscriptionResponse {}) }
+            async move { Ok(DeleteSubscriptionResponse { deleted: true }) }
         })
         .unary(pop_service::GET_SUBSCRIPTION, |_, request| async move {
             let behind = if request.consumer == "done" { 0 } else { 3 };

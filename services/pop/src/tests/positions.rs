@@ -258,13 +258,13 @@ async fn what_is_deleted_is_not_popped_and_created_again_it_begins_anew() {
     let waiting = world.pop("mci", "b", Vec::new(), 1, 9_000);
     let delete = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        world.unsubscribe("sea").await.unwrap();
+        assert!(world.unsubscribe("sea").await.unwrap());
     };
     let (ended, ()) = futures::join!(waiting, delete);
     let not_subscribed = (Code::FailedPrecondition, reason::NOT_SUBSCRIBED);
     is(&ended.unwrap_err(), not_subscribed);
     for datacenter in ["nyc", "mci", "sea"] {
-        world.unsubscribe(datacenter).await.unwrap();
+        assert!(!world.unsubscribe(datacenter).await.unwrap());
         is(&world.pop(datacenter, "a", Vec::new(), 1, 0).await.unwrap_err(), not_subscribed);
         is(&ack(&world, datacenter, &held).await.unwrap_err(), not_subscribed);
         assert_eq!(world.describe(datacenter).await.unwrap_err().code(), Code::NotFound);

@@ -147,7 +147,7 @@ impl Cluster {
             })
             .unary(topic_service::DELETE_TOPIC, move |_, request| {
                 delete.state().topics.remove(&request.topic);
-                async move { Ok(DeleteTopicResponse {}) }
+                async move { Ok(DeleteTopicResponse { deleted: true }) }
             })
     }
 
@@ -181,7 +181,9 @@ impl Cluster {
                 let subscription = subscribe.subscribe(at, request);
                 async { Ok(SubscribeResponse { subscription: Some(subscription) }) }
             })
-            .unary(pop_service::DELETE_SUBSCRIPTION, |_, _| async { Ok(DeleteSubscriptionResponse {}) })
+            .unary(pop_service::DELETE_SUBSCRIPTION, |_, _| async {
+                Ok(DeleteSubscriptionResponse { deleted: true })
+            })
     }
 
     async fn push(&self, at: &'static str, request: PushRequest) -> Result<PushResponse, Status> {

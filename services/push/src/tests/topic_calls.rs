@@ -51,11 +51,11 @@ async fn a_topic_says_how_far_it_can_be_read_here_and_ends_when_it_is_deleted() 
     let get = GetTopicRequest { topic: "orders".to_owned() };
     let answer = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, soon()).await;
     assert_eq!(answer.expect("found").watermark, 41);
-    for _ in 0..2 {
+    for existed in [true, false] {
         let delete = DeleteTopicRequest { topic: "orders".to_owned() };
         let deleted =
             cluster.client.call(&cluster.peer(), topic_service::DELETE_TOPIC, &delete, soon()).await;
-        assert!(deleted.is_ok(), "deleting what is not there is fine");
+        assert_eq!(deleted.expect("deleting is idempotent").deleted, existed);
     }
     let answer = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, soon()).await;
     assert_eq!(answer.expect_err("gone").code(), Code::NotFound);

@@ -32,6 +32,8 @@ fn topics(dev: &Dev) {
     assert_eq!(listed.iter().map(|row| &row["topic"]).collect::<Vec<_>>(), ["orders"]);
     dev.cli(&["topics", "create", "short-lived"]);
     dev.cli(&["topics", "delete", "short-lived"]);
+    let missing = dev.run(&["topics", "delete", "short-lived"]);
+    assert_eq!((missing.status.code(), missing.stdout.len()), (Some(1), 0), "{missing:?}");
     let listed = dev.cli(&["topics", "list"]);
     assert!(listed.contains("orders") && !listed.contains("short-lived"), "{listed}");
 }

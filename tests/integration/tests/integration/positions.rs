@@ -82,7 +82,7 @@ async fn one_consumer_goes_back_while_another_goes_on() {
     assert_eq!(left, [id]);
     assert_eq!(left, again, "after the new ack deadline, not after 30 s");
     dev.cli(&["subscriptions", "delete", TOPIC, "billing"]);
-    dev.cli(&["subscriptions", "delete", TOPIC, "billing"]);
+    assert_eq!(dev.run(&["subscriptions", "delete", TOPIC, "billing"]).status.code(), Some(1));
     let gone = dev.run(&["pop", TOPIC, "billing"]);
     assert!(
         !gone.status.success() && String::from_utf8_lossy(&gone.stderr).contains("is not subscribed"),

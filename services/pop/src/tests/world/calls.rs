@@ -146,8 +146,10 @@ impl World {
         Ok(response.subscription.unwrap())
     }
 
-    pub(in crate::tests) async fn unsubscribe(&self, at: &str) -> Result<(), Status> {
+    pub(in crate::tests) async fn unsubscribe(&self, at: &str) -> Result<bool, Status> {
         let request = v1::DeleteSubscriptionRequest { topic: "t".to_owned(), consumer: "c".to_owned() };
-        self.call(at, pop_service::DELETE_SUBSCRIPTION, &request, Duration::from_secs(10)).await.map(drop)
+        self.call(at, pop_service::DELETE_SUBSCRIPTION, &request, Duration::from_secs(10))
+            .await
+            .map(|response| response.deleted)
     }
 }
