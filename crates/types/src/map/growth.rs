@@ -37,6 +37,11 @@ pub enum GrowError {
     Growing(String),
     #[error("the map remembers {REPLACED_NODES_MAX} nodes that were replaced, which is all that it can")]
     TooMany,
+    #[error(
+        "node {0} is not a member of datacenter {1}, and `cluster add` adds only whole datacenters; remove the node \
+         from the file, or use `trunkline nodes replace`"
+    )]
+    UnknownNode(String, String),
     #[error(transparent)]
     Invalid(#[from] InvalidMap),
 }
@@ -88,6 +93,14 @@ impl ClusterMap {
         ];
         if let Some((field, is, other)) = fixed.into_iter().find(|(_, is, other)| is != other) {
             return Err(GrowError::Fixed(field, is, other));
+        }
+        let members = || self.nodes.iter().chain(self.replacing.as_ref().map(|replacement| &replacement.new));
+        let is_unknown = |node: &&Node| {
+            self.datacenter(&node.datacenter).is_some()
+                && !members().any(|member| member.id == node.id || member.name == node.name)
+        };
+        if let Some(node) = wanted.nodes.iter().find(is_unknown) {
+            return Err(GrowError::UnknownNode(node.name.clone(), node.datacenter.0.clone()));
         }
         let is_new = |datacenter: &&Datacenter| self.datacenter(&datacenter.name).is_none();
         let new: Vec<Datacenter> = wanted.datacenters.iter().filter(is_new).cloned().collect();
@@ -218,6 +231,15 @@ mod tests {
         two.nodes.retain(|node| node.datacenter.0 != "sea");
         let growing = one.grow(&two).unwrap().unwrap();
         assert_eq!(refused(&growing, &three()), "mci are being added: one change at a time");
+    }
+
+    #[test]
+    fn extra_node_in_existing_datacenter_is_rejected() {
+        let mut wanted = three();
+        wanted.nodes.push(Node { id: NodeId(77), name: "extra".to_owned(), ..wanted.nodes[2].clone() });
+        for map in [one(), three()] {
+            assert_eq!(map.grow(&wanted), Err(GrowError::UnknownNode("extra".to_owned(), "nyc".to_owned())));
+        }
     }
 
     #[test]

@@ -113,6 +113,16 @@ async fn the_first_map_reaches_every_message_id_node_and_repeating_changes_nothi
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeated_init_rejects_extra_nodes() {
+    let mut world = World::new();
+    world.found().await.expect("a cluster");
+    let store = world.file.nodes.iter().find(|node| node.role == Role::MessageStore).expect("a store");
+    world.file.nodes.push(FirstNode { name: "extra".to_owned(), ..store.clone() });
+    let refusal = world.found().await.expect_err("the store was not added");
+    assert!(refusal.starts_with("the file lists 3 message-store nodes in nyc"), "{refusal}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_interrupted_init_is_finished_by_the_next_one() {
     let world = World::new();
     let ids: Vec<NodeId> = (1..=12).map(NodeId).collect();
