@@ -231,7 +231,9 @@ impl Dispatch {
             Ok(claim) => claim,
             Err(NoClaim::Taken) => return Ok(None),
             Err(NoClaim::Full) => {
-                return Err(error::overloaded("this pop server dispatches as many subscriptions as it may"));
+                return Err(error::overloaded(
+                    "this pop server has reached pop.dispatched-max; use another server, or raise the limit",
+                ));
             }
         };
         let last_change = self.tools.positions.required_index(key);

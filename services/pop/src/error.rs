@@ -137,7 +137,7 @@ pub(crate) fn of_another_subscription(token: &str) -> Status {
 }
 
 pub(crate) fn damaged(id: u64) -> Status {
-    Status::data_loss(format!("message {id} is corrupt on every replica that can be reached"))
+    Status::data_loss(format!("message {id} has no intact copy on any replica"))
 }
 
 /// Whether another node may give the answer that this one could not: it is of the way or of the node's state, not of

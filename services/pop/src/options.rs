@@ -13,7 +13,8 @@ use crate::error::StartError;
 pub struct Options {
     /// Whether Subscribe creates a topic that is missing, with the defaults.
     pub auto_create_topics: bool,
-    /// Subscriptions dispatched here at once; beyond it Pop is refused.
+    /// Subscriptions dispatched here at once; beyond it Pop is refused. The default is twice the planned total, so
+    /// that one server can take over all subscriptions.
     pub dispatched_max: usize,
     /// Messages of all dispatched subscriptions in memory; beyond it little is read at once, and nothing is kept for
     /// who does not wait.
@@ -27,7 +28,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             auto_create_topics: true,
-            dispatched_max: 50_000,
+            dispatched_max: 100_000,
             held_bytes_max: ByteSize::mib(512),
             idle_after: Duration::from_secs(600),
         }
