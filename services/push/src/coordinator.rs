@@ -30,7 +30,8 @@ type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 pub(crate) struct Coordinators {
     host: Host,
     links: watch::Receiver<Links>,
-    chosen: Arc<Mutex<BTreeMap<Bucket, NodeId>>>,
+    /// Each bucket's coordinator, and the version of the map under which it was last ranked.
+    chosen: Arc<Mutex<BTreeMap<Bucket, (NodeId, u64)>>>,
 }
 
 /// A bucket's coordinator and the boot under which it was chosen.
@@ -65,16 +66,20 @@ impl Coordinators {
 
     /// The coordinator of a bucket, waiting a moment for a first one.
     pub(crate) async fn of(&self, bucket: Bucket, deadline: Instant) -> Result<Coordinator, Status> {
+        if let Some(coordinator) = self.current(bucket) {
+            return Ok(coordinator);
+        }
         let until = deadline.min(Instant::now() + WAIT_MAX);
         let mut late = false;
         loop {
             // Watched before they are looked at: no change is missed.
             let mut links = self.links.clone();
             links.mark_unchanged();
-            let ranked = self.ranked(bucket, None);
+            let map = self.host.map();
+            let ranked = self.ranked(&map, bucket, None);
             let mut watches: Vec<_> = ranked.iter().map(|link| link.watch()).collect();
             watches.iter_mut().for_each(watch::Receiver::mark_unchanged);
-            if let Some(coordinator) = self.choose(bucket, &ranked, late) {
+            if let Some(coordinator) = self.choose(&map, bucket, &ranked, late) {
                 return Ok(coordinator);
             }
             if late {
@@ -90,20 +95,33 @@ impl Coordinators {
 
     /// Who takes the bucket's records from now on in place of a store that has refused; `None` while it is the only one.
     pub(crate) fn instead_of(&self, refused: NodeId, bucket: Bucket) -> Option<Coordinator> {
-        self.choose(bucket, &self.ranked(bucket, Some(refused)), true)
+        let map = self.host.map();
+        self.choose(&map, bucket, &self.ranked(&map, bucket, Some(refused)), true)
     }
 
-    fn ranked(&self, bucket: Bucket, avoid: Option<NodeId>) -> Vec<Arc<Link>> {
-        let map = self.host.map();
+    /// The previous choice, if the map is unchanged and the store is reachable. Avoids ranking on every push.
+    fn current(&self, bucket: Bucket) -> Option<Coordinator> {
+        let (node, version) = *self.chosen.lock().unwrap_or_else(PoisonError::into_inner).get(&bucket)?;
+        let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.host.map().version)?;
+        Some(Coordinator { writer: link.writer()?, link })
+    }
+
+    fn ranked(&self, map: &ClusterMap, bucket: Bucket, avoid: Option<NodeId>) -> Vec<Arc<Link>> {
         let links = self.links.borrow();
-        let replicas = replicas_in(&map, bucket, &self.host.identity.datacenter);
+        let replicas = replicas_in(map, bucket, &self.host.identity.datacenter);
         let usable = replicas.into_iter().filter(|node| Some(node.id) != avoid);
         usable.filter_map(|node| links.get(&node.id).cloned()).collect()
     }
 
-    fn choose(&self, bucket: Bucket, ranked: &[Arc<Link>], late: bool) -> Option<Coordinator> {
+    fn choose(
+        &self,
+        map: &ClusterMap,
+        bucket: Bucket,
+        ranked: &[Arc<Link>],
+        late: bool,
+    ) -> Option<Coordinator> {
         let mut chosen = self.chosen.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = chosen.get(&bucket).copied();
+        let before = chosen.get(&bucket).map(|(node, _)| *node);
         let coordinator =
             |link: &Arc<Link>| link.writer().map(|writer| Coordinator { link: link.clone(), writer });
         let kept = ranked.iter().find(|link| Some(link.node) == before).and_then(coordinator);
@@ -112,7 +130,7 @@ impl Coordinators {
             let mut worth = ranked.iter().take_while(|link| late || link.state() != LinkState::Untried);
             worth.find_map(coordinator)
         })?;
-        chosen.insert(bucket, found.link.node);
+        chosen.insert(bucket, (found.link.node, map.version));
         Some(found)
     }
 }
