@@ -106,7 +106,11 @@ async fn feed_reports_updates_and_deletions() {
     let response = cluster.call("sea", metadata_service::WATCH_CHANGES, request).await.unwrap();
     let change = |index| MetadataChange { index, topic_id, ..Default::default() };
     let expected = [
-        MetadataChange { message_bytes_max: 7, ..change(updated) },
+        MetadataChange {
+            message_bytes_max: 7,
+            default_ack_level: v1::AckLevel::Local.into(),
+            ..change(updated)
+        },
         MetadataChange { topic_deleted: true, ..change(deleted) },
     ];
     assert_eq!(response.groups[0].changes, expected);

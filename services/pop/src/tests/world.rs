@@ -142,6 +142,8 @@ impl World {
         while !ready(&world) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+        // A voter that has just started delays changes until the leases of its previous run have expired.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         world
     }
 
