@@ -13,7 +13,8 @@ use crate::error::StartError;
 pub struct Options {
     /// Whether Subscribe creates a topic that is missing, with the defaults.
     pub auto_create_topics: bool,
-    /// Subscriptions dispatched here at once; beyond it Pop is refused.
+    /// Subscriptions dispatched here at once; beyond it Pop is refused. The default is twice the planned total, so
+    /// that one server can take over all subscriptions.
     pub dispatched_max: usize,
     /// Messages of all dispatched subscriptions in memory; beyond it little is read at once, and nothing is kept for
     /// who does not wait.
@@ -21,19 +22,15 @@ pub struct Options {
     /// A subscription that nobody pops and that owes nothing is given up after it.
     #[serde(with = "humantime_serde")]
     pub idle_after: Duration,
-    /// A topic's id is asked for again after it; by who pops, where something fails.
-    #[serde(with = "humantime_serde")]
-    pub topic_known_for: Duration,
 }
 
 impl Default for Options {
     fn default() -> Self {
         Self {
             auto_create_topics: true,
-            dispatched_max: 50_000,
+            dispatched_max: 100_000,
             held_bytes_max: ByteSize::mib(512),
             idle_after: Duration::from_secs(600),
-            topic_known_for: Duration::from_secs(5),
         }
     }
 }
