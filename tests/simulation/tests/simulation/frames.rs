@@ -19,8 +19,8 @@ const MEASURED: Duration = Duration::from_secs(4);
 const PUSH: Duration = Duration::from_secs(5);
 /// Of all nodes together, for a message that is on six disks and popped in three datacenters.
 const FRAMES_PER_MESSAGE_MAX: f64 = 12.0;
-/// In a second where nothing happens.
-const IDLE_FRAMES_MAX: f64 = 420.0;
+/// In a second where nothing happens. The metadata long polls of the six push and pop servers account for 45.
+const IDLE_FRAMES_MAX: f64 = 465.0;
 
 /// Ten subscriptions of each topic, as in the requirements, each popped seldom; and so few topics that they share little.
 const POLLED_TOPICS: u32 = 100;
