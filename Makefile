@@ -14,7 +14,7 @@ WAN ?= real
 SEEDS ?= 200
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-slow test-all sim mutants \
+.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-api test-slow test-all sim mutants \
 	bench planet profile faults picture plan measure verify-plan verify format lint tidy wire manifests workflows rules \
 	deny alerts clean
 
@@ -59,11 +59,14 @@ down: ## Stop the containers and keep their data (WIPE=1: delete it)
 test: build ## Run the unit, conformance, simulator and integration tests
 	$(TEST) --workspace -- --skip slow::
 
+test-api: build ## Test the binary from outside with stock grpcio, directly and through HAProxy (ARGS="-k seek")
+	TRUNKLINE_BIN="$(BINARY)" tests/api/run $(ARGS)
+
 test-slow: build ## Run the tests that need Prometheus or Chromium
 	@deploy/setup prometheus chromium
 	$(TEST) -p trunkline-integration --test integration slow::
 
-test-all: test test-slow alerts sim ## Run `test`, `test-slow`, `alerts` and `sim`
+test-all: test test-api test-slow alerts sim ## Run `test`, `test-api`, `test-slow`, `alerts` and `sim`
 
 sim: ## Simulate a whole cluster under faults (SEEDS=200), or replay one seed and print its history (SEED=n)
 	@cargo run --locked -p trunkline-simulation --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))

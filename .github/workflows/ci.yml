@@ -26,7 +26,7 @@ jobs:
         uses: actions/cache@v4
         with:
           path: ~/.cache/trunkline
-          key: tools-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'crates/storage/build.rs', 'tests/manifests/requirements.txt') }}
+          key: tools-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'crates/storage/build.rs', 'tests/*/requirements.txt') }}
           restore-keys: tools-${{ runner.arch }}-
       - name: Install micromamba, which installs actionlint
         uses: mamba-org/setup-micromamba@v2

@@ -1,0 +1,98 @@
+"""The statements of docs/errors.md about partitions, stopped nodes, full disks and overload."""
+
+from client import ApiError, fails, ids, messages, payloads, seconds, tokens, wait_until
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
+from trunkline.v1.push_pb2 import RECEIPT_STATE_ORDERED, RECEIPT_STATE_PENDING
+
+
+def test_cut_off_datacenter_accepts_only_local_pushes(dev):
+    nyc, _, sea = dev.clients()
+    sea.subscribe()
+    sea.push(b"before", level=ACK_LEVEL_EVERYWHERE)
+    delivered = sea.pop()
+    dev.cli("cut", "sea")
+
+    # The calls run concurrently, because each takes its whole deadline.
+    create = sea.begin("CreateTopic", topic="new", timeout=4)
+    ack = sea.begin("Ack", tokens=tokens(delivered), timeout=4)
+    (result,) = sea.Push(messages=messages(b"during"), ack_level=ACK_LEVEL_ORDERED, timeout=4).results
+    error = ApiError(result.error)
+    assert (error.code, error.reason, error.not_stored) == ("UNAVAILABLE", "LEVEL_NOT_REACHED", False)
+    assert (result.reached, sea.GetReceipt(receipt=result.receipt).state) == (ACK_LEVEL_LOCAL, RECEIPT_STATE_PENDING)
+    for call in (create, ack):
+        error = ApiError.from_rpc(call.exception())
+        assert (error.code, error.reason) == ("UNAVAILABLE", "NO_QUORUM")
+    assert sea.Push(messages=messages(b"local")).results[0].reached == ACK_LEVEL_LOCAL
+    assert payloads(sea.read(1)) == [b"before"]
+
+    dev.cli("heal", "sea")
+    wait_until(lambda: nyc.GetReceipt(receipt=result.receipt).state == RECEIPT_STATE_ORDERED)
+    assert payloads(nyc.read(3)) == [b"before", b"during", b"local"]
+
+
+def test_lost_coordinator_ends_a_push_stream(processes):
+    client = processes.launch(["nyc"]).client()
+    stores = ("nyc-store1", "nyc-store2")
+    client.CreateTopic()
+    with client.push_stream() as stream:
+        stream.send(topic="t", ack_level=ACK_LEVEL_ORDERED, messages=messages(b"a", b"b"))
+        assert ids(stream.results(2)) == [1, 2]
+        processes.kill(*stores)
+        with fails("UNAVAILABLE", "UNREACHABLE", not_stored=True):
+            wait_until(lambda: not processes.is_healthy("nyc-front"))
+            client.Push(messages=messages(b"never stored"), timeout=3)
+        processes.restart(*stores)
+        assert client.push(b"c") == [3]
+        stream.send(messages=messages(b"rejected"))
+        with fails("UNAVAILABLE", "ORDER_NOT_KEPT") as raised:
+            stream.wait_for_end()
+    # The rejected message has a result, or its index is at least `taken`.
+    assert int(raised.value.metadata["taken"]) == 2 + len(stream.unread["results"])
+    assert client.push(b"d") == [4]
+
+
+def test_shutdown_ends_streams_with_draining(processes):
+    direct = processes.launch(["nyc"]).client()
+    edge = processes.client(address=processes.start_edge())
+    direct.subscribe()
+    with direct.push_stream() as pushing, direct.consume() as consuming:
+        pushing.send(topic="t", messages=messages(b"a"))
+        pushing.results(1)
+        (delivery,) = consuming.take(1)
+        processes.stop("nyc-front")
+        with fails("UNAVAILABLE", "DRAINING", metadata={"taken": "1"}):
+            pushing.wait_for_end()
+        with fails("UNAVAILABLE", "DRAINING"):
+            consuming.wait_for_end()
+    with fails("UNAVAILABLE"):
+        edge.GetTopic()
+
+    processes.restart("nyc-front")
+    wait_until(edge.GetTopic)
+    with edge.consume(credit=0) as stream:
+        stream.send(acks=[delivery.token])
+        assert stream.take(1, "acked") == [delivery.token]
+
+
+def test_full_disk_rejects_pushes(processes):
+    client = processes.launch(["nyc"], '[storage]\ndisk-reserve = "1000000GiB"\n').client()
+    client.CreateTopic()
+    with fails("RESOURCE_EXHAUSTED", "DISK_FULL", not_stored=True, retry_delay=5):
+        client.Push(messages=messages(b"x"))
+
+
+def test_overload_comes_with_a_retry_delay(nyc):
+    nyc.subscribe()
+    nyc.poll()
+    # One subscription has room for 1,000 waiting pops.
+    calls = [nyc.begin("Pop", client_id=f"w{n}", wait=seconds(60), timeout=60) for n in range(1001)]
+    rejected = wait_until(lambda: [call for call in calls if call.done()])
+    error = ApiError.from_rpc(rejected[0].exception())
+    assert (error.code, error.reason) == ("RESOURCE_EXHAUSTED", "OVERLOADED")
+    assert error.retry_delay > 0
+
+
+def test_cli_exit_codes(shared, topic):
+    assert shared.cli("push", topic, "x", check=False).returncode == 0
+    assert shared.cli("push", "not/a/name", "x", check=False).returncode == 2
+    assert shared.cli("push", "--no-such-flag", check=False).returncode == 2

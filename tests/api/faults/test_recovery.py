@@ -1,0 +1,78 @@
+"""Failures cost one timeout, and a supervisor can restart a node once the cause is gone."""
+
+import contextlib
+import re
+import signal
+import socket
+import subprocess
+import time
+
+import pytest
+from client import payloads, wait_until
+from cluster import DATACENTERS, ORDERING_GROUP, ROOT
+
+FAILURE_TIMEOUT = 2
+
+
+def is_retried_by_systemd(exit_code):
+    unit = (ROOT / "deploy/systemd/trunkline@.service").read_text()
+    return exit_code != 0 and str(exit_code) not in re.search(r"RestartPreventExitStatus=(.*)", unit)[1].split()
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    disk = tmp_path / "nyc-store1"
+    disk.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", disk], capture_output=True).returncode:
+        pytest.skip("needs permission to mount a tmpfs")
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def test_start_on_a_full_disk_is_retried(small_disk, processes):
+    client = processes.launch(["nyc"]).client()
+    client.push(*[b"x" * 5000] * 100)
+    processes.kill("nyc-store1")
+    with contextlib.suppress(OSError), open(small_disk / "filler", "wb", buffering=0) as filler:
+        while True:
+            filler.write(bytes(1 << 20))
+    processes.start("nyc-store1")
+    assert is_retried_by_systemd(wait_until(lambda: processes.exit_code("nyc-store1")))
+
+    (small_disk / "filler").unlink()
+    processes.restart("nyc-store1")
+    processes.kill("nyc-store2")
+    assert payloads(client.read(100)) == [b"x" * 5000] * 100
+
+
+def test_start_on_a_busy_port_is_retried(processes):
+    processes.launch(["nyc"]).kill("nyc-store1")
+    host, port = processes.address("nyc-store1").split(":")
+    with socket.create_server((host, int(port))):
+        processes.start("nyc-store1")
+        assert is_retried_by_systemd(wait_until(lambda: processes.exit_code("nyc-store1")))
+
+
+def test_paused_voter_costs_one_timeout(processes):
+    processes.launch()
+
+    def is_follower(voter):
+        status = processes.node_call(voter, "GetStatus")
+        return any(group.group == ORDERING_GROUP and group.leader not in (0, status.node) for group in status.groups)
+
+    def stall():
+        """Seconds that an ORDERED push takes while the local voter is paused. A follower, so that no election is needed."""
+        datacenter = wait_until(lambda: next((name for name in DATACENTERS if is_follower(f"{name}-id")), None))
+        client, voter = processes.client(datacenter), f"{datacenter}-id"
+        # A store that has just started uses the voter of its own datacenter.
+        processes.wait_healthy(voter)
+        processes.restart(f"{datacenter}-store1", f"{datacenter}-store2")
+        client.push(b"before")
+        processes.signal(voter, signal.SIGSTOP)
+        began = time.monotonic()
+        client.push(b"during")
+        processes.signal(voter, signal.SIGCONT)
+        return time.monotonic() - began
+
+    # A busy machine can only lengthen a stall, so the best of three counts.
+    assert any(stall() < 1.75 * FAILURE_TIMEOUT for _ in range(3))

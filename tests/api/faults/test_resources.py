@@ -1,0 +1,127 @@
+"""No client can exhaust a server's memory, file descriptors or CPU, or starve other clients."""
+
+import contextlib
+import resource
+import socket
+import threading
+
+from client import MIB, TIMEOUT, api_errors, fails, messages, seconds, stays, tokens, wait_until
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL
+from trunkline.v1.pop_pb2 import ConsumeRequest
+from trunkline.v1.push_pb2 import PushRequest
+
+# The HTTP/2 client preface and an empty SETTINGS frame.
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+
+
+def test_unread_streams_hold_bounded_memory(processes):
+    client = processes.launch(["nyc"], '[pop]\nheld-bytes-max = "64MiB"\n').client()
+    client.push(*[b"x" * 100_000] * 600, batch=30)
+    processes.restart("nyc-front")
+    before = processes.peak_memory("nyc-front")
+
+    # Without BDP probing, grpcio does not buffer the responses itself.
+    reader = processes.client(options=[("grpc.http2.bdp_probe", 0)])
+    wait_until(reader.GetTopic)
+    with contextlib.ExitStack() as streams:
+        for _ in range(10):
+            streams.enter_context(unread_stream(reader))
+        stays(lambda: processes.peak_memory("nyc-front") - before < 300 * MIB, 4)
+        assert len(client.read(1)) == 1
+
+
+@contextlib.contextmanager
+def unread_stream(client):
+    closed = threading.Event()
+
+    def requests():
+        yield ConsumeRequest(start={"topic": client.topic}, credit_messages=100_000, credit_bytes=1 << 30)
+        closed.wait()
+
+    call = client.method("Consume")[0](requests())
+    try:
+        assert next(call).deliveries
+        yield
+    finally:
+        call.cancel()
+        closed.set()
+
+
+def test_rejected_push_costs_about_its_size(processes):
+    client = processes.launch(["nyc"]).client()
+    before = processes.peak_memory("nyc-front")
+    request = PushRequest(topic="t").SerializeToString() + PushRequest(messages=[{}]).SerializeToString() * 4_000_000
+    with fails("INVALID_ARGUMENT"), api_errors():
+        client.channel.unary_unary("/trunkline.v1.PushService/Push")(request, timeout=TIMEOUT)
+    assert processes.peak_memory("nyc-front") - before < 100 * MIB
+
+
+def test_everywhere_backlog_does_not_starve_local(dev):
+    audit, orders = dev.client(topic="audit"), dev.client(topic="orders")
+    orders.push(b"x", level=ACK_LEVEL_EVERYWHERE)
+    dev.cli("cut", "sea")
+    audit.push(b"x")
+
+    # More messages than a push server admits at once. Each call is either ordered and waits for sea, or rejected.
+    waiting, ordered = [], 1
+    for count in [1000] * 66 + [100] * 10 + [10] * 10 + [1] * 10:
+        call = audit.begin("Push", messages=messages(b"x") * count, ack_level=ACK_LEVEL_EVERYWHERE, timeout=60)
+        wait_until(lambda: call.done() or audit.Read(from_=ordered + count, wait=seconds(0.05)).messages)
+        ordered += 0 if call.done() else count
+        waiting.append(call)
+    assert ordered > 1000
+
+    results = orders.Push(messages=messages(b"x") * 100, ack_level=ACK_LEVEL_LOCAL).results
+    assert [result.reached >= ACK_LEVEL_LOCAL for result in results] == [True] * 100
+
+
+def test_idle_connections_do_not_abort_a_store(processes):
+    # The small write buffer makes the store open new files soon.
+    client = processes.launch(["nyc"], '[storage]\nwrite-buffer = "1MiB"\n').client()
+    store = "nyc-store1"
+    client.push(b"x")
+    resource.prlimit(processes.processes[store].pid, resource.RLIMIT_NOFILE, (256, 256))
+    host, port = processes.address(store).split(":")
+    tables = set(processes.data(store).glob("store/*.sst"))
+
+    with contextlib.ExitStack() as connections:
+        for _ in range(300):
+            # The store may refuse connections.
+            with contextlib.suppress(OSError):
+                connections.enter_context(socket.create_connection((host, port), timeout=0.1)).sendall(HTTP2_PREFACE)
+        client.push(*[b"x" * 100_000] * 40, batch=5)
+        wait_until(lambda: processes.exit_code(store) is not None or set(processes.data(store).glob("store/*.sst")) - tables)
+        assert processes.exit_code(store) is None, processes.log(store)[-500:]
+    processes.wait_healthy(store)
+
+
+def test_absent_share_members_cost_little_cpu(dev):
+    def cost_of_100_messages(topic, backlog):
+        client = dev.client(topic=topic)
+        client.subscribe()
+        client.push(*[{"key": f"k{n}"} for n in range(backlog)], batch=1000)
+        shares = [{"member": member, "members": 64} for member in range(32)]
+        for share in shares:
+            while client.Pop(share=share, max_messages=1000).deliveries:
+                pass
+        with contextlib.ExitStack() as streams:
+            for share in shares:
+                streams.enter_context(client.consume(credit=1000, share=share))
+            client.push(*[b"warm-up"] * 10, batch=1)
+            before = dev.cpu_seconds("dev")
+            client.push(*[b"x"] * 100, batch=1)
+            return dev.cpu_seconds("dev") - before
+
+    # About 9,000 of the keys wait for the 32 absent members.
+    assert cost_of_100_messages("backlog", 18_000) < 2 * cost_of_100_messages("empty", 0)
+
+
+def test_long_polls_do_not_block_push_or_ack(processes):
+    client = processes.launch(["nyc"], "[clients]\ncalls-max = 50\n").client()
+    client.subscribe()
+    client.push(b"x")
+    delivered = client.pop()
+    polls = [client.begin("Read", from_=1000, wait=seconds(20)) for _ in range(60)]
+    stays(lambda: client.Push(messages=messages(b"x")), 1)
+    client.Ack(tokens=tokens(delivered))
+    assert sum(not poll.done() for poll in polls) >= 25

@@ -1,0 +1,113 @@
+"""gRPC clients work with their default settings, directly and through the edge proxy."""
+
+import os
+import subprocess
+import sys
+
+import grpc
+import pytest
+from client import MIB, TIMEOUT, fails, ids, messages, payloads, tokens, wait_until
+from cluster import ROOT
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
+from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE
+
+COUNT = 1200
+ALL_IDS = list(range(1, COUNT + 1))
+
+
+def push_6_mb(client):
+    client.push(*[os.urandom(5000) for _ in range(COUNT)])
+
+
+def test_redelivery_fits_in_4_mib(client):
+    client.subscribe()
+    push_6_mb(client)
+    with client.consume(credit=COUNT) as stream:
+        stream.take(COUNT)
+    wait_until(lambda: client.GetSubscription().status.outstanding == 0)
+    redelivered = client.pop(COUNT)
+    assert sorted(ids(redelivered)) == ALL_IDS
+    assert max(delivery.attempt for delivery in redelivered) <= 2
+
+
+def test_immediate_pop_fits_in_4_mib(client):
+    client.subscribe(ack_mode=ACK_MODE_IMMEDIATE)
+    client.push(*[b"x" * MIB] * 5, batch=1)
+    assert ids(client.pop(5)) == [1, 2, 3, 4, 5]
+
+
+def test_read_fits_in_4_mib(client):
+    push_6_mb(client)
+    assert ids(client.read(COUNT)) == ALL_IDS
+
+
+def test_consume_errors_fit_in_4_mib(client):
+    client.subscribe()
+    with client.consume() as stream:
+        stream.send(acks=[b"\xff" * 5000] * 1000)
+        assert len(stream.take(1000, "errors")) == 1000
+
+
+def test_error_for_many_tokens_reaches_the_client(client):
+    client.subscribe()
+    client.push(*[b"x"] * 1000)
+    stale = tokens(client.pop(1000))
+    client.Seek(to={"earliest": {}})
+    with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
+        client.Ack(tokens=stale)
+
+
+def test_error_does_not_echo_a_huge_field(client):
+    client.subscribe()
+    for call in (client.UpdateTopic, client.UpdateSubscription):
+        with fails("INVALID_ARGUMENT", "INVALID"):
+            call(update_mask={"paths": ["x" * 100_000]})
+
+
+def test_gzip_requests_are_accepted(shared, client):
+    compressing = shared.client(topic=client.topic, address=client.address, compression=grpc.Compression.Gzip)
+    compressing.push(b"x" * 10_000)
+    assert payloads(compressing.read(1)) == [b"x" * 10_000]
+
+
+def test_consume_final_status_arrives(client):
+    client.CreateTopic()
+    for _ in range(40):
+        with client.consume() as stream, fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
+            stream.wait_for_end()
+
+
+def test_push_stream_final_status_arrives(client):
+    for _ in range(40):
+        with client.push_stream() as stream, fails("INVALID_ARGUMENT", field="topic"):
+            stream.send(messages=messages(b"x"))
+            stream.wait_for_end()
+
+
+def test_health_service_reports_serving(client):
+    response = health_pb2_grpc.HealthStub(client.channel).Check(health_pb2.HealthCheckRequest(), timeout=TIMEOUT)
+    assert response.status == response.SERVING
+
+
+def test_reflection_lists_public_services(client):
+    services = set(ProtoReflectionDescriptorDatabase(client.channel).get_services())
+    expected = {"trunkline.v1.PushService", "trunkline.v1.PopService", "trunkline.v1.TopicService", "grpc.health.v1.Health"}
+    assert {name for name in services if not name.startswith("grpc.reflection.")} == expected
+
+
+@pytest.mark.parametrize("name", ["ErrorInfo", "BadRequest", "RetryInfo"])
+def test_reflection_describes_error_details(nyc, name):
+    file = ProtoReflectionDescriptorDatabase(nyc.channel).FindFileContainingSymbol(f"google.rpc.{name}")
+    assert name in [message.name for message in file.message_type]
+
+
+def test_example_worker_handles_5_kb_messages(nyc):
+    # The example stops after its own five orders, so a backlog is given to its `work` function.
+    orders = nyc.using(consumer="python")
+    orders.subscribe()
+    orders.push(*[b"x" * 5000] * 400)
+    script = "import grpc, sys, worker; worker.TOPIC, worker.ORDERS = sys.argv[2], 400; worker.work(grpc.insecure_channel(sys.argv[1]))"
+    command = [sys.executable, "-c", script, nyc.address, nyc.topic]
+    subprocess.run(command, cwd=ROOT / "examples", stdout=subprocess.DEVNULL, timeout=TIMEOUT, check=True)
+    assert orders.position() == 400

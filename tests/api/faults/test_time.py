@@ -1,0 +1,82 @@
+"""Retention and seeks by time are prompt and exact, and wrong clocks destroy nothing."""
+
+import glob
+import time
+
+from client import ids, seconds, stays, tokens, wait_until
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
+
+
+def test_clock_jump_expires_nothing(processes):
+    processes.launch()
+    kept, brief = processes.client("mci", "kept"), processes.client("mci", "brief")
+    kept.push(b"x", level=ACK_LEVEL_EVERYWHERE)
+    brief.CreateTopic(options={"retention_age": seconds(1)})
+    library, *_ = glob.glob("/usr/lib*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+    a_year_ahead = {
+        "LD_PRELOAD": library,
+        "FAKETIME": "+365d",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }
+    processes.restart("nyc-id", "sea-id", env=a_year_ahead)
+    stays(lambda: brief.push(b"x") and kept.GetTopic().earliest == 1, 5)
+
+    processes.restart("nyc-id", "sea-id")
+    (last,) = brief.push(b"x", level=ACK_LEVEL_EVERYWHERE)
+    wait_until(lambda: brief.GetTopic().earliest > last)
+    assert ids(kept.read(1)) == [1]
+
+
+def test_expired_message_does_not_block_the_window(nyc):
+    nyc.subscribe(retry={"min": seconds(1), "max": seconds(1)})
+    nyc.push(*[b"old"] * 20_100, batch=1000)
+
+    def work():
+        """Fails message 1 and acknowledges everything else. Returns the delivered IDs."""
+        response = nyc.Pop(max_messages=1000, wait=seconds(0.2))
+        failed = [one for one in response.deliveries if one.message.message_id == 1]
+        done = [one for one in response.deliveries if one.message.message_id != 1]
+        for call, items in ((nyc.Nack, failed), (nyc.Ack, done), (nyc.Ack, response.expired)):
+            if items:
+                call(tokens=tokens(items))
+        return ids(response.deliveries)
+
+    wait_until(lambda: 20_000 in work())
+    nyc.update_topic(retention_age=seconds(1))
+    wait_until(lambda: nyc.GetTopic().earliest == 20_101)
+    nyc.update_topic(retention_age=seconds(3600))
+    nyc.push(b"new")
+    wait_until(lambda: 20_101 in work())
+    wait_until(lambda: work() is not None and nyc.position() == 20_101)
+
+
+def test_lowered_retention_applies_to_old_messages(nyc):
+    nyc.push(b"old")
+    # The messages must differ in age by more than the new retention.
+    time.sleep(9)
+    nyc.push(b"new")
+    nyc.update_topic(retention_age=seconds(7))
+    assert wait_until(lambda: nyc.GetTopic().earliest - 1) == 1
+
+
+def test_expired_messages_are_not_delivered_or_counted(nyc):
+    nyc.subscribe()
+    nyc.push(b"a", b"b", b"c")
+    nyc.Nack(tokens=tokens(nyc.pop()))
+    nyc.update_topic(retention_age=seconds(1))
+    wait_until(lambda: nyc.GetTopic().earliest == 4)
+    wait_until(lambda: nyc.GetSubscription().status.lag_messages == 0)
+    response = wait_until(lambda: (popped := nyc.Pop(max_messages=10)).expired and popped)
+    assert not response.deliveries
+
+
+def test_seek_by_time_skips_no_later_push(nyc):
+    nyc.subscribe()
+    times = []
+    for _ in range(40):
+        times.append(time.time())
+        nyc.push(b"x")
+    for message_id, before_push in enumerate(times, 1):
+        assert nyc.Read(from_time=seconds(before_push), max_messages=1).next <= message_id + 1
+        assert nyc.Seek(to={"time": seconds(before_push)}).subscription.position < message_id

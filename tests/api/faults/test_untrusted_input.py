@@ -1,0 +1,128 @@
+"""No request, however malformed or forged, corrupts state or stops a server."""
+
+import contextlib
+import queue
+
+import grpc
+import pytest
+from client import SERVICES, TIMEOUT, ApiError, api_errors, fails, ids, messages, tokens
+from cluster import DATACENTERS, ORDERING_GROUP
+from google.protobuf.descriptor import FieldDescriptor
+from trunkline.internal.v1.raft_pb2 import RaftFrames
+from trunkline.internal.v1.raft_pb2_grpc import RaftServiceStub
+
+
+def split_varints(data):
+    parts = [b""]
+    for byte in data:
+        parts[-1] += bytes([byte])
+        if byte < 128:
+            parts.append(b"")
+    return parts[:-1]
+
+
+VARINT_2_POW_40 = b"\x80" * 5 + b"\x20"
+
+
+def test_forged_expiry_token_is_rejected(nyc):
+    nyc.subscribe()
+    nyc.push(b"first")
+    # A token is a list of varints: its kind, three that identify the subscription, and then its own fields.
+    subscription = split_varints(nyc.pop()[0].token)[1:4]
+    forged = b"".join([b"\x02", *subscription, b"\x01", VARINT_2_POW_40])
+    with pytest.raises(ApiError) as raised:
+        nyc.Ack(tokens=[forged])
+    assert raised.value.code in ("INVALID_ARGUMENT", "FAILED_PRECONDITION")
+    nyc.push(b"second")
+    assert ids(nyc.pop()) == [2]
+    assert nyc.position() == 0
+
+
+def test_altered_token_acks_no_undelivered_message(nyc):
+    nyc.subscribe()
+    nyc.push(b"a", b"b", b"c")
+    token = nyc.pop()[0].token
+    for index in range(len(token)):
+        for value in (0, 2, 3, 127):
+            with contextlib.suppress(ApiError):
+                nyc.Ack(tokens=[token[:index] + bytes([value]) + token[index + 1 :]])
+    assert ids(nyc.pop(2)) == [2, 3]
+
+
+def test_undecodable_proposal_is_rejected(processes):
+    client = processes.launch().client()
+    voters = [f"{datacenter}-id" for datacenter in DATACENTERS]
+    client.push(b"before")
+    cluster = processes.node_call("nyc-id", "Identify").cluster
+    proposal = {"id": 1, "group": ORDERING_GROUP, "propose": {"entry": b"\xff", "hops": 2, "wait_ms": 3000}}
+    # First from a stranger, then with the identity of a voter.
+    for node in (0x0101010101010101, processes.node_call("mci-id", "Identify").node):
+        requests = queue.SimpleQueue()
+        requests.put(RaftFrames(hello={"cluster": cluster, "map_version": 1, "node": node}))
+        requests.put(RaftFrames(frames=[proposal]))
+        with grpc.insecure_channel(processes.address("nyc-id")) as channel, contextlib.suppress(grpc.RpcError):
+            responses = RaftServiceStub(channel).Exchange(iter(requests.get, None), timeout=5)
+            answer = next((frame for response in responses for frame in response.frames), None)
+            assert not (answer and answer.proposed.HasField("committed"))
+        requests.put(None)
+    assert [processes.exit_code(voter) for voter in voters] == [None] * 3
+    assert client.push(b"after") == [2]
+
+
+EXTREMES = {
+    FieldDescriptor.CPPTYPE_UINT32: [2**32 - 1],
+    FieldDescriptor.CPPTYPE_UINT64: [2**63 - 1, 2**64 - 1],
+    FieldDescriptor.CPPTYPE_INT32: [-(2**31), 2**31 - 1],
+    FieldDescriptor.CPPTYPE_INT64: [-(2**63), 2**63 - 1],
+    FieldDescriptor.CPPTYPE_ENUM: [-1, 2**31 - 1],
+    FieldDescriptor.CPPTYPE_BOOL: [True],
+}
+
+
+def extreme_fields(descriptor):
+    """Yields one dict for each extreme value of each field, including nested fields."""
+    for field in descriptor.fields:
+        if field.message_type and field.message_type.GetOptions().map_entry:
+            yield {field.name: {"": "", "é" * 20_000: "\0"}}
+            continue
+        if field.message_type:
+            values = extreme_fields(field.message_type)
+        elif field.type == field.TYPE_STRING:
+            values = ["\0/é", "é" * 20_000]
+        elif field.type == field.TYPE_BYTES:
+            values = [b"\xff" * 16]
+        else:
+            values = EXTREMES[field.cpp_type]
+        for value in values:
+            yield {field.name: [value] if field.is_repeated else value}
+
+
+UNARY_METHODS = [
+    method
+    for module, _ in SERVICES
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+    if not method.client_streaming
+]
+
+
+@pytest.mark.parametrize("method", UNARY_METHODS, ids=lambda method: method.name)
+def test_extreme_values_get_a_documented_answer(nyc, method):
+    nyc.subscribe()
+    nyc.push(b"x")
+    required = {"tokens": tokens(nyc.pop()), "messages": messages(b"x"), "to": {"earliest": {}}}
+    required = {name: value for name, value in required.items() if name in method.input_type.fields_by_name}
+    for fields in extreme_fields(method.input_type):
+        # A message to return keeps an extreme `wait` from taking its time.
+        if "wait" in fields:
+            nyc.push(b"x")
+        try:
+            getattr(nyc, method.name)(**required | fields)
+        except ApiError as error:
+            allowed = ("INVALID_ARGUMENT", "NOT_FOUND", "ALREADY_EXISTS", "FAILED_PRECONDITION", "OUT_OF_RANGE")
+            assert error.code in allowed, str(fields)[:100]
+
+
+def test_undecodable_request_is_invalid(client):
+    with fails("INVALID_ARGUMENT"), api_errors():
+        client.channel.unary_unary("/trunkline.v1.PushService/Push")(b"\xff\xff\xff", timeout=TIMEOUT)
