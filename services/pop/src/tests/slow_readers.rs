@@ -71,7 +71,7 @@ async fn consume_waits_for_its_reader() {
 #[tokio::test(start_paused = true)]
 async fn fetch_counts_its_read_ahead() {
     let world = World::new().await;
-    world.push_large("t", &vec![7; 20 * CHUNK]);
+    world.push_large("t", &[7; 20 * CHUNK]);
     let request = v1::FetchRequest { topic: "t".to_owned(), message_id: 1, first_chunk: 0 };
     let (meter, mut responses) = open(&world, pop_service::FETCH.path(), request.encode_to_vec());
     responses.recv().await.unwrap();

@@ -1,5 +1,7 @@
 //! Metadata is read-your-writes: a change through one server is visible through the others.
 
+#![allow(clippy::unwrap_used, reason = "the scenarios are tests, although only their callers have #[test]")]
+
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
