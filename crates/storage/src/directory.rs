@@ -37,6 +37,8 @@ pub enum DirectoryError {
     OtherRole { path: PathBuf, found: String, wanted: Role },
     #[error("the data directory {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
     FromTheFuture { path: PathBuf, found: u64, known: u64 },
+    #[error("the data directory {} has format {found}, but this version reads only format {known}: start the version that wrote it, or create a new cluster with empty data directories", path.display())]
+    Outdated { path: PathBuf, found: u64, known: u64 },
     /// Not made by us, or changed by someone else: a node never goes on under an identity that it cannot be sure of.
     #[error("{} cannot be understood: {why}", path.display())]
     Unreadable { path: PathBuf, why: String },
