@@ -32,6 +32,10 @@ use crate::writer::Writer;
 
 /// Minimum time between two writes of the peers' progress.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
+/// A short quarantine is a normal part of restoring a backup. It becomes a warning when it makes no progress for this long.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+const QUARANTINE_MESSAGE: &str = "the data directory is a copy; refusing to vote until all other voters confirm that it \
+                                  is current (docs/operations/damaged-state.md)";
 
 /// This voter's side of the protocol described in the module documentation.
 pub(crate) struct RollbackGuard {
@@ -188,16 +192,14 @@ impl RollbackGuard {
                     break;
                 }
                 missing.iter().for_each(|node| connect(node.id));
-                tracing::warn!(
-                    node = identity.name,
-                    waiting_for = ?missing.iter().map(|node| &node.name).collect::<Vec<_>>(),
-                    "the data directory is a copy; refusing to vote until all other voters confirm that it is current \
-                     (docs/operations/damaged-state.md)"
-                );
+                let (node, waiting_for) = (&identity.name, missing.iter().map(|node| node.name.as_str()));
+                let waiting_for = waiting_for.collect::<Vec<_>>().join(", ");
+                tracing::info!(%node, %waiting_for, "{QUARANTINE_MESSAGE}");
                 tokio::select! {
                     biased;
                     Ok(()) = maps.changed() => {}
                     _ = confirmed_by.changed() => {}
+                    () = tokio::time::sleep(WARN_INTERVAL) => tracing::warn!(%node, %waiting_for, "{QUARANTINE_MESSAGE}"),
                 }
             }
             self.quarantined.store(false, Ordering::Relaxed);
