@@ -63,9 +63,15 @@ async fn stale_or_torn_sequence_file_is_harmless() {
     }
 }
 
-/// Returns a directory with a flipped bit in the table file that holds its only row.
+/// Returns a directory with a table file of several blocks. The first one holds the row "key" and has a flipped bit.
 async fn with_corrupt_table(space: trunkline_ports::Space) -> TempDir {
-    let directory = written(space).await;
+    let directory = tempfile::tempdir().unwrap();
+    let mut batch = put(space, "key", "value");
+    for number in 10..60 {
+        batch.put(space, format!("row{number}"), vec![b'v'; 900]);
+    }
+    open(directory.path(), &Listener::default()).unwrap().write(batch).await.unwrap();
+    // Opening moves the rows from the write-ahead log into a table file.
     drop(open(directory.path(), &Listener::default()).unwrap());
     flip(&file_with(&directory.path().join("store"), "sst"), |_| 5);
     directory
@@ -86,6 +92,8 @@ async fn corrupt_payload_table_stops_the_node_only_when_compacted() {
     assert!(matches!(store.get(PAYLOADS, "key".into()).await, Err(StorageError::Corrupt(_))));
     store.write(put(PAYLOADS, "key", "repaired")).await.unwrap();
     assert!(listener.failures.lock().unwrap().is_empty());
+    // With overlapping key ranges, the compaction must read both table files and cannot just move them.
+    store.write(put(PAYLOADS, "row59", "overwritten")).await.unwrap();
     store.reclaim(PAYLOADS, vec![(Bytes::from("a"), Bytes::from("z"))]).await.unwrap();
     store.write(put(INDEX, "next", "")).await.unwrap_err();
     assert_reported(directory.path(), &listener);
