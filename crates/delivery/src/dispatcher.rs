@@ -247,6 +247,11 @@ impl<M: Payload> Dispatcher<M> {
         self.outstanding.pending_len() > 0
     }
 
+    /// Whether messages have been read ahead and not delivered yet.
+    pub fn has_prefetched(&self) -> bool {
+        self.shelf.ahead() > self.shelf.next()
+    }
+
     /// Bytes of messages in memory.
     pub fn held_bytes(&self) -> u64 {
         self.shelf.bytes()

@@ -168,7 +168,12 @@ impl Worker {
                 (_, deleted) = finished(&mut self.asking) => self.has_asked(deleted),
                 Some((id, outcome)) = self.moving.next() => self.was_moved(id, outcome),
                 command = self.inbox.commands.recv() => match command {
-                    Some(command) => self.take(*command),
+                    Some(command) => {
+                        if matches!(*command, Command::Pop { .. }) {
+                            self.drop_expired().await;
+                        }
+                        self.take(*command);
+                    }
                     None => break,
                 },
                 // Who is gone is found in each step.
@@ -180,6 +185,15 @@ impl Worker {
         // Before anybody is told to look for the next dispatcher.
         drop(place);
         self.end();
+    }
+
+    /// Removes messages that have expired in memory since the last read, before a Pop can receive them.
+    async fn drop_expired(&mut self) {
+        if (self.dispatcher.has_prefetched() || self.dispatcher.has_pending())
+            && let Some(earliest) = self.expiry.refresh(&self.tools.stores, self.key.topic).await
+        {
+            self.step(Event::Trimmed { earliest });
+        }
     }
 
     fn take(&mut self, command: Command) {

@@ -48,8 +48,6 @@ async fn prefetched_messages_expire() {
     assert_eq!(ids(&pop(&world, 1, 0).await.deliveries), [1]);
     world.trim("t", 10);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(ids(&pop(&world, 1, 0).await.deliveries), [2], "this Pop starts the check");
-    tokio::time::sleep(Duration::from_millis(100)).await;
     let response = pop(&world, 1, 0).await;
-    assert_eq!((expired(&response), ids(&response.deliveries)), (vec![(3, 10)], vec![10]));
+    assert_eq!((expired(&response), ids(&response.deliveries)), (vec![(2, 10)], vec![10]));
 }

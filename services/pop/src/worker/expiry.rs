@@ -13,10 +13,12 @@ use crate::stores::Stores;
 use crate::under_way::{UnderWay, finished};
 
 /// Minimum time between a store's last report of the earliest ID and the next request for it.
-const INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for which a Pop waits for the request, so that delivery from memory continues while stores are down.
+const POP_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// A rate-limited background request for a topic's earliest ID. Deliveries do not wait for it.
+/// A rate-limited request for a topic's earliest ID.
 pub(super) struct ExpiryCheck {
     due: Instant,
     request: Option<UnderWay<Option<u64>>>,
@@ -44,6 +46,16 @@ impl ExpiryCheck {
             let request = async move { Some(stores.ends(topic, now + TIMEOUT).await.ok()?.earliest) };
             self.request = Some(UnderWay::new(0, request));
         }
+    }
+
+    /// Requests the earliest ID if that is due, and waits briefly for it. A slower request continues in the background.
+    pub(super) async fn refresh(&mut self, stores: &Arc<Stores>, topic: TopicId) -> Option<u64> {
+        if self.request.is_some() {
+            return None;
+        }
+        self.start_if_due(stores, topic);
+        self.request.as_ref()?;
+        tokio::time::timeout(POP_WAIT_MAX, self.earliest()).await.ok()
     }
 
     /// Resolves with the earliest ID, or 0 if no store responded. Pending while no request is in flight. Cancel safe.
