@@ -4,7 +4,7 @@ import json
 import shutil
 
 from client import payloads, stays, wait_until
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_NONE
 from trunkline.v1.push_pb2 import RECEIPT_STATE_PENDING
 
 # The exit code that supervisors do not retry.
@@ -78,10 +78,16 @@ def test_corrupt_table_causes_no_crash_loop(processes):
     damaged[50] ^= 4
     table.write_bytes(damaged)
 
-    # Deleting a topic makes the store compact the damaged file.
+    # Deleting a topic makes the store compact the damaged file. An ORDERED push needs both stores, so it waits for the start.
     processes.start(store)
+    client.push(b"x")
     client.DeleteTopic(topic="doomed")
-    assert wait_until(lambda: client.push(b"x") and processes.exit_code(store)) == REFUSED
+
+    def exit_code_after_a_write():
+        client.Push(messages=[{}], ack_level=ACK_LEVEL_NONE, timeout=1)
+        return processes.exit_code(store)
+
+    assert wait_until(lambda: processes.exit_code(store) or exit_code_after_a_write()) == REFUSED
     assert "nodes replace" in processes.log(store)
 
     # A supervisor that ignores the exit code starts the store again.

@@ -67,8 +67,8 @@ def test_expired_messages_are_not_delivered_or_counted(nyc):
     nyc.update_topic(retention_age=seconds(1))
     wait_until(lambda: nyc.GetTopic().earliest == 4)
     wait_until(lambda: nyc.GetSubscription().status.lag_messages == 0)
-    response = wait_until(lambda: (popped := nyc.Pop(max_messages=10)).expired and popped)
-    assert not response.deliveries
+    response = nyc.Pop(max_messages=10, wait=seconds(60))
+    assert (ids(response.deliveries), [gap.to for gap in response.expired][-1:]) == ([], [4])
 
 
 def test_seek_by_time_skips_no_later_push(nyc):

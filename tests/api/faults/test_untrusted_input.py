@@ -27,12 +27,13 @@ VARINT_2_POW_40 = b"\x80" * 5 + b"\x20"
 def test_forged_expiry_token_is_rejected(nyc):
     nyc.subscribe()
     nyc.push(b"first")
-    # A token is a list of varints: its kind, three that identify the subscription, and then its own fields.
-    subscription = split_varints(nyc.pop()[0].token)[1:4]
-    forged = b"".join([b"\x02", *subscription, b"\x01", VARINT_2_POW_40])
-    with pytest.raises(ApiError) as raised:
+    # A delivery token has seven varints and a signature. The first is its kind, and the next three name the subscription.
+    token = nyc.pop()[0].token
+    fields = split_varints(token)[:7]
+    signature = token.removeprefix(b"".join(fields))
+    forged = b"".join([b"\x02", *fields[1:4], b"\x01", VARINT_2_POW_40, signature])
+    with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
         nyc.Ack(tokens=[forged])
-    assert raised.value.code in ("INVALID_ARGUMENT", "FAILED_PRECONDITION")
     nyc.push(b"second")
     assert ids(nyc.pop()) == [2]
     assert nyc.position() == 0
