@@ -116,7 +116,10 @@ async fn pop(
     let timed = world.timed(consumer, Operation::Ack, world.board.now(), trace);
     let acked = subscriber.ack().await;
     timed.ends(acked.as_ref());
-    if acked.is_ok() {
+    // A client that fails over can return to a dispatcher that does not know yet that it was replaced. At-least-once
+    // delivery allows that redelivery, so only the consumers of a single datacenter check for a position that goes back.
+    let fails_over = consumer >= world.schedule.datacenters;
+    if acked.is_ok() && !fails_over {
         world.board.tell(Event::Topic(topic, Heard::Acked { consumer, ids }));
     }
     Ok(last)
