@@ -8,6 +8,8 @@ override export CARGO_TARGET_DIR := $(CURDIR)/target
 BINARY := $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(PROFILE))/trunkline
 OPTIMIZED := $(CARGO_TARGET_DIR)/$(OPTIMIZED_PROFILE)/trunkline
 TEST := TRUNKLINE_BIN="$(BINARY)" cargo test --locked
+# The optimized simulator takes minutes to compile and runs about three times as fast.
+SIMULATE := cargo run --locked $(if $(filter dev,$(PROFILE)),,--release) -p trunkline-simulation
 
 PREFIX ?= $(HOME)/.local
 DATA ?= ./data
@@ -69,11 +71,11 @@ test-slow: build ## Install Prometheus and Chromium, and run the tests that need
 
 test-all: test test-api test-slow alerts sim ## Run `test`, `test-api`, `test-slow`, `alerts` and `sim`
 
-sim: ## Simulate a whole cluster under faults (SEEDS=200), or replay one seed and print its history (SEED=n)
-	@cargo run --locked -p trunkline-simulation --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
+sim: ## Simulate a whole cluster under faults (SEEDS=200; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
+	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 
 mutants: ## Check that the simulator catches deliberate bugs, and write docs/mutants.md
-	@cargo run --locked -p trunkline-simulation --bin mutants -- --table docs/mutants.md
+	@$(SIMULATE) --bin mutants -- --table docs/mutants.md
 
 bench: build-optimized ## Run the benchmarks and update the README (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
 	"$(OPTIMIZED)" bench suite --data "$(CARGO_TARGET_DIR)" \
