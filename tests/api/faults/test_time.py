@@ -68,7 +68,7 @@ def test_expired_messages_are_not_delivered_or_counted(nyc):
         client.update_topic(retention_age=seconds(1))
         wait_until(lambda: client.GetTopic().earliest == 4)
         wait_until(lambda: client.GetSubscription().status.lag_messages == 0)
-        # A dispatcher checks for expiry at most once per second.
+        # A dispatcher checks for expiry at most twice per second.
         time.sleep(1)
         response = client.Pop(max_messages=10, wait=seconds(60))
         return ids(response.deliveries), [gap.to for gap in response.expired][-1:]
