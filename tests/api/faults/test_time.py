@@ -52,12 +52,13 @@ def test_expired_message_does_not_block_the_window(nyc):
 
 
 def test_lowered_retention_applies_to_old_messages(nyc):
-    nyc.push(b"old")
-    # The messages must differ in age by more than the new retention.
-    time.sleep(9)
+    # Two old messages, because a topic always records the age of its first one. Both are older than the new retention.
+    for age_gap in (1, 9):
+        nyc.push(b"old")
+        time.sleep(age_gap)
     nyc.push(b"new")
     nyc.update_topic(retention_age=seconds(7))
-    assert wait_until(lambda: nyc.GetTopic().earliest - 1) == 1
+    assert wait_until(lambda: (earliest := nyc.GetTopic().earliest) > 2 and earliest) == 3
 
 
 def test_expired_messages_are_not_delivered_or_counted(nyc):
