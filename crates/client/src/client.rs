@@ -52,6 +52,9 @@ pub(crate) struct Inner {
 struct State {
     nearness: Nearness,
     budget: Budget,
+    /// The endpoint that served the last call that could have gone to any of them.
+    serving: Option<usize>,
+    failovers: u64,
 }
 
 /// The name of a datacenter that the client has no endpoint of.
@@ -77,7 +80,12 @@ impl Client {
     pub fn new(network: Network, process: Process, endpoints: &Endpoints, options: Options) -> Self {
         let endpoints: Vec<Endpoint> = endpoints.iter().cloned().collect();
         let (told, measured) = watch::channel(endpoints.len() == 1);
-        let state = State { nearness: Nearness::new(endpoints.len()), budget: Budget::new(Instant::now()) };
+        let state = State {
+            nearness: Nearness::new(endpoints.len()),
+            budget: Budget::new(Instant::now()),
+            serving: None,
+            failovers: 0,
+        };
         let state = Mutex::new(state);
         let inner =
             Arc::new(Inner { network, process: process.clone(), options, endpoints, state, measured });
@@ -121,6 +129,12 @@ impl Client {
     /// All datacenters that it knows, as configured.
     pub fn datacenters(&self) -> Vec<String> {
         self.inner.endpoints.iter().map(|endpoint| endpoint.datacenter.clone()).collect()
+    }
+
+    /// Returns how often a unary call was served by a different datacenter than the previous one. Always 0 for a client
+    /// that is bound to one datacenter.
+    pub fn failovers(&self) -> u64 {
+        if self.alternatives() { self.inner.state().failovers } else { 0 }
     }
 
     pub(crate) fn deadline(&self, wait: Duration) -> Instant {
@@ -200,7 +214,11 @@ impl Client {
         let peer = self.inner.peer(endpoint, needs.class);
         let answer = self.inner.network.call(&peer, method, request, self.call_options(Some(until))).await;
         if answer.is_ok() {
-            self.inner.state().nearness.served(endpoint);
+            let mut state = self.inner.state();
+            state.nearness.served(endpoint);
+            if self.alternatives() && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
+                state.failovers += 1;
+            }
         }
         answer
     }

@@ -115,6 +115,7 @@ impl Ledger {
                 }
             }
             Heard::Acked { consumer, ids } => self.consumers[consumer].acked(&ids),
+            Heard::FailedOver { consumer } => self.consumers[consumer].failed_over(),
             Heard::Time => self.look(now, findings),
         }
     }

@@ -32,6 +32,7 @@ pub(crate) async fn consume(
     let (client, name) = (&world.clients[*datacenter], &world.topics[*topic].name);
     let mut subscriber = client.subscriber(name, consumer);
     let (mut position, mut failed, mut pause) = (None, None, pause());
+    let mut failovers = client.failovers();
     loop {
         let Some(popped) = position else {
             match client.subscribe(name, consumer, SubscriptionOptions::default()).await {
@@ -59,7 +60,7 @@ pub(crate) async fn consume(
             last if last > failed => Expects::Counted,
             _ => Expects::More,
         };
-        match pop(&world, &subscription, &mut subscriber, expects).await {
+        match pop(&world, &subscription, &mut subscriber, &mut failovers, expects).await {
             Ok(last) => {
                 position = last.max(position);
                 pause.reset();
@@ -86,11 +87,12 @@ enum Expects {
     Nothing,
 }
 
-/// Pops and acknowledges what there is; the last ID.
+/// Pops and acknowledges the available messages, and returns the last ID. `failovers` is the client's count at the previous pop.
 async fn pop(
     world: &World,
     subscription: &Subscription,
     subscriber: &mut Subscriber,
+    failovers: &mut u64,
     expects: Expects,
 ) -> Result<Option<u64>, Status> {
     let (topic, consumer) = (subscription.topic, subscription.datacenter);
@@ -106,6 +108,10 @@ async fn pop(
         timed.ends(popped.as_ref());
     }
     let popped = popped?;
+    let current = world.clients[consumer].failovers();
+    if std::mem::replace(failovers, current) != current {
+        world.board.tell(Event::Topic(topic, Heard::FailedOver { consumer }));
+    }
     let received = popped.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
     let messages: Vec<_> = received.map(|message| content(world, topic, message)).collect();
     let expired = ranges(&popped.expired);
@@ -116,10 +122,7 @@ async fn pop(
     let timed = world.timed(consumer, Operation::Ack, world.board.now(), trace);
     let acked = subscriber.ack().await;
     timed.ends(acked.as_ref());
-    // A client that fails over can return to a dispatcher that does not know yet that it was replaced. At-least-once
-    // delivery allows that redelivery, so only the consumers of a single datacenter check for a position that goes back.
-    let fails_over = consumer >= world.schedule.datacenters;
-    if acked.is_ok() && !fails_over {
+    if acked.is_ok() {
         world.board.tell(Event::Topic(topic, Heard::Acked { consumer, ids }));
     }
     Ok(last)

@@ -59,6 +59,19 @@ async fn it_fails_over_to_the_next_and_returns_when_the_nearest_does() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn failovers_are_counted() {
+    let (world, request) = (World::new(), ListTopicsRequest::default());
+    let bound = world.client.only("sea").expect("sea has an endpoint");
+    for client in [&world.client, &bound, &world.client] {
+        client.list_topics(&request).await.expect("listed");
+    }
+    assert_eq!(world.client.failovers(), 0);
+    world.server("nyc").process.pause();
+    world.client.list_topics(&request).await.expect("mci responds");
+    assert_eq!((world.client.failovers(), bound.failovers()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_push_of_unknown_outcome_is_not_made_again_without_a_producer() {
     let world = World::without_producers();
     world.server("nyc").fails_with([unavailable(reason::UNREACHABLE, "the coordinator was lost")]);

@@ -38,6 +38,12 @@ impl Consumer {
         Some(Finding::wrong(Violation::Gap, None, what))
     }
 
+    /// Allows acknowledged messages to be redelivered: the consumer may have returned to a dispatcher that does not know
+    /// yet that it was replaced.
+    pub(super) fn failed_over(&mut self) {
+        self.acked = IntervalSet::default();
+    }
+
     pub(super) fn acked(&mut self, ids: &[u64]) {
         for &id in ids {
             self.acked.insert(id..id + 1);

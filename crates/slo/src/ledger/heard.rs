@@ -50,6 +50,10 @@ pub enum Heard {
         consumer: usize,
         ids: Vec<u64>,
     },
+    /// The consumer's client has switched to another datacenter since its previous pop.
+    FailedOver {
+        consumer: usize,
+    },
     /// Some time has passed.
     Time,
 }
