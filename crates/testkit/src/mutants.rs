@@ -23,8 +23,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trunkline_ports::{Consensus, Host, Identity, Router, Storage};
+use trunkline_ports::{CallContext, Consensus, Handler, Host, Identity, Router, Storage};
 use trunkline_types::{Boot, ClusterMap, DatacenterName, NodeId, Role};
+use trunkline_wire::internal::AwaitVisibleResponse;
+use trunkline_wire::internal::metadata_service::AWAIT_VISIBLE;
 
 use crate::parts::Parts;
 use destroyed_disks::BelievesDestroyedDisks;
@@ -67,10 +69,15 @@ pub enum Mutant {
     DiskFullAnsweredAsCertain,
     DestroyedDiskBelieved,
     OldLogContinued,
+    ChangeVisibleAtOnce,
+    PeerProgressIgnored,
+    UnreadResponsesUncounted,
+    AgeByTheAgreedClock,
+    OrderTimeNeverGoesBack,
 }
 
 impl Mutant {
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 31] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
@@ -97,6 +104,11 @@ impl Mutant {
         Self::DiskFullAnsweredAsCertain,
         Self::DestroyedDiskBelieved,
         Self::OldLogContinued,
+        Self::ChangeVisibleAtOnce,
+        Self::PeerProgressIgnored,
+        Self::UnreadResponsesUncounted,
+        Self::AgeByTheAgreedClock,
+        Self::OrderTimeNeverGoesBack,
     ];
 
     /// In words.
@@ -128,6 +140,11 @@ impl Mutant {
             Self::DiskFullAnsweredAsCertain => "disk full answered as certain",
             Self::DestroyedDiskBelieved => "reports of a destroyed disk still count",
             Self::OldLogContinued => "a restored directory goes on in its old log",
+            Self::ChangeVisibleAtOnce => "a metadata change returns before other servers have it",
+            Self::PeerProgressIgnored => "voters ignore the progress that peers recorded",
+            Self::UnreadResponsesUncounted => "unread responses are not counted",
+            Self::AgeByTheAgreedClock => "age by the clock that the voters agree on",
+            Self::OrderTimeNeverGoesBack => "order time never goes back",
         }
     }
 }
@@ -179,6 +196,7 @@ impl BrokenBuild {
             }
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
+            Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             // Each node has one of its own, or another port is broken.
             Mutant::FollowOnlyFromTheOrigin
             | Mutant::DiskFullAnsweredAsCertain
@@ -189,6 +207,10 @@ impl BrokenBuild {
             | Mutant::DedupeByHighWaterMark
             | Mutant::DedupeByCoordinator
             | Mutant::ProducerForgottenTooEarly
+            | Mutant::ChangeVisibleAtOnce
+            | Mutant::UnreadResponsesUncounted
+            | Mutant::AgeByTheAgreedClock
+            | Mutant::OrderTimeNeverGoesBack
             | Mutant::AgeByTheLeadersClock => None,
         };
         let (hosts, full) = (Mutex::default(), full_disk::FullDisks::default());
@@ -227,6 +249,8 @@ impl Parts for BrokenBuild {
             Mutant::EntryAppliedAsWritten => Breaks::AppliesAsWritten,
             Mutant::FactsDroppedTooEarly => Breaks::ForgetsFacts,
             Mutant::AgeByTheLeadersClock => Breaks::OwnClock,
+            Mutant::AgeByTheAgreedClock => Breaks::AgreedClock,
+            Mutant::OrderTimeNeverGoesBack => Breaks::MonotonicOrderTime,
             Mutant::DedupeByHighWaterMark => Breaks::Duplicates(Dedupe::HighWater),
             Mutant::DedupeByCoordinator => Breaks::Duplicates(Dedupe::ByCoordinator),
             Mutant::ProducerForgottenTooEarly => Breaks::Duplicates(Dedupe::Forgets),
@@ -250,11 +274,25 @@ impl Parts for BrokenBuild {
                 own = Arc::new(self.full.at(of.node));
                 &own
             }
+            (Mutant::ChangeVisibleAtOnce, _) => {
+                return router.unary(AWAIT_VISIBLE, |_, _| async { Ok(AwaitVisibleResponse {}) });
+            }
+            (Mutant::UnreadResponsesUncounted, _) => return without_response_meter(router),
             (_, Some(tamper)) => tamper,
             (_, None) => return router,
         };
         tamper::at_the_door(router, tamper)
     }
+}
+
+/// Hides the client's response budget from streaming handlers.
+fn without_response_meter(router: Router) -> Router {
+    router.map(|_, handler| match handler {
+        Handler::Streaming(handler) => Handler::Streaming(Arc::new(move |context, requests, responses| {
+            handler(CallContext { meter: None, ..context }, requests, responses)
+        })),
+        unary @ Handler::Unary(_) => unary,
+    })
 }
 
 /// A store whose boots have a counter and no random part: a directory that was put back begins a boot that there was

@@ -1,6 +1,9 @@
-//! One check per invariant, named after the constants in `crates/types/src/invariants.rs`. Each looks at a finished
-//! record, and each has a test that shows that it can fail.
+//! One check per invariant, named after the constants in `crates/types/src/invariants.rs`. Further checks cover the
+//! guarantees G1 to G3 below. Each check reads the record, and each has a test that shows that it can fail.
 
+mod g1_read_your_writes;
+mod g2_stale_voter_stops;
+mod g3_time_recovers;
 mod i10_nothing_is_deleted_on_absence;
 mod i1_acked_is_durable;
 mod i2_ordered_survives_a_datacenter;
@@ -38,7 +41,29 @@ impl fmt::Display for Violation {
 type Findings = Vec<String>;
 type Check = fn(&Record) -> Findings;
 
-const CHECKS: [(Invariant, Check); 11] = [
+const READ_YOUR_WRITES: Invariant = Invariant {
+    id: "G1",
+    name: "metadata is read-your-writes",
+    says: "After DeleteTopic returns, no later call acts on the deleted topic.",
+};
+const STALE_VOTER_STOPS: Invariant = Invariant {
+    id: "G2",
+    name: "a stale voter stops",
+    says: "A voter on a copied directory votes again if and only if the copy is current.",
+};
+const TIME_RECOVERS: Invariant = Invariant {
+    id: "G3",
+    name: "time recovers",
+    says: "When the clocks are correct again, a read by time is exact.",
+};
+/// Checked by [`crate::slow_clients`], because the budgets are part of the real transport.
+pub(crate) const SLOW_CLIENTS_ARE_BOUNDED: Invariant = Invariant {
+    id: "G4",
+    name: "slow clients are bounded",
+    says: "Clients that do not read hold at most the response budget, and do not starve other clients.",
+};
+
+const CHECKS: [(Invariant, Check); 14] = [
     (invariants::ACKED_IS_DURABLE, i1_acked_is_durable::check),
     (invariants::ORDERED_SURVIVES_A_DATACENTER, i2_ordered_survives_a_datacenter::check),
     (invariants::ONE_ORDER, i3_one_order::check),
@@ -50,6 +75,9 @@ const CHECKS: [(Invariant, Check); 11] = [
     (invariants::REAL_TIME, i8b_real_time::check),
     (invariants::HONEST_ERRORS, i9_honest_errors::check),
     (invariants::NO_DELETION_ON_ABSENCE, i10_nothing_is_deleted_on_absence::check),
+    (READ_YOUR_WRITES, g1_read_your_writes::check),
+    (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
+    (TIME_RECOVERS, g3_time_recovers::check),
 ];
 
 /// All that is wrong with a record.
@@ -60,6 +88,12 @@ pub fn all(record: &Record) -> Vec<Violation> {
     found.collect()
 }
 
+/// Returns whether `finding` is the text of a [`Violation`], and not a panic or a logged error.
+pub fn is_violation(finding: &str) -> bool {
+    let mut checked = CHECKS.iter().map(|(invariant, _)| invariant).chain([&SLOW_CLIENTS_ARE_BOUNDED]);
+    checked.any(|invariant| finding.starts_with(&invariant.to_string()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -68,6 +102,6 @@ mod tests {
     fn every_invariant_has_a_check() {
         let checked: Vec<&str> = CHECKS.iter().map(|(invariant, _)| invariant.id).collect();
         let promised: Vec<&str> = invariants::ALL.iter().map(|invariant| invariant.id).collect();
-        assert_eq!(checked, promised);
+        assert_eq!(checked[..promised.len()], promised);
     }
 }

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use trunkline_runtime::Service;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
@@ -42,6 +43,8 @@ struct Disk {
     map: KnownMap,
     /// How often it was lost.
     lost: u32,
+    /// Stands in for the fingerprint file: set by a restore, and cleared when a voter leaves its quarantine.
+    is_copy: watch::Sender<bool>,
 }
 
 /// A copy of a node's directory, with the boots that it knows of.
@@ -60,6 +63,7 @@ impl Disk {
             starts: 0,
             map: KnownMap::new(map.clone()),
             lost: 0,
+            is_copy: watch::Sender::new(false),
         }
     }
 }
@@ -150,6 +154,7 @@ impl Cluster {
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         (disk.storage, disk.starts) = (MemoryStorage::new().with_sync_latency(SYNC), 0);
         (disk.map, disk.lost) = (KnownMap::new(ClusterMap::default()), disk.lost + 1);
+        disk.is_copy.send_replace(false);
         let node = self.nodes.get_mut(name).expect("it is there");
         node.id = NodeId(hash64(format!("{name}, disk {}", disk.lost).as_bytes()));
         self.world.tell(format_args!("{name} has lost its disk"));
@@ -170,6 +175,12 @@ impl Cluster {
         assert!(!self.running.contains_key(name), "{name} runs");
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         (disk.storage, disk.starts) = (backup.storage, backup.starts);
+        disk.is_copy.send_replace(true);
+    }
+
+    /// Returns whether a node's directory is a restored copy that its peers have not confirmed as current.
+    pub fn is_copy(&self, name: &str) -> watch::Receiver<bool> {
+        self.disks[name].is_copy.subscribe()
     }
 
     /// A figure of a node that runs and has begun its work.
@@ -216,7 +227,7 @@ impl Cluster {
         let started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
         let learner = disk.map.learner(started.maps());
         storage.belongs_to(&started.process, disk.random.clone());
-        let service = Arc::new(Mutex::new(None));
+        let (service, is_copy) = (Arc::new(Mutex::new(None)), disk.is_copy.clone());
         // In a task of the node's process, as in production.
         let (host, parts, options) = (started.host.clone(), self.parts.clone(), self.options.clone());
         let (node, running) = (started.listener(), service.clone());
@@ -229,7 +240,7 @@ impl Cluster {
             }
             let own = maps::router(&host);
             let process = host.process.clone();
-            let started = parts::start(parts.as_ref(), options, host, Arc::new(storage)).await;
+            let started = parts::start(parts.as_ref(), options, host, Arc::new(storage), is_copy).await;
             let parts::Started { service, router, map_committed } =
                 started.unwrap_or_else(|why| panic!("{name}: {why}"));
             node.listen(router.merge(own).merge(maps::status(&service)));

@@ -6,6 +6,7 @@ mod inject;
 mod links;
 mod nodes;
 mod outages;
+mod voter_restored;
 
 use std::fmt;
 
@@ -46,7 +47,7 @@ pub enum Kind {
     RelaySwitch,
     /// The leader of an ordering group crashes, stands still or is cut off.
     LeaderChange,
-    /// A node's wall clock jumps.
+    /// The wall clocks of one or more nodes jump.
     Clock,
     /// A store's disk has no room for new messages.
     DiskFull,
@@ -56,10 +57,12 @@ pub enum Kind {
     DirectoryRestored,
     /// The only store that has what another datacenter takes loses its disk.
     HolderLost,
+    /// A voter starts on a copy of its directory, which is usually stale.
+    VoterRestored,
 }
 
 impl Kind {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Crash,
         Self::Pause,
         Self::CutNodes,
@@ -80,6 +83,7 @@ impl Kind {
         Self::DiskLost,
         Self::DirectoryRestored,
         Self::HolderLost,
+        Self::VoterRestored,
     ];
 
     pub fn name(self) -> &'static str {
@@ -104,6 +108,7 @@ impl Kind {
             Self::DiskLost => "disk lost",
             Self::DirectoryRestored => "directory restored",
             Self::HolderLost => "only holder elsewhere lost",
+            Self::VoterRestored => "voter restored",
         }
     }
 
@@ -115,6 +120,7 @@ impl Kind {
             // A bucket of one store has no other copy.
             Self::CutDatacenters | Self::DiskLost | Self::DirectoryRestored => datacenters >= 2,
             Self::RelaySwitch => datacenters >= 2 && topology.stores >= 2,
+            Self::VoterRestored => topology.can_lose_a_voter(),
             _ => true,
         }
     }

@@ -15,6 +15,8 @@
 //! - [`oracle`]: what clients were told; [`check`]: one file per invariant; [`rare`]: states that are rarely reached.
 //! - [`report`]: a line per seed, and the table of a campaign (`src/bin/sim.rs`, `make sim`).
 //!
+//! [`slow_clients`] is a separate scenario, because it needs the real transport.
+//!
 //! A failure prints the command that replays it. A seed replays only on the same binary.
 
 #[cfg(not(tokio_unstable))]
@@ -37,6 +39,7 @@ pub mod rare;
 pub mod report;
 pub mod run;
 pub mod simulation;
+pub mod slow_clients;
 
 /// A tenth of a run's time is memory, in small pieces: this one takes half as long as the system's.
 #[global_allocator]

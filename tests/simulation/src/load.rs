@@ -11,6 +11,7 @@ mod reader;
 mod replayer;
 mod stream_publisher;
 mod subscriber;
+mod time_read;
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -4,6 +4,7 @@
 //! is unknown: its message may appear or not. The checks (`check`) look at this record and at nothing else.
 
 mod brief;
+mod deletions;
 mod disks;
 mod record;
 
@@ -16,10 +17,11 @@ use trunkline_wire::status::{is_not_stored, reason_of};
 use trunkline_wire::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 
 pub use brief::{Brief, BriefPush};
+pub use deletions::{Deletion, Deletions, TopicUse};
 pub use disks::{Copies, Disks};
 pub use record::{
     Acked, Deployment, Era, Fault, Hold, Message, Mode, Name, Outcome, Position, Push, Record, Replayed,
-    ResolvedReceipt, Settled, Sighting, Subscription, VANISHED,
+    ResolvedReceipt, RestoreOutcome, Settled, Sighting, Subscription, TimeRead, VANISHED, VoterRestore,
 };
 
 use crate::simulation::World;

@@ -37,6 +37,7 @@ pub(crate) async fn start(
     options: Options,
     host: Host,
     storage: Arc<dyn Storage>,
+    is_copy: watch::Sender<bool>,
 ) -> Result<Started, String> {
     let host = parts.host(host);
     let identity = host.identity.clone();
@@ -57,12 +58,12 @@ pub(crate) async fn start(
                 .map_err(as_text)?
         }
         Role::SubscriptionPosition => {
-            let consensus = open(parts, &host, storage, options.consensus, &mut raft).await?;
+            let consensus = open(parts, &host, storage, options.consensus, is_copy, &mut raft).await?;
             trunkline_subscription_position::start(host, consensus, &mut metrics).await.map_err(as_text)?
         }
         Role::Probe => return Err("a simulated cluster has no probe: the oracle sees more".to_owned()),
         Role::MessageId => {
-            let consensus = open(parts, &host, storage, options.consensus, &mut raft).await?;
+            let consensus = open(parts, &host, storage, options.consensus, is_copy, &mut raft).await?;
             let started =
                 trunkline_message_id::start(host, consensus, options.message_id, shutdown, &mut metrics);
             let started = started.await.map_err(as_text)?;
@@ -81,10 +82,18 @@ async fn open(
     host: &Host,
     storage: Arc<dyn Storage>,
     options: trunkline_consensus::Options,
+    is_copy: watch::Sender<bool>,
     raft: &mut Router,
 ) -> Result<Arc<dyn Consensus>, String> {
     let opened = trunkline_consensus::open(host.clone(), storage, options, std::future::pending());
     let (node, router) = opened.await.map_err(as_text)?;
+    if *is_copy.borrow() {
+        let quarantine = node.quarantine();
+        host.process.spawn("quarantine", async move {
+            quarantine.await;
+            is_copy.send_replace(false);
+        });
+    }
     *raft = router;
     Ok(parts.consensus(&host.identity, node))
 }

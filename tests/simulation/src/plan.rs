@@ -120,9 +120,15 @@ pub struct Replayer {
     pub explicit: bool,
 }
 
-const LOSE_A_DISK: [Kind; 3] = [Kind::DiskLost, Kind::DirectoryRestored, Kind::HolderLost];
+const LOSE_A_DISK: [Kind; 4] =
+    [Kind::DiskLost, Kind::DirectoryRestored, Kind::HolderLost, Kind::VoterRestored];
 
 impl Plan {
+    /// Returns the plan that a simulation follows under `seed`, without running it.
+    pub fn of_seed(seed: u64) -> Self {
+        Self::new(&crate::simulation::scenario_random(seed))
+    }
+
     pub fn new(random: &Random) -> Self {
         let topology = Topology::new(&random.fork("topology"));
         let load = random.fork("load");
@@ -206,6 +212,11 @@ impl Topology {
             far: random.one_in(3),
             jitter: Duration::from_millis(random.below(4)),
         }
+    }
+
+    /// Whether a group still has a quorum without one of its voters, which is needed to replace that voter.
+    pub(crate) fn can_lose_a_voter(&self) -> bool {
+        self.datacenters.len() * usize::from(self.voters) > 2
     }
 
     fn map(&self) -> ClusterMap {

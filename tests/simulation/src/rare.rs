@@ -153,7 +153,7 @@ impl Rare {
         let stragglers = stragglers(record);
         self.count((stragglers > 0).then_some(State::StragglerOrdered));
         self.count((!record.brief.expired.is_empty()).then_some(State::Expired));
-        self.count((record.brief.deletions > 0).then_some(State::TopicBornAgain));
+        self.count((!record.deletions.returned.is_empty()).then_some(State::TopicBornAgain));
         self.count(has_duplicate_elsewhere(record).then_some(State::DuplicateElsewhere));
         let is_any_dead = record.subscriptions.values().any(|subscription| !subscription.letters.is_empty());
         self.count(is_any_dead.then_some(State::DeadLetter));

@@ -24,6 +24,8 @@ use crate::simulation::World;
 
 /// How often what services tell is looked at.
 const LISTEN: Duration = Duration::from_millis(100);
+/// How often the checks run, so that a run ends soon after its first violation.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// For the answers of pushes that are under way when pushing ends: what they tell belongs to the record.
 const LAST_ANSWERS: Duration = Duration::from_secs(10);
 /// The last faults are undone within this.
@@ -66,7 +68,12 @@ pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Outcomes {
     let plan = Arc::new(Plan::new(&world.random));
     world.tell(&*plan);
     let run = Run::begin(&world, &plan, parts).await;
-    run.phases().await
+    let with_faults = tokio::select! {
+        biased;
+        with_faults = run.phases() => with_faults,
+        () = run.first_violation() => Duration::ZERO,
+    };
+    run.outcomes(with_faults)
 }
 
 pub(crate) struct Run {
@@ -118,7 +125,25 @@ impl Run {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn phases(self) -> Outcomes {
+    /// Resolves when a check fails on the unfinished record, which stays marked as unfinished.
+    async fn first_violation(&self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let now = self.oracle.now();
+            let is_violated = self.oracle.with(|record| {
+                record.unfinished_at = Some(now);
+                let is_violated = !check::all(record).is_empty();
+                record.unfinished_at = is_violated.then_some(now);
+                is_violated
+            });
+            if is_violated {
+                return;
+            }
+        }
+    }
+
+    /// Runs all phases, and returns the time at which the faults ended.
+    async fn phases(&self) -> Duration {
         self.faults().await;
         self.pushes_enough().await;
         let begun = self.oracle.now();
@@ -131,12 +156,12 @@ impl Run {
             self.load_ends().await;
         }
         self.settle("all has returned").await;
-        tokio::time::sleep(COMES_TO_REST).await;
+        self.load.read_by_time(COMES_TO_REST).await;
         self.load.read_everything(Duration::from_secs(60)).await;
         let copies = self.all_that_is_kept().await;
         self.oracle.with(|record| record.copies_at_the_end = copies);
         self.cluster().assert_alive();
-        self.outcomes(begun)
+        begun
     }
 
     /// What is on disk at the end, once what is kept no more has left; what has not within the bound is noted.

@@ -83,7 +83,7 @@ impl Simulation {
             let network = SimulatedNetwork::new(&random);
             let heard = Heard::default();
             let _ears = listen(Instant::now(), &history, &heard);
-            let (random, history) = (random.fork("scenario"), history.clone());
+            let (random, history) = (scenario_random(self.seed), history.clone());
             let world = World { seed: self.seed, random, network, history, heard };
             let output = tokio::select! {
                 biased;
@@ -116,6 +116,11 @@ impl Simulation {
             }
         });
     }
+}
+
+/// Returns [`World::random`] of `seed`.
+pub(crate) fn scenario_random(seed: u64) -> Random {
+    Random::new(seed).fork("scenario")
 }
 
 /// Resolves when a task has panicked, or too much time has passed.

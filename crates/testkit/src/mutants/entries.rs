@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ordering::group::{Entry, LogReference, Shape, State};
+use trunkline_ordering::group::{Entry, EntryTime, LogReference, Shape, State};
 use trunkline_ports::{
     Committed, Consensus, ConsensusError, Group, Host, Leadership, Process, ProposeError, StateMachine,
 };
@@ -32,6 +32,10 @@ pub(super) enum Breaks {
     ForgetsFacts,
     /// Retention time is what the leader's own clock shows.
     OwnClock,
+    /// Retention time is the wall-clock time that the voters agree on.
+    AgreedClock,
+    /// Order time stays ahead after a forward jump of the clocks has been corrected.
+    MonotonicOrderTime,
     /// Duplicates are told in another way.
     Duplicates(Dedupe),
 }
@@ -52,6 +56,8 @@ impl BrokenConsensus {
 #[derive(Default)]
 struct Seen {
     applied: AtomicU64,
+    /// The highest order time that this voter has proposed, in milliseconds.
+    order_ms: AtomicU64,
     last: Mutex<VecDeque<Bytes>>,
 }
 
@@ -187,6 +193,20 @@ impl fmt::Debug for BrokenGroup {
     }
 }
 
+impl BrokenGroup {
+    fn break_time(&self, time: &mut EntryTime) {
+        match self.breaks {
+            Breaks::OwnClock => time.retention_ms = self.process.wall_clock_ms(),
+            Breaks::AgreedClock => time.retention_ms = time.order_ms,
+            Breaks::MonotonicOrderTime => {
+                let highest_ms = self.seen.order_ms.fetch_max(time.order_ms, Ordering::Relaxed);
+                (time.order_ms, time.ahead_ms) = (time.order_ms.max(highest_ms), 0);
+            }
+            Breaks::AppliesAsWritten | Breaks::ForgetsFacts | Breaks::Duplicates(_) => {}
+        }
+    }
+}
+
 impl Group for BrokenGroup {
     fn id(&self) -> GroupId {
         self.inner.id()
@@ -202,12 +222,12 @@ impl Group for BrokenGroup {
                 assignment.facts_trim = self.seen.applied.load(Ordering::Relaxed);
                 Entry::Assign(assignment).encode().into()
             }
-            (Breaks::OwnClock, Ok(Entry::Assign(mut assignment))) => {
-                assignment.time.iter_mut().for_each(|time| time.retention_ms = self.process.wall_clock_ms());
+            (_, Ok(Entry::Assign(mut assignment))) => {
+                assignment.time.iter_mut().for_each(|time| self.break_time(time));
                 Entry::Assign(assignment).encode().into()
             }
-            (Breaks::OwnClock, Ok(Entry::Trim(mut trim))) => {
-                trim.time.retention_ms = self.process.wall_clock_ms();
+            (_, Ok(Entry::Trim(mut trim))) => {
+                self.break_time(&mut trim.time);
                 Entry::Trim(trim).encode().into()
             }
             _ => entry,

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use trunkline_types::NodeId;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, FollowResponse, RelayResponse, appended, follow_service, order_service,
-    store_service,
+    AppendRequest, AppendResponse, FollowResponse, RaftFrames, RelayResponse, appended, follow_service,
+    order_service, raft_service, store_service,
 };
 use trunkline_wire::short::Restoring;
 use trunkline_wire::status;
@@ -55,6 +55,26 @@ impl Tamper for RelaysForNobody {
 impl TamperStream for RelaysForNobody {
     fn response(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |response: &mut RelayResponse| response.reaches.clear())
+    }
+}
+
+/// Voters do not send each other the progress that they have recorded, so a rollback goes unnoticed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DropsPeerProgress;
+
+impl Tamper for DropsPeerProgress {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == raft_service::EXCHANGE.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for DropsPeerProgress {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |frames: &mut RaftFrames| frames.receiver_progress = None)
+    }
+
+    fn response(&mut self, frame: Bytes) -> Bytes {
+        self.request(frame)
     }
 }
 

@@ -1,25 +1,33 @@
-//! `make mutants`: runs deliberately broken builds under one seed after another until a check catches them, and writes
-//! the table *mutant × check that caught it × seeds needed*. A seed counts only if the sound build passes it.
+//! `make mutants`: runs each deliberately broken build under one seed after another until a check catches it, and writes
+//! a table of the results. A seed counts only if the correct build passes it.
+//!
+//! Runs are expensive, so the seed from the previous table comes first, then the seeds whose plan has the fault that
+//! exposes the mutant, and then the rest.
 
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use trunkline_simulation::Simulation;
-use trunkline_simulation::run::{explore, explore_with};
+use trunkline_simulation::faults::Kind;
+use trunkline_simulation::parts::{AsTheyAre, Parts};
+use trunkline_simulation::plan::{Plan, StaysDead};
+use trunkline_simulation::{Simulation, World, check, run, slow_clients};
 use trunkline_testkit::{BrokenBuild, Mutant};
-use trunkline_types::invariants;
 
-/// Each must be caught within so many seeds.
+/// Each mutant must be caught by one of the seeds from 1 to this.
 const SEEDS_MAX: u64 = 200;
-/// What the first finding says, of all that it says.
-const SAYS_CHARACTERS: usize = 160;
+/// The table shows this much of the first finding.
+const FINDING_CHARACTERS_MAX: usize = 160;
 
 const USAGE: &str =
     "mutants [--seeds N] [--threads N] [--table FILE] [--only WORDS] | mutants --only WORDS --seed N";
+const HEADER: &str = "# Deliberately broken builds, and what caught them\n\n\
+    Written by `make mutants`. Each row names a plausible bug (`crates/testkit/src/mutants.rs`), a seed under which it\n\
+    is caught, and the checks that failed first. The correct build passes that seed. The next run tries it first.\n\n\
+    | mutant | caught by | seed | first finding |\n|---|---|---|---|\n";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -31,26 +39,59 @@ fn main() -> ExitCode {
         campaign.mutants.iter().for_each(|mutant| replay(*mutant, seed));
         return ExitCode::SUCCESS;
     }
-    // What a broken build breaks is a finding, not news.
+    // A broken build may panic. `findings` reports that.
     std::panic::set_hook(Box::new(|_| {}));
-    let caught = campaign.run();
-    let table = table(&caught);
-    say(&table);
-    if let Some(file) = &campaign.table
-        && let Err(error) = std::fs::write(file, &table)
-    {
-        eprintln!("{file}: {error}");
-        return ExitCode::FAILURE;
+    if campaign.run() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scenario {
+    Faults,
+    SlowClients,
+}
+
+impl Scenario {
+    fn of(mutant: Mutant) -> Self {
+        if mutant == Mutant::UnreadResponsesUncounted { Self::SlowClients } else { Self::Faults }
     }
-    if caught.iter().all(|(_, caught)| caught.is_some()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+
+    async fn run(self, world: World, parts: Arc<dyn Parts>) -> Vec<String> {
+        match self {
+            Self::Faults => Box::pin(run::explore_with(world, parts)).await.wrong,
+            Self::SlowClients => Box::pin(slow_clients::explore_with(world, parts)).await,
+        }
+    }
+
+    /// Returns everything that went wrong in a run, including a panic.
+    fn findings(self, seed: u64, parts: Arc<dyn Parts>) -> Vec<String> {
+        let run = || Simulation::new(seed).quietly().run(|world| self.run(world, parts)).1;
+        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+            vec![format!("panic: {}", panic.downcast_ref::<String>().map_or("no message", String::as_str))]
+        })
+    }
 }
 
-/// Which seed caught a mutant, and what it said.
-struct Caught {
-    seed: u64,
-    wrong: Vec<String>,
+/// Returns whether `plan` has the conditions in which `mutant` usually shows.
+fn is_promising(mutant: Mutant, plan: &Plan) -> bool {
+    let has = |kind| plan.kinds.contains(&kind);
+    match mutant {
+        Mutant::OneFixedRouteForReports => plan.stays_dead == StaysDead::Bridge,
+        Mutant::SilenceTakenForHeld => {
+            has(Kind::Outage) || has(Kind::OutageTwice) || has(Kind::OutageInCatchUp)
+        }
+        Mutant::FactsDroppedTooEarly => plan.stays_dead == StaysDead::Datacenter,
+        Mutant::AgeByTheLeadersClock | Mutant::AgeByTheAgreedClock | Mutant::OrderTimeNeverGoesBack => {
+            has(Kind::Clock)
+        }
+        Mutant::DiskFullAnsweredAsCertain => has(Kind::DiskFull),
+        Mutant::DestroyedDiskBelieved => has(Kind::HolderLost),
+        Mutant::OldLogContinued => has(Kind::DirectoryRestored),
+        Mutant::PeerProgressIgnored => has(Kind::VoterRestored),
+        _ => true,
+    }
 }
 
+#[derive(Default)]
 struct Campaign {
     mutants: Vec<Mutant>,
     seeds: u64,
@@ -58,20 +99,18 @@ struct Campaign {
     table: Option<String>,
     /// One seed only, with its whole history.
     replay: Option<u64>,
-    next: AtomicUsize,
+    /// The rows of the table. A mutant keeps its previous row until it has run.
+    rows: Mutex<BTreeMap<Mutant, String>>,
+    /// Whether the correct build passes a seed. Many mutants are caught by the same seeds.
+    passes: Mutex<BTreeMap<(Scenario, u64), bool>>,
+    has_failed: AtomicBool,
 }
 
 impl Campaign {
     fn parse(arguments: &[String]) -> Option<Self> {
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let mut campaign = Self {
-            mutants: Mutant::ALL.to_vec(),
-            seeds: SEEDS_MAX,
-            threads,
-            table: None,
-            replay: None,
-            next: AtomicUsize::new(0),
-        };
+        let mut campaign =
+            Self { mutants: Mutant::ALL.to_vec(), seeds: SEEDS_MAX, threads, ..Self::default() };
         for pair in arguments.chunks(2) {
             let [name, value] = pair else { return None };
             match name.as_str() {
@@ -83,102 +122,111 @@ impl Campaign {
                 _ => return None,
             }
         }
-        Some(campaign)
+        let previous = campaign.table.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
+        let previous = previous.unwrap_or_default();
+        let row_of = |mutant| {
+            let row = previous.lines().find(|line| line.starts_with(&format!("| {mutant} |")))?;
+            Some((mutant, row.to_owned()))
+        };
+        campaign.rows = Mutex::new(Mutant::ALL.into_iter().filter_map(row_of).collect());
+        (!campaign.mutants.is_empty()).then_some(campaign)
     }
 
-    fn run(&self) -> Vec<(Mutant, Option<Caught>)> {
-        let caught = Mutex::new(Vec::new());
+    /// Returns whether every mutant was caught and the correct build passed every seed that it ran.
+    fn run(&self) -> bool {
+        let next = AtomicUsize::new(0);
         std::thread::scope(|scope| {
             for _ in 0..self.threads.max(1) {
                 scope.spawn(|| {
-                    while let Some(&mutant) = self.mutants.get(self.next.fetch_add(1, Ordering::Relaxed)) {
-                        let found = self.hunt(mutant);
-                        say(&row(mutant, found.as_ref()));
-                        caught.lock().unwrap_or_else(PoisonError::into_inner).push((mutant, found));
+                    while let Some(&mutant) = self.mutants.get(next.fetch_add(1, Ordering::Relaxed)) {
+                        let row = self.hunt(mutant).unwrap_or_else(|| {
+                            self.fail(&format!("{mutant}: not caught"));
+                            format!("| {mutant} | **not caught** | – | |")
+                        });
+                        self.save(mutant, row);
                     }
                 });
             }
         });
-        let mut caught = caught.into_inner().unwrap_or_else(PoisonError::into_inner);
-        caught.sort_by_key(|(mutant, _)| *mutant);
-        caught
+        !self.has_failed.load(Ordering::Relaxed)
     }
 
-    fn hunt(&self, mutant: Mutant) -> Option<Caught> {
-        (1..=self.seeds).find_map(|seed| {
-            let (wrong, else_wrong): (Vec<String>, Vec<String>) =
-                wrong(seed, Some(mutant)).into_iter().partition(|wrong| is_of_a_check(wrong));
-            if let Some(first) = else_wrong.first() {
-                eprintln!("{mutant}, seed {seed}, and {} more: {first}", else_wrong.len() - 1);
+    fn fail(&self, problem: &str) {
+        eprintln!("{problem}");
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    /// Writes the table after each mutant, so that an interrupted run keeps the seeds that it has found.
+    fn save(&self, mutant: Mutant, row: String) {
+        print(&row);
+        let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        rows.insert(mutant, row);
+        let table = rows.values().fold(HEADER.to_owned(), |table, row| table + row + "\n");
+        if let Some(file) = &self.table
+            && let Err(error) = std::fs::write(file, table)
+        {
+            self.fail(&format!("{file}: {error}"));
+        }
+    }
+
+    /// Returns the row of `mutant`, or `None` if no seed catches it.
+    fn hunt(&self, mutant: Mutant) -> Option<String> {
+        let previous = self.rows.lock().unwrap_or_else(PoisonError::into_inner).get(&mutant).cloned();
+        let recorded: Option<u64> = previous.and_then(|row| row.split('|').nth(3)?.trim().parse().ok());
+        let (scenario, mut seeds) = (Scenario::of(mutant), Vec::from_iter(1..=self.seeds));
+        seeds.sort_by_cached_key(|&seed| {
+            let plan = Plan::of_seed(seed);
+            // More voters make a run several times slower.
+            (Some(seed) != recorded, !is_promising(mutant, &plan), plan.topology.voters)
+        });
+        seeds.into_iter().find_map(|seed| {
+            let findings = scenario.findings(seed, Arc::new(BrokenBuild::new(mutant)));
+            // A panic or a logged error does not prove that a check works.
+            let (violations, others): (Vec<_>, Vec<_>) =
+                findings.into_iter().partition(|finding| check::is_violation(finding));
+            if violations.is_empty() {
+                eprintln!(
+                    "{mutant}: seed {seed} fails no check. {}",
+                    others.first().map_or("", String::as_str)
+                );
             }
-            let is_caught = !wrong.is_empty() && self::wrong(seed, None).is_empty();
-            is_caught.then_some(Caught { seed, wrong })
+            (!violations.is_empty() && self.correct_build_passes(scenario, seed))
+                .then(|| row(mutant, seed, &violations))
         })
     }
+
+    fn correct_build_passes(&self, scenario: Scenario, seed: u64) -> bool {
+        let passes = || self.passes.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = passes().get(&(scenario, seed)) {
+            return *known;
+        }
+        let findings = scenario.findings(seed, Arc::new(AsTheyAre));
+        if let Some(first) = findings.first() {
+            self.fail(&format!("the correct build fails seed {seed}: {first}"));
+        }
+        passes().insert((scenario, seed), findings.is_empty());
+        findings.is_empty()
+    }
 }
 
-/// Tells a run from begin to end.
+/// Prints the whole history of one run.
 fn replay(mutant: Mutant, seed: u64) {
     let broken = Arc::new(BrokenBuild::new(mutant));
-    let (history, outcomes) = Simulation::new(seed).telling_all().run(|world| explore_with(world, broken));
-    history.each(say);
-    say(&outcomes.plan);
-    outcomes.wrong.iter().for_each(|wrong| say(&format!("WRONG  {wrong}")));
+    let (history, findings) =
+        Simulation::new(seed).telling_all().run(|world| Scenario::of(mutant).run(world, broken));
+    history.each(print);
+    findings.iter().for_each(|finding| print(&format!("WRONG  {finding}")));
 }
 
-/// Whether an invariant's check says it. A panic or an error in a log is worth a look, and no proof of a check.
-fn is_of_a_check(wrong: &str) -> bool {
-    invariants::ALL.iter().any(|invariant| wrong.starts_with(&format!("{} ", invariant.id)))
-}
-
-/// What is wrong after a run.
-fn wrong(seed: u64, mutant: Option<Mutant>) -> Vec<String> {
-    let ran = catch_unwind(AssertUnwindSafe(|| {
-        let simulation = Simulation::new(seed).quietly();
-        match mutant {
-            None => simulation.run(explore).1,
-            Some(mutant) => simulation.run(|world| explore_with(world, Arc::new(BrokenBuild::new(mutant)))).1,
-        }
-    }));
-    ran.map(|outcomes| outcomes.wrong).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map_or("it panicked", String::as_str);
-        vec![format!("panic: {text}")]
-    })
-}
-
-/// The checks that findings name, each once.
-fn checks(wrong: &[String]) -> String {
+fn row(mutant: Mutant, seed: u64, violations: &[String]) -> String {
     let mut checks: Vec<&str> =
-        wrong.iter().map(|wrong| wrong.split(' ').next().unwrap_or_default()).collect();
-    checks.sort_unstable();
+        violations.iter().filter_map(|violation| violation.split(' ').next()).collect();
     checks.dedup();
-    checks.join(", ")
+    let first: String = violations[0].replace('|', "/").chars().take(FINDING_CHARACTERS_MAX).collect();
+    format!("| {mutant} | {} | {seed} | {} |", checks.join(", "), first.lines().next().unwrap_or_default())
 }
 
-fn row(mutant: Mutant, caught: Option<&Caught>) -> String {
-    match caught {
-        None => format!("| {mutant} | **not caught** | – | |"),
-        Some(Caught { seed, wrong }) => {
-            let says: String = wrong[0].replace('|', "/").chars().take(SAYS_CHARACTERS).collect();
-            format!("| {mutant} | {} | {seed} | {} |", checks(wrong), says.lines().next().unwrap_or_default())
-        }
-    }
-}
-
-fn table(caught: &[(Mutant, Option<Caught>)]) -> String {
-    let mut table = String::from(
-        "# Deliberately broken builds, and what caught them\n\n\
-         Written by `make mutants`. Each row is a shortcut that looks right (`crates/testkit/src/mutants.rs`), the checks\n\
-         that caught it, and how many seeds that took; the sound build passes those seeds.\n\n\
-         | mutant | caught by | seeds needed | first finding |\n|---|---|---|---|\n",
-    );
-    for (mutant, caught) in caught {
-        let _ = writeln!(table, "{}", row(*mutant, caught.as_ref()));
-    }
-    table
-}
-
-/// Not `println!`: a closed pipe is no reason to panic.
-fn say(line: &str) {
+/// Unlike `println!`, this does not panic on a closed pipe.
+fn print(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }

@@ -32,7 +32,7 @@ pub(super) fn check(record: &Record) -> Findings {
     let none = Copies::default();
     for (name, seen) in record.named.iter().filter_map(|(name, seen)| Some((name, seen.first()?))) {
         let copies = record.copies_at_the_end.get(&seen.message).unwrap_or(&none).datacenters();
-        if copies < record.deployment.names.len() {
+        if record.is_finished() && copies < record.deployment.names.len() {
             findings.push(format!("{name} is on disk in {copies} datacenter(s) at the end"));
         }
     }

@@ -36,7 +36,7 @@ pub(super) fn check(record: &Record) -> Findings {
         // Of a duplicate the first message must stay.
         let stays = push.produced.and_then(|of| first.get(&(push.topic, of))).unwrap_or(&message);
         let now = record.copies_at_the_end.get(stays).unwrap_or(&none);
-        if now.stores() < least {
+        if record.is_finished() && now.stores() < least {
             findings.push(format!("{message} is on disk on {} store(s) at the end", now.stores()));
         }
     }

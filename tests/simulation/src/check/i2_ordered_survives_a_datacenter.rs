@@ -18,7 +18,7 @@ pub(super) fn check(record: &Record) -> Findings {
             findings.push(format!("{name} was seen by {} while on disk in {places} datacenter(s)", seen.by));
         }
         let now = record.copies_at_the_end.get(&seen.message).unwrap_or(&none);
-        if !enough(now) {
+        if record.is_finished() && !enough(now) {
             findings.push(format!("{name} is on disk in {} datacenter(s) at the end", now.datacenters()));
         }
     }

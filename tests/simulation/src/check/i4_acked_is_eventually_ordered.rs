@@ -20,7 +20,7 @@ pub(super) fn check(record: &Record) -> Findings {
         .filter(|(message, push)| push.is_durable() && !ordered.contains(message))
         .map(|(message, _)| message)
         .collect();
-    if !lost.is_empty() {
+    if record.is_finished() && !lost.is_empty() {
         let some = &lost[..lost.len().min(SHOWN)];
         findings.push(format!("{} acknowledged messages were never seen under an ID: {some:?}", lost.len()));
     }

@@ -19,7 +19,10 @@ pub(super) fn check(record: &Record) -> Findings {
             twice(&who, subscription, &mut findings);
         } else if let Some((_, base)) = subscription.began {
             out_of_order(&who, subscription, &mut findings);
-            passed(&who, base, subscription, &mut findings);
+            // Only EXPLICIT subscriptions have dead letters, and a client may read those much later.
+            if record.is_finished() || subscription.mode != Mode::Explicit {
+                passed(&who, base, subscription, &mut findings);
+            }
             late_pushes(record, *topic, &who, base, subscription, &mut findings);
         }
     }

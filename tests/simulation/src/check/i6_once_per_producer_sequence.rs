@@ -53,6 +53,7 @@ fn wrong_first(record: &Record, message: Message, id: u64, by: &str) -> Option<S
         (true, Some(other)) => {
             Some(format!("{message} is a duplicate of ID {id} to {by}, which is {other}, of another name"))
         }
+        (false, _) if !record.is_finished() => None,
         (false, _) => Some(format!("{message} is a duplicate of ID {id} to {by}, which nobody has seen")),
     }
 }

@@ -59,7 +59,7 @@ fn is_held_to_it(record: &Record, before: &Push, push: &Push) -> bool {
     let until = push.ended.unwrap_or(push.sent) + MARGIN;
     let overtaken =
         |(at, datacenter): &(Duration, String)| datacenter == name && *at >= before.sent && *at <= until;
-    if record.overtakes.iter().any(overtaken) {
+    if record.overtakes.iter().any(overtaken) || record.unfinished_at.is_some_and(|now| now <= until) {
         return false;
     }
     let from = before.sent.saturating_sub(MARGIN);

@@ -14,6 +14,7 @@ use trunkline_wire::internal::{GetMapRequest, ReplaceNodeRequest, ReplaceNodeRes
 
 use super::Kind;
 use super::inject::Injector;
+use crate::cluster::Backup;
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(500);
@@ -23,9 +24,7 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 impl Injector {
     pub(super) async fn disk_lost(&self) {
         let Some(_turn) = self.may_lose_a_disk() else { return };
-        // Of two voters that are left with one nobody can agree on a third.
-        let topology = &self.plan.topology;
-        let have_quorum = topology.datacenters.len() * usize::from(topology.voters) > 2;
+        let have_quorum = self.plan.topology.can_lose_a_voter();
         let may_lose =
             |node: &Node| node.role == Role::MessageStore || (node.role.is_stateful() && have_quorum);
         let Some(name) = self.any_node(may_lose) else { return };
@@ -42,15 +41,7 @@ impl Injector {
         let Some(name) = self.any_node(|node| node.role == Role::MessageStore) else { return };
         let begun = self.begins(Kind::DirectoryRestored, [name.clone()], [], &name);
         self.busy().insert(name.clone());
-        // Copied while it was down, it lacks a whole boot, and begins the same one again.
-        let was_down = self.random.one_in(2);
-        if was_down {
-            self.cluster().crash(&name);
-        }
-        let backup = self.cluster().backup(&name);
-        if was_down {
-            self.cluster().begin(&name);
-        }
+        let backup = self.backup(&name);
         self.wait(500, 6_000).await;
         self.take_down(&name);
         self.cluster().restore(&name, backup);
@@ -69,6 +60,20 @@ impl Injector {
         self.ends(begun);
     }
 
+    /// Copies a node's directory, in half of the cases while the node is stopped. Such a copy lacks a whole boot, so the
+    /// node later repeats that boot's counter.
+    pub(super) fn backup(&self, name: &str) -> Backup {
+        let (mut cluster, is_stopped) = (self.cluster(), self.random.one_in(2));
+        if is_stopped {
+            cluster.crash(name);
+        }
+        let backup = cluster.backup(name);
+        if is_stopped {
+            cluster.begin(name);
+        }
+        backup
+    }
+
     /// One at a time: what only two disks had is lost with both, and nobody promises otherwise.
     pub(super) fn may_lose_a_disk(&self) -> Option<Turn> {
         let is_free = !self.disk_is_lost.swap(true, Ordering::Relaxed);
@@ -76,7 +81,7 @@ impl Injector {
     }
 
     /// A new node with an empty disk takes the place of one that is down.
-    async fn make_good(&self, name: &str) {
+    pub(super) async fn make_good(&self, name: &str) {
         let new = self.take_place(name).await;
         self.caught_up(&new).await;
         self.busy().remove(name);

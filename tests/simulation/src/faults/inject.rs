@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::RwLock;
 use tokio::time::{Instant, sleep};
 use trunkline_testkit::Random;
 use trunkline_types::{Node, Role};
@@ -32,6 +33,8 @@ pub struct Injector {
     pub(super) busy: Arc<Mutex<BTreeSet<String>>>,
     /// Somebody's disk was lost, and it is not made good yet.
     pub(super) disk_is_lost: Arc<AtomicBool>,
+    /// Each fault holds a read lock, so a fault that needs a healthy cluster takes the write lock.
+    pub(super) healthy: Arc<RwLock<()>>,
 }
 
 /// A fault that is at work, by its place in the record.
@@ -55,6 +58,7 @@ impl Injector {
             plan: plan.clone(),
             busy: Arc::default(),
             disk_is_lost: Arc::default(),
+            healthy: Arc::default(),
         }
     }
 
@@ -78,6 +82,7 @@ impl Injector {
     }
 
     async fn inject(&self, kind: Kind) {
+        let shared = self.healthy.read().await;
         match kind {
             Kind::Crash => self.crash().await,
             Kind::Pause => self.pause().await,
@@ -90,6 +95,10 @@ impl Injector {
             Kind::DiskLost => self.disk_lost().await,
             Kind::DirectoryRestored => self.directory_restored().await,
             Kind::HolderLost => self.holder_lost().await,
+            Kind::VoterRestored => {
+                drop(shared);
+                self.voter_restored().await;
+            }
             Kind::CutNodes => self.cut_nodes().await,
             Kind::CutDatacenters => self.cut_datacenters().await,
             Kind::OneWay => self.one_way().await,

@@ -1,5 +1,7 @@
 //! Faults of single nodes.
 
+use std::collections::BTreeMap;
+
 use trunkline_testkit::network::Side;
 use trunkline_types::{Bucket, Role};
 
@@ -109,24 +111,35 @@ impl Injector {
         let leaders = self.rare.leaders();
         let leads = self.random.one_in(2);
         let Some(node) = self.any_node(|node| leaders.contains(&node.name) == leads) else { return };
-        let by = [1_000, 30_000, 3_600_000, 100 * DAY_MS][crate::plan::index(&self.random, 4)];
-        let by = i64::try_from(self.random.below(by)).unwrap_or(0);
-        let by = if self.random.one_in(2) { by } else { -by };
-        // In half of the jumps, all ordering voters agree on the wrong time.
-        let mut nodes = vec![node];
-        if self.random.one_in(2) {
-            nodes.extend(self.cluster().map().nodes_of(Role::MessageId).map(|voter| voter.name.clone()));
+        let (agreed_ms, mut offsets) = (self.clock_offset_ms(), BTreeMap::new());
+        match self.random.below(4) {
+            0 => {}
+            // Every node has a different wrong time.
+            1 => offsets.extend(self.cluster().names().map(|name| (name.to_owned(), self.clock_offset_ms()))),
+            // All ordering voters agree on the wrong time.
+            _ => offsets.extend(
+                self.cluster().map().nodes_of(Role::MessageId).map(|voter| (voter.name.clone(), agreed_ms)),
+            ),
         }
-        let set_offset = |offset_ms| {
+        offsets.insert(node, agreed_ms);
+        let set_clocks = |are_wrong: bool| {
             let cluster = self.cluster();
-            for process in nodes.iter().filter_map(|node| cluster.process(node)) {
-                process.set_clock_offset_ms(offset_ms);
+            for (node, offset_ms) in &offsets {
+                if let Some(process) = cluster.process(node) {
+                    process.set_clock_offset_ms(if are_wrong { *offset_ms } else { 0 });
+                }
             }
         };
-        let begun = self.begins(Kind::Clock, [], [], &format!("{} off by {by} ms", nodes.join(", ")));
-        set_offset(by);
+        let begun = self.begins(Kind::Clock, [], [], &format!("offsets in ms: {offsets:?}"));
+        set_clocks(true);
         self.wait(500, 8_000).await;
-        set_offset(0);
+        set_clocks(false);
         self.ends(begun);
+    }
+
+    fn clock_offset_ms(&self) -> i64 {
+        let max_ms = [1_000, 30_000, 3_600_000, 100 * DAY_MS][crate::plan::index(&self.random, 4)];
+        let offset_ms = i64::try_from(self.random.below(max_ms)).unwrap_or(0);
+        if self.random.one_in(2) { offset_ms } else { -offset_ms }
     }
 }

@@ -5,15 +5,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::timeout;
 use trunkline_testkit::{Client, Random};
 use trunkline_types::Receipt;
 use trunkline_wire::v1::{
-    self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PushRequest, ReadRequest, TopicOptions,
-    pop_service, push_service, topic_service,
+    self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PopRequest, PushRequest, ReadRequest,
+    TopicOptions, pop_service, push_service, topic_service,
 };
 
 use super::{AFTER_ERROR, Shared};
-use crate::oracle::{Brief, BriefPush, Message, number_of, payload};
+use crate::oracle::{Brief, BriefPush, Deletion, Message, TopicUse, number_of, payload};
 use crate::plan::{between, index};
 
 pub(super) const KEPT: &str = "brief";
@@ -22,6 +23,19 @@ pub(super) const REBORN: &str = "reborn";
 pub const FIRST: u64 = 5_000_000_000;
 const ASK: Duration = Duration::from_secs(3);
 const BYTES: usize = 200;
+const CONSUMER: &str = "deleter";
+const POP_WAIT: Duration = Duration::from_millis(300);
+
+/// Notes that a call to [`REBORN`] begins. Call the result with the topic ID that the response reveals.
+fn begin_use<'a>(shared: &'a Shared, method: &'static str, datacenter: usize) -> impl FnOnce(u64) + use<'a> {
+    let sent = shared.oracle.now();
+    let deletions_before = shared.oracle.with(|record| record.deletions.returned.len());
+    move |topic_id| {
+        let call =
+            TopicUse { method, datacenter, topic_id, deletions_before, sent, returned: shared.oracle.now() };
+        shared.oracle.with(|record| record.deletions.uses.push(call));
+    }
+}
 
 pub(super) async fn create(shared: &Shared, topic: &str) -> Option<u64> {
     let age = shared.oracle.with(|record| record.brief.kept_for);
@@ -35,7 +49,6 @@ pub(super) async fn create(shared: &Shared, topic: &str) -> Option<u64> {
 /// Pushes to both from its own datacenter.
 pub(super) async fn publish(shared: Arc<Shared>, datacenter: usize) {
     let random = shared.random(&format!("brief publisher {datacenter}"));
-    let client = shared.clients[datacenter][datacenter].clone();
     loop {
         tokio::time::sleep(Duration::from_millis(450 + random.below(900))).await;
         if !shared.is_pushing() {
@@ -43,11 +56,12 @@ pub(super) async fn publish(shared: Arc<Shared>, datacenter: usize) {
         }
         let topic = if random.one_in(3) { REBORN } else { KEPT };
         let level = if random.one_in(3) { AckLevel::Ordered } else { AckLevel::Local };
-        push(&shared, &client, topic, level, between(&random, 1, 5)).await;
+        push(&shared, datacenter, topic, level, between(&random, 1, 5)).await;
     }
 }
 
-async fn push(shared: &Shared, client: &Client, topic: &str, level: AckLevel, count: usize) {
+async fn push(shared: &Shared, datacenter: usize, topic: &str, level: AckLevel, count: usize) {
+    let (client, used) = (&shared.clients[datacenter][datacenter], begin_use(shared, "Push", datacenter));
     let sent = shared.oracle.now();
     let sends = || shared.oracle.with(|record| record.brief.sends(topic, sent));
     let sent: Vec<Message> = std::iter::repeat_with(sends).take(count).collect();
@@ -57,6 +71,11 @@ async fn push(shared: &Shared, client: &Client, topic: &str, level: AckLevel, co
     let Ok(response) = client.call_within(ASK, push_service::PUSH, &request).await else {
         return tokio::time::sleep(AFTER_ERROR).await;
     };
+    let stored = response.results.iter().filter(|result| result.error.is_none());
+    let mut receipts = stored.filter_map(|result| Receipt::from_text(&result.receipt).ok());
+    if let Some(receipt) = receipts.next().filter(|_| request.topic == REBORN) {
+        used(receipt.topic.0);
+    }
     for (message, result) in sent.into_iter().zip(&response.results) {
         let topic_id = Receipt::from_text(&result.receipt).ok().map(|receipt| receipt.topic.0);
         shared.oracle.with(|record| {
@@ -79,7 +98,7 @@ pub(super) async fn read(shared: Arc<Shared>, datacenter: usize) {
         }
         next = read_kept(&shared, &client, next).await.unwrap_or(next);
         if random.one_in(4) {
-            read_reborn(&shared, &client).await;
+            read_reborn(&shared, datacenter).await;
         }
     }
 }
@@ -100,18 +119,44 @@ async fn read_kept(shared: &Shared, client: &Client, from: u64) -> Option<u64> {
 }
 
 /// All that one answer has is of one topic, whichever it is by now.
-async fn read_reborn(shared: &Shared, client: &Client) {
+async fn read_reborn(shared: &Shared, datacenter: usize) {
+    let (client, used) = (&shared.clients[datacenter][datacenter], begin_use(shared, "Read", datacenter));
     let request = ReadRequest { topic: REBORN.to_owned(), from: 1, ..ReadRequest::default() };
     let Ok(response) = client.call_within(ASK, pop_service::READ, &request).await else { return };
     let read: Vec<(u64, Message)> = response.messages.iter().filter_map(of).collect();
     shared.oracle.with(|record| record.brief.reads_reborn(&read));
+    used(response.topic_id);
+}
+
+/// Pops only one message, so that the dispatcher keeps the others in memory.
+async fn pop_reborn(shared: &Shared, datacenter: usize) {
+    let (client, used) = (&shared.clients[datacenter][datacenter], begin_use(shared, "Pop", datacenter));
+    let request = PopRequest {
+        topic: REBORN.to_owned(),
+        consumer: CONSUMER.to_owned(),
+        client_id: format!("{CONSUMER}-{}", shared.oracle.now().as_millis()),
+        max_messages: 1,
+        wait: POP_WAIT.try_into().ok(),
+        ..PopRequest::default()
+    };
+    let Ok(response) = client.call_within(ASK, pop_service::POP, &request).await else { return };
+    let delivered = response.deliveries.first().and_then(|delivery| of(delivery.message.as_ref()?));
+    if let Some(topic_id) = shared.oracle.with(|record| record.brief.push(delivered?.1)?.topic_id) {
+        used(topic_id);
+    }
+}
+
+async fn use_reborn(shared: &Shared, datacenter: usize) {
+    let pushing = push(shared, datacenter, REBORN, AckLevel::Local, 2);
+    futures::join!(read_reborn(shared, datacenter), pop_reborn(shared, datacenter), pushing);
 }
 
 fn of(received: &v1::ReceivedMessage) -> Option<(u64, Message)> {
     Some((received.message_id, number_of(&received.message.as_ref()?.payload)?))
 }
 
-/// Deletes the one topic, and creates it again after a while, or leaves that to whoever pushes.
+/// Deletes [`REBORN`] now and then. It uses the topic just before, to fill the servers' caches, and again at once after.
+/// The topic is created again by `CreateTopic` or by a push.
 pub(super) async fn delete(shared: Arc<Shared>) {
     let random: Random = shared.random("brief deleter");
     loop {
@@ -122,11 +167,16 @@ pub(super) async fn delete(shared: Arc<Shared>) {
         let at = index(&random, shared.clients.len());
         let request = DeleteTopicRequest { topic: REBORN.to_owned() };
         let client = &shared.clients[at][at];
+        let _ = timeout(ASK, client.subscribe(REBORN, CONSUMER)).await;
+        use_reborn(&shared, at).await;
+        let uses_before = shared.oracle.with(|record| record.deletions.uses.len());
         if client.call_within(ASK, topic_service::DELETE_TOPIC, &request).await.is_ok() {
-            shared.oracle.with(|record| record.brief.deletions += 1);
+            let deletion = Deletion { datacenter: at, uses_before, returned: shared.oracle.now() };
+            shared.oracle.with(|record| record.deletions.returned.push(deletion));
             if random.one_in(2) {
                 create(&shared, REBORN).await;
             }
+            use_reborn(&shared, at).await;
         }
     }
 }

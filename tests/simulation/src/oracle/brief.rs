@@ -34,7 +34,6 @@ pub struct Brief {
     pub expired_below: u64,
     /// Of expired messages: (sent, said, datacenters that have had it on disk).
     pub expired: BTreeMap<u64, (Duration, Duration, usize)>,
-    pub deletions: u64,
     /// Messages of one answer that are of several topics, IDs that change their message, holes that nobody explains.
     pub wrong: Vec<String>,
     /// Expired or deleted long ago, and still on some disk at the end.
@@ -42,7 +41,7 @@ pub struct Brief {
 }
 
 impl Brief {
-    fn push(&self, message: Message) -> Option<&BriefPush> {
+    pub(crate) fn push(&self, message: Message) -> Option<&BriefPush> {
         self.pushes.get(usize::try_from(message.0.checked_sub(FIRST)?).ok()?)
     }
 

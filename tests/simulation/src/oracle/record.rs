@@ -8,6 +8,7 @@ use trunkline_types::Produced;
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
 use super::brief::Brief;
+use super::deletions::Deletions;
 use super::disks::{Copies, Place};
 use crate::faults::Kind;
 
@@ -249,6 +250,11 @@ impl Fault {
         self.from <= until && self.until.is_none_or(|end| end >= from)
     }
 
+    /// Whether it touched a datacenter's links or any of its nodes.
+    pub fn touches(&self, datacenter: &str) -> bool {
+        self.datacenters.contains(datacenter) || self.nodes.iter().any(|node| node.starts_with(datacenter))
+    }
+
     /// Whether it touched a datacenter's push server or one of its stores.
     pub fn is_on_push_path_of(&self, datacenter: &str) -> bool {
         let is_on_it = |node: &String| {
@@ -276,6 +282,32 @@ pub struct Settled {
     pub not_ordered: Vec<Message>,
     /// Subscription, and IDs that none of its clients got.
     pub not_delivered: Vec<(String, Vec<u64>)>,
+}
+
+/// A voter that was started on a copy of its directory.
+#[derive(Clone, Debug)]
+pub struct VoterRestore {
+    pub node: String,
+    /// Whether the copy lacks writes that the peers have had time to record.
+    pub is_stale: bool,
+    pub outcome: RestoreOutcome,
+}
+
+/// How the quarantine of a restored voter ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreOutcome {
+    Stopped,
+    Rejoined,
+    StillQuarantined,
+}
+
+/// A read from a time between two pushes, made when all clocks are correct again.
+#[derive(Clone, Copy, Debug)]
+pub struct TimeRead {
+    /// The ID of the first message that was pushed after that time.
+    pub expected: u64,
+    /// The first ID that the read returned.
+    pub found: Option<u64>,
 }
 
 /// Everything that the checks look at.
@@ -309,11 +341,21 @@ pub struct Record {
     pub copies_at_the_end: BTreeMap<Message, Copies>,
     /// Topics whose messages do not stay.
     pub brief: Brief,
+    pub deletions: Deletions,
+    pub voter_restores: Vec<VoterRestore>,
+    /// The result of the read by time at the end of the run, or why it failed.
+    pub time_read: Option<Result<TimeRead, String>>,
+    /// The current time, if the run has not finished. Checks then report only what later events cannot explain.
+    pub unfinished_at: Option<Duration>,
 }
 
 impl Record {
     pub fn new(deployment: Deployment) -> Self {
         Self { deployment, ..Self::default() }
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.unfinished_at.is_none()
     }
 
     pub fn push(&self, message: Message) -> Option<&Push> {

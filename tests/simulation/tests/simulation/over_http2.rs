@@ -9,5 +9,6 @@ mod drained;
 mod half_open;
 mod services;
 mod silence;
+mod slow_clients;
 mod slow_link;
 mod slow_reader;

@@ -1,0 +1,61 @@
+//! A voter starts on a copy of its directory.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use trunkline_types::Role;
+
+use super::Kind;
+use super::inject::Injector;
+use crate::oracle::{RestoreOutcome, VoterRestore};
+
+/// In this time without other faults, a voter reconnects and writes, and its peers record its progress.
+const RECORDED_WITHIN: Duration = Duration::from_secs(6);
+/// A quarantine needs a response from every peer, and other faults may keep some of them away.
+const QUARANTINE_MAX: Duration = Duration::from_secs(60);
+
+impl Injector {
+    /// Restores a voter and records how its quarantine ends. Unless it rejoins on a current copy, it is replaced.
+    pub(super) async fn voter_restored(&self) {
+        let Some(_turn) = self.may_lose_a_disk() else { return };
+        // A rollback that no peer has recorded is undetectable, so no other fault may prevent the recording.
+        let healthy = self.healthy.write().await;
+        let is_voter = |role| matches!(role, Role::MessageId | Role::SubscriptionPosition);
+        let Some(name) = self.any_node(|node| is_voter(node.role)) else { return };
+        let is_stale = !self.random.one_in(4);
+        let begun =
+            self.begins(Kind::VoterRestored, [name.clone()], [], &format!("{name}, stale: {is_stale}"));
+        self.busy().insert(name.clone());
+        let stale = is_stale.then(|| self.backup(&name));
+        if is_stale {
+            sleep(RECORDED_WITHIN).await;
+        }
+        drop(healthy);
+        self.wait(1, 4_000).await;
+        let (process, mut is_copy) = {
+            let mut cluster = self.cluster();
+            cluster.crash(&name);
+            let backup = stale.unwrap_or_else(|| cluster.backup(&name));
+            cluster.restore(&name, backup);
+            cluster.begin(&name);
+            (cluster.process(&name).cloned().expect("it was just started"), cluster.is_copy(&name))
+        };
+        let outcome = tokio::select! {
+            biased;
+            _ = process.ended() => RestoreOutcome::Stopped,
+            _ = is_copy.wait_for(|is_copy| !is_copy) => RestoreOutcome::Rejoined,
+            () = sleep(QUARANTINE_MAX) => RestoreOutcome::StillQuarantined,
+        };
+        self.world.tell(format_args!("{name}: {outcome:?}"));
+        self.oracle.with(|record| {
+            record.voter_restores.push(VoterRestore { node: name.clone(), is_stale, outcome })
+        });
+        if outcome == RestoreOutcome::Rejoined && !is_stale {
+            self.busy().remove(&name);
+        } else {
+            self.cluster().crash(&name);
+            self.make_good(&name).await;
+        }
+        self.ends(begun);
+    }
+}
