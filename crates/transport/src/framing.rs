@@ -12,10 +12,10 @@ use std::task::{Context, Poll};
 use bytes::{BufMut as _, Bytes};
 use flate2::bufread::MultiGzDecoder;
 use futures::stream::{BoxStream, StreamExt as _, try_unfold};
-use http::{HeaderMap, HeaderValue, Uri, header};
+use http::{HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt as _;
 use hyper::body::{Frame, Incoming};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
@@ -24,24 +24,38 @@ use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX};
 use trunkline_wire::{entries, status};
 
 use crate::hosting::too_large;
-use crate::listener::connections::{Call, InFlight, counted};
+use crate::listener::connections::{Accepted, Call, InFlight, counted};
+use crate::read_ahead;
 
 /// A message starts with a compression flag and its length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;
 /// Response messages that are ready are sent together up to this size.
 const BATCH_BYTES: usize = 64 * 1024;
+/// The approximate memory of an HTTP/2 stream whose response is queued, apart from the response's content.
+const QUEUED_STREAM_BYTES: usize = 1024;
+const ACCEPT_ENCODING: (&str, &str) = ("grpc-accept-encoding", "identity,gzip");
+
+/// The reservations for one request message: its encoded size, and the memory that decoding adds.
+type Reserved = Arc<[Reservation; 2]>;
+
+/// The origin of a request's bytes.
+enum Source {
+    /// The body, and the signal that the call has finished.
+    Body(Incoming, oneshot::Receiver<()>),
+    ReadAhead(mpsc::Receiver<Result<Bytes, Status>>),
+    Ended,
+}
 
 /// Reads the request messages of one call. Each is counted against the request budget before it is allocated.
 pub(crate) struct RequestReader {
     call: Call,
-    uri: Uri,
-    encoding: Option<HeaderValue>,
-    /// The body, and the signal that the call has finished. `None` once the body has ended.
-    body: Option<(Incoming, oneshot::Receiver<()>)>,
+    path: Box<str>,
+    is_gzip: bool,
+    source: Source,
     /// Received bytes that are not yet part of a message.
     unread: Bytes,
     /// The latest message stays counted until the next one is requested, because its decoded copy is still in use.
-    latest: Option<Arc<Reservation>>,
+    latest: Option<Reserved>,
 }
 
 impl RequestReader {
@@ -51,14 +65,15 @@ impl RequestReader {
         body: Incoming,
         finished: oneshot::Receiver<()>,
     ) -> Self {
-        let (uri, encoding) = (head.uri.clone(), head.headers.get("grpc-encoding").cloned());
-        Self { call, uri, encoding, body: Some((body, finished)), unread: Bytes::new(), latest: None }
+        let is_gzip = head.headers.get("grpc-encoding").is_some_and(|encoding| encoding == "gzip");
+        let (path, source) = (head.uri.path().into(), Source::Body(body, finished));
+        Self { call, path, is_gzip, source, unread: Bytes::new(), latest: None }
     }
 
     /// Reads the only message of a unary call. Keep the reservation until the handler has returned.
-    pub(crate) async fn unary(mut self) -> Result<(Bytes, Option<Arc<Reservation>>), Status> {
+    pub(crate) async fn unary(mut self) -> Result<(Bytes, Option<Reserved>), Status> {
         let message = self.next(false).await?.ok_or_else(|| status::invalid("request", "is missing"))?;
-        if self.fill().await {
+        if self.fill().await? {
             return Err(status::invalid("request", "has more than one message, but the method is unary"));
         }
         Ok((message, self.latest.take()))
@@ -66,7 +81,13 @@ impl RequestReader {
 
     /// Returns the messages of a streaming call. Errors do not claim that nothing was stored, because the handler has
     /// seen the earlier messages.
-    pub(crate) fn stream(self) -> BoxStream<'static, Result<Bytes, Status>> {
+    pub(crate) fn stream(mut self) -> BoxStream<'static, Result<Bytes, Status>> {
+        self.source = match std::mem::replace(&mut self.source, Source::Ended) {
+            Source::Body(body, finished) if self.call.is_from_client() => {
+                Source::ReadAhead(read_ahead::start(&self.call, body, finished))
+            }
+            source => source,
+        };
         let messages = try_unfold(self, |mut reader| async move {
             let message = reader.next(true).await.map_err(|error| status::maybe_stored(&error))?;
             Ok(message.map(|message| (message, reader)))
@@ -76,7 +97,7 @@ impl RequestReader {
 
     async fn next(&mut self, is_stream: bool) -> Result<Option<Bytes>, Status> {
         self.latest = None;
-        if !self.fill().await {
+        if !self.fill().await? {
             return Ok(None);
         }
         let prefix = self.read(PREFIX_BYTES).await?;
@@ -85,7 +106,7 @@ impl RequestReader {
             return Err(status::invalid("request", too_large()));
         }
         let mut reservation = self.call.reserve_request(length, is_stream).await?;
-        let mut message = if is_stream && reservation.is_some() && self.unread.len() < length {
+        let mut message = if is_stream && self.unread.len() < length {
             // A stream has no deadline that would free the reservation.
             let stalled = |_| Status::deadline_exceeded("a request message stayed incomplete for 60 s");
             timeout(DEADLINE_MAX, self.read(length)).await.map_err(stalled)??
@@ -98,16 +119,18 @@ impl RequestReader {
             // Waiting here would hold the decompressed message without counting it.
             reservation = self.call.reserve_request(message.len(), false).await?;
         }
-        entries::check(self.uri.path(), &message)?;
-        self.latest = reservation.map(Arc::new);
-        Ok(Some(match &self.latest {
-            Some(reservation) => counted(message.into(), reservation.clone()),
-            None => message.into(),
-        }))
+        if !self.call.is_from_client() {
+            // Services limit the messages that they keep from other nodes, so only the transfer is counted here.
+            return Ok(Some(message.into()));
+        }
+        let decoded_bytes = entries::check(&self.path, &message)?;
+        let reserved = Arc::new([reservation, self.call.reserve_request(decoded_bytes, is_stream).await?]);
+        self.latest = Some(reserved.clone());
+        Ok(Some(counted(message.into(), reserved)))
     }
 
     fn decompress(&self, compressed: &[u8]) -> Result<Vec<u8>, Status> {
-        if self.encoding.as_ref().is_none_or(|encoding| encoding != "gzip") {
+        if !self.is_gzip {
             let problem = "grpc-encoding is not supported: compress requests with gzip, or not at all";
             return Err(status::not_stored(&Status::unimplemented(problem)));
         }
@@ -125,7 +148,7 @@ impl RequestReader {
     async fn read(&mut self, length: usize) -> Result<Vec<u8>, Status> {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
-            if !self.fill().await {
+            if !self.fill().await? {
                 return Err(Status::cancelled("the request ended in the middle of a message"));
             }
             let count = self.unread.len().min(length - bytes.len());
@@ -135,21 +158,29 @@ impl RequestReader {
     }
 
     /// Waits for unread bytes. Returns `false` if the caller has ended or reset its side of the call.
-    async fn fill(&mut self) -> bool {
+    async fn fill(&mut self) -> Result<bool, Status> {
         while self.unread.is_empty() {
-            let Some((body, _)) = &mut self.body else { return false };
-            match body.frame().await {
-                Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
-                Some(Err(_)) | None => self.body = None,
+            // An empty slice would keep its frame allocated and counted.
+            self.unread = Bytes::new();
+            let data = match &mut self.source {
+                Source::Body(body, _) => {
+                    body.frame().await.and_then(Result::ok).map(|frame| frame.into_data().unwrap_or_default())
+                }
+                Source::ReadAhead(frames) => frames.recv().await.transpose()?,
+                Source::Ended => return Ok(false),
+            };
+            match data {
+                Some(data) => self.unread = data,
+                None => self.source = Source::Ended,
             }
         }
-        true
+        Ok(true)
     }
 }
 
 impl Drop for RequestReader {
     fn drop(&mut self) {
-        if let Some((body, finished)) = self.body.take() {
+        if let Source::Body(body, finished) = std::mem::replace(&mut self.source, Source::Ended) {
             self.call.close_request(body, finished);
         }
     }
@@ -180,8 +211,22 @@ pub(crate) fn response(
 fn with_headers(mut response: http::Response<Body>) -> http::Response<Body> {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    headers.insert("grpc-accept-encoding", HeaderValue::from_static("identity,gzip"));
+    headers.insert(ACCEPT_ENCODING.0, HeaderValue::from_static(ACCEPT_ENCODING.1));
     response
+}
+
+/// Counts the headers of `response` against the response budget until h2 has encoded them.
+///
+/// HTTP/2 flow control does not apply to headers, so h2 queues them, errors included, for a client that does not read its
+/// socket. The reservation is attached to one header value, which h2 drops after encoding.
+pub(crate) fn count_head(response: &mut http::Response<Body>, connection: &Accepted) {
+    let bytes = QUEUED_STREAM_BYTES + response.headers().values().map(HeaderValue::len).sum::<usize>();
+    let Some(reservation) = connection.reserve_response(bytes) else { return };
+    let value = counted(Bytes::from_static(ACCEPT_ENCODING.1.as_bytes()), reservation);
+    let mut value = HeaderValue::from_maybe_shared(value).expect("the value is a valid constant");
+    // A sensitive value is not kept in the connection's HPACK table.
+    value.set_sensitive(true);
+    response.headers_mut().insert(ACCEPT_ENCODING.0, value);
 }
 
 struct ResponseBody {

@@ -25,6 +25,8 @@ use crate::timeout;
 
 /// Responses that wait in the queue of a client's stream. A longer queue would only hold more of a slow client's data.
 const CLIENT_STREAM_QUEUE_MAX: usize = 1;
+/// A longer `traceparent` header is ignored, because a call keeps it in memory. A valid one has 55 bytes.
+const TRACEPARENT_BYTES_MAX: usize = 128;
 
 /// A stream without a deadline has one all the same, which nobody lives to see.
 pub(crate) const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -89,7 +91,8 @@ pub(crate) async fn answer(
     let call = &in_flight.call;
     let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
     let timeout = header("grpc-timeout").and_then(timeout::parse);
-    let (trace, meter) = (header("traceparent").map(str::to_owned), call.meter());
+    let trace = header("traceparent").filter(|trace| trace.len() <= TRACEPARENT_BYTES_MAX).map(str::to_owned);
+    let meter = call.meter();
     let (handler, is_bulk_read) = (routes.find(head.uri.path())?, is_bulk_read(head.uri.path()));
     drop(head);
     let messages = match handler {

@@ -24,6 +24,7 @@ mod hosting;
 mod link;
 mod listener;
 mod neighbors;
+mod read_ahead;
 mod socket;
 mod timeout;
 mod turns;

@@ -36,7 +36,7 @@ pub const PAGE_SIZE_WITH_STATUS_MAX: usize = 100;
 /// What a client may call a seek.
 pub const SEEK_ID_BYTES_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 1_000;
-/// Entries of all repeated and map fields of one request together. Checked before the request is decoded.
+/// Maximum total number of entries in the repeated and map fields of one request. It is checked before decoding.
 pub const REQUEST_ENTRIES_MAX: usize = 100_000;
 /// What a Pop may echo: all that the response before it can hold.
 pub const ECHOED_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
@@ -70,7 +70,8 @@ pub const SHORT_NUMBERS_MAX: u32 = 1 << 16;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Connections.
-/// How often a connection is pinged. It is closed if no response arrives within the rest of the failure timeout.
+/// The interval between pings on a connection to another node. The connection is closed if a ping is still unanswered
+/// after the failure timeout minus this interval.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Pings of a listener: it only has to get rid of dead callers, for streams have heartbeats.
 pub const LISTENER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -79,22 +80,22 @@ pub const LISTENER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 pub const LISTENER_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 pub const REDIAL_FIRST: Duration = Duration::from_millis(50);
 pub const REDIAL_MAX: Duration = Duration::from_secs(1);
-/// Calls and streams in flight on one connection. Above the listener's own limits, so that long polls cannot use up a
-/// connection that they share with acks and pushes.
+/// Maximum concurrent HTTP/2 streams on one connection. It exceeds the sum of the listener's call limits, so that long
+/// polls cannot block the acks and pushes that share their connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
-/// Reset streams that one connection keeps track of.
+/// Maximum number of cancelled HTTP/2 streams that one connection tracks. A connection that exceeds it is closed.
 pub const STREAM_RESETS_MAX: usize = 16_384;
-/// Connections of one listener. The file descriptor limit usually applies first.
+/// Maximum open connections of one listener. The file descriptor limit is usually reached first.
 pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
 /// Default of `clients.calls-max`: short calls of one kind in flight at one listener.
 pub const CLIENT_CALLS_MAX: usize = 20_000;
-/// Default of `clients.polls-max`: calls that wait for messages at one listener. Twice the planned subscriptions.
+/// Default of `clients.polls-max`: calls that wait for messages at one listener. The planned load is 50,000.
 pub const CLIENT_POLLS_MAX: usize = 100_000;
 /// Default of `clients.request-bytes-max`.
 pub const CLIENT_REQUEST_BYTES_MAX: usize = 256 * MIB;
 /// Default of `clients.response-bytes-max`.
 pub const CLIENT_RESPONSE_BYTES_MAX: usize = 256 * MIB;
-/// An error's message and details as sent in trailers. gRPC clients accept 8 KiB of metadata by default.
+/// Maximum encoded size of an error's message and details. gRPC clients reject more than 8 KiB of metadata by default.
 pub const STATUS_BYTES_MAX: usize = 7 * KIB;
 /// The delay after which a call that was rejected for overload may be retried.
 pub const OVERLOAD_RETRY: Duration = Duration::from_millis(250);
@@ -204,9 +205,10 @@ pub const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 pub const UNKNOWN_TOPIC_TOLD_AFTER: Duration = Duration::from_secs(30);
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
-/// The last ten minutes of the plan's peak (723 messages of 5 kB a second), in a store that has all of it: 95 % of all
-/// reads are of these.
+/// Default of `message-store.recent-records-bytes`. `docs/old-messages.md` explains how to choose a size.
 pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 2_304 * MIB;
+/// Maximum reads that wait for a message, in one store and on one pop server's stream to a store. Reads that can be
+/// answered at once have a separate limit of the same size.
 pub const READ_WAITERS_MAX: usize = 100_000;
 /// Closed logs that a store copies at the same time, and that it looks up for that before it looks again.
 pub const LOGS_COPIED_AT_ONCE: usize = 8;
@@ -307,7 +309,6 @@ const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX
 // One in two of a window and of what an earlier dispatcher handed out beyond it may be acknowledged.
 const _: () = assert!(ACKNOWLEDGED_RANGES_MAX as u64 > (DELIVERY_WINDOW_MAX + 2 * HANDED_OUT_MAX) / 2);
 const _: () = assert!(READ_ANSWER_BYTES_MAX * READS_AT_DISK_MAX as u64 * 2 <= READS_UNDER_WAY_BYTES_MAX);
-const _: () = assert!(RECENT_RECORDS_BYTES_DEFAULT >= 600 * 723 * (5_000 + 300));
 // So that it is the window that a slow reader runs into, and no other stream's answers wait behind its own.
 const _: () = assert!(READS_UNDER_WAY_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(READ_AHEAD_BYTES_MAX < HELD_BYTES_MAX);

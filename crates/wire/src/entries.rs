@@ -1,4 +1,4 @@
-//! Limits the number of entries in a public request before it is decoded.
+//! Limits the number of entries in a public request, and estimates its decoded size, before it is decoded.
 //!
 //! An empty entry of a repeated field takes two bytes on the wire and over a hundred when decoded. The limits of the
 //! individual fields are checked after decoding, which is too late to protect the server's memory.
@@ -15,6 +15,19 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::status::invalid;
 
+// Upper estimates of the decoded size of one entry, in bytes. They allow for the spare capacity of the collection.
+const SCALAR_ENTRY_BYTES: usize = 64;
+const MESSAGE_ENTRY_BYTES: usize = 256;
+const MAP_ENTRY_BYTES: usize = 128;
+/// A `BTreeMap` allocates a node for eleven entries when it receives the first.
+const MAP_BYTES: usize = 640;
+
+#[derive(Default)]
+struct Totals {
+    entries: usize,
+    bytes: usize,
+}
+
 static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::load);
 
 #[derive(Default)]
@@ -27,15 +40,18 @@ struct Schema {
 
 /// Checks one encoded request of the method at `path` without allocating. Accepts all requests of unknown methods.
 ///
+/// Returns an estimate of the bytes that decoding allocates. Fields of type `bytes` share the request's buffer, so their
+/// content is not included.
+///
 /// # Errors
 /// `INVALID_ARGUMENT` if the repeated and map fields have more than [`REQUEST_ENTRIES_MAX`] entries together, or if the
 /// request is too malformed to count them.
-pub fn check(path: &str, request: &[u8]) -> Result<(), Status> {
-    // An entry takes at least two bytes.
-    if request.len() <= 2 * REQUEST_ENTRIES_MAX {
-        return Ok(());
+pub fn check(path: &str, request: &[u8]) -> Result<usize, Status> {
+    let mut totals = Totals::default();
+    if let Some(name) = SCHEMA.requests.get(path) {
+        SCHEMA.count(name, request, &mut totals)?;
     }
-    SCHEMA.requests.get(path).map_or(Ok(()), |name| SCHEMA.count(name, request, &mut 0))
+    Ok(totals.bytes)
 }
 
 impl Schema {
@@ -57,27 +73,41 @@ impl Schema {
         schema
     }
 
-    /// Adds the entries of one message to `entries`. The recursion ends because no public message contains itself.
-    fn count(&self, name: &str, mut bytes: &[u8], entries: &mut usize) -> Result<(), Status> {
+    /// Adds one message to `totals`. The recursion ends because no public message contains itself.
+    fn count(&self, name: &str, mut bytes: &[u8], totals: &mut Totals) -> Result<(), Status> {
         let Some(message) = self.messages.get(name) else { return Ok(()) };
         let malformed = |error| invalid("request", format!("is malformed: {error}"));
+        let mut has_map = false;
         while !bytes.is_empty() {
             let (number, wire_type) = decode_key(&mut bytes).map_err(malformed)?;
             let mut value = bytes;
             skip_field(wire_type, number, &mut bytes, DecodeContext::default()).map_err(malformed)?;
             let field = message.field.iter().find(|field| field.number().cast_unsigned() == number);
             let Some(field) = field else { continue };
-            *entries += usize::from(field.label() == Label::Repeated);
-            if *entries > REQUEST_ENTRIES_MAX {
+            let length = value.len() - bytes.len();
+            let is_repeated = field.label() == Label::Repeated;
+            let is_map = is_repeated && field.type_name().ends_with("Entry");
+            totals.bytes += match field.r#type() {
+                Type::Message if is_map && has_map => MAP_ENTRY_BYTES + length,
+                Type::Message if is_map => MAP_BYTES + length,
+                Type::Message if is_repeated => MESSAGE_ENTRY_BYTES,
+                Type::String if is_repeated => SCALAR_ENTRY_BYTES + length,
+                Type::String => length,
+                _ if is_repeated => SCALAR_ENTRY_BYTES,
+                _ => 0,
+            };
+            has_map |= is_map;
+            totals.entries += usize::from(is_repeated);
+            if totals.entries > REQUEST_ENTRIES_MAX {
                 let problem = format!(
                     "has too many entries: all lists and maps of a request may have at most {REQUEST_ENTRIES_MAX} \
                      together, and each has a lower limit of its own; split the request"
                 );
                 return Err(invalid(field.name(), problem));
             }
-            if field.r#type() == Type::Message && wire_type == WireType::LengthDelimited {
+            if field.r#type() == Type::Message && !is_map && wire_type == WireType::LengthDelimited {
                 decode_varint(&mut value).map_err(malformed)?;
-                self.count(field.type_name(), &value[..value.len() - bytes.len()], entries)?;
+                self.count(field.type_name(), &value[..value.len() - bytes.len()], totals)?;
             }
         }
         Ok(())
@@ -122,6 +152,19 @@ mod tests {
         let request = [field(4, head), rest.to_vec()].concat();
         let error = check(push_service::PUSH_STREAM.path(), &request).unwrap_err();
         assert!(error.message().starts_with("request is malformed"), "{error}");
+    }
+
+    #[test]
+    fn estimates_the_decoded_size() {
+        let estimate = |message: v1::Message| {
+            let request = v1::PushStreamRequest { messages: vec![message; 1_000], ..Default::default() };
+            check(push_service::PUSH_STREAM.path(), &request.encode_to_vec()).unwrap() / 1_000
+        };
+        assert!(2 * size_of::<v1::Message>() <= MESSAGE_ENTRY_BYTES);
+        assert_eq!(estimate(v1::Message { payload: vec![0; 1_000].into(), ..Default::default() }), 256);
+        assert_eq!(estimate(v1::Message { key: "k".repeat(100), ..Default::default() }), 256 + 101);
+        let attributes = ["a", "b"].map(|name| (name.to_owned(), String::new())).into();
+        assert_eq!(estimate(v1::Message { attributes, ..Default::default() }), 256 + 644 + 132);
     }
 
     #[test]

@@ -73,7 +73,7 @@ pub struct Clients {
     pub calls_max: usize,
     /// Concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
     pub polls_max: usize,
-    /// Requests that are being received or processed.
+    /// Requests that are being received or processed, counted separately for Push, PushStream, polls and other calls.
     pub request_bytes_max: ByteSize,
     /// Responses that are not yet written to a socket.
     pub response_bytes_max: ByteSize,

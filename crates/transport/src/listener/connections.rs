@@ -8,10 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::{sleep, timeout};
-use trunkline_ports::{Process, Reservation, ResponseMeter};
-use trunkline_wire::Status;
+use trunkline_ports::{Budget, Process, Reservation, ResponseMeter};
+use trunkline_types::limits::OVERLOAD_RETRY;
+use trunkline_wire::{Status, status};
 
 use super::limits::{CallClass, ClientLimits, is_bulk_read};
 
@@ -21,6 +22,8 @@ const LINGER: Duration = Duration::from_secs(5);
 const LINGERING_MAX: usize = 16_384;
 /// How long a message of a stream waits for room in the request budget.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
+/// Maximum bytes of incomplete request messages at an internal or admin listener.
+const INCOMPLETE_BYTES_MAX: usize = 256 << 20;
 
 /// Accepted connections of all listeners, which share the file descriptors of the process.
 static OPEN_IN_PROCESS: AtomicUsize = AtomicUsize::new(0);
@@ -31,6 +34,8 @@ pub(crate) struct Connections {
     process: Process,
     /// `None` unless the listener is for clients.
     limits: Option<ClientLimits>,
+    /// The request budget of a listener without `limits`.
+    incomplete: Budget,
     open: Mutex<BTreeMap<u64, Arc<Accepted>>>,
     next_id: AtomicU64,
     lingering: Arc<Semaphore>,
@@ -56,7 +61,15 @@ pub(super) struct Registration {
 impl Connections {
     pub(super) fn new(process: Process, limits: Option<ClientLimits>) -> Arc<Self> {
         let lingering = Arc::new(Semaphore::new(LINGERING_MAX));
-        Arc::new(Self { process, limits, open: Mutex::default(), next_id: AtomicU64::new(0), lingering })
+        let incomplete = Budget::new(INCOMPLETE_BYTES_MAX);
+        Arc::new(Self {
+            process,
+            limits,
+            incomplete,
+            open: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            lingering,
+        })
     }
 
     /// Registers a new connection, or returns `None` if it must be refused.
@@ -85,7 +98,8 @@ impl Connections {
         Some(Registration { connection, close })
     }
 
-    /// Of the connections without a call in flight, the oldest of those that have made the fewest calls.
+    /// Returns the idle connection that has made the fewest calls, or the oldest one in a tie. A connection is idle if it
+    /// has no call in flight.
     fn least_used_idle(&self) -> Option<Arc<Accepted>> {
         let open = self.open();
         let idle = open.values().filter(|one| one.calls_in_flight.load(Ordering::Relaxed) == 0);
@@ -113,19 +127,30 @@ impl Drop for Registration {
 
 impl ResponseMeter for Accepted {
     fn count(&self, response: Bytes) -> Bytes {
-        let Some(limits) = &self.all.limits else { return response };
-        let reservation = limits.responses.force_reserve(self.id, response.len());
+        match self.reserve_response(response.len()) {
+            Some(reservation) => counted(response, reservation),
+            None => response,
+        }
+    }
+
+    fn headroom(&self) -> usize {
+        self.all.limits.as_ref().map_or(usize::MAX, |limits| limits.responses.headroom(self.id))
+    }
+}
+
+impl Accepted {
+    /// Counts `bytes` against the response budget, and closes the connections that hold the most if it is exceeded.
+    /// Returns `None` if the listener is not for clients.
+    pub(crate) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
+        let limits = self.all.limits.as_ref()?;
+        let reservation = limits.responses.force_reserve(self.id, bytes);
         while let Some(id) = limits.responses.evict() {
             if self.all.open().get(&id).is_some_and(|evicted| !evicted.close.send_replace(true)) {
                 limits.evictions.inc();
                 tracing::warn!("closing a client connection that does not read its responses");
             }
         }
-        counted(response, reservation)
-    }
-
-    fn headroom(&self) -> usize {
-        self.all.limits.as_ref().map_or(usize::MAX, |limits| limits.responses.headroom(self.id))
+        Some(reservation)
     }
 }
 
@@ -153,7 +178,7 @@ pub(crate) struct Call {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pub(crate) call: Call,
-    slot: Option<OwnedSemaphorePermit>,
+    slot: Option<Reservation>,
     _finished: oneshot::Sender<()>,
 }
 
@@ -172,7 +197,7 @@ impl InFlight {
         if self.call.class == CallClass::Poll || is_bulk_read(path) {
             self.call.check_headroom()?;
         }
-        self.slot = Some(limits.slot(self.call.class)?);
+        self.slot = Some(limits.slot(self.call.class, self.call.connection.id)?);
         Ok(())
     }
 }
@@ -209,19 +234,29 @@ impl Call {
         }
     }
 
-    /// Reserves memory for one request message. Returns `None` if the listener has no budget.
-    pub(crate) async fn reserve_request(
-        &self,
-        bytes: usize,
-        may_wait: bool,
-    ) -> Result<Option<Reservation>, Status> {
-        let Some(limits) = self.limits() else { return Ok(None) };
-        let owner = self.connection.id * CallClass::COUNT as u64 + self.class as u64;
-        let reservation = match limits.requests.try_reserve(owner, bytes) {
-            None if may_wait => timeout(REQUEST_WAIT, limits.requests.reserve(owner, bytes)).await.ok(),
+    /// Reserves memory for one request message.
+    pub(crate) async fn reserve_request(&self, bytes: usize, may_wait: bool) -> Result<Reservation, Status> {
+        let (owner, incomplete) = (self.connection.id, &self.connection.all.incomplete);
+        let budget = self.limits().map_or(incomplete, |limits| &limits.budgets(self.class).requests);
+        let reservation = match budget.try_reserve(owner, bytes) {
+            None if may_wait => timeout(REQUEST_WAIT, budget.reserve(owner, bytes)).await.ok(),
             reservation => reservation,
         };
-        reservation.map(Some).ok_or_else(|| limits.requests_full())
+        reservation.ok_or_else(|| self.requests_full())
+    }
+
+    /// Reserves memory for data that a client has sent on a stream, and that the handler has not read yet.
+    pub(crate) fn reserve_unread(&self, bytes: usize) -> Result<Reservation, Status> {
+        let budget = self.limits().map(|limits| &limits.budgets(self.class).unread);
+        let reservation = budget.and_then(|budget| budget.try_reserve(self.connection.id, bytes));
+        reservation.ok_or_else(|| self.requests_full())
+    }
+
+    fn requests_full(&self) -> Status {
+        match self.limits() {
+            Some(limits) => limits.requests_full(),
+            None => status::overloaded("too many requests are incomplete; retry later", OVERLOAD_RETRY),
+        }
     }
 
     /// Discards the rest of a request that the handler no longer reads.

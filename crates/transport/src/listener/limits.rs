@@ -1,15 +1,12 @@
 //! Limits on the calls and the memory of a listener for clients.
 
-use std::sync::Arc;
-
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use trunkline_ports::Budget;
+use trunkline_ports::{Budget, Reservation};
 use trunkline_types::limits::{
     CLIENT_CALLS_MAX, CLIENT_POLLS_MAX, CLIENT_REQUEST_BYTES_MAX, CLIENT_RESPONSE_BYTES_MAX, OVERLOAD_RETRY,
 };
@@ -18,6 +15,8 @@ use trunkline_wire::{Status, status};
 
 /// Concurrent reflection streams.
 const REFLECTION_CALLS_MAX: usize = 256;
+/// The request budget of health checks and of reflection, whose requests are small.
+const SMALL_BUDGET_BYTES: usize = 16 << 20;
 
 /// The settings of a listener for clients. `docs/operations/limits.md` describes their effects.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +25,8 @@ pub struct ClientOptions {
     pub calls_max: usize,
     /// Concurrent calls that wait for messages: Pop, Read, Consume, Fetch and health watches.
     pub polls_max: usize,
-    /// Bytes of requests that are being received or processed.
+    /// Bytes of requests that are being received or processed, counted separately for Push, PushStream, polls and the
+    /// other calls. The same amount again is allowed for data that the handlers of streams have not read yet.
     pub request_bytes_max: usize,
     /// Bytes of responses that are not yet written to a socket.
     pub response_bytes_max: usize,
@@ -43,7 +43,7 @@ impl Default for ClientOptions {
     }
 }
 
-/// A group of methods with a concurrency limit of its own, so that a backlog in one group cannot block the others.
+/// A group of methods with limits of its own, so that a backlog in one group cannot block the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallClass {
     Push,
@@ -82,11 +82,20 @@ pub(crate) fn is_bulk_read(path: &str) -> bool {
         .contains(&path)
 }
 
+/// The budgets of one [`CallClass`]. Their owners are connections.
+#[derive(Clone, Debug)]
+pub(crate) struct ClassBudgets {
+    calls: Budget,
+    /// Bytes of request messages that are being received or processed.
+    pub(crate) requests: Budget,
+    /// Bytes that clients have sent on streams, and that the handlers have not read yet.
+    pub(crate) unread: Budget,
+}
+
 /// The limits of one listener for clients, and how much of each is in use. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct ClientLimits {
-    slots: [Arc<Semaphore>; CallClass::COUNT],
-    pub(crate) requests: Budget,
+    classes: [ClassBudgets; CallClass::COUNT],
     pub(crate) responses: Budget,
     rejections: Family<[(&'static str, &'static str); 1], Counter>,
     pub(crate) evictions: Counter,
@@ -95,14 +104,21 @@ pub struct ClientLimits {
 impl ClientLimits {
     /// Creates the state for one listener.
     pub fn new(options: ClientOptions) -> Self {
-        let slots = std::array::from_fn(|class| match class {
-            _ if class == CallClass::Poll as usize => options.polls_max,
-            _ if class == CallClass::Reflection as usize => REFLECTION_CALLS_MAX,
-            _ => options.calls_max,
+        let classes = std::array::from_fn(|class| {
+            let (calls, bytes) = match class {
+                _ if class == CallClass::Poll as usize => (options.polls_max, options.request_bytes_max),
+                _ if class == CallClass::HealthCheck as usize => (options.calls_max, SMALL_BUDGET_BYTES),
+                _ if class == CallClass::Reflection as usize => (REFLECTION_CALLS_MAX, SMALL_BUDGET_BYTES),
+                _ => (options.calls_max, options.request_bytes_max),
+            };
+            ClassBudgets {
+                calls: Budget::new(calls),
+                requests: Budget::new(bytes),
+                unread: Budget::new(bytes),
+            }
         });
         Self {
-            slots: slots.map(|max| Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)))),
-            requests: Budget::new(options.request_bytes_max),
+            classes,
             responses: Budget::new(options.response_bytes_max),
             rejections: Family::default(),
             evictions: Counter::default(),
@@ -118,9 +134,13 @@ impl ClientLimits {
         registry.register_collector(Box::new(self.clone()));
     }
 
-    /// Takes one of the slots of `class` for the duration of a call.
-    pub(crate) fn slot(&self, class: CallClass) -> Result<OwnedSemaphorePermit, Status> {
-        self.slots[class as usize].clone().try_acquire_owned().map_err(|_| match class {
+    pub(crate) fn budgets(&self, class: CallClass) -> &ClassBudgets {
+        &self.classes[class as usize]
+    }
+
+    /// Takes one of the slots of `class` for the duration of a call on `connection`.
+    pub(crate) fn slot(&self, class: CallClass, connection: u64) -> Result<Reservation, Status> {
+        self.budgets(class).calls.try_reserve(connection, 1).ok_or_else(|| match class {
             CallClass::Poll => self.reject("polls-max", "too many calls are waiting for messages"),
             _ => self.reject("calls-max", "too many calls of this kind are in flight"),
         })
@@ -142,11 +162,24 @@ impl ClientLimits {
 
 impl Collector for ClientLimits {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        for (name, help, budget) in [
-            ("client_request_bytes", "Bytes of client requests being received or processed.", &self.requests),
-            ("client_response_bytes", "Bytes of responses not yet written to a client.", &self.responses),
+        let requests = self.classes.iter().map(|class| class.requests.used()).sum();
+        let unread = self.classes.iter().map(|class| class.unread.used()).sum();
+        let polls = self.budgets(CallClass::Poll).calls.used();
+        for (name, help, used) in [
+            ("client_polls", "Client calls that wait for messages.", polls),
+            ("client_request_bytes", "Bytes of client requests being received or processed.", requests),
+            (
+                "client_unread_bytes",
+                "Bytes reserved for stream data that the server has not read yet.",
+                unread,
+            ),
+            (
+                "client_response_bytes",
+                "Bytes of responses not yet written to a client.",
+                self.responses.used(),
+            ),
         ] {
-            let gauge = ConstGauge::new(i64::try_from(budget.used()).unwrap_or(i64::MAX));
+            let gauge = ConstGauge::new(i64::try_from(used).unwrap_or(i64::MAX));
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         Ok(())

@@ -16,11 +16,16 @@ use trunkline_types::limits::{
 
 use crate::connection::FRAME_SIZE;
 use crate::executor::ProcessExecutor;
+use crate::framing::count_head;
 use crate::listener::connections::Accepted;
 use crate::listener::door::Entrance;
 use crate::listener::opening::{Opening, PREFACE_BYTES};
 use crate::socket::Socket;
 use crate::turns::gather;
+
+/// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
+/// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.
+const CLIENT_CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
 pub(super) async fn serve(
     socket: Box<dyn Socket>,
@@ -38,14 +43,17 @@ pub(super) async fn serve(
     let socket = Opening::new(socket, awaited);
     // Callers take calls back by the hundred when they stop or their deadlines pass: no attack.
     let resets = STREAM_RESETS_MAX;
-    // What a client sends ahead of a server that waits is held here, by every stream.
-    let window = if entrance.is_for_clients() { CLIENT_STREAM_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
+    let (window, connection_window) = if entrance.is_for_clients() {
+        (CLIENT_STREAM_WINDOW_BYTES, CLIENT_CONNECTION_WINDOW_BYTES)
+    } else {
+        (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
+    };
     builder
         .http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .initial_stream_window_size(window)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_connection_window_size(connection_window)
         .max_frame_size(FRAME_SIZE)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .max_pending_accept_reset_streams(resets)
@@ -54,7 +62,11 @@ pub(super) async fn serve(
         .keep_alive_timeout(LISTENER_KEEPALIVE_TIMEOUT);
     let answer = service_fn(move |request: http::Request<Incoming>| {
         let (entrance, accepted) = (entrance.clone(), accepted.clone());
-        async move { Ok::<_, Infallible>(entrance.answer(accepted, request).await) }
+        async move {
+            let mut response = entrance.answer(accepted.clone(), request).await;
+            count_head(&mut response, &accepted);
+            Ok::<_, Infallible>(response)
+        }
     });
     let (socket, turns) = gather(socket);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), answer));

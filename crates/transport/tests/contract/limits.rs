@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::sleep;
 use trunkline_ports::Task;
 use trunkline_transport::{Accept, Socket};
-use trunkline_wire::v1::{pop_service, push_service};
+use trunkline_wire::v1::{self, pop_service, push_service};
 
 use super::*;
 
@@ -24,6 +24,7 @@ const READ: &str = pop_service::READ.path();
 const POP: &str = pop_service::POP.path();
 const CONSUME: &str = pop_service::CONSUME.path();
 const PUSH: &str = push_service::PUSH.path();
+const PUSH_STREAM: &str = push_service::PUSH_STREAM.path();
 
 type BodySender = futures::channel::mpsc::Sender<Result<BodyFrame<Bytes>, Infallible>>;
 type RequestBody = StreamBody<futures::channel::mpsc::Receiver<Result<BodyFrame<Bytes>, Infallible>>>;
@@ -61,11 +62,18 @@ impl Server {
     }
 
     /// Read returns 1 MiB, Pop never returns, Push returns at once, and Consume sends 1 MiB responses forever.
+    /// PushStream reads one request every 10 seconds.
     fn with_connections_max(options: ClientOptions, connections_max: Option<usize>) -> Self {
         let large = || Answer { map: vec![0; MIB].into() };
         let method = Unary::<Frame, Answer>::new;
         let consume = move |_, _: Receiver<Frame>, responses: Responder<Answer>| async move {
             while responses.send(&large()).await.is_ok() {}
+            Ok(())
+        };
+        let push_stream = |_, mut requests: Receiver<Frame>, _: Responder<Answer>| async move {
+            while requests.next().await?.is_some() {
+                sleep(Duration::from_secs(10)).await;
+            }
             Ok(())
         };
         let routes = Routes::default();
@@ -78,6 +86,7 @@ impl Server {
                 .unary(method(POP), |_, _| std::future::pending())
                 .unary(method(PUSH), |_, _| async { Ok(Answer::default()) })
                 .unary(FAIL, |_, _| async { Err(status::invalid("topic", "x".repeat(MIB))) })
+                .streaming(Streaming::new(PUSH_STREAM), push_stream)
                 .streaming(Streaming::new(CONSUME), consume),
         );
         let (limits, mut metrics) = (ClientLimits::new(options), Registry::default());
@@ -142,7 +151,11 @@ async fn outcome(response: http::Response<Incoming>) -> Result<Bytes, Status> {
     }
     let body = response.into_body().collect().await.expect("a complete body");
     let status = Status::from_header_map(body.trailers().expect("trailers")).expect("a status");
-    if status.code() == Code::Ok { Ok(body.to_bytes().slice(5..)) } else { Err(status) }
+    if status.code() == Code::Ok {
+        Ok(body.to_bytes().get(5..).map(Bytes::copy_from_slice).unwrap_or_default())
+    } else {
+        Err(status)
+    }
 }
 
 fn prefixed(flag: u8, message: &[u8]) -> Vec<u8> {
@@ -151,6 +164,11 @@ fn prefixed(flag: u8, message: &[u8]) -> Vec<u8> {
 
 fn empty() -> Vec<u8> {
     prefixed(0, &[])
+}
+
+/// A request message of exactly `bytes` bytes, which must be between 17 KiB and 2 MiB.
+fn frame_of(bytes: usize) -> Vec<u8> {
+    prefixed(0, &frame(vec![0; bytes - 4]).encode_to_vec())
 }
 
 fn gzip(message: &[u8]) -> Vec<u8> {
@@ -168,12 +186,13 @@ fn assert_overloaded(outcome: Result<Bytes, Status>, setting: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn polls_do_not_block_other_calls() {
-    let server = Server::new(ClientOptions { calls_max: 1, polls_max: 2, ..Default::default() });
+    let server = Server::new(ClientOptions { calls_max: 1, polls_max: 3, ..Default::default() });
     let mut client = server.connect().await;
     let (_, _poll) = client.open(POP, empty());
     let stream = client.open(CONSUME, empty()).1.await;
     settle().await;
     assert_overloaded(client.call(POP, empty()).await, "clients.polls-max");
+    assert_eq!(server.metric("client_polls").await, 2, "one connection gets three quarters of the slots");
     client.call(PUSH, empty()).await.unwrap();
     client.call(ECHO.path(), empty()).await.unwrap();
     drop(stream);
@@ -185,15 +204,77 @@ async fn polls_do_not_block_other_calls() {
 async fn incomplete_requests_are_counted() {
     let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
     let (mut stalled, mut other) = (server.connect().await, server.connect().await);
-    let request = prefixed(0, &frame(vec![0; MIB - 4]).encode_to_vec());
+    let request = frame_of(MIB);
     let calls: Vec<_> = (0..12).map(|_| stalled.open(PUSH, request[..100].to_vec())).collect();
     assert_eq!(server.metric("client_request_bytes").await, 12 * MIB);
     assert_overloaded(stalled.call(PUSH, request.clone()).await, "clients.request-bytes-max");
     other.call(PUSH, request).await.expect("another connection has room");
+    stalled.call(ECHO.path(), frame_of(MIB)).await.expect("other methods have a budget of their own");
     for (_sender, response) in calls {
         assert_eq!(outcome(response.await).await.unwrap_err().code(), Code::DeadlineExceeded);
     }
     assert_eq!(server.metric("client_request_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn receive_windows_are_counted() {
+    let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
+    let (mut client, mut other) = (server.connect().await, server.connect().await);
+    let mut streams = Vec::new();
+    for _ in 0..8 {
+        streams.push(client.open(PUSH_STREAM, frame_of(MIB / 8).repeat(20)).1);
+        settle().await;
+    }
+    // Each stalled stream holds a window of 2 MiB and its queue. Five fit in the connection's 12 MiB.
+    assert_eq!(server.metric("client_unread_bytes").await / MIB, 11);
+    client.call(PUSH, empty()).await.expect("other methods are not affected");
+    other.call(PUSH_STREAM, empty().repeat(3)).await.expect("another connection has room");
+    let mut outcomes = join_all(join_all(streams).await.into_iter().map(outcome)).await;
+    outcomes.drain(5..).for_each(|outcome| assert_overloaded(outcome, "clients.request-bytes-max"));
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(server.metric("client_unread_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_count_at_their_decoded_size() {
+    let server = Server::new(ClientOptions::default());
+    let mut client = server.connect().await;
+    let messages = vec![v1::Message::default(); 1_000];
+    let request = v1::PushStreamRequest { messages, ..Default::default() }.encode_to_vec();
+    let _stream = client.open(PUSH_STREAM, prefixed(0, &request));
+    assert_eq!(server.metric("client_request_bytes").await, 2_000 + 256_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_errors_are_counted() {
+    let server = Server::new(ClientOptions { response_bytes_max: MIB, ..Default::default() });
+    let (mut pipe, far) = duplex(1_024);
+    server.pipes.send(far).await.unwrap();
+    pipe.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    let mut calls = 0_u32;
+    // A HEADERS frame that ends its stream, with HPACK for POST, http and the unknown path "/".
+    let call = |id: u32| [&[0, 0, 3, 1, 5][..], &id.to_be_bytes(), &[0x83, 0x86, 0x84]].concat();
+    while pipe.write_all(&call(2 * calls + 1)).await.is_ok() {
+        calls += 1;
+        assert!(calls < 10_000, "the server keeps queueing errors");
+    }
+    assert_eq!(server.metric("client_evictions_total").await, 1);
+    assert_eq!(server.metric("client_response_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn internal_listener_limits_incomplete_requests() {
+    let (pipes, accepted) = mpsc::channel(1);
+    let routes = Routes::starting(router(mpsc::channel(1).0));
+    let _listener =
+        Listener::serve(Pipes(accepted, None), Door::Internal, routes, Arc::new(|| true), &process());
+    let server = Server { pipes, metrics: Registry::default(), _listener };
+    let (mut stalled, mut other) = (server.connect().await, server.connect().await);
+    // Each announces 8 MiB, which adds up to three quarters of the budget.
+    let _calls: Vec<_> = (0..24).map(|_| stalled.open(ECHO.path(), vec![0, 0, 0x80, 0, 0])).collect();
+    settle().await;
+    assert_overloaded(stalled.call(ECHO.path(), frame_of(MIB)).await, "incomplete");
+    other.call(ECHO.path(), frame_of(MIB)).await.expect("another connection has room");
 }
 
 #[tokio::test(start_paused = true)]

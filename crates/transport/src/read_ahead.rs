@@ -1,0 +1,73 @@
+//! Counts the data that a client sends on a stream while the handler is not reading.
+//!
+//! h2 buffers up to one receive window per stream, and hyper does not report how much of it is in use. So a task moves
+//! the data into a short queue, where its exact size is counted. When that queue is full, the task reserves a whole
+//! window and stops reading, which slows the client down. If a reservation fails, the stream ends with `OVERLOADED`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::poll_immediate;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
+use trunkline_wire::Status;
+
+use crate::connection::FRAME_SIZE;
+use crate::listener::connections::{Call, counted};
+
+const QUEUE_BYTES: u32 = 4 * FRAME_SIZE;
+/// The memory of a queued frame, apart from its data.
+const FRAME_OVERHEAD_BYTES: u32 = 256;
+
+type Frames = mpsc::Sender<Result<Bytes, Status>>;
+
+/// Starts to read `body`, and returns its data. `finished` is passed on to [`Call::close_request`].
+pub(crate) fn start(
+    call: &Call,
+    mut body: Incoming,
+    finished: oneshot::Receiver<()>,
+) -> mpsc::Receiver<Result<Bytes, Status>> {
+    // The limit in bytes is reached first, so sending never waits. One more place is for the error.
+    let (frames, receiver) = mpsc::channel((QUEUE_BYTES / FRAME_OVERHEAD_BYTES) as usize + 1);
+    let (process, call) = (call.process(), call.clone());
+    process.spawn("read ahead", async move {
+        let outcome = tokio::select! {
+            biased;
+            () = frames.closed() => Ok(()),
+            outcome = forward(&call, &mut body, &frames) => outcome,
+        };
+        if let Err(overloaded) = outcome {
+            let _ = frames.try_send(Err(overloaded));
+        }
+        call.close_request(body, finished);
+    });
+    receiver
+}
+
+/// Moves data from `body` to `frames` until the body ends or the budget is used up.
+async fn forward(call: &Call, body: &mut Incoming, frames: &Frames) -> Result<(), Status> {
+    let queue = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
+    let mut window = None;
+    loop {
+        let frame = match poll_immediate(body.frame()).await {
+            Some(frame) => frame,
+            None => {
+                // h2 holds no more data of this stream.
+                window = None;
+                body.frame().await
+            }
+        };
+        let Some(Ok(frame)) = frame else { return Ok(()) };
+        let Ok(data) = frame.into_data() else { continue };
+        let bytes = u32::try_from(data.len()).expect("h2 enforces FRAME_SIZE") + FRAME_OVERHEAD_BYTES;
+        let reservation = call.reserve_unread(bytes as usize)?;
+        if window.is_none() && queue.available_permits() < bytes as usize {
+            window = Some(call.reserve_unread(CLIENT_STREAM_WINDOW_BYTES as usize)?);
+        }
+        let place = queue.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+        // A slice would keep the connection's whole read buffer allocated.
+        let _ = frames.try_send(Ok(counted(Bytes::copy_from_slice(&data), (reservation, place))));
+    }
+}
