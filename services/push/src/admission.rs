@@ -8,8 +8,9 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use trunkline_ports::{Budget, Reservation};
 use trunkline_runtime::Shutdown;
 use trunkline_types::TopicId;
+use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
 use trunkline_wire::Status;
-use trunkline_wire::v1::AckLevel;
+use trunkline_wire::v1::{AckLevel, Message};
 
 use crate::error;
 use crate::options::Options;
@@ -17,6 +18,8 @@ use crate::options::Options;
 /// A unary push that waits for other datacenters counts as at least this many messages. With the defaults, such pushes
 /// therefore cannot take all call slots of the listener.
 const WAITING_CALL_MESSAGES: usize = 8;
+/// Such a push also counts this many bytes for each attribute, as the listener's request budget does until it returns.
+const WAITING_CALL_ATTRIBUTE_BYTES: usize = 128;
 
 /// Counts bytes and messages before anything is queued.
 ///
@@ -27,6 +30,7 @@ pub(crate) struct Admission {
     local: Pool,
     ordered: Pool,
     everywhere: Pool,
+    bytes_max: usize,
     calls: TaskTracker,
     shutdown: Shutdown,
 }
@@ -35,6 +39,15 @@ pub(crate) struct Admission {
 struct Pool {
     bytes: Budget,
     messages: Budget,
+    /// Bytes that the listener holds for streams that wait for room: their current request and their receive window.
+    waiting: Budget,
+}
+
+impl Pool {
+    fn try_take(&self, topic: TopicId, messages: usize, bytes: usize) -> Option<Arc<Room>> {
+        let _messages = self.messages.try_reserve(topic.0, messages)?;
+        Some(Arc::new(Room { _bytes: self.bytes.try_reserve(topic.0, bytes)?, _messages }))
+    }
 }
 
 /// Room for the messages of one request; given back when the last of them is done with.
@@ -46,11 +59,15 @@ pub(crate) struct Room {
 
 impl Admission {
     pub(crate) fn new(options: &Options, shutdown: Shutdown) -> Self {
-        let pool = || Pool {
-            bytes: Budget::new(options.inflight_bytes_max.as_usize()),
+        let bytes_max = options.inflight_bytes_max.as_usize();
+        let pool = |waiting_max| Pool {
+            bytes: Budget::new(bytes_max),
             messages: Budget::new(options.inflight_messages_max),
+            waiting: Budget::new(waiting_max),
         };
-        Self { local: pool(), ordered: pool(), everywhere: pool(), calls: TaskTracker::new(), shutdown }
+        // LOCAL streams wait only for stores in this datacenter, so the listener's own limit is enough for them.
+        let (local, ordered, everywhere) = (pool(usize::MAX), pool(bytes_max), pool(bytes_max));
+        Self { local, ordered, everywhere, bytes_max, calls: TaskTracker::new(), shutdown }
     }
 
     /// A call begins; draining waits until the token is dropped.
@@ -66,18 +83,21 @@ impl Admission {
         &self,
         topic: TopicId,
         level: AckLevel,
-        messages: usize,
-        bytes: usize,
+        messages: &[Message],
     ) -> Result<Arc<Room>, Status> {
-        let pool = self.pool(level);
-        let messages =
-            if level >= AckLevel::Ordered { messages.max(WAITING_CALL_MESSAGES) } else { messages };
-        let messages = pool.messages.try_reserve(topic.0, messages).ok_or_else(|| full(level))?;
-        let bytes = pool.bytes.try_reserve(topic.0, bytes).ok_or_else(|| full(level))?;
-        Ok(Arc::new(Room { _bytes: bytes, _messages: messages }))
+        let (mut count, mut bytes) = (messages.len(), messages.iter().map(crate::validate::size).sum());
+        if level >= AckLevel::Ordered {
+            let attributes: usize = messages.iter().map(|message| message.attributes.len()).sum();
+            count = count.max(WAITING_CALL_MESSAGES);
+            bytes = self.bytes_max.min(bytes + attributes * WAITING_CALL_ATTRIBUTE_BYTES);
+        }
+        self.pool(level).try_take(topic, count, bytes).ok_or_else(|| full(level))
     }
 
-    /// Waits for room: what a stream does, so that it slows its sender down.
+    /// Waits for room, which slows down the sender of a stream.
+    ///
+    /// Fails at once if too many ORDERED or EVERYWHERE streams are waiting, because they would otherwise use up the
+    /// listener's budgets, which LOCAL streams need too.
     pub(crate) async fn wait(
         &self,
         topic: TopicId,
@@ -87,6 +107,11 @@ impl Admission {
         until: Instant,
     ) -> Result<Arc<Room>, Status> {
         let pool = self.pool(level);
+        if let Some(room) = pool.try_take(topic, messages, bytes) {
+            return Ok(room);
+        }
+        let held = self.bytes_max.min(bytes + CLIENT_STREAM_WINDOW_BYTES as usize);
+        let _waiting = pool.waiting.try_reserve(topic.0, held).ok_or_else(|| full(level))?;
         let taking = async {
             let messages = pool.messages.reserve(topic.0, messages).await;
             Room { _bytes: pool.bytes.reserve(topic.0, bytes).await, _messages: messages }

@@ -58,7 +58,7 @@ impl Server {
         let bytes = request.messages.iter().map(validate::size).sum();
         let topic = self.topics.find_or_create(&name, until).await?;
         let level = if level == AckLevel::Unspecified { topic.default_level } else { level };
-        let room = self.admission.take(topic.id, level, request.messages.len(), bytes)?;
+        let room = self.admission.take(topic.id, level, &request.messages)?;
         self.metrics.took(bytes);
         let largest = largest(&request.messages);
         let now = self.host.process.wall_clock_ms();

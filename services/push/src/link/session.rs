@@ -10,10 +10,8 @@ use trunkline_ports::{CallOptions, Host, Peer, Receiver, Sender, StreamClosed};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{Boot, NodeId};
-use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, StoreFindTopicRequest, store_service,
-};
-use trunkline_wire::{Code, Status};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{AppendRecord, AppendRequest, AppendResponse, store_service};
 
 use super::pending::Pending;
 use super::{Batch, LinkState};
@@ -21,8 +19,6 @@ use super::{Batch, LinkState};
 /// Batches readily waiting join a frame until it has so many bytes; one batch more may come on top.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 const FRAME_RECORDS_TARGET: usize = 4_096;
-/// After so much silence the store is asked whether it lives.
-const ASK_AFTER: Duration = Duration::from_secs(1);
 const RECONNECT_FIRST: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
@@ -92,11 +88,10 @@ impl Session {
         }
     }
 
-    /// Serves the stream until it breaks; returns why.
+    /// Serves the stream until it breaks; returns why. The store sends heartbeats, so silence means that it has failed.
     async fn append(&mut self, mut stream: Stream) -> Status {
         let mut heard = Instant::now();
         let mut sending: Option<Sending> = None;
-        let mut asking: Option<BoxFuture<'static, bool>> = None;
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -116,21 +111,11 @@ impl Session {
                         return Status::unavailable("the stream is closed");
                     }
                 }
-                lives = maybe(&mut asking) => {
-                    asking = None;
-                    if lives {
-                        heard = Instant::now();
-                    }
-                }
                 _ = ticks.tick() => {
                     let now = Instant::now();
                     self.pending.forget_overdue(now);
-                    let silence = now.saturating_duration_since(heard);
-                    if silence >= failure_timeout() {
+                    if now.saturating_duration_since(heard) >= failure_timeout() {
                         return Status::unavailable("the store is silent");
-                    }
-                    if silence >= ASK_AFTER && asking.is_none() {
-                        asking = Some(self.ask(heard + failure_timeout()));
                     }
                 }
                 Some(batch) = self.queue.recv(), if sending.is_none() => {
@@ -170,19 +155,6 @@ impl Session {
         let sender = stream.sender.clone();
         let request = AppendRequest { hello: None, records: frame };
         Some(async move { sender.send(&request).await }.boxed())
-    }
-
-    /// Whether the store answers anything at all, over the same connection.
-    fn ask(&self, deadline: Instant) -> BoxFuture<'static, bool> {
-        let (host, peer) = (self.host.clone(), self.peer.clone());
-        async move {
-            let request = StoreFindTopicRequest { envelope: Some(host.envelope()), name: "-".to_owned() };
-            let options = CallOptions::until(deadline);
-            let answer = host.network.call(&peer, store_service::FIND_TOPIC, &request, options).await;
-            let silent = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown];
-            answer.map_or_else(|error| !silent.contains(&error.code()), |_| true)
-        }
-        .boxed()
     }
 }
 

@@ -32,3 +32,15 @@ async fn stalled_pushes_do_not_starve_others() {
     assert_eq!(refused.len(), 1_100 - 96);
     assert!(refused.iter().all(|error| is_not_stored(error) && retry_after(error).is_some()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn stalled_pushes_count_their_attributes() {
+    let cluster = Cluster::with(Options::default()).await;
+    cluster.stores.iter().for_each(|store| store.conduct(Conduct::Reach(AckLevel::Ordered)));
+    let attributes = (10..74).map(|name: u32| (name.to_string(), String::new())).collect();
+    let messages = vec![Message { attributes, ..Message::default() }; 1_000];
+    let pushes = (0..7).map(|_| cluster.push_all("audit", messages.clone(), AckLevel::Everywhere, TEN));
+    // Each push has 128 kB of content but counts as 8.3 MB, so six fit in the topic's 48 MiB.
+    let rejected = join_all(pushes).await.into_iter().filter_map(Result::err);
+    assert_eq!(rejected.map(|error| error.code()).collect::<Vec<_>>(), [Code::ResourceExhausted]);
+}

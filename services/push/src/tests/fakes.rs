@@ -196,7 +196,10 @@ async fn appends(
     let welcome = AppendResponse { hello: Some(host.envelope()), results: Vec::new() };
     responses.send(&welcome).await.expect("still there");
     let boot = host.identity.boot;
-    while let Some(request) = requests.next().await? {
+    loop {
+        // The response to an empty request serves as the heartbeat.
+        let next = tokio::time::timeout(trunkline_types::limits::HEARTBEAT_INTERVAL, requests.next()).await;
+        let Some(request) = next.unwrap_or_else(|_| Ok(Some(AppendRequest::default())))? else { break };
         let results = {
             let mut state = state.lock().expect("not poisoned");
             let mut results = Vec::new();

@@ -189,6 +189,30 @@ async fn a_window_that_is_full_makes_the_stream_wait_and_not_fail() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stalled_streams_are_rejected_early() {
+    let options = crate::Options { inflight_messages_max: 1_000, ..crate::Options::default() };
+    let cluster = Cluster::with(options).await;
+    cluster.stores.iter().for_each(|store| store.conduct(Conduct::Reach(AckLevel::Ordered)));
+    let mut streams = Vec::new();
+    for _ in 0..40 {
+        let stream = open(&cluster).await;
+        stream.0.send(&request("audit", AckLevel::Everywhere, &[1; 700])).await.expect("sent");
+        streams.push(stream);
+    }
+    let first =
+        streams.iter_mut().map(|stream| tokio::time::timeout(Duration::from_secs(2), results(stream, 1)));
+    let rejected: Vec<_> = futures::future::join_all(first).await.into_iter().flatten().collect();
+    // One stream is admitted. The topic's 48 MiB are enough for 23 more to wait, with a little over 2 MiB each.
+    assert_eq!(rejected.len(), 40 - 1 - 23);
+    for why in rejected.iter().map(|results| error(&results[0]).expect("rejected")) {
+        assert!(why.code() == Code::ResourceExhausted && is_not_stored(&why), "{why}");
+    }
+    let mut local = open(&cluster).await;
+    local.0.send(&request("audit", AckLevel::Local, &[1])).await.expect("sent");
+    assert!(error(&results(&mut local, 1).await[0]).is_none());
+}
+
+#[tokio::test(start_paused = true)]
 async fn draining_ends_a_stream_after_what_is_under_way() {
     let cluster = Cluster::start().await;
     let mut stream = open(&cluster).await;
