@@ -230,11 +230,7 @@ impl Dispatch {
         let claim = match self.tools.table.claim(key) {
             Ok(claim) => claim,
             Err(NoClaim::Taken) => return Ok(None),
-            Err(NoClaim::Full) => {
-                return Err(error::overloaded(
-                    "this pop server has reached pop.dispatched-max; use another server, or raise the limit",
-                ));
-            }
+            Err(NoClaim::Full) => return Err(error::dispatch_full()),
         };
         let last_change = self.tools.positions.required_index(key);
         match self.tools.positions.acquire(key, token_seen, until).await {

@@ -56,6 +56,12 @@ pub(crate) fn overloaded(what: &str) -> Status {
     status::overloaded(what.to_owned(), OVERLOAD_DELAY)
 }
 
+/// The code is `UNAVAILABLE`, so that clients retry at another server instead of waiting for this one.
+pub(crate) fn dispatch_full() -> Status {
+    let problem = "this pop server has reached pop.dispatched-max; use another server, or raise the limit";
+    status::unavailable(reason::OVERLOADED, problem)
+}
+
 pub(crate) fn out_of_time(what: &str) -> Status {
     status::unavailable(reason::UNREACHABLE, format!("{what} within the deadline"))
 }

@@ -13,7 +13,7 @@ use crate::error::StartError;
 pub struct Options {
     /// Whether Subscribe creates a topic that is missing, with the defaults.
     pub auto_create_topics: bool,
-    /// Subscriptions dispatched here at once; beyond it Pop is refused. The default is twice the planned total, so
+    /// Subscriptions dispatched here at once; beyond it a new one gets `UNAVAILABLE`. The default is twice the planned total, so
     /// that one server can take over all subscriptions.
     pub dispatched_max: usize,
     /// Messages of all dispatched subscriptions in memory; beyond it little is read at once, and nothing is kept for

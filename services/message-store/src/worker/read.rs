@@ -3,6 +3,7 @@
 //! Reads of a Reads stream are looked up only when they can be answered and there is room for the answer: until then a
 //! read is no more than its question, so what a slow reader can hold of this store's memory is bounded by its window.
 
+mod queue;
 mod streams;
 mod turns;
 mod waiting;

@@ -149,3 +149,40 @@ async fn a_reader_that_falls_silent_is_forgotten_with_its_waits() {
     pusher.push(topic, &bodies("b", 0..1)).await;
     assert_eq!(reader.answer().await.1.unwrap().records.len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn waits_of_one_topic_do_not_block_other_reads() {
+    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let (busy, other) = (cluster.orderer.create_topic("busy"), cluster.orderer.create_topic("other"));
+    let mut pusher = cluster.pusher(ONE).await;
+    for topic in [busy, other] {
+        pusher.push(topic, &bodies("a", 0..1)).await;
+        cluster.all(TWO, topic, 1).await;
+    }
+    let mut reader = cluster.reader(TWO).await;
+    reader.ask_all((1..=100_000).map(|tag| asked(tag, busy, 1 + tag, true)).collect()).await;
+    for tag in 75_001..=100_000 {
+        let (answered, answer) = reader.answer().await;
+        assert_eq!((answered, answer.unwrap_err().code()), (tag, Code::ResourceExhausted));
+    }
+    reader.ask(200_001, busy, 1, false).await;
+    assert_eq!(reader.answer().await.1.unwrap().records.len(), 1);
+    reader.ask(200_002, other, 2, true).await;
+    pusher.push(other, &bodies("b", 0..1)).await;
+    assert_eq!(reader.answer().await.1.unwrap().records.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn topics_take_turns_on_a_stream() {
+    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let (busy, other) = (cluster.orderer.create_topic("busy"), cluster.orderer.create_topic("other"));
+    let mut pusher = cluster.pusher(ONE).await;
+    for topic in [busy, other] {
+        pusher.push(topic, &["x".repeat(400_000)]).await;
+        cluster.all(TWO, topic, 1).await;
+    }
+    let mut reader = cluster.reader(TWO).await;
+    let backlog = (1..=100).map(|tag| asked(tag, busy, 1, false));
+    reader.ask_all(backlog.chain([asked(101, other, 1, false)]).collect()).await;
+    assert_eq!([reader.answer().await.0, reader.answer().await.0], [1, 101]);
+}

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use trunkline_ports::{Budget, Reservation};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_WAITERS_MAX, READS_UNDER_WAY_BYTES_MAX};
 use trunkline_wire::Status;
@@ -28,6 +29,21 @@ struct Reading {
     ask: Ask,
     callers: Vec<oneshot::Sender<Answer>>,
     said: bool,
+    _slot: Reservation,
+}
+
+/// Limits the reads of each topic. Reads that wait for a message are counted separately, so that they cannot block the
+/// reads of existing messages.
+#[derive(Debug)]
+struct Slots {
+    waiting: Budget,
+    immediate: Budget,
+}
+
+impl Default for Slots {
+    fn default() -> Self {
+        Self { waiting: Budget::new(READ_WAITERS_MAX), immediate: Budget::new(READ_WAITERS_MAX) }
+    }
 }
 
 /// All of them, by tag. Tags increase over the link's whole life.
@@ -36,6 +52,7 @@ pub(super) struct Asked {
     readings: BTreeMap<u64, Reading>,
     /// Those that wait for a message: one for each message.
     waits: BTreeMap<(TopicId, u64), u64>,
+    slots: Slots,
     last_tag: u64,
     unsaid: Vec<u64>,
     abandoned: Vec<u64>,
@@ -66,22 +83,19 @@ impl Asked {
         if ask.waits
             && let Some(shared) = self.waits.get(&key).and_then(|tag| self.readings.get_mut(tag))
         {
-            shared.callers.retain(|caller| !caller.is_closed());
             return shared.callers.push(caller);
         }
-        if self.readings.len() >= READ_WAITERS_MAX {
-            self.sweep();
-        }
-        if self.readings.len() >= READ_WAITERS_MAX {
-            let _ = caller.send(Err(error::overloaded("too many reads wait")));
+        let slots = if ask.waits { &self.slots.waiting } else { &self.slots.immediate };
+        let Some(_slot) = slots.try_reserve(ask.topic.0, 1) else {
+            let _ = caller.send(Err(error::overloaded("too many reads of this topic are in flight")));
             return;
-        }
+        };
         self.last_tag += 1;
         self.urgent |= !ask.waits;
         if ask.waits {
             self.waits.insert(key, self.last_tag);
         }
-        self.readings.insert(self.last_tag, Reading { ask, callers: vec![caller], said: false });
+        self.readings.insert(self.last_tag, Reading { ask, callers: vec![caller], said: false, _slot });
         self.unsaid.push(self.last_tag);
     }
 
@@ -220,6 +234,20 @@ mod tests {
         asked.ask(again);
         assert_eq!(tags(&asked.message()), [4], "the wait before has its answer");
         drop((third, fourth));
+    }
+
+    #[test]
+    fn waits_of_one_topic_do_not_block_other_reads() {
+        let mut asked = Asked::default();
+        let mut is_rejected = |(read, mut answer): (Read, oneshot::Receiver<Answer>)| {
+            asked.ask(read);
+            answer.try_recv().is_ok()
+        };
+        assert_eq!((1..=100_000).filter(|from| is_rejected(read(*from, true))).count(), 25_000);
+        assert!(!is_rejected(read(1, false)));
+        let (mut other, answer) = read(1, true);
+        other.ask.topic = TopicId::new(2, Bucket(1));
+        assert!(!is_rejected((other, answer)));
     }
 
     #[test]

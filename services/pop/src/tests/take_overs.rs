@@ -112,3 +112,18 @@ async fn a_draining_server_commits_and_hands_over_at_once() {
     assert_eq!(ids(&next), [4], "what was echoed there and here does not come again");
     assert!(began.elapsed() < Duration::from_millis(700), "{:?}", began.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn full_server_leaves_the_subscription_to_another() {
+    let world = World::with(crate::Options { dispatched_max: 1, ..Default::default() }).await;
+    for consumer in ["c", "second"] {
+        world.subscribe("nyc", "t", consumer, EARLIEST).await.unwrap();
+    }
+    world.push("t", 2);
+    world.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
+    let full = world.pop_as("second", "nyc", "n", Vec::new(), 1, 0).await.unwrap_err();
+    assert_eq!(full.code(), Code::Unavailable);
+    assert_eq!(ids(&world.pop_as("second", "mci", "n", Vec::new(), 1, 0).await.unwrap()), [1]);
+    let forwarded = world.pop_as("second", "nyc", "other", Vec::new(), 1, 0).await.unwrap();
+    assert_eq!(ids(&forwarded), [2]);
+}

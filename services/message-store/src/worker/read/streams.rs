@@ -1,6 +1,6 @@
 //! Reads streams: one per pop server, on which all its reads are asked and answered.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -12,6 +12,7 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadAsked, ReadRequest};
 use trunkline_wire::status::{self, reason};
 
+use super::queue::ReadQueue;
 use super::turns::Turns;
 use super::waiting::Waiting;
 use super::{Worker, bounds};
@@ -38,13 +39,13 @@ pub(super) struct Asked {
 #[derive(Debug)]
 struct ReadStream {
     outlet: Outlet<Vec<ReadReady>>,
-    /// Reads that can be answered, in the order in which they came to be.
-    ready: VecDeque<Asked>,
+    /// Reads that can be answered.
+    ready: ReadQueue,
     /// Those of them that need the disk and wait for their turn there, so that they hold up nobody else.
-    behind: VecDeque<Asked>,
+    behind: ReadQueue,
     turns: Turns,
-    /// Waiting reads by tag.
-    waits: BTreeMap<u64, TopicId>,
+    /// The topic and the message ID of each waiting read, by tag.
+    waits: BTreeMap<u64, (TopicId, u64)>,
     /// Of answers: given, and arrived there.
     given_bytes: u64,
     taken_bytes: u64,
@@ -80,10 +81,9 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    /// Reads that were asked and have no answer yet.
-    fn count(&self) -> usize {
-        self.waiting.count()
-            + self.streams.values().map(|stream| stream.ready.len() + stream.behind.len()).sum::<usize>()
+    /// The number of reads that can be answered and are still queued.
+    fn queued(&self) -> usize {
+        self.streams.values().map(|stream| stream.ready.len() + stream.behind.len()).sum()
     }
 
     fn are_ready(&mut self, reads: Vec<(u64, Asked)>) {
@@ -104,8 +104,8 @@ impl Worker {
     pub(in crate::worker) fn reads_up(&mut self, stream: u64, outlet: Outlet<Vec<ReadReady>>) {
         let reads = ReadStream {
             outlet,
-            ready: VecDeque::new(),
-            behind: VecDeque::new(),
+            ready: ReadQueue::default(),
+            behind: ReadQueue::default(),
             turns: Turns::new(self.wake.clone()),
             waits: BTreeMap::new(),
             given_bytes: 0,
@@ -125,11 +125,12 @@ impl Worker {
         let Some(stream) = streams.get_mut(&number) else { return };
         stream.taken_bytes = stream.taken_bytes.max(taken_bytes);
         for tag in abandoned {
-            if let Some(topic) = stream.waits.remove(tag) {
-                waiting.abandon(topic, number, *tag);
+            if let Some((topic, from)) = stream.waits.remove(tag) {
+                waiting.abandon(topic, from, number, *tag);
             }
         }
         if !abandoned.is_empty() {
+            let abandoned: BTreeSet<u64> = abandoned.iter().copied().collect();
             stream.ready.retain(|asked| !abandoned.contains(&asked.tag));
             stream.behind.retain(|asked| !abandoned.contains(&asked.tag));
         }
@@ -149,11 +150,13 @@ impl Worker {
         let known = self.catalog.topic(topic).filter(waits_for);
         let (waits, indexed) =
             (wait && known.is_some(), known.is_some_and(|topic| request.from < topic.next()));
+        let slot = waits.then(|| self.readers.waiting.reserve(topic)).flatten();
+        let is_full = if waits { slot.is_none() } else { self.readers.queued() >= READ_WAITERS_MAX };
         let refused = if request.from == 0 {
             Some(status::invalid("from", "must be at least 1"))
         } else if self.is_behind(topic, request.from) {
             Some(status::unavailable(reason::UNREACHABLE, "this store has been away and copies its index"))
-        } else if self.readers.count() >= READ_WAITERS_MAX {
+        } else if is_full {
             Some(status::overloaded("too many reads wait", RETRY_AFTER))
         } else {
             None
@@ -161,11 +164,11 @@ impl Worker {
         let span = self.host.traces.under(Some(&traceparent), "read");
         let Readers { streams, waiting } = &mut self.readers;
         let Some(stream) = streams.get_mut(&number) else { return };
-        let waits = waits && refused.is_none();
+        let slot = slot.filter(|_| refused.is_none());
         let asked = Asked { tag, request, refused, span };
-        if waits {
-            stream.waits.insert(tag, topic);
-            waiting.add(topic, number, asked, indexed);
+        if let Some(slot) = slot {
+            stream.waits.insert(tag, (topic, asked.request.from));
+            waiting.add(topic, number, asked, indexed, slot);
         } else {
             stream.is_ready(asked);
         }

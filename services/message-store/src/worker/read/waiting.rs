@@ -1,86 +1,98 @@
 //! Reads that wait until a topic's watermark reaches them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use tokio::time::Instant;
+use trunkline_ports::{Budget, Reservation};
 use trunkline_types::TopicId;
-use trunkline_types::limits::READ_THROUGH_AFTER;
+use trunkline_types::limits::{READ_THROUGH_AFTER, READ_WAITERS_MAX};
 
 use super::streams::Asked;
 
+/// The topic, the awaited message ID, the stream and the tag of a read.
+type Key = (TopicId, u64, u64, u64);
+
 #[derive(Debug)]
 struct Waiter {
-    stream: u64,
     asked: Asked,
     /// What it asks for is ordered and not readable here: at this time it is told so, and asks elsewhere.
     late_at: Option<Instant>,
+    _slot: Reservation,
 }
 
 /// All of them, by topic.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Waiting {
-    waiters: BTreeMap<TopicId, Vec<Waiter>>,
-    count: usize,
+    waiters: BTreeMap<Key, Waiter>,
+    slots: Budget,
     /// When waiters of a topic are late, in order of time: at most one entry for each that came within the last
     /// `READ_THROUGH_AFTER`, or was told of more within it.
     late: VecDeque<(Instant, TopicId)>,
 }
 
+impl Default for Waiting {
+    fn default() -> Self {
+        Self { waiters: BTreeMap::new(), slots: Budget::new(READ_WAITERS_MAX), late: VecDeque::new() }
+    }
+}
+
+/// The keys of all reads that wait for one of `ids`.
+fn keys(topic: TopicId, ids: RangeInclusive<u64>) -> RangeInclusive<Key> {
+    (topic, *ids.start(), 0, 0)..=(topic, *ids.end(), u64::MAX, u64::MAX)
+}
+
 impl Waiting {
-    pub(super) fn count(&self) -> usize {
-        self.count
+    /// Reserves room for one more waiting read, or returns `None` if `topic` has used up its share.
+    pub(super) fn reserve(&self, topic: TopicId) -> Option<Reservation> {
+        self.slots.try_reserve(topic.0, 1)
     }
 
     /// `indexed`: what it asks for is ordered already.
-    pub(super) fn add(&mut self, topic: TopicId, stream: u64, asked: Asked, indexed: bool) {
+    pub(super) fn add(
+        &mut self,
+        topic: TopicId,
+        stream: u64,
+        asked: Asked,
+        indexed: bool,
+        _slot: Reservation,
+    ) {
         let late_at = indexed.then(|| Instant::now() + READ_THROUGH_AFTER);
         self.late.extend(late_at.map(|at| (at, topic)));
-        self.waiters.entry(topic).or_default().push(Waiter { stream, asked, late_at });
-        self.count += 1;
+        self.waiters.insert((topic, asked.request.from, stream, asked.tag), Waiter { asked, late_at, _slot });
     }
 
-    /// Takes the waiters of a topic that `which` is true of.
-    fn take(&mut self, topic: TopicId, which: impl FnMut(&mut Waiter) -> bool) -> Vec<(u64, Asked)> {
-        let Some(waiters) = self.waiters.get_mut(&topic) else { return Vec::new() };
-        let taken: Vec<(u64, Asked)> =
-            waiters.extract_if(.., which).map(|waiter| (waiter.stream, waiter.asked)).collect();
-        if waiters.is_empty() {
-            self.waiters.remove(&topic);
-        }
-        self.count -= taken.len();
-        taken
+    /// Removes the waiters in `keys` for which `which` is true, and returns them with their streams.
+    fn take(&mut self, keys: RangeInclusive<Key>, which: impl Fn(&Waiter) -> bool) -> Vec<(u64, Asked)> {
+        let taken = self.waiters.extract_if(keys, |_, waiter| which(waiter));
+        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.asked)).collect()
     }
 
     /// Those that ask for an ID up to the watermark.
     pub(super) fn readable(&mut self, topic: TopicId, watermark: u64) -> Vec<(u64, Asked)> {
-        self.take(topic, |waiter| waiter.asked.request.from <= watermark)
+        self.take(keys(topic, 0..=watermark), |_| true)
     }
 
     /// Those of which no more is to be expected.
     pub(super) fn all_where(&mut self, over: impl Fn(TopicId) -> bool) -> Vec<(u64, Asked)> {
-        let topics: Vec<TopicId> = self.waiters.keys().copied().filter(|topic| over(*topic)).collect();
-        topics.into_iter().flat_map(|topic| self.take(topic, |_| true)).collect()
+        let taken = self.waiters.extract_if(.., |&(topic, ..), _| over(topic));
+        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.asked)).collect()
     }
 
-    pub(super) fn abandon(&mut self, topic: TopicId, stream: u64, tag: u64) {
-        self.take(topic, |waiter| waiter.stream == stream && waiter.asked.tag == tag);
+    pub(super) fn abandon(&mut self, topic: TopicId, from: u64, stream: u64, tag: u64) {
+        self.waiters.remove(&(topic, from, stream, tag));
     }
 
     /// Forgets those of streams that are gone.
     pub(super) fn retain_streams(&mut self, is_there: impl Fn(u64) -> bool) {
-        self.waiters.retain(|_, waiters| {
-            waiters.retain(|waiter| is_there(waiter.stream));
-            !waiters.is_empty()
-        });
-        self.count = self.waiters.values().map(Vec::len).sum();
+        self.waiters.retain(|&(_, _, stream, _), _| is_there(stream));
     }
 
     /// `ids` of a topic are ordered and not readable here: who waits for one of them waits a while longer.
     pub(super) fn indexed(&mut self, topic: TopicId, ids: &Range<u64>) {
         let late_at = Instant::now() + READ_THROUGH_AFTER;
         let mut any = false;
-        for waiter in self.waiters.get_mut(&topic).into_iter().flatten() {
+        for (_, waiter) in self.waiters.range_mut(keys(topic, ids.start..=ids.end)) {
             if waiter.late_at.is_none() && ids.contains(&waiter.asked.request.from) {
                 waiter.late_at = Some(late_at);
                 any = true;
@@ -100,7 +112,9 @@ impl Waiting {
     pub(super) fn late(&mut self, now: Instant) -> Vec<(u64, Asked)> {
         let mut late = Vec::new();
         while let Some((_, topic)) = self.late.pop_front_if(|(at, _)| *at <= now) {
-            late.extend(self.take(topic, |waiter| waiter.late_at.is_some_and(|at| at <= now)));
+            late.extend(
+                self.take(keys(topic, 0..=u64::MAX), |waiter| waiter.late_at.is_some_and(|at| at <= now)),
+            );
         }
         late
     }

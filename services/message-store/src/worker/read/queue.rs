@@ -1,0 +1,60 @@
+//! A queue in which topics take turns.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use trunkline_types::TopicId;
+
+use super::streams::Asked;
+
+/// Reads in round-robin order by topic, so that one topic's backlog does not delay the others. The reads of one topic
+/// keep their order.
+#[derive(Debug, Default)]
+pub(super) struct ReadQueue {
+    /// No queue in here is empty.
+    topics: BTreeMap<TopicId, VecDeque<Asked>>,
+    /// The keys of `topics`, in the order of their next turns.
+    turns: VecDeque<TopicId>,
+    len: usize,
+}
+
+impl ReadQueue {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(super) fn push_back(&mut self, asked: Asked) {
+        let topic = TopicId(asked.request.topic_id);
+        let reads = self.topics.entry(topic).or_default();
+        if reads.is_empty() {
+            self.turns.push_back(topic);
+        }
+        reads.push_back(asked);
+        self.len += 1;
+    }
+
+    pub(super) fn pop_front(&mut self) -> Option<Asked> {
+        let topic = self.turns.pop_front()?;
+        let reads = self.topics.get_mut(&topic).expect("a topic with a turn has reads");
+        let asked = reads.pop_front();
+        if reads.is_empty() {
+            self.topics.remove(&topic);
+        } else {
+            self.turns.push_back(topic);
+        }
+        self.len -= 1;
+        asked
+    }
+
+    pub(super) fn retain(&mut self, keep: impl Fn(&Asked) -> bool) {
+        self.topics.retain(|_, reads| {
+            reads.retain(&keep);
+            !reads.is_empty()
+        });
+        self.turns.retain(|topic| self.topics.contains_key(topic));
+        self.len = self.topics.values().map(VecDeque::len).sum();
+    }
+}
