@@ -205,6 +205,10 @@ tests:
         values: 0x9 1x110
       - series: trunkline_message_id_order_time_held{datacenter="nyc",node="nyc-message-id"}
         values: 2x60
+      - series: trunkline_message_id_clock_offset_seconds{node="nyc-message-id"}
+        values: -30x60
+      - series: trunkline_message_id_clock_offset_seconds{node="sea-message-id"}
+        values: 2x60
       - series: up{job="trunkline",instance="10.0.0.7:7120"}
         values: 0x60
       - series: up{job="trunkline",instance="10.0.0.8:7120"}
@@ -253,6 +257,13 @@ tests:
             exp_annotations:
               summary: "The clocks of the message-id nodes have jumped"
               runbook: docs/operations/alerts.md#trunklineordertimeheld
+      - eval_time: 10m
+        alertname: TrunklineClockWrong
+        exp_alerts:
+          - exp_labels: { severity: ticket, node: nyc-message-id }
+            exp_annotations:
+              summary: The clock of nyc-message-id differs from those of the other message-id nodes
+              runbook: docs/operations/alerts.md#trunklineclockwrong
       - eval_time: 10m
         alertname: TrunklineNodeSilent
         exp_alerts:

@@ -2,6 +2,7 @@
 
 mod balance;
 mod confirm;
+mod freshness;
 mod hand_over;
 mod initialize;
 mod leadership;
@@ -10,7 +11,7 @@ mod propose;
 mod route;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,6 +41,7 @@ use crate::timing::Timing;
 use crate::writer::Writer;
 
 pub(crate) use balance::Balance;
+use freshness::Freshness;
 use leadership::Follow;
 
 /// A proposal counts for at least so much: it costs more than its bytes.
@@ -75,6 +77,7 @@ pub(crate) struct Member {
     hashes: Hashes,
     leadership: watch::Receiver<Leadership>,
     heard: watch::Sender<Instant>,
+    freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
     admission: Arc<Semaphore>,
     validate: EntryValidator,
@@ -144,7 +147,6 @@ impl Member {
         };
         host.process.spawn("raft-leadership", follow.run());
         host.process.spawn("raft-snapshots", take_snapshots(raft.clone(), snapshot_due, stopped.clone()));
-        let admission = Arc::new(Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES));
         Ok(Arc::new(Self {
             id,
             me,
@@ -158,8 +160,9 @@ impl Member {
             hashes,
             leadership,
             heard,
+            freshness: Mutex::default(),
             applied,
-            admission,
+            admission: Arc::new(Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES)),
             validate,
             stopped,
         }))
@@ -173,9 +176,15 @@ impl Member {
         &self.raft
     }
 
-    /// The present leader has said something.
-    pub(crate) fn hears_leader(&self) {
-        self.heard.send_replace(Instant::now());
+    /// Records an append or a heartbeat of the current leader, whose commit index is `committed`.
+    pub(crate) fn hears_leader(&self, committed: u64) {
+        let (now, applied) = (Instant::now(), *self.applied.borrow());
+        self.heard.send_replace(now);
+        self.freshness().record(committed, applied, now);
+    }
+
+    fn freshness(&self) -> MutexGuard<'_, Freshness> {
+        self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stops the process and returns `true` if this voter has applied other entries than `leader`.
@@ -263,6 +272,12 @@ impl Group for Handle {
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.0.leadership.clone()
+    }
+
+    fn is_current(&self) -> bool {
+        let member = &self.0;
+        let (leads, applied) = (member.leadership.borrow().is_here, *member.applied.borrow());
+        leads || member.freshness().is_within(2 * member.timing.heartbeat, applied, Instant::now())
     }
 
     fn applied(&self) -> watch::Receiver<u64> {

@@ -90,6 +90,10 @@ pub trait Group: Send + Sync + 'static {
 
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
+    /// Whether this voter's state is at most two heartbeats (400 ms by default) behind the leader's. Makes no call.
+    /// It is a hint for freshness; use [`Group::confirm`] for a guarantee.
+    fn is_current(&self) -> bool;
+
     /// Last index applied here.
     fn applied(&self) -> watch::Receiver<u64>;
 

@@ -6,7 +6,7 @@
 //! 1. A server that commits a change calls [`Watcher::await_visible`] before it responds. That call returns when every
 //!    server in the datacenter has acknowledged the change or lost its lease.
 //! 2. A server calls [`Watcher::fresh`] before it uses a cache entry. That call is free while the lease is valid.
-//! 3. While the nearest voter is down or has no leader, a watcher also polls the next voter. If no voter responds, the
+//! 3. While the nearest voter is down or behind its leader, a watcher also polls the next voter. If no voter responds, the
 //!    server continues with its last known metadata (I7).
 //!
 //! Leases use the monotonic clock and affect only freshness. No invariant depends on them.

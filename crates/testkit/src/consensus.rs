@@ -230,6 +230,10 @@ impl Group for MemoryGroup {
         self.watch(|member| member.leadership.subscribe())
     }
 
+    fn is_current(&self) -> bool {
+        self.with(|log| log.leader.is_some())
+    }
+
     fn applied(&self) -> watch::Receiver<u64> {
         self.watch(|member| member.applied.subscribe())
     }

@@ -119,6 +119,8 @@ pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
 pub const CLOCK_JUMP_ACCEPTED_AFTER: Duration = Duration::from_secs(3_600);
 /// How often an idle group commits its time. A restart of its voters loses this much retention time, plus the downtime.
 pub const TIME_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a dispatcher delivers from memory before it asks a store again which messages have expired.
+pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs that one report carries for one log; the rest follows once those are ordered.
 pub const REPORT_RUNS_PER_LOG_MAX: usize = 4_096;
 pub const ASSIGNMENT_RUNS_MAX: usize = 16_384;

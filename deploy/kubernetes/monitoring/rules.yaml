@@ -218,6 +218,14 @@ spec:
           annotations:
             summary: "The clocks of the message-id nodes have jumped"
             runbook: docs/operations/alerts.md#trunklineordertimeheld
+        - alert: TrunklineClockWrong
+          expr: >-
+            abs(trunkline_message_id_clock_offset_seconds) > 2
+          for: 5m
+          labels: { severity: ticket }
+          annotations:
+            summary: "The clock of {{ $labels.node }} differs from those of the other message-id nodes"
+            runbook: docs/operations/alerts.md#trunklineclockwrong
         # The job that scrapes Trunkline must have that name.
         - alert: TrunklineNodeSilent
           expr: >-

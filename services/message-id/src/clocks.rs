@@ -1,12 +1,25 @@
 //! What the other voters' clocks show. A leaf: sections are short and no one waits inside.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::Instant;
-use trunkline_ordering::group::Clocks as Heard;
+use tokio::time::{Instant, timeout};
+use trunkline_ordering::group::{Clocks as Heard, agreed_clock};
 use trunkline_types::NodeId;
 use trunkline_types::limits::PEER_NUMBER_MAX;
+
+use crate::voter::Voter;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps the gauge `message_id_clock_offset_seconds` up to date until the node stops.
+pub(crate) async fn report_offset(voter: Arc<Voter>) {
+    while timeout(REPORT_INTERVAL, voter.shutdown.stopped()).await.is_err() {
+        let own_ms = voter.host.process.wall_clock_ms();
+        let offset_ms = own_ms.wrapping_sub(agreed_clock(voter.clocks.now(own_ms))).cast_signed();
+        voter.figures.clock_offset_seconds.set(offset_ms / 1_000);
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Clocks {

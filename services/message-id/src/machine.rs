@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use trunkline_ordering::group::{Answer, Entry, Shape, State};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Process, StateMachine};
@@ -24,6 +25,16 @@ pub(crate) struct View {
     pub(crate) applied: watch::Receiver<u64>,
     /// This node's wall clock when something was last applied, in milliseconds since 1970.
     pub(crate) applied_at_ms: Arc<AtomicU64>,
+    /// The committed retention time in milliseconds, and when this voter applied it.
+    retention: watch::Receiver<(u64, Instant)>,
+}
+
+impl View {
+    /// Estimates the leader's retention time in milliseconds. It must not be used to decide a deletion.
+    pub(crate) fn retention_ms(&self) -> u64 {
+        let (committed_ms, at) = *self.retention.borrow();
+        committed_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
 }
 
 pub(crate) struct Machine {
@@ -31,6 +42,7 @@ pub(crate) struct Machine {
     state: SharedState,
     applied: watch::Sender<u64>,
     applied_at_ms: Arc<AtomicU64>,
+    retention: watch::Sender<(u64, Instant)>,
     feed: Feed,
     process: Process,
     figures: Figures,
@@ -41,12 +53,22 @@ impl Machine {
         let state = SharedState::new(State::new(shape));
         let (applied, watched) = watch::channel(0);
         let applied_at_ms = Arc::new(AtomicU64::new(0));
-        let view = View { state: state.clone(), applied: watched, applied_at_ms: applied_at_ms.clone() };
-        (Self { shape, state, applied, applied_at_ms, feed, process, figures }, view)
+        let retention = watch::Sender::new((0, Instant::now()));
+        let view = View {
+            state: state.clone(),
+            applied: watched,
+            applied_at_ms: applied_at_ms.clone(),
+            retention: retention.subscribe(),
+        };
+        (Self { shape, state, applied, applied_at_ms, retention, feed, process, figures }, view)
     }
 
     fn tell(&self, index: u64) {
         self.applied_at_ms.store(self.process.wall_clock_ms(), Ordering::Relaxed);
+        let retention_ms = self.state.read(State::time).retention_ms;
+        if self.retention.borrow().0 != retention_ms {
+            self.retention.send_replace((retention_ms, Instant::now()));
+        }
         self.applied.send_replace(index);
     }
 }

@@ -21,6 +21,8 @@ pub(crate) struct Figures {
     pub(crate) reports_dropped: Counter,
     /// Groups led here whose clocks have jumped, until the jump is undone or accepted.
     pub(crate) order_time_held: Gauge,
+    /// This node's wall clock minus the one that the voters agree on, in whole seconds.
+    pub(crate) clock_offset_seconds: Gauge,
     /// How many times a store lacks some of a closed log, by the groups led here.
     pub(crate) logs_lacking: Gauge,
 }
@@ -82,8 +84,13 @@ impl Figures {
         ]
     }
 
-    fn gauges(&self) -> [(&'static str, &'static str, Gauge); 2] {
+    fn gauges(&self) -> [(&'static str, &'static str, Gauge); 3] {
         [
+            (
+                "message_id_clock_offset_seconds",
+                "This node's wall clock minus the one that the voters agree on",
+                self.clock_offset_seconds.clone(),
+            ),
             (
                 "message_id_order_time_held",
                 "Groups led here with a clock jump that is not accepted yet",

@@ -21,7 +21,7 @@ use crate::metrics::Figures;
 use crate::options::Options;
 use crate::relay::Relayed;
 use crate::voter::{Voter, shape};
-use crate::{grpc, leader, link, map_group, replacement, route, status};
+use crate::{clocks, grpc, leader, link, map_group, replacement, route, status};
 
 /// A started Message ID service.
 #[derive(Debug)]
@@ -112,7 +112,7 @@ async fn start_member(
     let (machine, view) =
         Machine::new(shape(map, number), host.process.clone(), figures.clone(), feed.clone());
     let group = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
-    feed.attach(&host.process, group.clone());
+    feed.attach(&group);
     let (reports, queue) = mpsc::channel(RELAY_QUEUE_MAX);
     Ok((Arc::new(Member { number, group, view, reports }), queue))
 }
@@ -121,6 +121,7 @@ async fn start_member(
 fn run(voter: &Arc<Voter>, reports: Vec<(Arc<Member>, mpsc::Receiver<Relayed>)>) {
     let process = voter.host.process.clone();
     process.spawn("replaced", replaced::refuse(voter.host.clone()));
+    process.spawn("clock-offset", clocks::report_offset(voter.clone()));
     process.spawn("relays", link::keep_all(voter.clone()));
     for (member, queue) in reports {
         process.spawn("route", route::keep(voter.clone(), member.clone()));

@@ -120,7 +120,10 @@ pub(crate) async fn update(
         let (index, answer) = member.commit(&entry, deadline).await?;
         if let Answer::Configured { id, options, taken: true } = answer {
             let topic = Some(topic_message(id, &request.name, &options));
-            return Ok(OrderUpdateTopicResponse { topic, group: member.id().to_u32(), index });
+            let (age_ms, now_ms) = (retention.age_at_most_ms(), member.view.retention_ms());
+            let expired = member.read(|state| Some(state.topics().get(id)?.older_than(age_ms, now_ms)));
+            let expired_below = expired.filter(|_| update::sets_age(&request.update_mask)).unwrap_or(0);
+            return Ok(OrderUpdateTopicResponse { topic, group: member.id().to_u32(), index, expired_below });
         }
         // Somebody was faster, or it was deleted: what is there now this voter has yet to learn.
         member.wait_applied(index, deadline).await?;

@@ -44,9 +44,7 @@ impl Administration {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         let start_id = self.starts.resolve(key.topic, to, "to", deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
-            if seen.last_seek == number {
-                return Ok(public(&seen));
-            }
+            // The group detects a repeated seek, because the nearest voter may have an outdated position.
             match self.positions.seek(&key, &seen, number, start_id, deadline).await? {
                 Attempt::Done((sought, deposed)) => {
                     self.tell(&key, deposed, Change::Is(Box::new(sought.clone())), deadline).await;

@@ -141,7 +141,9 @@ impl Topics {
         }
         let replica = pin!(self.find_at_replicas(name, until));
         if found.is_ok() {
-            return replica.await;
+            // The voter does not have the topic. The replica may have missed a deletion that is not in the change log.
+            let (id, index) = replica.await?;
+            return (index == 0 || !self.is_deleted(id, until).await).then_some((id, index));
         }
         let (first, other) = select(voter, replica).await.factor_first();
         match first {

@@ -1,5 +1,7 @@
 //! TopicService: what topics there are, and how they come and go.
 
+mod updates;
+
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -92,9 +94,10 @@ impl Server {
         let name = validate::topic(request.topic)?;
         let mask = request.update_mask.map(|mask| mask.paths).unwrap_or_default();
         let (options, until) = (request.options.unwrap_or_default(), answer_by(deadline));
-        let (topic, index) = self.voters.update(&name, options, mask, until).await?;
+        let (topic, index, expired_below) = self.voters.update(&name, options, mask, until).await?;
         self.topics.remember(&name, &topic, index);
         self.voters.await_visible(&name, index, until).await?;
+        self.await_stores(&topic, index, expired_below, until).await;
         Ok(UpdateTopicResponse { topic: Some(topic) })
     }
 

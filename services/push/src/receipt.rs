@@ -9,7 +9,7 @@ use trunkline_wire::status::{invalid, reason, unavailable};
 use trunkline_wire::v1::{GetReceiptResponse, ReceiptState};
 
 use crate::replicas::{self, Known};
-use crate::topics::Voters;
+use crate::topics::{LOCAL_ANSWER_MAX, Voters};
 
 /// Reads a receipt's text and says what its replicas know of it.
 pub(crate) async fn get(
@@ -26,10 +26,14 @@ pub(crate) async fn get(
     if u32::from(receipt.log.bucket.0) >= map.buckets {
         return Err(invalid("receipt", "names a bucket that is not there"));
     }
-    let mut known =
-        replicas::ask(host, &receipt, deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline)).await;
-    // Stores apply a deletion a moment after the voters do.
-    if voters.is_deleted(receipt.topic) && !known.never_stored {
+    let until = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
+    let (mut known, is_deleted) = futures::join!(
+        replicas::ask(host, &receipt, until),
+        voters.was_deleted(receipt.topic, until.min(Instant::now() + LOCAL_ANSWER_MAX))
+    );
+    // Stores keep reporting what became of a record until they have purged its deleted topic.
+    if is_deleted && !known.never_stored {
+        (known.duplicate, known.expired) = (false, false);
         known.decided = Some(MessageId(0));
     }
     answer(&receipt, &known)

@@ -19,7 +19,7 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, TOPIC_CREATIO
 use trunkline_types::{TopicId, TopicName};
 use trunkline_wire::internal::{StoreFindTopicRequest, store_service};
 use trunkline_wire::v1::{self, AckLevel, TopicOptions};
-use trunkline_wire::{Message as _, Status};
+use trunkline_wire::{Code, Message as _, Status};
 
 use crate::error;
 use crate::options::Options;
@@ -27,7 +27,7 @@ use crate::trace;
 pub(crate) use voters::Voters;
 
 /// A replica or voter of this datacenter that takes longer is passed over.
-const LOCAL_ANSWER_MAX: Duration = Duration::from_millis(300);
+pub(crate) const LOCAL_ANSWER_MAX: Duration = Duration::from_millis(300);
 /// A voter of this datacenter that has not answered by then may be cut off: replicas are asked beside it.
 const VOTER_ALONE_MAX: Duration = Duration::from_millis(50);
 /// Ended topics that are remembered, for the moment in which not everyone knows it.
@@ -123,8 +123,14 @@ impl Topics {
                 let patience = deadline.min(Instant::now() + LOCAL_ANSWER_MAX);
                 let found = timeout_at(patience, lookup.wait_for(Option::is_some)).await;
                 let found = found.ok().and_then(|found| found.ok()?.clone());
-                // Where nobody answers in time it goes on with what it knows: a push needs nobody but stores.
-                return Ok(found.and_then(Result::ok).unwrap_or(topic));
+                return match found {
+                    Some(Err(error)) if error.code() == Code::NotFound => {
+                        self.forget(name, topic.id);
+                        Err(error)
+                    }
+                    // Without a response in time, the push continues on the last known metadata (I7).
+                    found => Ok(found.and_then(Result::ok).unwrap_or(topic)),
+                };
             }
             Begun::Full => return Err(error::too_much_under_way("topic lookups")),
             Begun::Lookup(lookup) => lookup,
@@ -257,10 +263,15 @@ impl Topics {
         if let Ok(Some(found)) = at_voter {
             return Some(found);
         }
-        // A replica reports no index. Assume that it has applied the changes that are too old for the change log.
+        // A replica reports no index. Assume that it has applied the updates that are too old for the change log.
         let floor = self.floor(name);
         match self.find_at_replica(name).await {
             None if at_voter.is_err() => asking.await,
+            // The voter does not have the topic. Either it is behind, or the replica is.
+            Some(topic) if at_voter.is_ok() && floor > 0 => {
+                let is_deleted = self.voters.was_deleted(topic.id, Instant::now() + LOCAL_ANSWER_MAX).await;
+                (!is_deleted).then_some((topic, floor))
+            }
             found => found.map(|topic| (topic, floor)),
         }
     }

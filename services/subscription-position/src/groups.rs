@@ -69,7 +69,7 @@ impl Groups {
             );
             let started = consensus.start(id, Box::new(machine)).await;
             let group = started.map_err(|source| StartError::Group { group: id, source })?;
-            feed.attach(&host.process, group.clone());
+            feed.attach(&group);
             members.insert(id, Member { group, state });
         }
         Ok(Self { members, metrics, feed })

@@ -113,3 +113,25 @@ def test_receipt_reports_deletion_during_partition(dev):
     assert not result.HasField("error")
     dev.cli("heal", "sea")
     assert final_state(sea, result.receipt) == RECEIPT_STATE_TOPIC_DELETED
+
+
+def test_receipts_report_an_old_deletion(dev):
+    nyc, _, sea = dev.clients()
+    ordered = sea.Push(messages=messages(b"before"), ack_level=ACK_LEVEL_EVERYWHERE).results[0]
+    dev.cli("cut", "sea")
+    nyc.push(b"elects a leader outside of sea")
+    nyc.DeleteTopic()
+    nyc.CreateTopic()
+    # Voters remember the last 128 changes of a group.
+    for size in range(1, 131):
+        nyc.update_topic(message_bytes_max=size)
+    accepted = sea.Push(messages=messages(b"during")).results[0]
+    assert not accepted.HasField("error")
+    # The stores cannot purge the topic while sea is cut off, so they still know the message's ID.
+    for result in (ordered, accepted):
+        assert nyc.GetReceipt(receipt=result.receipt).state == RECEIPT_STATE_TOPIC_DELETED
+
+    dev.cli("heal", "sea")
+    assert final_state(sea, accepted.receipt) == RECEIPT_STATE_TOPIC_DELETED
+    wait_until(lambda: sea.GetTopic().topic.options.message_bytes_max == 130)
+    assert sea.push(b"after") == [1]

@@ -1,10 +1,51 @@
 """Retention and seeks by time are prompt and exact, and wrong clocks destroy nothing."""
 
 import glob
+import re
 import time
+import urllib.request
 
-from client import ids, seconds, stays, tokens, wait_until
+from client import TIMEOUT, ids, seconds, stays, tokens, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
+
+
+def wrong_clock(offset):
+    """The environment of a process whose wall clock is off by `offset`, for example "-1h"."""
+    library, *_ = glob.glob("/usr/lib*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+    return {
+        "LD_PRELOAD": library,
+        "FAKETIME": offset,
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
+    }
+
+
+def clock_offset(processes, name):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{processes.listen[name]['admin']}/metrics", timeout=TIMEOUT) as page:
+        return int(re.search(r"^trunkline_message_id_clock_offset_seconds\S* (\S+)", page.read().decode(), re.M)[1])
+
+
+def test_outvoted_clock_shows_in_a_metric(processes):
+    processes.launch()
+    processes.restart("sea-id", env=wrong_clock("+1h"))
+    wait_until(lambda: abs(clock_offset(processes, "sea-id") - 3600) <= 2)
+    wait_until(lambda: clock_offset(processes, "nyc-id") == 0)
+
+
+def test_seek_skips_nothing_while_voters_are_behind(processes):
+    client = processes.launch(["nyc"]).client()
+    client.subscribe()
+    client.push(b"x")
+    # Order time continues from its last committed value, so it is behind by at least this downtime.
+    processes.kill("nyc-id")
+    time.sleep(3)
+    processes.restart("nyc-id", env=wrong_clock("-1h"))
+    for _ in range(5):
+        client.push(b"x")
+    for message in client.read(5, first=2):
+        assert client.Read(from_time=message.push_time, max_messages=1).messages[0].message_id <= message.message_id
+        assert 1 <= client.Seek(to={"time": message.push_time}).subscription.position < message.message_id
 
 
 def test_clock_jump_expires_nothing(processes):
@@ -12,14 +53,7 @@ def test_clock_jump_expires_nothing(processes):
     kept, brief = processes.client("mci", "kept"), processes.client("mci", "brief")
     kept.push(b"x", level=ACK_LEVEL_EVERYWHERE)
     brief.CreateTopic(options={"retention_age": seconds(1)})
-    library, *_ = glob.glob("/usr/lib*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
-    a_year_ahead = {
-        "LD_PRELOAD": library,
-        "FAKETIME": "+365d",
-        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-    }
-    processes.restart("nyc-id", "sea-id", env=a_year_ahead)
+    processes.restart("nyc-id", "sea-id", env=wrong_clock("+365d"))
     stays(lambda: brief.push(b"x") and kept.GetTopic().earliest == 1, 5)
 
     processes.restart("nyc-id", "sea-id")
@@ -57,8 +91,13 @@ def test_lowered_retention_applies_to_old_messages(nyc):
         nyc.push(b"old")
         time.sleep(age_gap)
     nyc.push(b"new")
+    nyc.subscribe()
     nyc.update_topic(retention_age=seconds(7))
-    assert wait_until(lambda: (earliest := nyc.GetTopic().earliest) > 2 and earliest) == 3
+    # No waiting: the calls that follow the update must reflect it.
+    assert nyc.GetTopic().earliest == 3
+    assert ids(nyc.Read(from_=1).messages) == [3]
+    assert nyc.GetSubscription().status.lag_messages == 1
+    assert nyc.Seek(to={"earliest": {}}).subscription.position == 2
 
 
 def test_expired_messages_are_not_delivered_or_counted(nyc):

@@ -15,7 +15,7 @@ use crate::convert;
 use crate::link;
 use crate::member::Member;
 use crate::members::Members;
-use crate::raft::AppendResponse;
+use crate::raft::{AppendResponse, LogId};
 
 /// An answer, and whether it may wait for others.
 pub(super) struct Answered {
@@ -50,12 +50,13 @@ async fn body_of_answer(member: &Arc<Member>, request: Body) -> Result<Option<Bo
             let applied = request.applied;
             let request = convert::to_append(request)?;
             let leader = request.vote.leader_id;
+            let committed = request.leader_commit.as_ref().map_or(0, LogId::index);
             if applied.is_some_and(|applied| member.stop_if_diverged(leader.node_id, applied)) {
                 return Ok(None);
             }
             let response = raft.append_entries(request).await.ok();
             if response.as_ref().is_some_and(|response| !matches!(response, AppendResponse::HigherVote(_))) {
-                member.hears_leader();
+                member.hears_leader(committed);
             }
             let on_disk = member.on_disk().map(|on_disk| convert::sparing(on_disk, &leader));
             response.map(|response| {

@@ -1,7 +1,8 @@
 //! The two times of an ordering group. The leader proposes both, and entries carry them.
 //!
 //! - **Retention time** decides when messages and producers expire. It counts the time that passes on the leaders'
-//!   monotonic clocks, so no wall clock affects it. It does not advance while all voters are down.
+//!   monotonic clocks, so no wall clock affects it. It does not advance while all voters are down, and it advances by
+//!   at most [`CLOCK_JUMP_MAX`] in one step, in case a monotonic clock jumps too.
 //! - **Order time** is the wall-clock time at which messages got their IDs. It is used to seek and to report lag. It
 //!   follows the voters' clocks, except that it does not follow a backward jump at once, because a seek would skip
 //!   messages that are dated too early.
@@ -91,6 +92,8 @@ impl Clocks {
 pub struct OrderTime {
     applied: EntryTime,
     retention: Reading,
+    /// When `retention` was last set or read.
+    retention_used_at: Duration,
     /// The last accepted wall-clock time. Jumps are measured against it. `None` until the group has a time.
     reference: Option<Reading>,
     leading: Leading,
@@ -114,7 +117,7 @@ impl OrderTime {
         let is_new = std::mem::replace(&mut self.applied, time) != time;
         // A leader does not restart from its own entries, because it would lose the commit latency each time.
         if is_new && self.leading.issued_ms.is_none_or(|issued_ms| time.retention_ms > issued_ms) {
-            self.retention = Reading { ms: time.retention_ms, at };
+            (self.retention, self.retention_used_at) = (Reading { ms: time.retention_ms, at }, at);
             self.reference = Some(Reading { ms: time.order_ms.saturating_sub(time.ahead_ms), at });
         }
     }
@@ -142,6 +145,8 @@ impl OrderTime {
             reference_ms = clock_ms;
         }
         self.leading.jump = (!is_accepted).then_some((since, jump_ms));
+        let unused = at.saturating_sub(std::mem::replace(&mut self.retention_used_at, at));
+        self.retention.at += unused.saturating_sub(CLOCK_JUMP_MAX);
         let (order_ms, retention_ms) = (clock_ms.max(reference_ms), self.retention.later(at));
         self.leading.issued_ms = Some(retention_ms);
         EntryTime { order_ms, retention_ms, ahead_ms: order_ms - reference_ms }
@@ -235,6 +240,13 @@ mod tests {
     }
 
     #[test]
+    fn monotonic_jump_advances_retention_time_by_one_step() {
+        let mut time = voter();
+        let retention_ms = [1_000, DAY, DAY + 1_000].map(|ms| time.now(NOW + ms, after(ms)).retention_ms);
+        assert_eq!(retention_ms, [1_000, 61_000, 62_000]);
+    }
+
+    #[test]
     fn backward_jump_moves_neither_time() {
         for jump_ms in [30_000, DAY] {
             let mut time = voter();
@@ -266,7 +278,8 @@ mod tests {
 
             time.now(clock_ms + hour - 1, after(hour - 1));
             assert!(time.is_held());
-            assert_eq!(time.now(clock_ms + hour, after(hour)), times(clock_ms + hour, hour, 0));
+            let accepted = time.now(clock_ms + hour, after(hour));
+            assert_eq!((accepted.order_ms, accepted.ahead_ms), (clock_ms + hour, 0));
             assert!(!time.is_held());
         }
     }

@@ -1,11 +1,11 @@
 //! The voter's side: serves `MetadataService`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use trunkline_ports::{CallContext, Group, Host, Process, Router};
+use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::{CallContext, Group, Host, Router};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
@@ -30,7 +30,8 @@ struct GroupFeed {
     log: ChangeLog,
     /// `None` until the group has started.
     applied: Option<watch::Receiver<u64>>,
-    is_current: bool,
+    /// `None` for a fake voter. Weak, because the member's state machine holds this feed.
+    member: Option<Weak<dyn Group>>,
     leases: BTreeMap<NodeId, Lease>,
 }
 
@@ -57,30 +58,15 @@ impl Feed {
         self.update(group, |feed| feed.log.discard_until(index));
     }
 
-    /// Starts to serve a group, and tracks whether this voter has caught up with the group's leader.
-    pub fn attach(&self, process: &Process, group: Arc<dyn Group>) {
-        self.update(group.id(), |feed| feed.applied = Some(group.applied()));
-        let feed = self.clone();
-        process.spawn("metadata-feed", async move {
-            let mut leadership = group.leadership();
-            loop {
-                let has_leader = leadership.borrow_and_update().leader.is_some();
-                feed.update(group.id(), |feed| feed.is_current = false);
-                if has_leader && group.confirm(Instant::now() + 2 * LEASE).await.is_err() {
-                    sleep(POLL_WAIT).await;
-                    continue;
-                }
-                feed.update(group.id(), |feed| feed.is_current = has_leader);
-                if leadership.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
+    /// Starts to serve a group.
+    pub fn attach(&self, group: &Arc<dyn Group>) {
+        let (applied, member) = (Some(group.applied()), Some(Arc::downgrade(group)));
+        self.update(group.id(), |feed| (feed.applied, feed.member) = (applied, member));
     }
 
     /// Starts to serve a group that has no Raft member and is always current. For tests with fake voters.
     pub fn attach_fake(&self, group: GroupId, applied: watch::Receiver<u64>) {
-        self.update(group, |feed| (feed.applied, feed.is_current) = (Some(applied), true));
+        self.update(group, |feed| feed.applied = Some(applied));
     }
 
     /// The handlers of `MetadataService`.
@@ -130,6 +116,11 @@ impl Feed {
             // A timeout is a response without changes.
             let _ = timeout(POLL_WAIT, self.groups.subscribe().wait_for(has_changes)).await;
         }
+        // A state machine may hold its group's locks while it calls `record`, so the groups are queried first.
+        let members: Vec<_> =
+            self.groups.borrow().values().filter_map(|feed| feed.member.as_ref()?.upgrade()).collect();
+        let stale: Vec<u32> =
+            members.iter().filter(|group| !group.is_current()).map(|group| group.id().to_u32()).collect();
         let groups = self.groups.borrow();
         let changes = cursors.values().filter_map(|cursor| {
             let feed = groups.get(&cursor.group)?;
@@ -140,7 +131,7 @@ impl Feed {
                 changes: feed.log.after(cursor.seen).cloned().collect(),
                 floor: feed.log.floor(),
                 index: applied.max(feed.log.last_until(u64::MAX)),
-                current: feed.is_current,
+                current: !stale.contains(&cursor.group),
             })
         });
         WatchChangesResponse { groups: changes.collect() }

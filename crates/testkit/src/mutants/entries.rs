@@ -243,6 +243,10 @@ impl Group for BrokenGroup {
         self.inner.leadership()
     }
 
+    fn is_current(&self) -> bool {
+        self.inner.is_current()
+    }
+
     fn applied(&self) -> watch::Receiver<u64> {
         self.inner.applied()
     }

@@ -34,6 +34,11 @@ pub(super) fn merge(
     Ok(merged)
 }
 
+/// Whether an update with this mask sets the age at which messages expire.
+pub(super) fn sets_age(mask: &[String]) -> bool {
+    mask.is_empty() || mask.iter().any(|name| name == "retention_age" || name == "retain_until_acknowledged")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -89,3 +89,16 @@ async fn order_time_recovers_with_the_clocks() {
         assert!((-300.0..=0.0).contains(&ordering.ahead()), "{}", ordering.ahead());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn outvoted_clock_reports_its_offset() {
+    let ordering = Ordering::new().await;
+    let offsets = || DATACENTERS.map(|name| ordering.cluster.figure(name, "message_id_clock_offset_seconds"));
+    // The extra half second exceeds the network delay of the other clocks.
+    for (offset_ms, seconds) in [(3_600_500, 3_600.0), (-10_500, -10.0), (0, 0.0)] {
+        ordering.set_clock(DATACENTERS[1], offset_ms);
+        let expected = [0.0, seconds, 0.0];
+        until("only the wrong clock has an offset", || offsets().iter().eq(&expected)).await;
+        assert!(!ordering.is_held());
+    }
+}

@@ -1,18 +1,29 @@
 //! Which ID was ordered when: by the nearest store that knows the topic.
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{ORDER_TIME_STEP, SILENCE_MAX};
 use trunkline_wire::Status;
+use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::store_service::FIND_TIME;
 use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
 
-use super::{ReadError, Stores};
+use super::{ReadError, Span, Stores};
 use crate::error;
+
+/// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
+/// for this much difference, which is the freshness objective.
+const OVERTAKING_MS: u64 = 1_000;
+/// Maximum wait for a message that is ordered but not readable yet.
+const PROBE_WAIT: Duration = Duration::from_millis(500);
 
 impl Stores {
     /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader may also
     /// get messages that were ordered up to [`ORDER_TIME_STEP`] earlier.
+    ///
+    /// If the push time of the preceding message shows that order time was behind, push times are searched instead.
     pub(crate) async fn first_at(
         &self,
         topic: TopicId,
@@ -21,9 +32,42 @@ impl Stores {
     ) -> Result<u64, Status> {
         // The messages of one step are all dated at its start.
         let step_ms = u64::try_from(ORDER_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
-        let at_ms = at_ms.saturating_sub(step_ms - 1);
         // 0 is not to be asked for, and nothing was ordered then.
-        Ok(self.find_time(topic, at_ms.max(1), 0, deadline).await?.first_id.max(1))
+        let step_at_ms = at_ms.saturating_sub(step_ms - 1).max(1);
+        let first = self.find_time(topic, step_at_ms, 0, deadline).await?.first_id.max(1);
+        if first == 1 || !self.is_pushed_since(topic, first - 1, at_ms, deadline).await? {
+            return Ok(first);
+        }
+        // Steps backward double in size until a message is older, and then halve. `older` is 0 until one is found.
+        let since_ms = at_ms.saturating_sub(OVERTAKING_MS);
+        let (mut older, mut newer, mut step) = (0, first - 1, 1_u64);
+        while newer - older > 1 {
+            let id = newer - step.min((newer - older) / 2);
+            if self.is_pushed_since(topic, id, since_ms, deadline).await? {
+                (newer, step) = (id, step.saturating_mul(2));
+            } else {
+                older = id;
+            }
+        }
+        Ok(newer)
+    }
+
+    /// Whether the push time of message `id` is `at_ms` or later. `false` if the message is expired or unreadable.
+    async fn is_pushed_since(
+        &self,
+        topic: TopicId,
+        id: u64,
+        at_ms: u64,
+        deadline: Instant,
+    ) -> Result<bool, Status> {
+        let read = self.read(Span { topic, from: id, messages_max: 1, bytes_max: 1, wait: PROBE_WAIT });
+        let batch = match timeout_at(deadline, read).await {
+            Ok(Err(ReadError::Damaged(_))) => return Ok(false),
+            Ok(batch) => batch?,
+            Err(_) => return Err(error::out_of_time("no store could be read")),
+        };
+        let message = batch.messages.first().filter(|message| message.message_id == id);
+        Ok(message.and_then(|message| timestamp::to_ms(message.push_time.as_ref()?)) >= Some(at_ms))
     }
 
     /// When an ID was ordered; `None` where nobody who knows answers.

@@ -175,6 +175,23 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn seek_uses_push_times_if_order_time_is_behind() {
+    let world = World::new().await;
+    // Message 6 has overtaken message 7. All order times are below one second.
+    for push_time_ms in [10_000, 20_000, 30_000, 40_000, 50_000, 60_050, 59_950, 70_000, 80_000] {
+        world.pass(100);
+        world.push_dated("t", &[""], push_time_ms);
+    }
+    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let first = async |ms| world.seek("nyc", at_ms(ms), "").await.unwrap().position + 1;
+    for (ms, expected) in [(5_000, 1), (20_000, 2), (45_000, 5), (60_000, 6), (80_000, 9), (80_001, 10)] {
+        assert_eq!(first(ms).await, expected, "{ms}");
+    }
+    world.trim("t", 4);
+    assert_eq!(first(5_000).await, 4, "the search stops at expired messages");
+}
+
+#[tokio::test(start_paused = true)]
 async fn expired_messages_are_not_lag() {
     let world = World::new().await;
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();

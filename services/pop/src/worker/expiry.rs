@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_types::TopicId;
+use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 
 use crate::stores::Stores;
 use crate::under_way::{UnderWay, finished};
 
-/// Minimum time between a store's last report of the earliest ID and the next request for it.
-const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for which a Pop waits for the request, so that delivery from memory continues while stores are down.
 const POP_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -26,7 +25,7 @@ pub(super) struct ExpiryCheck {
 
 impl ExpiryCheck {
     pub(super) fn new() -> Self {
-        Self { due: Instant::now() + INTERVAL, request: None }
+        Self { due: Instant::now() + EXPIRY_CHECK_INTERVAL, request: None }
     }
 
     /// When the next request may start; `None` while one is in flight.
@@ -36,7 +35,7 @@ impl ExpiryCheck {
 
     /// Postpones the next request, because a store has just reported the earliest ID.
     pub(super) fn postpone(&mut self) {
-        self.due = Instant::now() + INTERVAL;
+        self.due = Instant::now() + EXPIRY_CHECK_INTERVAL;
     }
 
     pub(super) fn start_if_due(&mut self, stores: &Arc<Stores>, topic: TopicId) {

@@ -351,8 +351,10 @@ pub(super) fn listen_voter(
             let topic = found.map(|id| find.topic(&request.name, id));
             find.asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let index = *find.index.borrow();
+            let deleted = request.topic_id > 0 && find.all().iter().all(|(_, id)| *id != request.topic_id);
             async move {
                 Ok(OrderFindTopicResponse {
+                    deleted,
                     found: found.is_some(),
                     topic,
                     next_id: 42,

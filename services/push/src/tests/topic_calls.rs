@@ -136,3 +136,18 @@ async fn push_follows_reported_changes() {
     assert_ne!(pushed.0, old);
     assert_eq!(pushed, (TopicId(cluster.table.create("orders", cluster.map.buckets)), AckLevel::Local));
 }
+
+#[tokio::test(start_paused = true)]
+async fn missed_deletion_is_not_served_from_the_cache() {
+    let cluster = Cluster::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
+    let push = async || cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await;
+    let topic = TopicId(cluster.table.create("orders", cluster.map.buckets));
+    push().await.expect("pushed");
+    // The deletion reaches the voter in a snapshot, so the change feed does not name it. The stores are behind.
+    cluster.ranked("orders").into_iter().for_each(|store| store.knows("orders", topic.0));
+    cluster.table.delete("orders");
+    cluster.table.index.send_replace(200);
+    cluster.table.feed.restored(cluster.map.ordering_group(topic.bucket()), 200);
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    assert_eq!(push().await.expect_err("the topic is deleted").code(), Code::NotFound);
+}

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_placement::{voters_by_nearness, voters_in};
 use trunkline_ports::{Class, Host, Peer};
-use trunkline_runtime::metadata::Watcher;
+use trunkline_runtime::metadata::{ChangeLog, Watcher};
 use trunkline_types::{GroupId, Node, TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderDeleteTopicRequest, OrderFindTopicRequest, OrderFindTopicResponse,
@@ -76,6 +76,26 @@ impl Voters {
         self.changes.read(self.host.map().ordering_group(topic.bucket()), |log| log.is_deleted(topic))
     }
 
+    /// Like [`Voters::is_deleted`], but also finds deletions that are too old for the change log, by asking the voter of
+    /// this datacenter. Returns `false` if that voter does not respond by `deadline`.
+    pub(crate) async fn was_deleted(&self, topic: TopicId, deadline: Instant) -> bool {
+        let group = self.host.map().ordering_group(topic.bucket());
+        self.changes.fresh(group).await;
+        if self.is_deleted(topic) {
+            return true;
+        }
+        let envelope = Some(self.host.envelope());
+        let request = OrderFindTopicRequest { envelope, topic_id: topic.0, ..Default::default() };
+        self.changes.read(group, ChangeLog::floor) > 0
+            && self.ask_nearby(group, &request, deadline).await.is_some_and(|answer| answer.deleted)
+    }
+
+    /// Whether a voter has reported an update or the deletion of this topic after `index`.
+    pub(crate) fn is_changed_after(&self, topic: TopicId, index: u64) -> bool {
+        let group = self.host.map().ordering_group(topic.bucket());
+        self.changes.read(group, |log| log.latest(topic, "").is_some_and(|change| change.index > index))
+    }
+
     /// Returns when the change of `name` at `index` is visible through every server of this datacenter.
     pub(crate) async fn await_visible(
         &self,
@@ -97,14 +117,24 @@ impl Voters {
         name: &TopicName,
         deadline: Instant,
     ) -> Option<OrderFindTopicResponse> {
+        self.ask_nearby(self.group(name), &self.find(name, false), deadline)
+            .await
+            .filter(|answer| answer.found)
+    }
+
+    async fn ask_nearby(
+        &self,
+        group: GroupId,
+        request: &OrderFindTopicRequest,
+        deadline: Instant,
+    ) -> Option<OrderFindTopicResponse> {
         let map = self.host.map();
-        let request = self.find(name, false);
-        for voter in voters_in(&map, self.group(name), &self.host.identity.datacenter) {
+        for voter in voters_in(&map, group, &self.host.identity.datacenter) {
             let peer = Peer::new(voter.address.as_str(), Class::Calls);
             let options = trace::until(deadline);
-            let answer = self.host.network.call(&peer, order_service::FIND_TOPIC, &request, options).await;
-            if let Ok(answer) = answer {
-                return Some(answer).filter(|answer| answer.found);
+            let answer = self.host.network.call(&peer, order_service::FIND_TOPIC, request, options).await;
+            if answer.is_ok() {
+                return answer.ok();
             }
         }
         None
@@ -159,21 +189,22 @@ impl Voters {
         Ok((topic, answer.index))
     }
 
-    /// Commits other options; the topic as it is then, and at which index.
+    /// Commits new options. Returns the topic, the index of the change, and the ID below which messages are older than
+    /// a retention age that the update has set.
     pub(crate) async fn update(
         &self,
         name: &TopicName,
         options: TopicOptions,
         update_mask: Vec<String>,
         deadline: Instant,
-    ) -> Result<(Topic, u64), Status> {
+    ) -> Result<(Topic, u64, u64), Status> {
         let (envelope, text) = (Some(self.host.envelope()), name.as_str().to_owned());
         let request = OrderUpdateTopicRequest { envelope, name: text, options: Some(options), update_mask };
         let answer = self.call(self.group(name), order_service::UPDATE_TOPIC, &request, deadline).await?;
         self.note(answer.group, answer.index);
         let topic = answer.topic;
         let topic = topic.ok_or_else(|| Status::internal("a voter changed a topic and did not say which"))?;
-        Ok((topic, answer.index))
+        Ok((topic, answer.index, answer.expired_below))
     }
 
     /// Commits a deletion and waits until it is visible in this datacenter. Returns whether the topic existed.

@@ -161,6 +161,105 @@ fn changes_are_visible_without_local_voters() {
     });
 }
 
+/// Cuts the voters of sea from the other voters. The servers of sea still reach every voter.
+fn isolate_voters(world: &World) {
+    for role in ["message-id", "subscription-position"] {
+        let voter = |datacenter| Side::node(format!("{datacenter}-{role}-1"));
+        for other in ["nyc", "mci"] {
+            world.network.cut(&voter("sea"), &voter(other));
+        }
+    }
+}
+
+#[test]
+fn changes_pass_a_voter_that_has_just_been_isolated() {
+    Simulation::check(1, |world: World| async move {
+        let (cluster, [_, reader]) = start(&world).await;
+        let writer = &cluster.clients_everywhere()[0];
+        // The cut falls on different phases of the heartbeats and polls.
+        for round in 0..5 {
+            let topic = format!("t{round}");
+            create(writer, &topic).await;
+            push(&reader, &topic, AckLevel::Everywhere).await;
+            sleep(Duration::from_millis(90) * round).await;
+            isolate_voters(&world);
+            let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
+            let request = v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask: None };
+            writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            let too_large = reader.push(&topic, "message", AckLevel::Local, PUSH).await;
+            assert_eq!(too_large.unwrap_err().code(), Code::InvalidArgument, "round {round}");
+            cluster.heal();
+            sleep(2 * SETTLE).await;
+        }
+    });
+}
+
+#[test]
+fn changes_are_visible_with_isolated_local_voters() {
+    Simulation::check(1, |world: World| async move {
+        let (cluster, [first, second]) = start(&world).await;
+        isolate_voters(&world);
+        check_changes(&first, &second, "local", Duration::ZERO).await;
+        check_changes(&cluster.clients_everywhere()[0], &second, "remote", Duration::from_secs(1)).await;
+    });
+}
+
+#[test]
+fn lowered_retention_is_visible_at_once() {
+    Simulation::check(2, |world: World| async move {
+        let (_cluster, [first, second]) = start(&world).await;
+        first.subscribe("t", "c").await.unwrap();
+        for pause in [0, 0, 20, 0] {
+            push(&first, "t", AckLevel::Everywhere).await;
+            sleep(Duration::from_secs(pause)).await;
+        }
+        assert_eq!(pop(&second, "t", "a").await.unwrap(), 1);
+        let retention_age = Duration::from_secs(10).try_into().ok();
+        let options = Some(v1::TopicOptions { retention_age, ..Default::default() });
+        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, update_mask: None };
+        first.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
+        let get = v1::GetSubscriptionRequest { topic: "t".to_owned(), consumer: "c".to_owned() };
+        let (popped, read, got) = futures::join!(
+            pop(&second, "t", "b"),
+            second.read("t", 1),
+            second.call(pop_service::GET_SUBSCRIPTION, &get),
+        );
+        let lag = got.unwrap().status.unwrap().lag_messages;
+        assert_eq!((popped.unwrap(), read.unwrap().messages[0].message_id, lag), (4, 4, 1));
+    });
+}
+
+#[test]
+fn repeated_seek_returns_the_current_position() {
+    Simulation::check(1, |world: World| async move {
+        let (cluster, [sea, _]) = start(&world).await;
+        let nyc = &cluster.clients_everywhere()[0];
+        nyc.subscribe("t", "c").await.unwrap();
+        push(nyc, "t", AckLevel::Everywhere).await;
+        let (topic, consumer) = ("t".to_owned(), "c".to_owned());
+        let to = Some(v1::Start { at: Some(v1::start::At::MessageId(1)) });
+        let seek_id = "once".to_owned();
+        let seek = v1::SeekRequest { topic: topic.clone(), consumer: consumer.clone(), to, seek_id };
+        nyc.call(pop_service::SEEK, &seek).await.unwrap();
+        sleep(SETTLE).await;
+        // The voter of sea has the seek, but misses the acknowledgement.
+        isolate_voters(&world);
+        let client_id = "a".to_owned();
+        let request = v1::PopRequest {
+            topic: topic.clone(),
+            consumer: consumer.clone(),
+            client_id,
+            ..Default::default()
+        };
+        let popped = nyc.call(pop_service::POP, &request).await.unwrap();
+        let tokens = vec![popped.deliveries[0].token.clone()];
+        nyc.call(pop_service::ACK, &v1::AckRequest { topic, consumer, tokens }).await.unwrap();
+        let repeated = sea.call(pop_service::SEEK, &seek).await.unwrap().subscription.unwrap();
+        assert_eq!((repeated.generation, repeated.position), (1, 1));
+    });
+}
+
 #[test]
 fn paused_server_does_not_use_its_stale_cache() {
     Simulation::check(2, |world: World| async move {

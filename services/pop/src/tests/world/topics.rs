@@ -33,12 +33,17 @@ impl World {
 
     /// The same with keys.
     pub(in crate::tests) fn push_keys(&self, topic: &str, keys: &[&str]) {
+        self.push_dated(topic, keys, 1_000);
+    }
+
+    /// The same with a push time.
+    pub(in crate::tests) fn push_dated(&self, topic: &str, keys: &[&str], push_time_ms: u64) {
         let (id, _) = self.truth.create(&self.map, topic);
         self.truth.with(|data| {
             let records = data.records.entry(id).or_default();
             for key in keys {
                 let payload = (records.len() + 1).to_string().into_bytes().into();
-                let (key, push_time_ms) = ((*key).to_owned(), 1_000);
+                let key = (*key).to_owned();
                 let body = RecordBody { payload, key, push_time_ms, ..RecordBody::default() };
                 let body: bytes::Bytes = body.encode_to_vec().into();
                 records.push(Record { topic_id: id.0, checksum: checksum(&body), body, ..Record::default() });
