@@ -15,9 +15,10 @@ PREFIX ?= $(HOME)/.local
 DATA ?= ./data
 WAN ?= real
 SEEDS ?= 200
+MINUTES ?= 2
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-api test-slow test-all sim mutants \
+.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-api test-slow test-all chaos sim mutants \
 	bench planet profile faults picture plan measure verify-plan verify format lint tidy wire manifests workflows rules \
 	deny alerts clean
 
@@ -70,6 +71,9 @@ test-slow: build ## Install Prometheus and Chromium, and run the tests that need
 	$(TEST) -p trunkline-integration --test integration slow::
 
 test-all: test test-api test-slow alerts sim ## Run `test`, `test-api`, `test-slow`, `alerts` and `sim`
+
+chaos: build ## Run real processes under load and random faults, as root, and check what the clients saw (MINUTES=2 SEED=n)
+	TRUNKLINE_BIN="$(BINARY)" tests/chaos/run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 sim: ## Simulate a whole cluster under faults (SEEDS=200; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
 	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))

@@ -15,7 +15,8 @@ jobs:
     # Debian, because Ubuntu packages Chromium only as a snap.
     container:
       image: rust:1.95-bookworm
-      options: --init
+      # The chaos test creates namespaces and loop devices.
+      options: --init --privileged --volume /dev:/dev
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -33,3 +34,10 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: .ci/run
+      - name: Keep the report, history and logs of the chaos test
+        if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: chaos
+          path: target/chaos/
+          if-no-files-found: ignore

@@ -1,6 +1,7 @@
 """Starts the real binary, as `trunkline dev` or as separate processes, and HAProxy in front of it."""
 
 import contextlib
+import glob
 import json
 import os
 import random
@@ -41,6 +42,12 @@ def is_healthy(address):
             return True
     except OSError:
         return False
+
+
+def faketime_env(**settings):
+    """The environment that makes libfaketime change the wall clock of a process, and no other clock."""
+    library, *_ = glob.glob("/usr/lib*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
+    return {"LD_PRELOAD": library, "FAKETIME_DONT_FAKE_MONOTONIC": "1", "FAKETIME_FORCE_MONOTONIC_FIX": "0"} | settings
 
 
 class Cluster:
@@ -157,7 +164,7 @@ class Processes(Cluster):
             for kind, role in self.ROLES.items():
                 name = f"{datacenter}-{kind}"
                 listeners = ["push", "pop", "clients"] if kind == "front" else [role]
-                self.listen[name] = {listener: self.free_address() for listener in [*listeners, "admin"]}
+                self.listen[name] = {listener: self.listen_address(name) for listener in [*listeners, "admin"]}
                 if kind != "front":
                     cluster_map += f'[[nodes]]\nname = "{name}"\nrole = "{role}"\ndatacenter = "{datacenter}"\n'
                     cluster_map += f'address = "{self.address(name)}"\n'
@@ -174,6 +181,10 @@ class Processes(Cluster):
         self.cli("cluster", "init", "--map", self.directory / "map.toml")
         self.wait_healthy(*self.listen)
         return self
+
+    def listen_address(self, name):
+        """An unused address for one listener of a process."""
+        return self.free_address()
 
     def role(self, name):
         return self.ROLES[name.split("-")[1]]

@@ -1,23 +1,12 @@
 """Retention and seeks by time are prompt and exact, and wrong clocks destroy nothing."""
 
-import glob
 import re
 import time
 import urllib.request
 
 from client import TIMEOUT, ids, seconds, stays, tokens, wait_until
+from cluster import faketime_env
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
-
-
-def wrong_clock(offset):
-    """The environment of a process whose wall clock is off by `offset`, for example "-1h"."""
-    library, *_ = glob.glob("/usr/lib*/faketime/libfaketimeMT.so.1") + glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
-    return {
-        "LD_PRELOAD": library,
-        "FAKETIME": offset,
-        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-        "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-    }
 
 
 def clock_offset(processes, name):
@@ -28,7 +17,7 @@ def clock_offset(processes, name):
 
 def test_outvoted_clock_shows_in_a_metric(processes):
     processes.launch()
-    processes.restart("sea-id", env=wrong_clock("+1h"))
+    processes.restart("sea-id", env=faketime_env(FAKETIME="+1h"))
     wait_until(lambda: abs(clock_offset(processes, "sea-id") - 3600) <= 2)
     wait_until(lambda: clock_offset(processes, "nyc-id") == 0)
 
@@ -40,7 +29,7 @@ def test_seek_skips_nothing_while_voters_are_behind(processes):
     # Order time continues from its last committed value, so it is behind by at least this downtime.
     processes.kill("nyc-id")
     time.sleep(3)
-    processes.restart("nyc-id", env=wrong_clock("-1h"))
+    processes.restart("nyc-id", env=faketime_env(FAKETIME="-1h"))
     for _ in range(5):
         client.push(b"x")
     for message in client.read(5, first=2):
@@ -53,7 +42,7 @@ def test_clock_jump_expires_nothing(processes):
     kept, brief = processes.client("mci", "kept"), processes.client("mci", "brief")
     kept.push(b"x", level=ACK_LEVEL_EVERYWHERE)
     brief.CreateTopic(options={"retention_age": seconds(1)})
-    processes.restart("nyc-id", "sea-id", env=wrong_clock("+365d"))
+    processes.restart("nyc-id", "sea-id", env=faketime_env(FAKETIME="+365d"))
     stays(lambda: brief.push(b"x") and kept.GetTopic().earliest == 1, 5)
 
     processes.restart("nyc-id", "sea-id")

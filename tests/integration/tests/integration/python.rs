@@ -6,27 +6,12 @@ use std::process::Command;
 use trunkline_integration::{Dev, skip};
 
 const ROOT: &str = "../..";
-const PACKAGES: [&str; 4] = ["grpcio", "grpcio-reflection", "grpcio-tools", "googleapis-common-protos"];
 
-/// A Python with grpcio: the one at hand if it has it, else one of its own; `None` where neither can be had.
-fn python(folder: &Path) -> Option<PathBuf> {
-    let has_grpc = |python: &Path| {
-        let import = "import google.rpc.status_pb2, grpc, grpc_reflection.v1alpha, grpc_tools";
-        Command::new(python).args(["-c", import]).output().is_ok_and(|output| output.status.success())
-    };
-    let at_hand = PathBuf::from("python3");
-    if has_grpc(&at_hand) {
-        return Some(at_hand);
-    }
-    let run = |program: &Path, args: &[&str]| {
-        Command::new(program).args(args).output().is_ok_and(|output| output.status.success())
-    };
-    let venv = folder.join("venv");
-    let python = venv.join("bin/python");
-    let install = ["-m", "pip", "install", "--quiet", "--timeout", "20", "--retries", "1"];
-    let made = run(&at_hand, &["-m", "venv", &venv.display().to_string()])
-        && run(&python, &[&install[..], &PACKAGES].concat());
-    (made && has_grpc(&python)).then_some(python)
+/// Returns the Python of the API suite, which has grpcio, or `None` if it cannot be installed.
+fn python() -> Option<PathBuf> {
+    let output = Command::new(Path::new(ROOT).join("tests/python-env")).arg("api").output().ok()?;
+    let environment = String::from_utf8(output.stdout).ok()?;
+    output.status.success().then(|| Path::new(environment.trim_end()).join("bin/python"))
 }
 
 /// What a successful command has printed.
@@ -48,8 +33,8 @@ fn make_stubs(python: &Path, stubs: &Path) {
 #[tokio::test]
 async fn python_clients_made_from_reflection_and_from_generated_stubs_do_their_work() {
     let mut dev = Dev::start("none").await;
-    let Some(python) = python(dev.directory()) else {
-        skip("no Python with grpcio, and pip does not reach one");
+    let Some(python) = python() else {
+        skip("`tests/python-env api` cannot install grpcio");
         dev.stop().await;
         return;
     };

@@ -1,0 +1,53 @@
+"""The history of a run: one JSON object per line. Times are seconds since the start of the run.
+
+Every message has a unique number, its `value`, from which its payload is derived. A retry sends new values.
+Every event has a `type` and the time at which it was recorded, `end`. A call also has `start`, `datacenter` and `error`.
+
+push      topic_id, level, first (value), outcomes (a letter per message), ids (0 if none), producer, sequence, stream
+read      topic_id, ids, values, expired; `final` if it is part of the last, complete read
+deliver   topic_id, ids, values, expired
+ack       topic_id, ids; recorded before the acknowledgement is sent
+position  topic_id, position
+receipt   topic_id, value, state, id
+create    topic_id, permanent
+delete    topic_id
+state     down (nodes that cannot be expected to work), cut (pairs of nodes between which packets are dropped)
+fault     kind, start, description
+exit      node, code, log, and the faults that can explain it: disk_full, damaged
+memory    node, bytes: a new peak
+recovery  start, missing: what still did not work when the time was up
+"""
+
+import json
+import threading
+import time
+from array import array
+
+NONE, LOCAL, ORDERED, EVERYWHERE = 1, 2, 3, 4
+# Outcomes of a push. STORED is an error that reports that the message has reached LOCAL.
+ACKED, STORED, NOT_STORED, UNKNOWN = "A", "S", "N", "?"
+# The value of a payload that no client has sent.
+CORRUPT = -1
+
+
+class Recorder:
+    """Appends events to a file. Safe to use from several threads."""
+
+    def __init__(self, path):
+        self.file, self.lock, self.origin = open(path, "w", buffering=1), threading.Lock(), time.monotonic()
+
+    def now(self):
+        return round(time.monotonic() - self.origin, 6)
+
+    def record(self, type, **fields):
+        with self.lock:
+            self.file.write(json.dumps({"type": type, "end": self.now()} | fields, separators=(",", ":")) + "\n")
+
+
+def load(path):
+    """Returns the events of a file. Lists of numbers become arrays, which need a fifth of the memory."""
+    with open(path) as file:
+        return [
+            event | {name: array("q", event[name]) for name in ("ids", "values") if name in event}
+            for event in map(json.loads, file)
+        ]

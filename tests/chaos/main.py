@@ -1,0 +1,148 @@
+"""Runs a cluster under load and faults, judges the history, and writes a report. Start it with `run`."""
+
+import argparse
+import os
+import random
+import shutil
+import signal
+import sys
+import threading
+import time
+import traceback
+from pathlib import Path
+
+import checker
+import history
+import report
+from cluster import DATACENTERS, ROOT
+from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
+from machines import SETTINGS, STATEFUL, CommandError, Machines
+from supervisor import Supervisor
+from workload import Workload
+
+RECOVERY_SECONDS = 180
+
+
+def spawn(function):
+    thread = threading.Thread(target=function, daemon=True)
+    thread.start()
+    return thread
+
+
+def abort_on_thread_error(error):
+    """A dead client or supervisor would weaken the test without anyone noticing."""
+    traceback.print_exception(error.exc_value)
+    os._exit(2)
+
+
+class Run:
+    def __init__(self, machines, seed):
+        self.machines, self.recorder, self.seed = machines, machines.recorder, seed
+        self.supervisor, self.finished = Supervisor(machines), threading.Event()
+        self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines, seed, spawn)
+
+    def execute(self, minutes):
+        supervising = spawn(self.supervise)
+        self.workload.start()
+        deadline = time.monotonic() + minutes * 60
+        for number, (target, faults) in enumerate(plan(self.seed), 1):
+            # Copying a large store takes minutes. Faults continue meanwhile, except those that could destroy its source.
+            if self.supervisor.unfinished_copy():
+                faults = [fault for fault in faults if fault.kind not in DAMAGING]
+            self.inject(target, faults)
+            recovered = self.recover(await_copy=number < ROUNDS_PER_CYCLE)
+            if not recovered or (time.monotonic() >= deadline and number >= ROUNDS_PER_CYCLE):
+                break
+        self.workload.stop("producers")
+        if recovered:
+            self.recover(await_copy=True)
+        self.workload.stop("consumers")
+        self.log("reading every topic in every datacenter")
+        patience = RECOVERY_SECONDS if recovered else 10
+        for thread in [spawn(lambda name=name: self.workload.read_everything(name, patience)) for name in DATACENTERS]:
+            thread.join()
+        self.finished.set()
+        supervising.join()
+
+    def log(self, text):
+        print(f"{self.recorder.now():7.1f} s  {text}")
+
+    def supervise(self):
+        while not self.finished.wait(0.25):
+            self.supervisor.tick()
+
+    def inject(self, target, faults):
+        """Runs one round of faults."""
+        self.faults.target, origin, active = target, time.monotonic(), {}
+        for offset, index in sorted((offset, index) for index, one in enumerate(faults) for offset in (one.start, one.end)):
+            time.sleep(max(0, origin + offset - time.monotonic()))
+            kind = faults[index].kind
+            with self.machines.lock:
+                if index not in active:
+                    start, steps = self.recorder.now(), getattr(self.faults, kind)(faults[index].rng)
+                    active[index] = steps, start, next(steps)
+                    self.log(f"{kind} for {faults[index].end - offset:.0f} s: {active[index][-1]}")
+                else:
+                    steps, start, description = active[index]
+                    next(steps, None)
+                    self.recorder.record("fault", kind=kind, start=start, description=description)
+
+    def recover(self, await_copy):
+        """Waits until everything works again. Returns False if that takes too long."""
+        start, markers = self.recorder.now(), {}
+        next_log = start + 10
+        with self.machines.lock:
+            self.faults.undo_unnoticed_damage()
+        while True:
+            missing = self.workload.unfinished(start, markers) or self.supervisor.unfinished()
+            deadline = start + RECOVERY_SECONDS
+            if await_copy and not missing:
+                missing = self.supervisor.unfinished_copy()
+                deadline = max(start, self.supervisor.copy_progressed_at) + RECOVERY_SECONDS
+            if not missing or self.recorder.now() > deadline:
+                break
+            if self.recorder.now() > next_log:
+                self.log(f"waiting: {missing}")
+                next_log = self.recorder.now() + 10
+            time.sleep(0.5)
+        if not missing:
+            self.machines.in_repair = set()
+        self.recorder.record("recovery", start=start, missing=missing)
+        self.log(f"no recovery: {missing}" if missing else f"recovered in {self.recorder.now() - start:.1f} s")
+        return not missing
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="tests/chaos/run", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=2, help="duration; a run always includes every kind of fault once")
+    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="selects the faults; default: random")
+    parser.add_argument("--output", type=Path, help="a new directory for the report; default: in target/chaos")
+    arguments = parser.parse_args()
+    output = (arguments.output or ROOT / f"target/chaos/{time.strftime('%Y%m%d-%H%M%S')}-seed-{arguments.seed}").resolve()
+    (output / "nodes").mkdir(parents=True)
+    print(f"Seed {arguments.seed}, {arguments.minutes:g} minutes, writing to {output}")
+
+    try:
+        machines = Machines(output / "nodes", history.Recorder(output / "history.jsonl"))
+    except CommandError as error:
+        print(f"The chaos test needs XFS, loop devices, veth and nftables in the kernel: {error}", file=sys.stderr)
+        return 2
+    with machines:
+        Run(machines.launch(settings=SETTINGS), arguments.seed).execute(arguments.minutes)
+
+    recorded = checker.History(history.load(output / "history.jsonl"))
+    violations = checker.check(recorded)
+    print(report.write(output, arguments.seed, recorded, violations))
+    if violations:
+        for node in STATEFUL:
+            shutil.copytree(machines.data(node), output / "data" / node)
+    print(f"{'FAILED' if violations else 'Passed'}. The report is {output}/report.md")
+    return 1 if violations else 0
+
+
+if __name__ == "__main__":
+    threading.excepthook = abort_on_thread_error
+    # The first process of a PID namespace ignores signals that have no handler.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: os._exit(128 + number))
+    sys.exit(main())

@@ -1,0 +1,174 @@
+"""Each rule of the checker must reject a history that breaks it, and accept the similar history that does not."""
+
+import itertools
+
+import checker
+import pytest
+from checker import DATACENTERS, History, stores
+from history import CORRUPT, EVERYWHERE, LOCAL, NONE, ORDERED
+
+TOPIC, TEMPORARY = 7, 8
+NYC_CUT_OFF = [
+    pair
+    for a, b in itertools.product([*stores("nyc"), "nyc-front"], stores("mci", "sea"))
+    for pair in ((a, b), (b, a))
+]
+
+
+def call(type, at, **fields):
+    return {"type": type, "datacenter": "nyc", "topic_id": TOPIC, "start": at, "end": at + 1, "error": None} | fields
+
+
+def push(first, outcomes="A", at=20, **fields):
+    defaults = {"topic": "a", "level": LOCAL, "ids": [], "producer": None, "sequence": 0, "stream": None}
+    return call("push", at, first=first, outcomes=outcomes, **defaults | fields)
+
+
+def read(ids, values, at=50, **fields):
+    return call("read", at, ids=ids, values=values, **{"expired": [], "final": False} | fields)
+
+
+def state(at, down=(), cut=()):
+    return {"type": "state", "end": at, "down": down, "cut": cut}
+
+
+def exit(code, log, **causes):
+    return {"type": "exit", "end": 20, "node": "nyc-id", "code": code, "log": log, "damaged": False, "disk_full": False} | causes
+
+
+def history(*events, final=()):
+    """A valid history in which value 0 has ID 1, with more `events`. `final` has the values of the IDs from 2 on."""
+    values = [0, *final]
+    valid = [
+        state(0),
+        call("create", 0, topic="a", permanent=True),
+        call("create", 0, topic="temporary", topic_id=TEMPORARY, permanent=False),
+        push(0, at=1, level=ORDERED, ids=[1]),
+        call("receipt", 2, value=0, state="ORDERED", id=1),
+        call("deliver", 3, ids=[1], values=[0], expired=[]),
+        call("ack", 4, ids=[1]),
+        call("position", 5, position=1),
+        call("delete", 30, topic_id=TEMPORARY),
+        call("recovery", 90, missing=None),
+        *(read(range(1, len(values) + 1), values, 100, datacenter=name, final=True) for name in DATACENTERS),
+    ]
+    return sorted([*valid, *events], key=lambda event: event["end"])
+
+
+FAILING_PUSHES = [push(10 + second, "?", at=20 + second, error="UNAVAILABLE") for second in range(15)]
+RETRIED = [push(1, producer="p", sequence=1), push(2, producer="p", sequence=1)]
+
+# A rule, a history that violates only that rule, and the nearest history that is valid.
+EXAMPLES = [
+    (checker.acknowledged_pushes_survive, history(push(1)), history(push(1, level=NONE))),
+    (checker.acknowledged_pushes_survive, history(push(1, "S")), history(push(1, "?"))),
+    (checker.acknowledged_pushes_survive, history(*RETRIED), history(*RETRIED, final=[2])),
+    (
+        checker.ids_need_two_datacenters,
+        history(state(10, cut=NYC_CUT_OFF), push(1, level=ORDERED), final=[1]),
+        history(state(10, cut=NYC_CUT_OFF), push(1, level=ORDERED), state(20.5), final=[1]),
+    ),
+    (
+        checker.ids_need_two_datacenters,
+        history(state(10, cut=NYC_CUT_OFF), push(1, level=EVERYWHERE, datacenter="sea"), final=[1]),
+        history(state(10, cut=NYC_CUT_OFF), push(1, level=ORDERED, datacenter="sea"), final=[1]),
+    ),
+    (
+        checker.one_id_names_one_message,
+        history(push(1, "??"), read([2], [2]), final=[1]),
+        history(push(1, "??"), read([2], [1]), final=[1]),
+    ),
+    (
+        checker.one_id_names_one_message,
+        history(push(1, "AA", ids=[3, 2]), final=[1, 2]),
+        history(push(1, "AA", ids=[2, 3]), final=[1, 2]),
+    ),
+    (
+        checker.one_id_names_one_message,
+        history(push(1, "?", producer="p", sequence=1), push(2, "?", producer="p", sequence=2, ids=[2]), final=[1]),
+        history(push(1, "?", producer="p", sequence=1), push(2, "A", producer="p", sequence=1, ids=[2]), final=[1]),
+    ),
+    (checker.one_id_names_one_message, history(call("receipt", 20, value=0, state="ORDERED", id=2)), history()),
+    (checker.only_pushed_messages_appear, history(final=[CORRUPT]), history()),
+    (
+        checker.only_pushed_messages_appear,
+        history(push(1, "?", topic="temporary", topic_id=TEMPORARY), final=[1]),
+        history(push(1, "?"), final=[1]),
+    ),
+    (
+        checker.only_pushed_messages_appear,
+        history(push(1, "A", level=ORDERED, topic="temporary", topic_id=TEMPORARY), read([1], [1], topic_id=9)),
+        history(push(1, "?", level=ORDERED, topic="temporary", topic_id=TEMPORARY), read([1], [1], topic_id=9)),
+    ),
+    (checker.every_datacenter_has_every_id, history(push(1), read([2], [1])), history(push(1), read([2], [1]), final=[1])),
+    (checker.every_datacenter_has_every_id, history()[:-1], history()),
+    (
+        checker.deleted_topics_stay_deleted,
+        history(read([], [], topic_id=TEMPORARY)),
+        history(read([], [], topic_id=TEMPORARY, datacenter="sea")),
+    ),
+    (
+        checker.deleted_topics_stay_deleted,
+        history(call("create", 40, topic="temporary", topic_id=TEMPORARY, permanent=False, datacenter="sea")),
+        history(call("create", 40, topic="temporary", topic_id=9, permanent=False)),
+    ),
+    (checker.one_message_has_one_id, history(push(1), final=[1, 1]), history(push(1), final=[1])),
+    (
+        checker.positions_skip_nothing,
+        history(call("ack", 20, ids=[3]), call("position", 30, position=3), call("ack", 40, ids=[2])),
+        history(call("ack", 20, ids=[3]), call("position", 50, position=3), call("ack", 40, ids=[2])),
+    ),
+    (checker.retries_are_deduplicated, history(*RETRIED, final=[1, 2]), history(*RETRIED, final=[1])),
+    (checker.local_pushes_stay_available, history(*FAILING_PUSHES), history(*FAILING_PUSHES, push(1, at=27), final=[1])),
+    (
+        checker.local_pushes_stay_available,
+        history(*FAILING_PUSHES, state(10, down=["nyc-store1"])),
+        history(*FAILING_PUSHES, state(10, down=["nyc-store1"], cut=NYC_CUT_OFF)),
+    ),
+    (
+        checker.streams_keep_their_order,
+        history(push(1, "AA", stream=1), state(10, down=stores("sea")), final=[2, 1]),
+        history(push(1, "AA", stream=1), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
+    ),
+    (
+        checker.ids_follow_real_time,
+        history(push(1, level=ORDERED, ids=[3]), push(2, at=22), final=[2, 1]),
+        history(push(1, level=ORDERED, ids=[3]), push(2, at=20.5), final=[2, 1]),
+    ),
+    (checker.errors_are_truthful, history(push(1, "N"), final=[1]), history(push(1, "?"), final=[1])),
+    (checker.errors_are_truthful, history(call("receipt", 20, value=0, state="NEVER_STORED", id=0)), history()),
+    (checker.nothing_is_deleted, history(read([], [], expired=[[1, 2]])), history(read([], []))),
+    (checker.nothing_is_deleted, history(read([], [], error="DATA_LOSS")), history(read([], [], error="UNAVAILABLE"))),
+    (
+        checker.processes_exit_only_as_documented,
+        history(exit(2, "replace the node")),
+        history(exit(2, "replace the node", damaged=True)),
+    ),
+    (checker.processes_exit_only_as_documented, history(exit(2, "bad magic number", damaged=True)), history()),
+    (
+        checker.processes_exit_only_as_documented,
+        history(exit(-6, "panicked: No space left on device", disk_full=True)),
+        history(exit(-6, "No space left on device", disk_full=True)),
+    ),
+    (
+        checker.memory_is_bounded,
+        history({"type": "memory", "end": 20, "node": "nyc-front", "bytes": 2 << 30}),
+        history({"type": "memory", "end": 20, "node": "nyc-front", "bytes": 2 << 20}),
+    ),
+    (checker.cluster_recovers, history(call("recovery", 60, missing="nyc-id is not healthy")), history()),
+    (checker.run_has_evidence, [event for event in history() if event["type"] != "deliver"], history()),
+]
+
+
+@pytest.mark.parametrize("rule, invalid, valid", EXAMPLES)
+def test_rule_separates_invalid_from_valid(rule, invalid, valid):
+    assert list(checker.check(History(invalid))) == [rule]
+    assert checker.check(History(valid)) == {}
+
+
+def test_every_rule_has_an_example():
+    assert {rule for rule, _, _ in EXAMPLES} == set(checker.RULES)
+
+
+def test_retries_count_as_one_acknowledged_message():
+    assert History(history(*RETRIED, push(3, "A?N"), push(6, level=NONE))).acknowledged() == 3
