@@ -5,7 +5,9 @@ mkdir stubs; python3 -m grpc_tools.protoc -I proto --python_out=stubs --grpc_pyt
 PYTHONPATH=stubs python3 examples/worker.py [HOST:PORT]
 """
 import queue
+import signal
 import sys
+import threading
 import uuid
 
 import grpc
@@ -36,28 +38,43 @@ def size(message):
     return len(message.payload) + sum(len(text.encode()) for text in texts)
 
 
+def process(delivery):
+    """Returns the ack or nack for a delivery."""
+    order = delivery.message.message.payload.decode()
+    if order == "order 3" and delivery.attempt == 1:
+        print(order, "cannot be done now", flush=True)
+        return dict(nacks=[ConsumeNack(token=delivery.token)])
+    print(order, "done at attempt", delivery.attempt, flush=True)
+    return dict(acks=[delivery.token])
+
+
 def work(channel):
-    requests = queue.SimpleQueue()
+    requests, stopped = queue.SimpleQueue(), threading.Event()
+
+    def stop(*_):
+        # Sending `stop` before closing releases the unacknowledged messages, so that they do not count as failed attempts.
+        stopped.set()
+        requests.put(ConsumeRequest(stop=True))
+        requests.put(None)
+
     # Each delivery uses up credit: one message and its size in bytes. Every ack or nack below returns both.
     start = ConsumeStart(topic=TOPIC, consumer=CONSUMER)
     requests.put(ConsumeRequest(start=start, credit_messages=10, credit_bytes=1 << 20))
+    signal.signal(signal.SIGINT, stop)
+    signal.signal(signal.SIGTERM, stop)
     done = 0
     for response in PopServiceStub(channel).Consume(iter(requests.get, None)):
         for delivery in response.deliveries:
-            message = delivery.message.message
-            order, credit = message.payload.decode(), dict(credit_messages=1, credit_bytes=size(message))
-            if order == "order 3" and delivery.attempt == 1:
-                print(order, "cannot be done now")
-                requests.put(ConsumeRequest(nacks=[ConsumeNack(token=delivery.token)], **credit))
-            else:
-                print(order, "done at attempt", delivery.attempt)
-                requests.put(ConsumeRequest(acks=[delivery.token], **credit))
-        # What is acknowledged comes never again.
+            if stopped.is_set():
+                break
+            try:
+                requests.put(ConsumeRequest(**process(delivery), credit_messages=1, credit_bytes=size(delivery.message.message)))
+            except BrokenPipeError:
+                stop()
+        # These acks are committed.
         done += len(response.acked)
         if done == ORDERS:
-            # Stopping before closing releases prefetched messages, so that they do not count as failed attempts.
-            requests.put(ConsumeRequest(stop=True))
-            requests.put(None)
+            stop()
 
 
 if __name__ == "__main__":

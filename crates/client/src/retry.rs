@@ -118,7 +118,9 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_wire::status::{disk_full, invalid, not_found, not_stored, overloaded, unavailable};
+    use trunkline_wire::status::{
+        disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, unavailable,
+    };
 
     use super::*;
 
@@ -135,6 +137,9 @@ mod tests {
             (not_stored(&unavailable(reason::DRAINING, "ending")), away, away),
             (not_stored(&unavailable(reason::NO_QUORUM, "cut off")), there, there),
             (level, Verdict::Final, there),
+            (failed_precondition(reason::STALE, "an older map"), Verdict::Final, there),
+            (failed_precondition(reason::NOT_SUBSCRIBED, "missing"), Verdict::Final, Verdict::Final),
+            (Status::cancelled("reset by a proxy"), Verdict::Final, away),
             (overloaded("full", wait), Verdict::After(wait), Verdict::After(wait)),
             (not_stored(&disk_full("full")), there, there),
             (Status::resource_exhausted("too many topics"), Verdict::Final, Verdict::Final),

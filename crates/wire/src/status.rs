@@ -219,8 +219,11 @@ mod tests {
         assert!(!is_not_stored(&plain));
         assert!(is_not_stored(&not_stored(&plain)));
         assert!(is_not_stored(&invalid("topic", "must not be empty")));
-        let unknown = not_stored(&Status::internal("bug"));
-        assert!(!is_not_stored(&unknown), "INTERNAL is never certain");
+        for code in [Code::Internal, Code::Unknown, Code::Cancelled, Code::DeadlineExceeded] {
+            assert!(!is_not_stored(&not_stored(&Status::new(code, ""))), "{code:?} is never certain");
+        }
+        let without_reason = not_stored(&Status::resource_exhausted("too many topics"));
+        assert_eq!(reason_of(&without_reason).as_deref(), Some("REFUSED"));
         assert_eq!(reason_of(&not_stored(&plain)).as_deref(), Some(reason::UNREACHABLE));
     }
 

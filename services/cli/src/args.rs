@@ -151,12 +151,14 @@ pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
     Ok(ProducerId(id))
 }
 
-/// `5s`, `200ms`, `1m`; a bare number is seconds.
+/// `5s`, `200ms`, `1m`; a bare number is seconds. At most 100 years, so that deadlines and conversions cannot overflow.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    if let Ok(seconds) = text.parse::<u64>() {
-        return Ok(Duration::from_secs(seconds));
+    const MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
+    let parsed = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
+    match parsed.map_err(|error| error.to_string())? {
+        duration if duration <= MAX => Ok(duration),
+        _ => Err("must be at most 100 years".to_owned()),
     }
-    humantime::parse_duration(text).map_err(|error| error.to_string())
 }
 
 /// Where to begin in a topic.
@@ -233,7 +235,7 @@ mod tests {
     fn what_people_write_is_read() {
         assert_eq!(duration("5"), Ok(Duration::from_secs(5)));
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
-        assert!(duration("soon").is_err());
+        assert!(duration("soon").is_err() && duration(&u64::MAX.to_string()).is_err());
         assert_eq!(pair("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
         assert!(pair("a").is_err());
         let id = ProducerId(*b"billing-1\0\0\0\0\0\0\0");

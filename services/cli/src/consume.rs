@@ -56,7 +56,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         ..ConsumeOptions::default()
     };
     let mut consumer = client.consume(&args.topic, &args.consumer, options);
-    let (mut printed, mut acks) = (0, Vec::new());
+    let (mut printed, mut acks, mut all_acked) = (0, Vec::new(), true);
     let done = loop {
         if args.max.is_some_and(|max| printed >= max) {
             break Ok(());
@@ -83,13 +83,16 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             break Err(failure);
         }
         if acks.len() >= ACKS_MAX {
-            settle(context, std::mem::take(&mut acks)).await;
+            all_acked &= settle(context, std::mem::take(&mut acks)).await;
         }
     };
     // After a timeout, the prefetched messages are redelivered at their ack deadline.
     let close = tokio::time::timeout(trunkline_types::limits::DEADLINE_DEFAULT, consumer.close());
-    let _ = tokio::join!(close, settle(context, acks));
-    done
+    let (_, last_acked) = tokio::join!(close, settle(context, acks));
+    match done {
+        Ok(()) | Err(Failure::Closed) if !(all_acked && last_acked) => Err(Failure::Told),
+        done => done,
+    }
 }
 
 /// In IMMEDIATE, what has left the server and is not printed when this ends is lost: so one at a time, also where nobody
@@ -112,8 +115,8 @@ fn print(args: &Args, context: &mut Context, delivery: Delivery) -> Result<Acked
     Ok(delivery.ack())
 }
 
-/// Waits until it is known what was acknowledged.
-async fn settle(context: &mut Context, acks: Vec<Acked>) {
+/// Waits for the acknowledgements, and returns whether all of them were committed.
+async fn settle(context: &mut Context, acks: Vec<Acked>) -> bool {
     let until = Instant::now() + trunkline_types::limits::DEADLINE_DEFAULT;
     let mut failed = None;
     for acked in acks {
@@ -123,9 +126,10 @@ async fn settle(context: &mut Context, acks: Vec<Acked>) {
             Err(_) => failed = Some("no answer".to_owned()),
         }
     }
-    if let Some(why) = failed {
+    if let Some(why) = &failed {
         context.note(&format!("trunkline: what was printed may come again: {why}"));
     }
+    failed.is_none()
 }
 
 #[cfg(test)]

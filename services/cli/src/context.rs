@@ -21,7 +21,7 @@ pub enum Exit {
     Failed,
     /// 2: the command line, or what it names, is wrong.
     Usage,
-    /// 130: Ctrl-C, after what had to be finished.
+    /// 130: Ctrl-C or SIGTERM, after what had to be finished.
     Interrupted,
 }
 
@@ -54,8 +54,8 @@ pub struct Context {
     pub interactive: bool,
     /// The git commit that the program was built from, or "unknown".
     pub commit: &'static str,
-    /// Called by a command that has something to finish: from then on the first Ctrl-C resolves this instead of ending
-    /// the process.
+    /// Called by a command that has something to finish: from then on the first Ctrl-C or SIGTERM resolves this instead
+    /// of ending the process.
     pub interrupted: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
 }
 

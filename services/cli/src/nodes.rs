@@ -7,7 +7,7 @@ use trunkline_types::NodeId;
 use trunkline_wire::internal::{ReplaceRequest, ReplaceResponse, admin_service};
 
 use crate::admin;
-use crate::args::AdminConnection;
+use crate::args::{AdminConnection, duration};
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -31,7 +31,7 @@ pub struct ReplaceArgs {
     /// Where the new node listens for other nodes: HOST:PORT, or the name of a node whose address it has
     new: String,
     /// How long to wait until the new node has the place; what was begun goes on even so
-    #[arg(long, default_value = "120s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "120s", value_parser = duration)]
     timeout: Duration,
     #[command(flatten)]
     connection: AdminConnection,

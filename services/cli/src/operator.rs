@@ -43,13 +43,16 @@ pub(crate) async fn order_time(command: OrderTime, context: &mut Context) -> Res
     if connection.json {
         let line = serde_json::json!({ "groups": answer.groups, "silent": answer.silent });
         crate::output::json(context, &line)?;
+    } else {
+        writeln!(context.stdout, "accepted a clock jump in {} groups", answer.groups)?;
+    }
+    if answer.silent.is_empty() {
         return Ok(());
     }
-    writeln!(context.stdout, "accepted a clock jump in {} groups", answer.groups)?;
-    for node in answer.silent {
-        writeln!(context.stdout, "{node} does not answer")?;
-    }
-    Ok(())
+    Err(Failure::Failed(format!(
+        "no response from {}; the groups that they lead are not confirmed, so repeat the command",
+        answer.silent.join(", ")
+    )))
 }
 
 pub(crate) async fn datacenters(command: Datacenters, context: &mut Context) -> Result<(), Failure> {

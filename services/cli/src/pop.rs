@@ -22,7 +22,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline pop films archive --output film.mkv   # whatever its size
   trunkline pop orders billing --no-ack        # look; it comes again after the ack deadline, the next pop gets others
 
-Ctrl-C ends it once what was printed is acknowledged.";
+After Ctrl-C or SIGTERM, it acknowledges the printed messages and releases the others.";
 
 /// What `trunkline pop` takes.
 #[derive(Clone, Debug, clap::Args)]
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         done = pop(&args, context, &mut subscriber, &mut progress) => done,
         () = &mut interrupted => Err(Failure::Interrupted),
     };
-    if !args.no_ack && !matches!(done, Err(Failure::Interrupted)) {
+    if !args.no_ack {
         // If this fails, the messages that were not printed are redelivered at their ack deadline.
         let _ = subscriber.release_after(progress.printed).await;
     }
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             }
         };
         done = match (done, acked) {
-            (Ok(()), Err(error)) => Err(error.into()),
+            (Ok(()) | Err(Failure::Closed), Err(error)) => Err(error.into()),
             (Err(failure), Err(error)) => {
                 // The first failure says why it ends; this one, what that leaves behind.
                 context.note(&format!("trunkline: what was printed may come again: {}", describe(&error)));

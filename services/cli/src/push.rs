@@ -109,8 +109,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         }
         (None, None) => return Err(Failure::Usage("a message is missing".to_owned())),
     };
-    tell(context, &args, &outcome)?;
-    let Err(failure) = outcome else { return Ok(()) };
+    let printed = tell(context, &args, &outcome);
+    let Err(failure) = outcome else { return printed };
     Err(match Failure::from(failure.status.clone()) {
         usage @ Failure::Usage(_) => usage,
         _ => Failure::Failed(describe_push(&failure)),
@@ -190,9 +190,11 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
     };
     let (mut pushed, mut failed, mut duplicates) = (0u64, 0u64, 0u64);
     let telling = async {
+        // The remaining lines are pushed even if the output fails, because a closed output ends with exit code 0.
+        let mut printed = Ok(());
         while let Some(one) = pending.recv().await {
             let outcome = one.outcome().await;
-            tell(context, args, &outcome)?;
+            printed = printed.and_then(|()| tell(context, args, &outcome));
             match outcome {
                 Ok(one) => {
                     pushed += 1;
@@ -207,19 +209,20 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
                 }
             }
         }
-        Ok::<_, Failure>(())
+        printed
     };
     // Both go on to their end: what was sent before a failure still has its result.
-    let (sending, telling) = futures::join!(sending, telling);
+    let (sending, mut printed) = futures::join!(sending, telling);
     if !args.connection.json {
         let of_them =
             if duplicates > 0 { format!(", {duplicates} of them duplicates") } else { String::new() };
-        writeln!(context.stdout, "pushed {pushed} messages to {}{of_them}", args.topic)?;
+        let summary = writeln!(context.stdout, "pushed {pushed} messages to {}{of_them}", args.topic);
+        printed = printed.and(summary.map_err(Failure::from));
     }
-    telling.and(sending)?;
+    sending?;
     if failed > 0 {
         context.note(&format!("trunkline: {failed} of {} messages failed", pushed + failed));
         return Err(Failure::Told);
     }
-    Ok(())
+    printed
 }

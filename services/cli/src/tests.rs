@@ -14,7 +14,7 @@ use clap::Parser;
 use trunkline_ports::{Receiver, Responder, Router};
 use trunkline_testkit::{Random, SimulatedNetwork};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{CutResponse, admin_service};
+use trunkline_wire::internal::{AdminConfirmOrderTimeResponse, CutResponse, admin_service};
 use trunkline_wire::status::{failed_precondition, invalid, not_found, reason, to_message, unavailable};
 use trunkline_wire::v1::{
     AckLevel, AckResponse, ConsumeRequest, ConsumeResponse, Delivery, GetSubscriptionResponse,
@@ -41,6 +41,7 @@ fn parse(words: &str) -> Result<Command, clap::Error> {
 struct State {
     pushed: Vec<Message>,
     acked: Vec<Bytes>,
+    released: Vec<Bytes>,
     pops: u64,
 }
 
@@ -63,6 +64,9 @@ impl World {
                 Err(invalid("datacenter", "is not known"))
             }
         });
+        let admin = admin.unary(admin_service::CONFIRM_ORDER_TIME, |_, _| async {
+            Ok(AdminConfirmOrderTimeResponse { groups: 0, silent: vec!["sea-id".to_owned()] })
+        });
         network.listen(&process, "127.0.0.1:7220", admin);
         Self { network, state }
     }
@@ -76,6 +80,24 @@ impl World {
         prepare(&mut context);
         let exit = run(parse(words).expect(words), context).await;
         (exit, text(&out), text(&err))
+    }
+}
+
+/// Standard output that its reader closes after this many lines.
+struct Closing(usize);
+
+impl std::io::Write for Closing {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let lines = bytes.iter().filter(|&&byte| byte == b'\n').count();
+        if self.0 == 0 {
+            return Err(std::io::ErrorKind::BrokenPipe.into());
+        }
+        self.0 = self.0.saturating_sub(lines);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
     }
 }
 
@@ -104,7 +126,7 @@ fn pushed(state: &Mutex<State>, request: PushRequest) -> Result<PushResponse, St
 }
 
 fn router(state: &Arc<Mutex<State>>) -> Router {
-    let [push, stream, pop, ack] = std::array::from_fn(|_| state.clone());
+    let [push, stream, pop, ack, release] = std::array::from_fn(|_| state.clone());
     Router::new()
         .unary(push_service::GET_RECEIPT, |_, _| async { Err(invalid("receipt", "is not a receipt")) })
         .unary(push_service::PUSH, move |_, request| {
@@ -142,6 +164,10 @@ fn router(state: &Arc<Mutex<State>>) -> Router {
                 Ok(AckResponse {})
             }
         })
+        .unary(pop_service::RELEASE, move |_, request| {
+            release.lock().expect("not poisoned").released.extend(request.tokens);
+            async { Ok(trunkline_wire::v1::ReleaseResponse {}) }
+        })
         .streaming(pop_service::CONSUME, {
             let state = state.clone();
             move |_, requests, responses| consume(state.clone(), requests, responses)
@@ -175,8 +201,10 @@ async fn consume(
     mut requests: Receiver<ConsumeRequest>,
     responses: Responder<ConsumeResponse>,
 ) -> Result<(), Status> {
+    let mut consumer = String::new();
     while let Some(request) = requests.next().await? {
-        if request.start.is_some_and(|start| start.consumer == "nobody") {
+        consumer = request.start.map_or(consumer, |start| start.consumer);
+        if consumer == "nobody" || (consumer == "deleted" && !request.acks.is_empty()) {
             return Err(failed_precondition(reason::NOT_SUBSCRIBED, "call Subscribe first"));
         }
         let response = {

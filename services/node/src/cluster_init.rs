@@ -3,6 +3,7 @@
 //! [`add`]: further datacenters.
 
 mod add;
+mod differences;
 
 use std::time::Duration;
 
@@ -33,13 +34,29 @@ pub struct Founder {
 }
 
 impl Founder {
+    /// Like [`Founder::found`], but fails if the cluster exists already and differs from `file`.
+    ///
+    /// # Errors
+    /// One line that names the difference, or the node that does not respond.
+    pub async fn init(&self, file: &MapFile) -> Result<ClusterMap, Refusal> {
+        let map = self.found(file).await?;
+        if let Some(new) = file.datacenters.iter().find(|listed| map.datacenter(&listed.name).is_none()) {
+            let name = &new.name;
+            return Err(Refusal::new(format!(
+                "the cluster exists without {name}; use `trunkline cluster add`"
+            )));
+        }
+        differences::check(file, &map)?;
+        Ok(map)
+    }
+
     /// Returns the map in force once group 0 has committed it.
     ///
     /// # Errors
     /// One line about what does not fit or who does not answer.
     pub async fn found(&self, file: &MapFile) -> Result<ClusterMap, Refusal> {
         let map = match self.known_map(file).await? {
-            Some(map) => check_no_extra_nodes(file, &map).map(|()| map)?,
+            Some(map) => map,
             None => self.first_map(file, ClusterId(0)).await?,
         };
         let founders: Vec<&Node> = map.nodes_of(Role::MessageId).collect();
@@ -170,25 +187,6 @@ impl Founder {
         sleep_until(until).await;
         Ok(())
     }
-}
-
-/// Rejects a file that lists more nodes than the existing cluster has, because `cluster init` would not add them.
-/// Compares counts, because a node that replaced another may have a different name and address.
-fn check_no_extra_nodes(file: &MapFile, map: &ClusterMap) -> Result<(), Refusal> {
-    for FirstNode { role, datacenter, .. } in &file.nodes {
-        let listed =
-            file.nodes.iter().filter(|node| node.role == *role && node.datacenter == *datacenter).count();
-        let members = map.nodes_of(*role).filter(|node| node.datacenter == *datacenter).count();
-        if listed > members {
-            return Err(Refusal::new(format!(
-                "the file lists {listed} {} nodes in {}, but the existing cluster has {members}; `cluster init` \
-                 does not add nodes, and `cluster add` adds only whole datacenters",
-                role.as_str(),
-                datacenter.0
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Whether the node at that address is the one the file means.

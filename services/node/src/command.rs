@@ -149,7 +149,7 @@ impl Add {
 impl Init {
     async fn run(self) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
-        let map = founder(self.timeout).found(&file).await?;
+        let map = founder(self.timeout).init(&file).await?;
         eprintln!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
         Ok(())
     }

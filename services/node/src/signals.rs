@@ -1,6 +1,7 @@
 //! SIGINT and SIGTERM.
 
 use std::future::Future;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -10,16 +11,23 @@ use trunkline_ports::Process;
 /// As of a process that SIGINT ended.
 const INTERRUPTED: i32 = 130;
 
-/// Resolves at the first SIGINT, for a command that has something to finish. A second one ends the process at once,
-/// even where the command is stuck in writing.
+/// How long a command may take to finish after SIGTERM. It can be stuck writing to a pipe that nothing reads.
+const TERMINATE_GRACE: Duration = Duration::from_secs(5);
+
+/// Resolves at the first SIGINT or SIGTERM, for a command that has something to finish. A second signal ends the process
+/// at once, even where the command is stuck in writing.
 pub(crate) fn interrupted(process: &Process) -> BoxFuture<'static, ()> {
-    let mut interrupt = listen(SignalKind::interrupt());
+    let mut signals = Signals::listen();
     let (told, first) = oneshot::channel();
     process.spawn("interrupt", async move {
-        interrupt.recv().await;
+        let grace = tokio::select! {
+            biased;
+            _ = signals.interrupt.recv() => Duration::MAX,
+            _ = signals.terminate.recv() => TERMINATE_GRACE,
+        };
         // The command may have ended meanwhile.
         let _ = told.send(());
-        interrupt.recv().await;
+        let _ = tokio::time::timeout(grace, signals.stop()).await;
         std::process::exit(INTERRUPTED);
     });
     Box::pin(async {

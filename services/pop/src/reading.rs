@@ -7,10 +7,15 @@ use trunkline_types::TopicId;
 use trunkline_wire::{Status, v1};
 
 use crate::error;
+use crate::memory::size;
 use crate::starts::Starts;
 use crate::stores::{Batch, ReadError, Span, Stores};
 use crate::topics::Topics;
 use crate::validate::{self, Begin};
+
+/// Stores limit a read by stored bytes, which include the framing and the push time of each message. A read asks for this
+/// many more bytes per message, and the result is cut by its content.
+const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 pub(crate) struct Reading {
     pub(crate) topics: Arc<Topics>,
@@ -45,8 +50,9 @@ impl Reading {
             // What comes while it waits belongs to it.
             begin = Begin::Id(from);
             let wait = until.saturating_duration_since(Instant::now());
-            let read = self.stores.read(Span { topic, from, messages_max, bytes_max, wait });
-            let batch = match timeout_at(deadline, read).await {
+            let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
+            let read = self.stores.read(Span { topic, from, messages_max, bytes_max: stored_max, wait });
+            let mut batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
                     self.topics.forget(&name);
                     return Err(error::no_topic(&name));
@@ -56,6 +62,7 @@ impl Reading {
                 Ok(Ok(batch)) => batch,
                 Err(_) => return Err(error::out_of_time("no store could be read")),
             };
+            truncate(&mut batch.messages, bytes_max);
             // What is committed and on its way ends a store's wait early.
             if !batch.is_empty(from) || Instant::now() >= until {
                 // Whoever asks for the earliest there is misses nothing.
@@ -64,6 +71,17 @@ impl Reading {
             }
         }
     }
+}
+
+/// Keeps the first message, and as many more as fit in `bytes_max` bytes of payloads, keys and attributes.
+fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
+    let mut bytes = 0;
+    let fitting = messages.iter().take_while(|received| {
+        bytes += received.message.as_ref().map_or(0, size);
+        bytes <= bytes_max
+    });
+    let count = fitting.count().max(1);
+    messages.truncate(count);
 }
 
 fn response(topic: TopicId, batch: Batch, from: u64) -> v1::ReadResponse {

@@ -209,6 +209,27 @@ def test_consume_reports_each_bad_token_and_continues(client):
         stream.finish()
 
 
+def test_consume_extends_and_delays(nyc):
+    nyc.subscribe()
+    nyc.push(b"a", b"b")
+    with nyc.consume() as stream:
+        assert stream.next().ack_deadline.seconds == 600
+        first, second = stream.take(2)
+        stream.send(nacks=[{"token": first.token, "delay": seconds(600)}])
+        stream.send(extensions=[{"token": second.token, "deadline": seconds(1)}], releases=[b"\xff" * 65])
+        assert [error.token for error in stream.take(1, "errors")] == [b"\xff" * 64]
+        assert ids(stream.take(1)) == [2]
+
+
+def test_broken_stream_causes_the_retry_delay(nyc):
+    nyc.subscribe(retry={"min": seconds(600)})
+    nyc.push(b"a")
+    with nyc.consume() as stream:
+        stream.take(1)
+    wait_until(lambda: nyc.GetSubscription().status.outstanding == 0)
+    assert not nyc.poll()
+
+
 def test_cancelled_stream_releases_its_deliveries(client):
     client.subscribe()
     client.push(b"a", b"b")

@@ -96,3 +96,30 @@ def test_cli_exit_codes(shared, topic):
     assert shared.cli("push", topic, "x", check=False).returncode == 0
     assert shared.cli("push", "not/a/name", "x", check=False).returncode == 2
     assert shared.cli("push", "--no-such-flag", check=False).returncode == 2
+    assert shared.cli("topics", "update", topic, "--retention-age", str(2**64 - 1), check=False).returncode == 2
+    assert shared.cli("nodes", "replace", "nyc-store-1", "nyc-store-1", check=False).returncode == 1
+
+
+def test_cluster_commands_reject_a_changed_map(processes):
+    path = processes.launch(["nyc"]).directory / "map.toml"
+    original = path.read_text()
+    without_store = original[: original.rindex("[[nodes]]")]
+    moved_store = original.replace(processes.address("nyc-store1"), processes.address("nyc-store1").replace("127.0.0.1", "localhost"))
+    for text, exit_code in [(original, 0), (without_store, 2), (moved_store, 2)]:
+        path.write_text(text)
+        assert [processes.cli("cluster", name, "--map", path, check=False).returncode for name in ("init", "add")] == [exit_code] * 2
+
+
+def test_replaced_dispatcher_redelivers_until_it_learns(dev):
+    nyc, _, sea = dev.clients()
+    sea.subscribe()
+    sea.push(b"a", b"b", level=ACK_LEVEL_EVERYWHERE)
+    sea.pop()
+    dev.cli("cut", "sea")
+    acked = tokens(nyc.pop(2))
+    wait_until(lambda: nyc.Ack(tokens=acked))
+    again = sea.pop()
+    assert ids(again) == [2]
+    dev.cli("heal", "sea")
+    wait_until(lambda: sea.Ack(tokens=tokens(again)))
+    assert (sea.position(), sea.poll()) == (2, [])

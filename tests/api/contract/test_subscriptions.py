@@ -144,13 +144,25 @@ def test_list_pages_by_topic_and_consumer(client):
     assert [one.topic for one in client.ListSubscriptions(topic="", consumer=mine).subscriptions] == [mine, other]
 
 
+def test_page_with_status_has_at_most_100(nyc):
+    nyc.CreateTopic()
+    for n in range(101):
+        nyc.using(consumer=f"c{n}").subscribe()
+    page = nyc.ListSubscriptions(consumer="", page_size=1000, with_status=True)
+    assert (len(page.subscriptions), len(page.statuses), bool(page.next_page_token)) == (100, 100, True)
+
+
+def test_retry_max_defaults_to_min(nyc):
+    assert nyc.subscribe(retry={"min": seconds(7)}).options.retry.max.seconds == 7
+
+
 def test_read_respects_its_limits(client):
     client.push(*[bytes(1000)] * 5)
     client.read(5)
     everything = client.Read()
     assert (ids(everything.messages), everything.next, everything.watermark) == ([1, 2, 3, 4, 5], 6, 5)
     assert ids(client.Read(from_=2, max_messages=2).messages) == [2, 3]
-    assert ids(client.Read(max_bytes=3500).messages) == [1, 2, 3]
+    assert [ids(client.Read(max_bytes=limit).messages) for limit in (2999, 3000)] == [[1, 2], [1, 2, 3]]
     assert ids(client.Read(max_bytes=1).messages) == [1]
     assert client.Read(from_=6).next == 6
 

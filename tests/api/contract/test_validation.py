@@ -56,6 +56,15 @@ INVALID = [
     ("Pop", "max_bytes", {"max_bytes": 4 * MIB + 1}),
     ("Pop", "share.members", {"share": {"members": 1025}}),
     ("Pop", "share.member", {"share": {"member": 2, "members": 2}}),
+    ("Pop", "share.members", {"share": {"members": 0}}),
+    ("Release", "tokens", {}),
+    ("Release", "tokens", {"tokens": [b"t"] * 1001}),
+    ("Nack", "tokens", {"tokens": [b"t"] * 1001}),
+    ("ExtendDeadline", "tokens", {"tokens": [b"t"] * 1001}),
+    ("ExtendDeadline", "deadline", {"tokens": [b"t"], "deadline": seconds(0.9)}),
+    ("Subscribe", "options.retry.min", {"options": {"retry": {"min": seconds(2), "max": seconds(1)}}}),
+    ("Read", "from", {"from": 2**48 + 1}),
+    ("Fetch", "message_id", {"message_id": 2**48 + 1}),
     ("Ack", "tokens", {}),
     ("Ack", "tokens", {"tokens": [b"t"] * 1001}),
     ("Ack", "tokens[0]", {"tokens": [b"junk"]}),
@@ -81,6 +90,7 @@ INVALID_IN_CONSUME = {
     "credit_bytes": {"credit_bytes": 2**30 + 1},
     "acks": {"acks": [b"t"] * 1001},
     "nacks": {"nacks": [{}] * 1001},
+    "releases": {"releases": [b"t"] * 1001},
     "extensions": {"extensions": [{}] * 1001},
 }
 
@@ -93,6 +103,20 @@ def test_invalid_request_ends_consume(nyc, field):
         stream.wait_for_end()
 
 
+INVALID_STARTS = [
+    ("start.client_id", {"client_id": "c" * 256}),
+    ("start.from", {"from": 1}),
+    ("start.topic_id", {"topic_id": 1}),
+    ("start.share", {"consumer": "", "share": {"members": 2}}),
+]
+
+
+@pytest.mark.parametrize("field, start", INVALID_STARTS, ids=[field for field, _ in INVALID_STARTS])
+def test_invalid_start_ends_consume(nyc, field, start):
+    with nyc.consume(**start) as stream, fails("INVALID_ARGUMENT", "INVALID", field=field):
+        stream.wait_for_end()
+
+
 def test_rejected_batch_stores_nothing(client):
     with fails("INVALID_ARGUMENT", not_stored=True):
         client.Push(messages=messages(b"valid", {"key": "k" * 1025}))
@@ -102,6 +126,13 @@ def test_rejected_batch_stores_nothing(client):
 def test_request_above_8_mib_is_invalid(client):
     with fails("INVALID_ARGUMENT", "INVALID"):
         client.Push(messages=messages(bytes(8 * MIB)))
+
+
+def test_request_above_8_mib_ends_a_push_stream(nyc):
+    with nyc.push_stream() as stream, fails("INVALID_ARGUMENT", "INVALID", not_stored=False):
+        stream.send(topic=nyc.topic, messages=messages(b"stored"))
+        stream.send(messages=messages(bytes(8 * MIB)))
+        stream.wait_for_end()
 
 
 def test_unknown_method_is_unimplemented(client):

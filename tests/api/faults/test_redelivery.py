@@ -1,9 +1,12 @@
 """Only real failures count as delivery attempts, and the count survives a handover."""
 
+import signal
 import subprocess
+import sys
 
-from client import TIMEOUT, ids, tokens, wait_until
-from cluster import BINARY
+import pytest
+from client import TIMEOUT, ids, seconds, tokens, wait_until
+from cluster import BINARY, ROOT
 from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
 
 
@@ -27,6 +30,57 @@ def test_clean_restarts_cause_no_dead_letters(shared, nyc):
 
     wait_until(drained)
     assert dead.GetTopic().watermark == 0
+
+
+EXAMPLE = "import grpc, sys, worker; worker.TOPIC, worker.CONSUMER, worker.ORDERS = sys.argv[2], 'c', 60; worker.work(grpc.insecure_channel(sys.argv[1]))"
+STOPS = [(worker, how) for worker in ("consume", "pop", "example") for how in ("SIGINT", "SIGTERM", "closed-pipe")]
+
+
+@pytest.mark.parametrize("worker, how", STOPS)
+def test_stopped_client_leaves_no_failed_attempts(shared, nyc, worker, how):
+    nyc.subscribe()
+    # Each message is larger than a pipe's buffer, so the worker blocks while it holds further messages.
+    nyc.push(*[b"x" * 100_000] * 60, batch=30)
+    command = {
+        "consume": [BINARY, "consume", nyc.topic, "c"],
+        "pop": [BINARY, "pop", nyc.topic, "c", "--max", "10", "--wait", "30s"],
+        "example": [sys.executable, "-c", EXAMPLE, nyc.address, nyc.topic],
+    }[worker]
+    with subprocess.Popen(command, env=shared.cli_env(), cwd=ROOT / "examples", stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        wait_until(lambda: nyc.GetSubscription().status.outstanding > 1)
+        if how == "closed-pipe":
+            process.stdout.close()
+        else:
+            process.send_signal(getattr(signal, how))
+            process.stdout.read()
+        process.wait(TIMEOUT)
+    wait_until(lambda: nyc.GetSubscription().status.outstanding == 0)
+    rest = nyc.pop(60 - nyc.position())
+    assert {(one.attempt, one.nacks) for one in rest} == {(1, 0)}
+
+
+def test_sigterm_ends_a_client_whose_output_is_not_read(shared, nyc):
+    nyc.subscribe()
+    nyc.push(b"x" * 500_000)
+    with subprocess.Popen([BINARY, "consume", nyc.topic, "c"], env=shared.cli_env(), stdout=subprocess.PIPE) as process:
+        process.stdout.read(1)
+        process.terminate()
+        assert process.wait(TIMEOUT) == 130
+
+
+def test_hung_stream_dead_letters_only_its_first_message(nyc):
+    dead = nyc.using(topic=f"{nyc.topic}-dead")
+    nyc.subscribe(ack_deadline=seconds(1), dead_letter={"topic": dead.topic, "attempts": 2})
+    nyc.push(b"poison")
+    with nyc.consume() as hung:
+        hung.take(1)
+        nyc.push(b"healthy")
+        while (delivery := hung.take(1)[0]).message.message_id == 1 or delivery.attempt < 4:
+            pass
+    wait_until(lambda: nyc.position() == 1)
+    assert [one.message.payload for one in dead.read(1)] == [b"poison"]
+    assert (ids(nyc.pop()), dead.GetTopic().watermark) == ([2], 1)
 
 
 def test_crashing_message_is_dead_lettered_alone(nyc):

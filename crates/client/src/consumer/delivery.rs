@@ -67,7 +67,8 @@ impl Delivery {
         self.nacks
     }
 
-    /// It is done. Await the answer to know that it will not come again.
+    /// Acknowledges the message. Await the result to know that the acknowledgement is committed. After that, only a pop
+    /// server that has been replaced and does not know it yet can deliver the message again.
     pub fn ack(mut self) -> Acked {
         let (told, answer) = oneshot::channel();
         if let Some(token) = self.token.take() {

@@ -240,3 +240,13 @@ async fn an_acknowledgement_that_comes_too_late_is_not_repeated() {
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
     assert!(world.server("nyc").previous().concat().is_empty(), "its tokens are forgotten");
 }
+
+#[tokio::test(start_paused = true)]
+async fn retry_pause_grows_to_a_second_with_jitter() {
+    let world = World::new();
+    let pauses = |times| (0..20).map(|_| world.client.inner.pause(times)).collect::<Vec<_>>();
+    let (early, late) = (pauses(1), pauses(100));
+    assert!(early.iter().all(|pause| pause.as_millis() < 500), "{early:?}");
+    assert!(late.iter().all(|pause| (500..=1_000).contains(&pause.as_millis())), "{late:?}");
+    assert!(late.iter().any(|pause| *pause != late[0]), "{late:?}");
+}

@@ -85,6 +85,8 @@ pub(super) struct Outstanding {
     postponed: BTreeSet<u64>,
     /// On the way to the dead letter topic.
     moving: BTreeMap<u64, Tale>,
+    /// Streams that may be hung, with the message on which each has stalled. See [`failures`].
+    stalled: BTreeMap<Client, u64>,
     keys: Keys,
     ready: Ready,
 }

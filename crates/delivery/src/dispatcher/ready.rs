@@ -2,50 +2,72 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trunkline_types::limits::DELIVERY_WINDOW_MAX;
+
 use super::keys::{Head, Holder, Key, Share};
 
-/// Maximum number of member counts with an index of their own. A subscription normally uses one, or two while it is
-/// resized. Clients choose the count, so further ones fall back to a scan instead of using more memory.
-const INDEXES_MAX: usize = 4;
+/// Maximum size of all indexes together, in IDs. Clients choose their shares, so the size needs a limit. A subscription
+/// normally uses one member count, or two while it is resized, and each count indexes at most one delivery window.
+const INDEXED_MAX: u64 = 5 * DELIVERY_WINDOW_MAX;
+/// The size of an empty index, in IDs.
+const INDEX_OVERHEAD: u64 = 16;
 
 /// The lowest waiting ID of each key that no client holds, searchable by share.
 #[derive(Debug, Default)]
 struct FreeKeys {
     keys: BTreeMap<u64, Key>,
-    /// By member count: (member, ID) for every entry of `keys`. Built on first use, and dropped when `keys` is empty.
-    indexes: BTreeMap<u32, BTreeSet<(u32, u64)>>,
+    /// By member count and member: the IDs in `keys` that belong to the share. An index is built when its share is first
+    /// used, so the backlog of an absent member is in none.
+    indexes: BTreeMap<u32, BTreeMap<u32, BTreeSet<u64>>>,
+    /// The size of `indexes`, in IDs.
+    indexed: u64,
 }
 
 impl FreeKeys {
     fn insert(&mut self, id: u64, key: Key) {
         self.keys.insert(id, key);
-        for (&members, index) in &mut self.indexes {
-            index.insert((Share::member_of(key, members), id));
-        }
+        self.indexed += self.indexes_of(key).map(|index| u64::from(index.insert(id))).sum::<u64>();
+        self.trim();
     }
 
     fn remove(&mut self, id: u64) {
         let Some(key) = self.keys.remove(&id) else { return };
-        for (&members, index) in &mut self.indexes {
-            index.remove(&(Share::member_of(key, members), id));
-        }
-        if self.keys.is_empty() {
-            self.indexes.clear();
-        }
+        self.indexed -= self.indexes_of(key).map(|index| u64::from(index.remove(&id))).sum::<u64>();
     }
 
     /// Returns the lowest ID whose key belongs to `share`.
     fn first(&mut self, share: Option<Share>) -> Option<u64> {
         let lowest = *self.keys.first_key_value()?.0;
-        let Some(Share { member, members }) = share else { return Some(lowest) };
-        let mut entries = self.keys.iter().map(|(&id, &key)| (Share::member_of(key, members), id));
-        let first = if self.indexes.len() < INDEXES_MAX || self.indexes.contains_key(&members) {
-            let index = self.indexes.entry(members).or_insert_with(|| entries.collect());
-            index.range((member, 0)..=(member, u64::MAX)).next().copied()
-        } else {
-            entries.find(|&(owner, _)| owner == member)
-        };
-        first.map(|(_, id)| id)
+        let Some(share) = share else { return Some(lowest) };
+        let index = self.indexes.entry(share.members).or_default().entry(share.member).or_insert_with(|| {
+            let own = self.keys.iter().filter(|&(_, &key)| share.has(Some(key)));
+            let index: BTreeSet<u64> = own.map(|(&id, _)| id).collect();
+            self.indexed += INDEX_OVERHEAD + index.len() as u64;
+            index
+        });
+        let first = index.first().copied();
+        self.trim();
+        first
+    }
+
+    fn indexes_of(&mut self, key: Key) -> impl Iterator<Item = &mut BTreeSet<u64>> {
+        let counts = self.indexes.iter_mut();
+        counts.filter_map(move |(&members, indexes)| indexes.get_mut(&Share::member_of(key, members)))
+    }
+
+    /// Drops indexes if they exceed the limit. Keeps the empty ones if possible, because waiting pops use those at every step.
+    fn trim(&mut self) {
+        if self.indexed <= INDEXED_MAX {
+            return;
+        }
+        self.indexes.retain(|_, indexes| {
+            indexes.retain(|_, index| index.is_empty());
+            !indexes.is_empty()
+        });
+        self.indexed = self.indexes.values().map(|indexes| INDEX_OVERHEAD * indexes.len() as u64).sum();
+        if self.indexed > INDEXED_MAX / 2 {
+            (self.indexes, self.indexed) = (BTreeMap::new(), 0);
+        }
     }
 }
 
@@ -128,8 +150,41 @@ mod tests {
                     let expected = free.keys.iter().find(|(_, key)| share.has(Some(**key))).map(|(&id, _)| id);
                     prop_assert_eq!(free.first(Some(share)), expected);
                 }
-                prop_assert!(free.indexes.len() <= INDEXES_MAX);
+                prop_assert_eq!(free.indexed, size(&free));
             }
         }
+    }
+
+    fn size(free: &FreeKeys) -> u64 {
+        free.indexes
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|index| INDEX_OVERHEAD + index.len() as u64)
+            .sum()
+    }
+
+    #[test]
+    fn indexes_of_waiting_shares_survive_the_limit() {
+        // All keys belong to member 0, whatever the count.
+        let mut free = FreeKeys::default();
+        (1..=DELIVERY_WINDOW_MAX).for_each(|id| free.insert(id, 0));
+        for members in 2..20 {
+            assert_eq!(free.first(Some(Share { member: 1, members })), None);
+            assert_eq!(free.first(Some(Share { member: 0, members })), Some(1));
+            assert!(size(&free) <= INDEXED_MAX && free.indexed == size(&free));
+        }
+        assert!((2..20).all(|members| free.indexes[&members].contains_key(&1)));
+    }
+
+    #[test]
+    fn empty_indexes_are_bounded() {
+        let mut free = FreeKeys::default();
+        free.insert(1, 0);
+        for share in
+            (1_017..=1_024).flat_map(|members| (1..members).map(move |member| Share { member, members }))
+        {
+            assert_eq!(free.first(Some(share)), None);
+        }
+        assert!(size(&free) <= INDEXED_MAX);
     }
 }

@@ -299,7 +299,8 @@ impl<M: Payload> Dispatcher<M> {
             Client::Stream(_) => self.outstanding.of(&pop.client).next(),
             _ => answer.deliveries.first().map(|handed| handed.token.id),
         };
-        first.is_some_and(|first| self.outstanding.is_suspect(first) || self.outstanding.is_suspect(id))
+        let is_suspect = |id| self.outstanding.is_suspect(id, &pop.client);
+        first.is_some_and(|first| is_suspect(first) || is_suspect(id))
     }
 
     fn give(&mut self, id: u64, key: Option<u64>, pop: &Pop, now_ms: u64) -> Attempt {

@@ -88,8 +88,11 @@ impl<M: Payload> Dispatcher<M> {
             }
             Token::Notice(notice) => Err(notice.from),
             Token::Delivery(token) => match self.judge(token) {
-                // What is not with its client comes again anyway.
-                Judgment::Valid { is_with_client } => Ok(is_with_client.then_some(token.id)),
+                Judgment::Valid { is_with_client } => {
+                    self.outstanding.record_progress(token.id);
+                    // What is not with its client comes again anyway.
+                    Ok(is_with_client.then_some(token.id))
+                }
                 Judgment::Already | Judgment::Refuse => Err(token.id),
             },
         }
@@ -152,6 +155,7 @@ impl<M: Payload> Dispatcher<M> {
             }
             Token::Delivery(token) => match self.judge(token) {
                 Judgment::Valid { .. } => {
+                    self.outstanding.record_progress(token.id);
                     self.acknowledge(token.id, token.token, token.attempt, now_ms);
                     Ok(token.id)
                 }

@@ -10,7 +10,8 @@ pub(super) struct Tale {
     pub(super) key: Option<Key>,
     /// Under earlier dispatchers.
     before: Counts,
-    last: Option<Client>,
+    /// The client that received it last.
+    pub(super) last: Option<Client>,
     /// Who had it last, unless it was given back.
     holder: Option<Holder>,
     /// Of the attempts, the first from which on it was always this client's.

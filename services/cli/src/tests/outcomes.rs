@@ -61,3 +61,9 @@ async fn tables_are_for_people_and_lines_for_programs() {
         )
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn confirm_fails_if_a_voter_does_not_respond() {
+    let (exit, _, err) = World::new().run("order-time confirm").await;
+    assert!(exit == Exit::Failed && err.contains("no response from sea-id"), "{exit:?} {err}");
+}

@@ -1,7 +1,5 @@
 //! Pop and consume acknowledge what was printed before they end, and nothing else.
 
-use std::io::{self, Write};
-
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -61,24 +59,6 @@ async fn what_was_printed_before_ctrl_c_is_acknowledged() {
     assert_eq!(world.state.lock().expect("not poisoned").acked.len(), 2);
 }
 
-/// Standard output that somebody closes after some lines.
-struct Closing(usize);
-
-impl Write for Closing {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let lines = bytes.iter().filter(|&&byte| byte == b'\n').count();
-        if self.0 == 0 {
-            return Err(io::ErrorKind::BrokenPipe.into());
-        }
-        self.0 = self.0.saturating_sub(lines);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_goes_away_is_no_error_and_loses_nothing() {
     let world = World::new();
@@ -86,4 +66,12 @@ async fn a_reader_that_goes_away_is_no_error_and_loses_nothing() {
         world.run_with("pop orders billing --max 2", |context| context.stdout = Box::new(Closing(1))).await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""));
     assert_eq!(world.state.lock().expect("not poisoned").acked, [vec![1]], "only what was printed");
+    assert_eq!(world.state.lock().expect("not poisoned").released, [vec![2]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn consume_fails_if_an_ack_fails() {
+    let (exit, out, err) = World::new().run("consume orders deleted --max 1").await;
+    assert_eq!((exit, out.lines().count()), (Exit::Failed, 1));
+    assert!(err.contains("what was printed may come again"), "{err}");
 }

@@ -68,3 +68,14 @@ async fn a_line_that_is_too_large_is_told_with_its_limit_and_the_others_are_push
     );
     assert_eq!(world.state.lock().expect("not poisoned").pushed.len(), 2);
 }
+
+#[tokio::test]
+async fn closed_output_neither_stops_nor_hides_pushes() {
+    let world = World::new();
+    let prepare = |context: &mut Context| {
+        context.stdin = Some(Box::new(Cursor::new(b"one\ntwo\nbad\n".to_vec())));
+        context.stdout = Box::new(Closing(0));
+    };
+    let (exit, _, err) = world.run_with("push orders --lines --json", prepare).await;
+    assert!(exit == Exit::Failed && err.ends_with("1 of 3 messages failed\n"), "{exit:?} {err}");
+}

@@ -29,7 +29,11 @@ pub(super) async fn replace(
     let new = identify(subject, &map, &address, deadline).await?;
     let old = old(&map, &request.old, NodeId(new.node))?;
     if old == NodeId(new.node) {
-        // By name it is the new node already.
+        if !map.replaced.iter().any(|replaced| replaced.by == old) {
+            let remedy = "start the new node with an emptied data directory";
+            return Err(refused(format!("node {old} is in the map already: {remedy}")));
+        }
+        // The command was repeated, and the name is the new node's already.
         return Ok(ReplaceResponse { old: 0, new: new.node, map_version: map.version, done: true });
     }
     let asked = ReplaceNodeRequest {

@@ -6,7 +6,7 @@ use trunkline_wire::internal::map_service::ADD_DATACENTERS;
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
-use super::Founder;
+use super::{Founder, differences};
 use crate::follow_map::encode;
 use crate::map_file::MapFile;
 use crate::map_voters;
@@ -20,8 +20,10 @@ impl Founder {
     pub async fn add(&self, file: &MapFile) -> Result<u64, Refusal> {
         let none = || Refusal::new("these nodes are no cluster yet: `trunkline cluster init` makes them one");
         let map = self.known_map(file).await?.ok_or_else(none)?;
-        let wanted = encode(&self.first_map(file, map.cluster).await?).into();
-        let request = AddDatacentersRequest { cluster: map.cluster.0, map: wanted };
+        differences::check(file, &map)?;
+        let wanted = self.first_map(file, map.cluster).await?;
+        differences::check_identities(&wanted, &map)?;
+        let request = AddDatacentersRequest { cluster: map.cluster.0, map: encode(&wanted).into() };
         let mut backoff = self.backoff();
         loop {
             let options = || self.question();

@@ -87,7 +87,7 @@ impl World {
     }
 
     async fn found(&self) -> Result<ClusterMap, String> {
-        self.founder().found(&self.file).await.map_err(|refusal| refusal.to_string())
+        self.founder().init(&self.file).await.map_err(|refusal| refusal.to_string())
     }
 
     async fn add(&self) -> String {
@@ -113,13 +113,40 @@ async fn the_first_map_reaches_every_message_id_node_and_repeating_changes_nothi
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_init_rejects_extra_nodes() {
-    let mut world = World::new();
-    world.found().await.expect("a cluster");
-    let store = world.file.nodes.iter().find(|node| node.role == Role::MessageStore).expect("a store");
-    world.file.nodes.push(FirstNode { name: "extra".to_owned(), ..store.clone() });
-    let refusal = world.found().await.expect_err("the store was not added");
-    assert!(refusal.starts_with("the file lists 3 message-store nodes in nyc"), "{refusal}");
+async fn init_and_add_reject_changes_that_they_would_ignore() {
+    type Change = fn(&mut MapFile, usize);
+    let changes: [(Change, &str); 7] = [
+        (|file, store| file.nodes.push(file.nodes[store].clone()), "lists 3 message-store nodes in nyc"),
+        (|file, store| drop(file.nodes.remove(store)), "lists 1 message-store nodes in nyc"),
+        (|file, store| file.nodes[store].address = "other:1".to_owned(), "but the file does not"),
+        (|file, store| file.nodes[store].name = "other".to_owned(), "but the file does not"),
+        (|file, _| file.buckets = 512, "buckets is 256"),
+        (|file, _| drop(file.datacenters.pop()), "the file lacks sea"),
+        (|file, _| file.datacenters[0].round_trip_ms.extend([("sea".into(), 999)]), "cannot change to 999"),
+    ];
+    for (change, expected) in changes {
+        let mut world = World::new();
+        world.found().await.expect("a cluster");
+        let store = world.file.nodes.iter().position(|node| node.role == Role::MessageStore);
+        change(&mut world.file, store.expect("a store"));
+        for refusal in [world.found().await.expect_err(expected), world.add().await] {
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_replacement_may_change_a_node() {
+    let world = World::new();
+    let map = world.found().await.expect("a cluster");
+    let old = map.nodes_of(Role::MessageStore).next().expect("a store");
+    let new = Node { id: NodeId(77), name: "new".to_owned(), address: "new:1".to_owned(), ..old.clone() };
+    let replacing = map.replace(old.id, new).expect("valid").expect("a new map");
+    let replaced = replacing.replacement_done().expect("a new map");
+    assert_eq!(differences::check(&world.file, &replaced), Ok(()), "the file predates the replacement");
+    assert_eq!(differences::check_identities(&replaced, &replacing), Ok(()));
+    let refusal = differences::check_identities(&replaced, &map).expect_err("nothing was replaced");
+    assert!(refusal.to_string().starts_with("new (new:1) is not a member"), "{refusal}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,7 +55,8 @@ impl Source {
             return Ok(Self::Topic { name: topic, id: start.topic_id, from });
         }
         if start.from > 0 || start.topic_id > 0 {
-            return Err(invalid("start.from", "has no meaning with a consumer, which has a position"));
+            let field = if start.from > 0 { "start.from" } else { "start.topic_id" };
+            return Err(invalid(field, "has no meaning with a consumer, which has a position"));
         }
         let consumer = validate::consumer(&start.consumer).map_err(|error| within_start(&error))?;
         validate::share("start.share", start.share)?;

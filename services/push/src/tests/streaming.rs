@@ -224,3 +224,24 @@ async fn draining_ends_a_stream_after_what_is_under_way() {
     assert_eq!((left.len(), reason_of(&ended).as_deref()), (0, Some(reason::DRAINING)));
     assert_eq!(metadata_of(&ended, "taken").as_deref(), Some("2"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn simultaneous_timeouts_are_split_into_small_responses() {
+    let cluster = Cluster::start().await;
+    let mut stream = open(&cluster).await;
+    stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
+    results(&mut stream, 1).await;
+    cluster.ranked("orders")[0].conduct(Conduct::Reach(AckLevel::Local));
+    for _ in 0..8 {
+        stream.0.send(&request("", AckLevel::Ordered, &[1; 1_000])).await.expect("sent");
+    }
+    let mut indexes = Vec::new();
+    while indexes.len() < 8_000 {
+        let response = stream.1.next().await.expect("no error").expect("not the end");
+        assert!(response.results.len() <= 1_000, "{} results", response.results.len());
+        assert!(trunkline_wire::Message::encoded_len(&response) <= 4 << 20);
+        assert!(response.results.iter().all(|one| error(one).is_some()));
+        indexes.extend(response.results.iter().map(|one| one.index));
+    }
+    assert_eq!(indexes, (1..=8_000).collect::<Vec<_>>());
+}

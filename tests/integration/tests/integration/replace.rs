@@ -169,6 +169,7 @@ async fn a_node_that_was_replaced_stays_out() {
         ("no such node", "sea-store-9", "sea-store-1", "is not a node of the map"),
         ("no such address", "sea-store-1", "elsewhere", "is neither HOST:PORT"),
         ("a node of the map", "sea-store-1", "nyc-store-1", "is in the map already"),
+        ("a node that was not emptied", "sea-store-1", "sea-store-1", "is in the map already"),
     ] {
         let refused = dev.run(&["nodes", "replace", old, new]);
         let said = String::from_utf8_lossy(&refused.stderr).into_owned();

@@ -3,8 +3,13 @@
 //! If several messages of one stream or one response fail together, any of them may have crashed the client. Such a batch
 //! failure never uses up a message's last attempt. Once half of the attempts are used, it makes the message a *suspect*.
 //! A suspect is delivered alone, so that its next failure is its own.
+//!
+//! A hung stream keeps its credit, so its deliveries also time out one by one. After the first timeout the stream is
+//! *stalled* on the oldest message that timed out. Until it settles a delivery, only failures of that message count.
 
 use std::collections::BTreeMap;
+
+use trunkline_types::limits::WAITING_POPS_MAX;
 
 use super::{Client, Given, Outstanding};
 use crate::dispatcher::policy::Policy;
@@ -22,7 +27,9 @@ impl Outstanding {
         policy: &Policy,
     ) -> NewCounts {
         let ids: Vec<u64> = self.of(client).collect();
-        self.fail(&ids, now_ms, policy)
+        let counts = self.fail(&ids, now_ms, policy);
+        self.stalled.remove(client);
+        counts
     }
 
     /// Fails the deliveries that are past their ack deadline, and ends the retry delays that are over.
@@ -41,9 +48,33 @@ impl Outstanding {
         self.count_failures(&ids, policy)
     }
 
-    /// Whether the message must be delivered alone.
-    pub(in crate::dispatcher) fn is_suspect(&self, id: u64) -> bool {
-        self.tale(id).is_some_and(|tale| tale.is_suspect)
+    /// Whether the message must be delivered to `client` alone. That is pointless if its failure would not count.
+    pub(in crate::dispatcher) fn is_suspect(&self, id: u64, client: &Client) -> bool {
+        self.tale(id).is_some_and(|tale| tale.is_suspect) && !self.is_stalled_on_another(client, id)
+    }
+
+    /// Records that the last receiver of `id` has acknowledged, nacked or released it, and is therefore not hung.
+    pub(in crate::dispatcher) fn record_progress(&mut self, id: u64) {
+        if !self.stalled.is_empty()
+            && let Some(client) = self.tale(id).and_then(|tale| tale.last.clone())
+        {
+            self.stalled.remove(&client);
+        }
+    }
+
+    fn is_stalled_on_another(&self, client: &Client, id: u64) -> bool {
+        self.stalled.get(client).is_some_and(|&stalled_on| stalled_on != id)
+    }
+
+    /// Marks a stream as stalled on `id`, unless it is stalled already.
+    fn stall(&mut self, client: &Client, id: u64) {
+        if matches!(client, Client::Stream(_)) && !self.stalled.contains_key(client) {
+            // The dispatcher does not learn that a stream has ended if the stream's server has stopped.
+            if self.stalled.len() >= WAITING_POPS_MAX {
+                self.stalled.pop_first();
+            }
+            self.stalled.insert(client.clone(), id);
+        }
     }
 
     fn fail(&mut self, ids: &[u64], now_ms: u64, policy: &Policy) -> NewCounts {
@@ -66,12 +97,15 @@ impl Outstanding {
         }
         let mut counts = Vec::new();
         for batch in batches.values() {
+            let client = self.given[&batch[0]].hold.to.clone();
+            let mut oldest = None;
             for &id in batch {
+                let is_excused = self.is_stalled_on_another(&client, id);
                 let tale = &mut self.given.get_mut(&id).expect("a client holds it").tale;
                 if !tale.record_failure() {
                     continue;
                 }
-                if !self.keys.is_first(tale.key, id) {
+                if is_excused || !self.keys.is_first(tale.key, id) {
                     tale.spare();
                     continue;
                 }
@@ -82,6 +116,10 @@ impl Outstanding {
                     }
                 }
                 counts.push((id, tale.counts()));
+                oldest.get_or_insert(id);
+            }
+            if let Some(id) = oldest {
+                self.stall(&client, id);
             }
         }
         counts

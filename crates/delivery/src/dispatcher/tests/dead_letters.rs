@@ -219,3 +219,51 @@ fn released_deliveries_are_not_attempts() {
     bench.advance(1_000);
     assert_eq!((bench.commit.is_none(), bench.dead()), (true, vec![]), "there is no count to commit");
 }
+
+/// A stream with unlimited credit receives five messages, `interval_ms` apart, and acknowledges only those in `acked`.
+/// Returns the dead letters after 20 minutes.
+fn run_stream(attempts: u32, interval_ms: u64, acked: &[u64]) -> Vec<u64> {
+    let mut bench = bench(&[], 0);
+    bench.dispatcher.policy.attempts_max = Some(attempts);
+    let (start_ms, mut dead) = (bench.now_ms, Vec::new());
+    for _ in 0..1_200 {
+        bench.last = (1 + (bench.now_ms - start_ms) / interval_ms).min(5);
+        let mut given = tokens(&bench.pop(Client::Stream("s".into()), &[], 9));
+        given.retain(|token| acked.contains(&token.id));
+        bench.ack(&given);
+        for (id, _) in bench.dead() {
+            bench.step(Event::Moved { id });
+            dead.push(id);
+        }
+        bench.advance(1_000);
+    }
+    dead
+}
+
+#[test]
+fn hung_stream_dead_letters_only_its_oldest_message() {
+    for attempts in 1..=5 {
+        for interval_ms in [1, 2_000, 200_000] {
+            assert_eq!(run_stream(attempts, interval_ms, &[1]), [2], "{attempts} {interval_ms}");
+        }
+    }
+}
+
+#[test]
+fn timeouts_count_again_after_an_ack() {
+    for attempts in 1..=5 {
+        assert_eq!(run_stream(attempts, 200_000, &[2, 4, 5]), [1, 3], "{attempts}");
+    }
+}
+
+#[test]
+fn suspect_does_not_block_a_stalled_stream() {
+    let mut bench = bench(&[], 2);
+    let stream = Client::Stream("s".into());
+    for expected in [&[(1, 1), (2, 1)][..], &[(1, 2)], &[(1, 3)]] {
+        assert_eq!(ids(&bench.pop(stream.clone(), &[], 9)), expected);
+        bench.advance(30_000);
+    }
+    bench.last = 3;
+    assert_eq!(ids(&bench.pop(stream, &[], 9)), [(2, 2), (3, 1)]);
+}
