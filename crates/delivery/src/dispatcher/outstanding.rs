@@ -50,6 +50,8 @@ struct Having {
     /// Of a stream: the round of its last answer, and what that has brought.
     round: u64,
     last: Vec<u64>,
+    /// Whether a delivery has failed without a nack since the client last held nothing.
+    has_failed: bool,
 }
 
 #[derive(Clone, Debug)]

@@ -1,5 +1,6 @@
 //! How one subscription wants its messages handed out.
 
+use super::outstanding::Client;
 use crate::position::{AckMode, Counts, DeadLetter, Options, Retry};
 
 /// Doubled so often at most.
@@ -35,6 +36,15 @@ impl Policy {
     /// Whether a message that failed as part of a batch is delivered alone from now on: half of its attempts are used.
     pub(super) fn isolates(&self, counts: Counts) -> bool {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max / 2)
+    }
+
+    /// Whether the client's batch is everything that it holds, and not one Pop response.
+    pub(super) fn batches_by_client(&self, client: &Client) -> bool {
+        match client {
+            Client::Stream(_) => true,
+            Client::Named(_) => self.ack_mode == AckMode::Explicit,
+            Client::Bare | Client::Nameless => false,
+        }
     }
 
     /// After how long a message comes again.

@@ -25,7 +25,7 @@ pub(super) enum Blocked {
     Nothing,
     /// So much is unacknowledged that only redeliveries are handed out.
     Window,
-    /// The stream holds a message that must be delivered alone, or must finish its messages before it receives one.
+    /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,
     /// This one was delivered before and must be read again.
     Missing(u64),
@@ -292,12 +292,13 @@ impl<M: Payload> Dispatcher<M> {
         Ok(())
     }
 
-    /// Whether delivering `id` would put a suspect into one batch with another message. A batch is everything that a stream
-    /// holds, or one Pop response. A suspect is alone in its batch, so checking the first message is enough.
+    /// Whether delivering `id` would put a suspect into one batch with another message. A suspect is alone in its batch,
+    /// so checking the first message is enough.
     fn breaks_isolation(&self, id: u64, pop: &Pop, answer: &Answer<M>) -> bool {
-        let first = match &pop.client {
-            Client::Stream(_) => self.outstanding.of(&pop.client).next(),
-            _ => answer.deliveries.first().map(|handed| handed.token.id),
+        let first = if self.policy.batches_by_client(&pop.client) {
+            self.outstanding.of(&pop.client).next()
+        } else {
+            answer.deliveries.first().map(|handed| handed.token.id)
         };
         let is_suspect = |id| self.outstanding.is_suspect(id, &pop.client);
         first.is_some_and(|first| is_suspect(first) || is_suspect(id))

@@ -1,11 +1,12 @@
 //! Deliveries that fail without a nack: the ack deadline passes, the stream ends, or the next Pop does not echo them.
 //!
-//! If several messages of one stream or one response fail together, any of them may have crashed the client. Such a batch
-//! failure never uses up a message's last attempt. Once half of the attempts are used, it makes the message a *suspect*.
-//! A suspect is delivered alone, so that its next failure is its own.
+//! A *batch* is everything that a stream or a named client with explicit acks holds. For other clients it is one Pop response.
+//! Any message of a batch may have crashed the client, so a failure uses up a message's last attempt only if the message was
+//! alone. A *suspect* is delivered alone, so that its next failure is its own. A message becomes a suspect before its last
+//! attempt, or after half of its attempts if others failed too.
 //!
-//! A hung stream keeps its credit, so its deliveries also time out one by one. After the first timeout the stream is
-//! *stalled* on the oldest message that timed out. Until it settles a delivery, only failures of that message count.
+//! A hung stream keeps its credit, so it also receives messages alone. After its first timeout a stream is therefore *stalled*
+//! on the oldest message that timed out. Until it settles a delivery, it cannot use up the last attempt of any other message.
 
 use std::collections::BTreeMap;
 
@@ -95,32 +96,40 @@ impl Outstanding {
         for id in ids {
             batches.entry(self.given[id].hold.holder.clone()).or_default().push(*id);
         }
+        batches.values().flat_map(|batch| self.count_batch(batch, policy)).collect()
+    }
+
+    /// Counts the failures of `ids`, which one stream holds or one Pop response contained. The oldest comes first.
+    fn count_batch(&mut self, ids: &[u64], policy: &Policy) -> NewCounts {
+        let client = self.given[&ids[0]].hold.to.clone();
+        let (holds_more, failed_before) = match self.by_client.get_mut(&client) {
+            Some(having) if policy.batches_by_client(&client) => {
+                (having.ids.len() > ids.len(), std::mem::replace(&mut having.has_failed, true))
+            }
+            _ => (false, false),
+        };
         let mut counts = Vec::new();
-        for batch in batches.values() {
-            let client = self.given[&batch[0]].hold.to.clone();
-            let mut oldest = None;
-            for &id in batch {
-                let is_excused = self.is_stalled_on_another(&client, id);
-                let tale = &mut self.given.get_mut(&id).expect("a client holds it").tale;
-                if !tale.record_failure() {
-                    continue;
-                }
-                if is_excused || !self.keys.is_first(tale.key, id) {
+        for &id in ids {
+            let others_failed = ids.len() > 1 || failed_before || self.is_stalled_on_another(&client, id);
+            let tale = &mut self.given.get_mut(&id).expect("a client holds it").tale;
+            if !tale.record_failure() {
+                continue;
+            }
+            if !self.keys.is_first(tale.key, id) {
+                tale.spare();
+                continue;
+            }
+            if others_failed || holds_more {
+                let is_spared = tale.is_suspect || policy.is_spent(tale.counts());
+                tale.is_suspect = is_spared || (others_failed && policy.isolates(tale.counts()));
+                if is_spared {
                     tale.spare();
-                    continue;
                 }
-                if batch.len() > 1 {
-                    tale.is_suspect = policy.isolates(tale.counts());
-                    if policy.is_spent(tale.counts()) {
-                        tale.spare();
-                    }
-                }
-                counts.push((id, tale.counts()));
-                oldest.get_or_insert(id);
             }
-            if let Some(id) = oldest {
-                self.stall(&client, id);
-            }
+            counts.push((id, tale.counts()));
+        }
+        if let Some(&(oldest, _)) = counts.first() {
+            self.stall(&client, oldest);
         }
         counts
     }

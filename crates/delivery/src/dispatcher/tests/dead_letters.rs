@@ -265,5 +265,34 @@ fn suspect_does_not_block_a_stalled_stream() {
         bench.advance(30_000);
     }
     bench.last = 3;
-    assert_eq!(ids(&bench.pop(stream, &[], 9)), [(2, 2), (3, 1)]);
+    assert_eq!(ids(&bench.pop(stream.clone(), &[], 1)), [(2, 2)]);
+    assert_eq!(ids(&bench.pop(stream, &[], 1)), [(3, 1)]);
+}
+
+/// A thread pool takes messages one at a time. If message 3 is among them, it crashes or hangs before it acknowledges any,
+/// and a new one starts.
+#[test]
+fn poison_does_not_bury_a_batch_of_several_pops() {
+    for (attempts, is_stream) in (1..=6).flat_map(|attempts| [(attempts, false), (attempts, true)]) {
+        let mut bench = bench(&[], 5);
+        bench.dispatcher.policy.attempts_max = Some(attempts);
+        let mut done = Vec::new();
+        for start in 0..20 {
+            let name = format!("worker-{start}");
+            let client = if is_stream { Client::Stream(name.into()) } else { named(&name) };
+            let mut batch = Vec::new();
+            for _ in 0..5 {
+                batch.extend(tokens(&bench.pop(client.clone(), &[], 1)));
+                bench.advance(10);
+            }
+            if batch.iter().any(|token| token.id == 3) {
+                bench.advance(30_000);
+            } else {
+                done.extend(batch.iter().map(|token| token.id));
+                bench.ack(&batch);
+            }
+        }
+        let dead = vec![(3, Counts { deliveries: attempts, nacks: 0 })];
+        assert_eq!((done, bench.dead()), (vec![1, 2, 4, 5], dead), "{attempts} {is_stream}");
+    }
 }
