@@ -71,9 +71,12 @@ class Supervisor:
         print(f"{machines.recorder.now():7.1f} s  {node} exited with code {code}: {log[-200:]}")
         machines.killed.add(node)
         self.restart_at[node] = time.monotonic() + RESTART_SECONDS
-        if code != REFUSED or node not in STATEFUL:
+        if code != REFUSED:
             return
-        if "cluster-map is corrupt" in log:
+        if node != machines.damaged:
+            # The run has failed. Replacing the node would destroy the evidence.
+            self.restart_at[node] = math.inf
+        elif "cluster-map is corrupt" in log:
             donor = next(other for other in STATEFUL if other != node)
             shutil.copy(machines.data(donor) / "documents/cluster-map", machines.data(node) / "documents")
             machines.disks[node].sync()

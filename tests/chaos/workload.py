@@ -9,27 +9,35 @@ import random
 import threading
 import time
 
-from client import MIB, ApiError, ids, payloads, seconds, tokens
+from client import MIB, ApiError, ids, seconds, tokens
 from cluster import DATACENTERS
 from history import ACKED, CORRUPT, EVERYWHERE, LOCAL, NONE, NOT_STORED, ORDERED, STORED, UNKNOWN
+from trunkline.v1.pop_pb2 import Delivery
 from trunkline.v1.push_pb2 import ReceiptState
+from xxhash import xxh3_64_intdigest
 
 TOPICS = ("a", "b")
 BATCH = 30
+CHUNK_BYTES = 256 << 10
 DEADLINE_SECONDS = 4
 # grpcio's default backoff grows to two minutes, which would hide the recovery of a server.
 CHANNEL_OPTIONS = [("grpc.initial_reconnect_backoff_ms", 200), ("grpc.max_reconnect_backoff_ms", 500)]
 
 
-def encode(value):
+def encode(value, is_large=False):
     """The payload of a value: 16 bytes, or sometimes enough to be stored in a blob file."""
     head = value.to_bytes(8, "big")
-    return head + hashlib.shake_128(head).digest(8 if value % 500 else 5_000)
+    return head + hashlib.shake_128(head).digest(MIB if is_large else 8 if value % 500 else 5_000)
 
 
-def decode(payload):
-    value = int.from_bytes(payload[:8], "big")
-    return value if value < 1 << 63 and payload == encode(value) else CORRUPT
+def decode(item):
+    """The value of a delivery or a received message. A large message has it in its key."""
+    received = item.message if isinstance(item, Delivery) else item
+    if received.HasField("large"):
+        value = int(received.message.key)
+        return value if received.large.checksum == xxh3_64_intdigest(encode(value, True)) else CORRUPT
+    value = int.from_bytes(received.message.payload[:8], "big")
+    return value if value < 1 << 63 and received.message.payload == encode(value) else CORRUPT
 
 
 def outcome(result):
@@ -40,7 +48,7 @@ def outcome(result):
 
 def content(messages, expired):
     ranges = [[getattr(gap, "from"), gap.to] for gap in expired]
-    return {"ids": ids(messages), "values": list(map(decode, payloads(messages))), "expired": ranges}
+    return {"ids": ids(messages), "values": list(map(decode, messages)), "expired": ranges}
 
 
 class Workload:
@@ -135,7 +143,13 @@ class Workload:
         fields = {"topic_id": self.topic_ids.get(topic), "final": final} | content([], [])
         with self.call("read", datacenter, **fields) as event:
             response = self.clients[datacenter].Read(DEADLINE_SECONDS, topic=topic, from_=first)
-            event.update(content(response.messages, response.expired), topic_id=response.topic_id)
+            found = content(response.messages, response.expired)
+            for index, message in enumerate(response.messages):
+                if message.HasField("large"):
+                    chunks = self.clients[datacenter].Fetch(DEADLINE_SECONDS, topic=topic, message_id=message.message_id)
+                    if xxh3_64_intdigest(b"".join(chunk.data for chunk in chunks)) != message.large.checksum:
+                        found["values"][index] = CORRUPT
+            event.update(found, topic_id=response.topic_id)
         return event
 
     def position(self, datacenter, topic):
@@ -179,21 +193,25 @@ class Workload:
                     datacenter = rng.choice(DATACENTERS)
 
     def stream_producer(self, rng, datacenter):
-        """Sends three batches at a time on a PushStream. Opens a new stream after an error or 20 steps."""
+        """Sends three batches at a time on a PushStream, rarely with a large message. Replaces the stream after an error."""
         while True:
             topic, level, number = rng.choice(TOPICS), rng.choice([LOCAL, LOCAL, ORDERED, EVERYWHERE]), next(self.streams)
             with self.clients[datacenter].push_stream() as stream:
                 for step in range(20):
-                    succeeded = self.push_on_stream(stream, step * 3 * BATCH, datacenter, topic, level, number)
+                    batches = [self.new_batch(topic, level, BATCH, stream=number) for _ in range(3)]
+                    succeeded = self.push_on_stream(stream, step * 3 * BATCH, datacenter, batches, rng.random() < 0.015)
                     yield succeeded
                     if not succeeded:
                         break
 
-    def push_on_stream(self, stream, first_index, datacenter, topic, level, number):
+    def push_on_stream(self, stream, first_index, datacenter, batches, with_large):
         start, results, error, taken = self.recorder.now(), {}, None, float("inf")
-        batches = [self.new_batch(topic, level, BATCH, stream=number) for _ in range(3)]
-        for _, messages in batches:
-            stream.send(topic=topic, messages=messages, ack_level=level)
+        for fields, messages in batches:
+            if with_large and fields is batches[1][0]:
+                stream.send(messages=messages[:-1])
+                send_large(stream, fields["first"] + BATCH - 1)
+            else:
+                stream.send(topic=fields["topic"], messages=messages, ack_level=fields["level"])
         try:
             while len(results) < len(batches) * BATCH:
                 results.update((one.index, one.result) for one in stream.next(DEADLINE_SECONDS).results)
@@ -236,10 +254,8 @@ class Workload:
         next_id = dict.fromkeys(TOPICS, 1)
         while True:
             for topic in TOPICS:
-                while (event := self.read(datacenter, topic, next_id[topic]))["ids"]:
+                if (event := self.read(datacenter, topic, next_id[topic]))["ids"]:
                     next_id[topic] = event["ids"][-1] + 1
-                    if len(event["ids"]) < 1000:
-                        break
             self.position(datacenter, rng.choice(TOPICS))
             yield not event["error"]
 
@@ -313,6 +329,13 @@ class Workload:
                     break
                 else:
                     time.sleep(0.1)
+
+
+def send_large(stream, value):
+    payload = encode(value, True)
+    stream.send(large={"message": {"key": str(value)}, "payload_bytes": len(payload)})
+    for offset in range(0, len(payload), CHUNK_BYTES):
+        stream.send(chunk={"data": payload[offset : offset + CHUNK_BYTES]})
 
 
 def receive(stream):
