@@ -3,6 +3,7 @@
 //! - [`service`]: the shape in which a service hands itself to its process.
 //! - [`shutdown`]: drain first, then stop.
 //! - [`backoff`]: delays between attempts, with jitter, bounded.
+//! - [`deadline`]: when a response must leave.
 //! - [`replaced`]: a node whose place another has stops.
 //! - [`ticks`]: moments at which several senders speak together.
 //! - [`cache`], [`metadata`]: a bounded cache, and the protocol that invalidates cached topics and subscriptions.
@@ -10,6 +11,7 @@
 
 pub mod backoff;
 pub mod cache;
+pub mod deadline;
 pub mod metadata;
 pub mod os_process;
 pub mod replaced;
@@ -19,6 +21,7 @@ pub mod ticks;
 
 pub use backoff::Backoff;
 pub use cache::Cache;
+pub use deadline::answer_by;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
 pub use shutdown::Shutdown;

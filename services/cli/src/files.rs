@@ -54,36 +54,55 @@ pub(crate) async fn save(
     }
     let payload = received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default();
     let told = |error| told(path, &error);
-    let (part, mut file) = part_of(path).map_err(told)?;
-    file.write_all(&payload).and_then(|()| std::fs::rename(&part, path)).map_err(told)?;
+    let mut output = Output::create(path).map_err(told)?;
+    output.file.write_all(&payload).and_then(|()| output.finish()).map_err(told)?;
     Ok(payload.len() as u64)
 }
 
 /// The same of a payload that came as a reference.
 pub(crate) async fn fetch(client: &Client, topic: &str, id: u64, path: &Path) -> Result<u64, Failure> {
     let told = |error| told(path, &error);
-    let (part, mut file) = part_of(path).map_err(told)?;
-    let fetching = async {
-        let (mut fetch, mut bytes) = (client.fetch(topic, id), 0);
-        while let Some(chunk) = fetch.next().await? {
-            file.write_all(&chunk).map_err(told)?;
-            bytes += chunk.len() as u64;
-        }
-        std::fs::rename(&part, path).map_err(told)?;
-        Ok(bytes)
-    };
-    fetching.await.inspect_err(|_: &Failure| {
-        // What was begun is of no use; whoever cannot remove it sees it.
-        let _ = std::fs::remove_file(&part);
-    })
+    let mut output = Output::create(path).map_err(told)?;
+    let (mut fetch, mut bytes) = (client.fetch(topic, id), 0);
+    while let Some(chunk) = fetch.next().await? {
+        output.file.write_all(&chunk).map_err(told)?;
+        bytes += chunk.len() as u64;
+    }
+    output.finish().map_err(told)?;
+    Ok(bytes)
 }
 
-fn part_of(path: &Path) -> io::Result<(PathBuf, File)> {
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    let file = File::create(&part)?;
-    Ok((part, file))
+/// A file that is written under a temporary name, and removed unless it is finished.
+///
+/// A device, pipe or symbolic link is written directly, because renaming a file over it would destroy it.
+struct Output<'a> {
+    file: File,
+    path: &'a Path,
+    temporary: Option<PathBuf>,
+}
+
+impl<'a> Output<'a> {
+    fn create(path: &'a Path) -> io::Result<Self> {
+        let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
+        let temporary = (!is_special).then(|| path.with_added_extension("part"));
+        Ok(Self { file: File::create(temporary.as_deref().unwrap_or(path))?, path, temporary })
+    }
+
+    fn finish(mut self) -> io::Result<()> {
+        if let Some(temporary) = &self.temporary {
+            std::fs::rename(temporary, self.path)?;
+            self.temporary = None;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Output<'_> {
+    fn drop(&mut self) {
+        if let Some(temporary) = &self.temporary {
+            let _ = std::fs::remove_file(temporary);
+        }
+    }
 }
 
 fn told(path: &Path, error: &io::Error) -> Failure {

@@ -40,7 +40,7 @@ impl Refusal {
         self.kind
     }
 
-    /// Prefixes the message with the name of the node that failed.
+    /// Prefixes the message with the name of the node or setting that failed.
     pub(crate) fn of_node(self, name: &str) -> Self {
         Self { message: format!("{name}: {}", self.message), ..self }
     }
@@ -83,6 +83,7 @@ macro_rules! refuses {
 }
 
 refuses!(
+    io::Error,
     DirectoryError,
     OpenError,
     trunkline_transport::BindError,

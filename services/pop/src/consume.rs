@@ -16,14 +16,14 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Receiver, Responder};
+use trunkline_ports::{Receiver, Responder, ResponseMeter};
 use trunkline_runtime::Backoff;
-use trunkline_types::limits::CONNECT_TIMEOUT;
+use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_wire::status::invalid;
 use trunkline_wire::{Code, Status, v1};
 
 use crate::error;
-use crate::grpc::Calls;
+use crate::grpc::{Calls, is_full};
 use credit::Credit;
 use settling::{Settled, Settling};
 use source::{Brought, Source};
@@ -53,18 +53,20 @@ type Popping = BoxFuture<'static, Result<Brought, Status>>;
 /// Serves one stream until one side ends it.
 pub(crate) async fn consume(
     calls: Arc<Calls>,
+    meter: Option<Arc<dyn ResponseMeter>>,
     mut requests: Receiver<v1::ConsumeRequest>,
     responses: Responder<v1::ConsumeResponse>,
 ) -> Result<(), Status> {
     if calls.shutdown.is_draining() {
         return Err(error::draining());
     }
-    let first = timeout(CONNECT_TIMEOUT, requests.next()).await;
-    let silent = || invalid("start", "must be in the first request, which has not come");
+    let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
+    let silent =
+        || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
     let mut first = first.map_err(|_| silent())??.ok_or_else(silent)?;
     let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
     let _open = calls.metrics.stream();
-    let mut stream = Stream::new(calls, start)?;
+    let mut stream = Stream::new(calls, meter, start)?;
     stream.take(first)?;
     let ended = stream.run(&mut requests, Outbox::new(responses)).await;
     // What is being processed stays the client's when the server is to blame.
@@ -76,6 +78,7 @@ pub(crate) async fn consume(
 
 struct Stream {
     calls: Arc<Calls>,
+    meter: Option<Arc<dyn ResponseMeter>>,
     source: Source,
     credit: Credit,
     /// Whether the client has sent `stop`, and no credit since.
@@ -90,10 +93,15 @@ struct Stream {
 }
 
 impl Stream {
-    fn new(calls: Arc<Calls>, start: v1::ConsumeStart) -> Result<Self, Status> {
+    fn new(
+        calls: Arc<Calls>,
+        meter: Option<Arc<dyn ResponseMeter>>,
+        start: v1::ConsumeStart,
+    ) -> Result<Self, Status> {
         Ok(Self {
             source: Source::new(&calls, start)?,
             calls,
+            meter,
             credit: Credit::default(),
             is_stopped: false,
             popping: None,
@@ -189,9 +197,22 @@ impl Stream {
     fn pop(&self, pause: Duration) -> Option<Popping> {
         let (messages, bytes) = self.credit.left()?;
         let brings = self.source.pop(self.calls.clone(), messages, bytes.min(self.pop_bytes as u64));
+        let (calls, meter, names) =
+            (self.calls.clone(), self.meter.clone(), self.source.subscription().cloned());
         Some(Box::pin(async move {
             tokio::time::sleep(pause).await;
-            brings.await
+            let brought = brings.await?;
+            // If the connection has filled up during the wait, the stream pauses and asks for the messages again.
+            let is_withheld = is_full(meter.as_deref())
+                && match names {
+                    Some(names) => calls.release_unsent(&names, &brought.response).await,
+                    None => true,
+                };
+            Ok(if is_withheld {
+                Brought { response: v1::PopResponse::default(), next: None }
+            } else {
+                brought
+            })
         }))
     }
 

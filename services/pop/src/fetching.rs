@@ -5,9 +5,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender};
 use trunkline_types::TopicId;
-use trunkline_types::limits::{
-    CONNECT_TIMEOUT, DEADLINE_MARGIN, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX,
-};
+use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ChunkedPayload, MessagePlace, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
@@ -64,7 +62,7 @@ impl Fetching {
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
-        let known_by = deadline.min(Instant::now() + DEADLINE_MAX) - DEADLINE_MARGIN;
+        let known_by = trunkline_runtime::answer_by(deadline);
         let Some(topic) = self.topics.resolve(&name, known_by).await? else {
             return Err(error::no_topic(&name));
         };

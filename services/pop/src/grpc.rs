@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{CallContext, Host, Router};
+use trunkline_ports::{CallContext, Host, ResponseMeter, Router};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::DEADLINE_MAX;
+use trunkline_types::limits::{DEADLINE_MAX, SILENCE_MAX};
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
@@ -70,7 +70,10 @@ pub(crate) fn public(calls: &Arc<Calls>) -> Router {
         .streaming(pop_service::CONSUME, {
             let calls = calls.clone();
             move |context, requests, responses| {
-                trace::under(context.trace, consume::consume(calls.clone(), requests, responses))
+                trace::under(
+                    context.trace,
+                    consume::consume(calls.clone(), context.meter, requests, responses),
+                )
             }
         })
         .unary(pop_service::GET_SUBSCRIPTION, on!(calls, get_subscription))
@@ -120,10 +123,36 @@ impl Calls {
         if request.client_id.is_empty() && request.previous.is_empty() {
             self.metrics.bare_pops.inc();
         }
-        self.dispatched(&topic, &consumer, deadline, |key| {
+        let errand = |key: &Key| {
             Ok(PopErrand { call: validate::pop_call(&request, 0, key, deadline)?, request: &request })
-        })
-        .await
+        };
+        let response = self.dispatched(&topic, &consumer, deadline, errand).await?;
+        if is_full(context.meter.as_deref()) && self.release_unsent(&(topic, consumer), &response).await {
+            return Err(error::overloaded(
+                "too many responses on this connection are unread (server setting clients.response-bytes-max); \
+                 retry later",
+            ));
+        }
+        Ok(response)
+    }
+
+    /// Releases the deliveries of a response for which the client's connection has no room.
+    ///
+    /// One message can wake many waiting calls at once. Sending all their responses would exceed the response budget and
+    /// close the connection, although the client reads as fast as it can.
+    ///
+    /// Returns `false` if the response must be sent: it has no deliveries, or they cannot be released, as in IMMEDIATE.
+    pub(crate) async fn release_unsent(
+        &self,
+        names: &(TopicName, ConsumerName),
+        response: &v1::PopResponse,
+    ) -> bool {
+        let deliveries = response.deliveries.iter().map(|delivery| &delivery.token);
+        let tokens: Vec<_> =
+            deliveries.chain(response.expired.iter().map(|range| &range.token)).cloned().collect();
+        let release = |key: &Key| Ok(What::Release(validate::tokens("tokens", &tokens, key)?));
+        !response.deliveries.is_empty()
+            && self.settle(names, Instant::now() + SILENCE_MAX, release).await.is_ok()
     }
 
     async fn ack(&self, context: CallContext, request: v1::AckRequest) -> Result<v1::AckResponse, Status> {
@@ -358,6 +387,11 @@ impl Calls {
         self.host.check(request.envelope.as_ref())?;
         Ok(PingResponse { node: self.host.identity.node.0 })
     }
+}
+
+/// Whether the client's connection has used up its share of the response budget.
+pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
+    meter.is_some_and(|meter| meter.headroom() == 0)
 }
 
 /// Errors that another id of the topic might not give.

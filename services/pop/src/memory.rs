@@ -7,6 +7,9 @@ use trunkline_delivery::dispatcher::{Handed, Key, Payload};
 use trunkline_types::hash64;
 use trunkline_wire::v1;
 
+/// The memory that a decoded attribute needs beside its name and value.
+const ATTRIBUTE_BYTES: u64 = 128;
+
 /// A message in memory; a clone is a reference.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
@@ -17,6 +20,10 @@ pub(crate) struct Held {
 impl Payload for Held {
     fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    fn overhead(&self) -> u64 {
+        self.message.message.as_ref().map_or(0, |message| message.attributes.len() as u64) * ATTRIBUTE_BYTES
     }
 
     fn key(&self) -> Option<Key> {

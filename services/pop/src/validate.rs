@@ -12,9 +12,9 @@ use trunkline_delivery::dispatcher::{Client, Share, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MARGIN, DEADLINE_MAX, ECHOED_TOKENS_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX,
-    PEER_NUMBER_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
+    DEADLINE_MAX, ECHOED_TOKENS_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
+    POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX,
+    RETRY_DELAY_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
@@ -41,7 +41,7 @@ pub(crate) fn consumer(name: &str) -> Result<ConsumerName, Status> {
 
 /// Until when an answer must have left.
 pub(crate) fn deadline(context: &CallContext) -> Instant {
-    context.deadline.min(Instant::now() + DEADLINE_MAX) - DEADLINE_MARGIN
+    trunkline_runtime::answer_by(context.deadline)
 }
 
 /// What does not depend on the topic's id: found wrong before anything is asked of anybody.

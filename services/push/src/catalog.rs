@@ -10,6 +10,7 @@ use prost_types::Timestamp;
 use tokio::time::Instant;
 use trunkline_placement::replicas;
 use trunkline_ports::{Class, Host, Peer};
+use trunkline_runtime::answer_by;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::internal::{OrderListTopicsResponse, ReadRequest, store_service};
@@ -21,7 +22,7 @@ use trunkline_wire::v1::{
 use trunkline_wire::{Code, Message as _, Status};
 
 use crate::error;
-use crate::handle::{Server, answer_by};
+use crate::handle::Server;
 use crate::trace;
 use crate::validate;
 

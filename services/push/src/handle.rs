@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use trunkline_ports::Host;
-use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
+use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{Produced, checksum};
 use trunkline_wire::Message as _;
 use trunkline_wire::convert::produced;
@@ -107,10 +107,4 @@ impl Server {
 /// The caller's deadline within bounds.
 pub(crate) fn bounded(deadline: Instant) -> Instant {
     deadline.min(Instant::now() + DEADLINE_MAX)
-}
-
-/// When to answer at the latest, so that the answer still arrives.
-pub(crate) fn answer_by(deadline: Instant) -> Instant {
-    let deadline = bounded(deadline);
-    deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline)
 }

@@ -4,6 +4,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use trunkline_runtime::answer_by;
 use trunkline_types::{Lane, NodeId, TopicName};
 use trunkline_wire::status::{from_message, is_not_stored, reason, reason_of};
 use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushResponse, PushResult};
@@ -11,7 +12,7 @@ use trunkline_wire::{Code, Status};
 
 use crate::coordinator::Coordinator;
 use crate::error;
-use crate::handle::{Encoded, Server, answer_by};
+use crate::handle::{Encoded, Server};
 use crate::link::{Batch, Outgoing, Told};
 use crate::progress::{self, Outcome, Progress, Step};
 use crate::topics::Topic;

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 use trunkline_ports::Host;
-use trunkline_types::limits::DEADLINE_MARGIN;
+use trunkline_runtime::answer_by;
 use trunkline_types::{MessageId, Receipt};
 use trunkline_wire::Status;
 use trunkline_wire::status::{invalid, reason, unavailable};
@@ -26,7 +26,7 @@ pub(crate) async fn get(
     if u32::from(receipt.log.bucket.0) >= map.buckets {
         return Err(invalid("receipt", "names a bucket that is not there"));
     }
-    let until = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
+    let until = answer_by(deadline);
     let (mut known, is_deleted) = futures::join!(
         replicas::ask(host, &receipt, until),
         voters.was_deleted(receipt.topic, until.min(Instant::now() + LOCAL_ANSWER_MAX))

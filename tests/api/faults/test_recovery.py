@@ -53,6 +53,12 @@ def test_start_on_a_busy_port_is_retried(processes):
         assert is_retried_by_systemd(wait_until(lambda: processes.exit_code("nyc-store1")))
 
 
+def test_start_before_name_resolution_is_retried(processes):
+    processes.launch(["nyc"]).kill("nyc-store1")
+    processes.start("nyc-store1", env={"TRUNKLINE_LISTEN__ADMIN": "not-registered-yet.invalid:7120"})
+    assert is_retried_by_systemd(wait_until(lambda: processes.exit_code("nyc-store1")))
+
+
 def test_paused_voter_costs_one_timeout(processes):
     processes.launch()
 

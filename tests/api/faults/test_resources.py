@@ -4,8 +4,11 @@ import contextlib
 import resource
 import socket
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
-from client import MIB, TIMEOUT, api_errors, fails, messages, seconds, stays, tokens, wait_until
+import pytest
+from client import MIB, TIMEOUT, ApiError, api_errors, fails, messages, seconds, stays, tokens, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL
 from trunkline.v1.pop_pb2 import ConsumeRequest
 from trunkline.v1.push_pb2 import PushRequest
@@ -47,6 +50,47 @@ def unread_stream(client):
         closed.set()
 
 
+@pytest.mark.parametrize("method", ["Pop", "Consume", "Consume without a consumer"])
+def test_fan_out_does_not_close_a_reading_connection(processes, method):
+    client = processes.launch(["nyc"], '[clients]\nresponse-bytes-max = "32MiB"\n').client()
+    readers = [client.using(consumer=f"c{n}") for n in range(80)]
+    for reader in readers:
+        reader.subscribe()
+
+    def receive(reader):
+        if method != "Pop":
+            with reader.consume(**({} if method == "Consume" else {"consumer": ""})) as stream:
+                return stream.take(1)
+        while True:
+            try:
+                if deliveries := reader.Pop(wait=seconds(20)).deliveries:
+                    return deliveries
+            except ApiError as error:
+                assert error.reason == "OVERLOADED", error
+                time.sleep(error.retry_delay)
+
+    with ThreadPoolExecutor(len(readers)) as pool:
+        waiting = [pool.submit(receive, reader) for reader in readers]
+        stays(lambda: not any(one.done() for one in waiting), 3)
+        client.push(bytes(MIB))
+        attempts = [delivery.attempt for one in waiting for delivery in one.result()]
+    assert attempts == [0 if "without" in method else 1] * len(readers)
+
+
+def test_attributes_count_against_held_bytes(processes):
+    client = processes.launch(["nyc"], '[pop]\nheld-bytes-max = "16MiB"\n').client()
+    readers = [client.using(consumer=f"c{n}") for n in range(40)]
+    for reader in readers:
+        reader.subscribe()
+    # Each message has 64 bytes of content, and needs a hundred times as much when decoded.
+    client.push(*[{"attributes": {chr(48 + n): "" for n in range(64)}}] * 1000)
+    processes.restart("nyc-front")
+    before = processes.peak_memory("nyc-front")
+    for reader in readers:
+        reader.pop()
+    assert processes.peak_memory("nyc-front") - before < 100 * MIB
+
+
 def test_rejected_push_costs_about_its_size(processes):
     client = processes.launch(["nyc"]).client()
     before = processes.peak_memory("nyc-front")
@@ -73,6 +117,33 @@ def test_everywhere_backlog_does_not_starve_local(dev):
 
     results = orders.Push(messages=messages(b"x") * 100, ack_level=ACK_LEVEL_LOCAL).results
     assert [result.reached >= ACK_LEVEL_LOCAL for result in results] == [True] * 100
+
+
+def test_slow_uploads_do_not_starve_other_topics(dev):
+    slow, chunk = dev.client(topic="slow"), {"data": bytes(MIB // 4)}
+    # With two stores, some of these topics share their coordinator with the slow one.
+    others = [slow.using(topic=f"other-{n}") for n in range(8)]
+    for client in (slow, *others):
+        client.CreateTopic()
+    with contextlib.ExitStack() as stack:
+        streams = [stack.enter_context(slow.push_stream()) for _ in range(40)]
+        for stream in streams:
+            stream.send(topic=slow.topic, large={"message": {}, "payload_bytes": 100 * len(chunk["data"])})
+
+        def rejected():
+            """Keeps the uploads alive, and counts those that were rejected."""
+            for stream in streams:
+                stream.send(chunk=chunk)
+            return sum(not stream.responses.empty() for stream in streams)
+
+        wait_until(lambda: rejected() >= 8)
+        for client in others:
+            rejected()
+            with client.push_stream() as stream:
+                stream.send(topic=client.topic, large={"message": {}, "payload_bytes": 5 * len(chunk["data"])})
+                for _ in range(5):
+                    stream.send(chunk=chunk)
+                assert stream.results(1)[0].error.message == ""
 
 
 def test_idle_connections_do_not_abort_a_store(processes):

@@ -6,7 +6,7 @@ import sys
 
 import grpc
 import pytest
-from client import MIB, TIMEOUT, fails, ids, messages, payloads, tokens, wait_until
+from client import MIB, TIMEOUT, Stream, fails, ids, messages, payloads, stays, tokens, wait_until
 from cluster import ROOT
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
@@ -69,6 +69,24 @@ def test_gzip_requests_are_accepted(shared, client):
     compressing = shared.client(topic=client.topic, address=client.address, compression=grpc.Compression.Gzip)
     compressing.push(b"x" * 10_000)
     assert payloads(compressing.read(1)) == [b"x" * 10_000]
+
+
+def test_short_deadlines_can_be_met(nyc):
+    nyc.subscribe()
+    nyc.push(b"x")
+    # A busy machine can miss such a deadline, so one success counts.
+    wait_until(lambda: nyc.Push(messages=messages(b"x"), timeout=0.09).results[0].receipt)
+    wait_until(lambda: nyc.Read(timeout=0.09).messages)
+    wait_until(lambda: nyc.GetSubscription(timeout=0.09))
+
+
+def test_consume_waits_for_a_late_start(nyc):
+    nyc.subscribe()
+    nyc.push(b"x")
+    with Stream(nyc, "Consume") as stream:
+        stays(stream.responses.empty, 3)
+        stream.send(start=nyc.defaults, credit_messages=1, credit_bytes=1)
+        assert ids(stream.take(1)) == [1]
 
 
 def test_consume_final_status_arrives(client):

@@ -127,3 +127,10 @@ def test_extreme_values_get_a_documented_answer(nyc, method):
 def test_undecodable_request_is_invalid(client):
     with fails("INVALID_ARGUMENT"), api_errors():
         client.channel.unary_unary("/trunkline.v1.PushService/Push")(b"\xff\xff\xff", timeout=TIMEOUT)
+
+
+def test_messages_beside_a_chunk_are_rejected(nyc):
+    with nyc.push_stream() as stream, fails("INVALID_ARGUMENT", field="chunk"):
+        stream.send(topic=nyc.topic, large={"message": {}, "payload_bytes": 2 << 20})
+        stream.send(chunk={"data": bytes(256 << 10)}, messages=messages(b"x"))
+        stream.finish()

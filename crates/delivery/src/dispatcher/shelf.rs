@@ -14,6 +14,11 @@ pub trait Payload: Clone {
     /// What counts against `max_bytes`, and against the dispatcher's memory beside a fixed part.
     fn bytes(&self) -> u64;
 
+    /// Further bytes of memory that the message needs, for example for a map of attributes.
+    fn overhead(&self) -> u64 {
+        0
+    }
+
     /// Messages with the same key go to one client at a time, in order.
     fn key(&self) -> Option<Key>;
 }
@@ -133,7 +138,7 @@ impl<M: Payload> Shelf<M> {
 }
 
 fn cost(message: &impl Payload) -> u64 {
-    message.bytes() + MESSAGE_BYTES
+    message.bytes() + message.overhead() + MESSAGE_BYTES
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use trunkline_ordering::store::{Awaiting, IndexRun, Level, LogNo, Run, Share};
-use trunkline_ports::Batch;
 use trunkline_ports::process::Task;
+use trunkline_ports::{Batch, Budget, Reservation};
 use trunkline_types::limits::{PAYLOADS_FOLLOWED_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
 use trunkline_types::{Bucket, Lane, LogName, NodeId, Ordinal, TopicId};
 use trunkline_wire::Status;
@@ -55,6 +55,7 @@ struct UnderWay {
 struct Upload {
     announced: Announced,
     chunks: Option<Vec<u64>>,
+    _slot: Reservation,
 }
 
 #[derive(Debug)]
@@ -63,6 +64,8 @@ pub(crate) struct Large {
     /// This boot's log of large payloads of each bucket.
     current: BTreeMap<Bucket, LogNo>,
     uploads: BTreeMap<PayloadNo, Upload>,
+    /// One slot per upload, by topic, so that the slow uploads of one topic cannot take them all.
+    upload_slots: Budget,
     /// Numbers of payloads that were given in this boot.
     numbers: u32,
     awaiting: Awaiting<Taken>,
@@ -79,6 +82,7 @@ impl Large {
             fetches,
             current: BTreeMap::new(),
             uploads: BTreeMap::new(),
+            upload_slots: Budget::new(UPLOADS_MAX),
             numbers: 0,
             awaiting: Awaiting::new(PAYLOADS_FOLLOWED_MAX, RECORDS_AWAITING_MAX),
             under_way: BTreeMap::new(),
@@ -101,11 +105,11 @@ impl Large {
 impl Worker {
     pub(super) fn upload_begin(&mut self, announced: Announced) -> Result<PayloadNo, Status> {
         self.admit(announced.topic, None)?;
-        if self.large.uploads.len() >= UPLOADS_MAX {
+        let Some(_slot) = self.large.upload_slots.try_reserve(announced.topic.0, 1) else {
             return Err(status::overloaded("too many large payloads are under way", RETRY_AFTER));
-        }
+        };
         let number = self.payload_number();
-        self.large.uploads.insert(number, Upload { announced, chunks: None });
+        self.large.uploads.insert(number, Upload { announced, chunks: None, _slot });
         Ok(number)
     }
 
@@ -131,7 +135,7 @@ impl Worker {
     pub(super) fn uploaded(&mut self, upload: u64, record: &Record) -> Result<Kept, Status> {
         let what = ChunkedPayload::of_body(record.body.clone())?;
         let number = PayloadNo(upload);
-        let Some(Upload { announced, chunks: Some(chunks) }) = self.large.uploads.get(&number) else {
+        let Some(Upload { announced, chunks: Some(chunks), .. }) = self.large.uploads.get(&number) else {
             return Err(status::failed_precondition(reason::STALE, "the payload is not here"));
         };
         let is_it = announced.topic == TopicId(record.topic_id)

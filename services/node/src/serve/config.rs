@@ -199,7 +199,7 @@ impl Config {
         for (name, address) in self.listeners(roles) {
             let bound: Vec<SocketAddr> = match address.to_socket_addrs() {
                 Ok(bound) => bound.collect(),
-                Err(error) => return Err(Refusal::new(format!("listen.{name}: {address}: {error}"))),
+                Err(error) => return Err(Refusal::from(error).of_node(&format!("listen.{name}: {address}"))),
             };
             if !self.node.insecure && bound.iter().any(|address| !address.ip().is_loopback()) {
                 return Err(Refusal::new(format!(

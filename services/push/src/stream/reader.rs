@@ -111,6 +111,9 @@ impl<'a> Reader<'a> {
     /// `Err` ends the stream.
     async fn take(&mut self, request: PushStreamRequest) -> Result<(), Stop> {
         if let Some(chunk) = request.chunk {
+            if !request.messages.is_empty() || request.large.is_some() {
+                return Err(Err(invalid("chunk", "cannot be in the same request as messages or large")));
+            }
             return self.chunk(chunk).await;
         }
         let name = self.settle(&request).map_err(Err)?;
