@@ -140,6 +140,7 @@ impl Injector {
     fn clock_offset_ms(&self) -> i64 {
         let max_ms = [1_000, 30_000, 3_600_000, 100 * DAY_MS][crate::plan::index(&self.random, 4)];
         let offset_ms = i64::try_from(self.random.below(max_ms)).unwrap_or(0);
-        if self.random.one_in(2) { offset_ms } else { -offset_ms }
+        // Most jumps go forward, because those could expire messages.
+        if self.random.one_in(3) { -offset_ms } else { offset_ms }
     }
 }

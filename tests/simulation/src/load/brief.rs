@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_testkit::{Client, Random};
-use trunkline_types::Receipt;
+use trunkline_testkit::network::Side;
+use trunkline_testkit::{Client, Random, fixture};
+use trunkline_types::{Receipt, Role};
 use trunkline_wire::v1::{
     self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PopRequest, PushRequest, ReadRequest,
     TopicOptions, pop_service, push_service, topic_service,
@@ -25,6 +26,8 @@ const ASK: Duration = Duration::from_secs(3);
 const BYTES: usize = 200;
 const CONSUMER: &str = "deleter";
 const POP_WAIT: Duration = Duration::from_millis(300);
+/// The delay of [`metadata_links`] during a deletion. It is well below the lease of one second.
+const LAG: Duration = Duration::from_millis(100);
 
 /// Notes that a call to [`REBORN`] begins. Call the result with the topic ID that the response reveals.
 fn begin_use<'a>(shared: &'a Shared, method: &'static str, datacenter: usize) -> impl FnOnce(u64) + use<'a> {
@@ -169,16 +172,35 @@ pub(super) async fn delete(shared: Arc<Shared>) {
         let client = &shared.clients[at][at];
         let _ = timeout(ASK, client.subscribe(REBORN, CONSUMER)).await;
         use_reborn(&shared, at).await;
+        let lagging = if random.one_in(3) { Vec::new() } else { metadata_links(&shared, at) };
+        lagging.iter().for_each(|(from, to)| shared.world.network.slow_one_way(from, to, LAG));
         let uses_before = shared.oracle.with(|record| record.deletions.uses.len());
         if client.call_within(ASK, topic_service::DELETE_TOPIC, &request).await.is_ok() {
             let deletion = Deletion { datacenter: at, uses_before, returned: shared.oracle.now() };
             shared.oracle.with(|record| record.deletions.returned.push(deletion));
-            if random.one_in(2) {
-                create(&shared, REBORN).await;
-            }
-            use_reborn(&shared, at).await;
+            let creating = async {
+                if random.one_in(2) {
+                    create(&shared, REBORN).await;
+                }
+            };
+            futures::join!(use_reborn(&shared, at), creating);
         }
+        lagging.iter().for_each(|(from, to)| shared.world.network.heal(from, to));
     }
+}
+
+/// Returns the links over which a datacenter's pop server and stores learn of a deletion. Unless these lag, the deletion
+/// arrives before the client's next call even if `DeleteTopic` does not wait for it.
+fn metadata_links(shared: &Shared, datacenter: usize) -> Vec<(Side, Side)> {
+    let map = shared.plan.map();
+    let datacenter = &map.datacenters[datacenter].name;
+    let local = |role| map.nodes_of(role).filter(|node| node.datacenter == *datacenter);
+    let pop = fixture::node(Role::Pop, datacenter, 1);
+    let mut links = Vec::new();
+    for node in local(Role::MessageStore).chain([&pop]) {
+        links.extend(local(Role::MessageId).map(|voter| (Side::node(&voter.name), Side::node(&node.name))));
+    }
+    links
 }
 
 impl Brief {
