@@ -18,7 +18,7 @@ SEEDS ?= 200
 MINUTES ?= 2
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-api test-slow test-all chaos sim mutants \
+.PHONY: help setup build build-optimized run install dist image up smoke drill down test test-api test-slow test-all chaos sim mutants fuzz \
 	bench planet profile faults picture plan measure verify-plan verify format lint tidy wire manifests workflows rules \
 	deny alerts clean
 
@@ -80,6 +80,9 @@ sim: ## Simulate a whole cluster under faults (SEEDS=200; PROFILE=dist for long 
 
 mutants: ## Check that the simulator catches deliberate bugs, and write docs/mutants.md
 	@$(SIMULATE) --bin mutants -- --table docs/mutants.md
+
+fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KEEP=1: update the corpus; REPLAY=file: repeat a fault)
+	@CASES=$(CASES) TARGETS=$(TARGETS) KEEP=$(KEEP) REPLAY=$(REPLAY) tests/fuzz/run
 
 bench: build-optimized ## Run the benchmarks and update the README (CASES=local-real,idle; DURATION=5s: a trial that changes no file)
 	"$(OPTIMIZED)" bench suite --data "$(CARGO_TARGET_DIR)" \

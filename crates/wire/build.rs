@@ -24,7 +24,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(&files, [root])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), prost::Message::encode_to_vec(&public(&descriptors)))?;
-    // For tests/compatibility.
     fs::write(out.join("all.bin"), prost::Message::encode_to_vec(&descriptors))?;
     for (package, module) in PACKAGES {
         fs::write(out.join(format!("{module}_methods.rs")), methods(&descriptors, package)?)?;

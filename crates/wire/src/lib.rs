@@ -43,3 +43,5 @@ pub use trunkline::v1;
 
 /// The descriptors of the public API, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+/// The descriptors of every file in proto/, for the compatibility test and the fuzzer.
+pub const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all.bin"));

@@ -81,7 +81,7 @@ impl Admin {
     }
 }
 
-fn router(subject: Subject) -> Router {
+pub(crate) fn router(subject: Subject) -> Router {
     let (status, cut, heal, stop, start) =
         (subject.clone(), subject.clone(), subject.clone(), subject.clone(), subject.clone());
     let (confirm, declare) = (subject.clone(), subject.clone());

@@ -11,6 +11,7 @@
 //! - `front`: the listener for clients; `admin`: the one for operators, with `metrics` and `boards`.
 //! - [`command`]: the command line; [`health`], [`probe`]: commands that look at a cluster from outside.
 //! - `manual`: shell completions and man pages.
+//! - [`simulated`]: the services of this crate without sockets or disks, for the fuzzer.
 
 mod admin;
 mod boards;
@@ -33,6 +34,7 @@ pub mod probe;
 pub mod refusal;
 pub mod serve;
 mod signals;
+pub mod simulated;
 mod traced;
 
 pub use command::Trunkline;

@@ -24,15 +24,19 @@ pub struct Options {
 pub use trunkline_testkit::{AsTheyAre, Parts};
 
 /// A service, and all that its node answers.
-pub(crate) struct Started {
-    pub(crate) service: Service,
-    pub(crate) router: Router,
+#[derive(Debug)]
+pub struct Started {
+    pub service: Service,
+    pub router: Router,
     /// Of message-id nodes: the cluster map as group 0 has committed it.
-    pub(crate) map_committed: Option<watch::Receiver<Option<Arc<ClusterMap>>>>,
+    pub map_committed: Option<watch::Receiver<Option<Arc<ClusterMap>>>>,
 }
 
 /// Starts the production service of the node's role.
-pub(crate) async fn start(
+///
+/// # Errors
+/// The message of the service's start error.
+pub async fn start(
     parts: &dyn Parts,
     options: Options,
     host: Host,

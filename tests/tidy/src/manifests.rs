@@ -45,12 +45,12 @@ const OWNERS: [(&str, &[&str]); 10] = [
     ("tonic-prost-build", &["trunkline-wire"]),
     ("protox", &["trunkline-wire"]),
     // Only the binary plugs these into the ports.
-    ("trunkline-storage", &["trunkline-node"]),
-    ("trunkline-consensus", &["trunkline-node", "trunkline-simulation"]),
+    ("trunkline-storage", &["trunkline-node", "trunkline-fuzz"]),
+    ("trunkline-consensus", &["trunkline-node", "trunkline-simulation", "trunkline-fuzz"]),
     // Only the binary reads configuration; the tests of examples read them as it does.
     ("figment", &["trunkline-node"]),
     // Doubles are for tests.
-    ("trunkline-testkit", &["trunkline-simulation", "trunkline-integration"]),
+    ("trunkline-testkit", &["trunkline-simulation", "trunkline-integration", "trunkline-fuzz"]),
 ];
 
 /// A crate depends only on crates of a strictly lower floor, except in its tests.

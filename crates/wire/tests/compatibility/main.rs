@@ -14,11 +14,10 @@ use prost_types::{
     FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto, OneofDescriptorProto,
     ServiceDescriptorProto,
 };
+use trunkline_wire::ALL_DESCRIPTORS as ALL;
 
 use crate::surface::{breaks, parse, surface, text};
 
-/// proto/ as build.rs has compiled it.
-const ALL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all.bin"));
 const ACCEPTED: &str = "wire.txt";
 /// Set by `make wire`: `additions`, or `breaks` too.
 const ACCEPT: &str = "TRUNKLINE_WIRE_ACCEPT";

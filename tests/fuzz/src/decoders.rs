@@ -1,0 +1,201 @@
+//! The targets that need no running node. Each decodes its case and uses the result as production code does.
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use trunkline_delivery::dispatcher::Token;
+use trunkline_delivery::position::{self, Positions};
+use trunkline_node::map_file::MapFile;
+use trunkline_ordering::group::{self, Shape, State};
+use trunkline_storage::{Directory, RocksStorage, SharedMemory};
+use trunkline_testkit::SimulatedProcess;
+use trunkline_types::{Boot, Bucket, ClusterId, ClusterMap, GroupId, Lane, LogName, Node, NodeId, Ordinal};
+use trunkline_types::{Receipt, Role, Sequence, TopicId};
+use trunkline_wire::internal::ChunkedPayload;
+
+use crate::input::Input;
+use crate::session::{self, RECORDING};
+use crate::workload;
+
+const MAP_FILE: &str = r#"name = "one"
+replicas-per-datacenter = 1
+buckets = 16
+ordering-groups = 2
+datacenters = [{ name = "nyc", round-trip-ms = { nyc = 1 } }]
+nodes = [
+    { name = "a", role = "message-id", datacenter = "nyc", address = "a:1" },
+    { name = "b", role = "subscription-position", datacenter = "nyc", address = "b:1" },
+    { name = "c", role = "message-store", datacenter = "nyc", address = "c:1" },
+]"#;
+
+/// Returns the next entry of a log: raw bytes, or a recorded entry with changes.
+fn entry(recorded: &[Vec<u8>], input: &mut Input<'_>) -> Vec<u8> {
+    match input.below(4) {
+        0 => input.raw().to_vec(),
+        _ => input.pick(recorded).map(|entry| input.mutated(entry)).unwrap_or_default(),
+    }
+}
+
+/// Applies entries to an ordering group, and replaces its state by changed snapshots.
+pub(crate) fn ordering_log(input: &mut Input<'_>) {
+    let shape = Shape { group: 0, groups: 1, buckets: session::map().buckets };
+    let recorded = &RECORDING.ordering_entries;
+    let mut state = State::new(shape);
+    let apply = |state: &mut State, index, bytes: &[u8]| {
+        if let Ok(entry) = group::Entry::decode(bytes) {
+            let answer = state.apply(index, &entry);
+            assert_eq!(group::Answer::decode(&answer.encode()).ok(), Some(answer));
+        }
+    };
+    let mut indexes = 1..;
+    for (bytes, index) in recorded.iter().take(input.below(recorded.len() + 1)).zip(&mut indexes) {
+        apply(&mut state, index, bytes);
+    }
+    for index in indexes.take(16) {
+        if input.is_empty() {
+            break;
+        } else if input.below(8) < 7 {
+            let bytes = entry(recorded, input);
+            let _ = group::Answer::decode(&bytes);
+            apply(&mut state, index, &bytes);
+        } else if let Ok(restored) = State::restore(shape, &input.mutated(&state.snapshot())) {
+            state = restored;
+        }
+    }
+    state.facts_since(state.history().from());
+    state.log_numbers(0);
+    State::restore(shape, &state.snapshot()).expect("a voter can read its own snapshot");
+}
+
+/// Applies entries to a position group, and replaces its state by changed snapshots.
+pub(crate) fn position_log(input: &mut Input<'_>) {
+    let recorded = &RECORDING.position_entries;
+    let mut state = Positions::default();
+    let apply = |state: &mut Positions, index, bytes: &[u8]| {
+        if let Ok(entry) = position::Entry::decode(bytes) {
+            let answer = state.apply(index, entry).encode();
+            position::Answer::decode(&answer).expect("a proposer can read the answer");
+        }
+    };
+    let mut indexes = 1..;
+    for (bytes, index) in recorded.iter().take(input.below(recorded.len() + 1)).zip(&mut indexes) {
+        apply(&mut state, index, bytes);
+    }
+    for index in indexes.take(16) {
+        if input.is_empty() {
+            break;
+        } else if input.below(8) < 7 {
+            let bytes = entry(recorded, input);
+            let _ = position::Answer::decode(&bytes);
+            apply(&mut state, index, &bytes);
+        } else {
+            let snapshot = input.mutated(&position::snapshot::encode(&state));
+            let _ = position::snapshot::restore(&mut state, &snapshot);
+        }
+    }
+    for topic in state.topics(TopicId(0)).take(64) {
+        state.lowest_position(topic);
+    }
+    state.page(None, None, None, 10);
+    let snapshot = position::snapshot::encode(&state);
+    position::snapshot::restore(&mut state, &snapshot).expect("a voter can read its own snapshot");
+}
+
+/// Decodes a cluster map, as it is stored and committed, and applies every transition to it.
+pub(crate) fn cluster_map(input: &mut Input<'_>) {
+    static MAPS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
+        let first = session::map();
+        let maps = [successors(&first), vec![first]].concat();
+        maps.iter().map(|map| serde_json::to_vec(map).expect("a map is plain data")).collect()
+    });
+    let original = &MAPS[input.below(MAPS.len())];
+    let Ok(map) = serde_json::from_slice::<ClusterMap>(&input.mutated(original)) else { return };
+    if map.validate().is_ok() {
+        successors(&map).iter().chain([&map]).for_each(place);
+        let _ = session::map().grow(&map);
+    }
+}
+
+fn successors(map: &ClusterMap) -> Vec<ClusterMap> {
+    let old = &map.nodes[0];
+    let replacing = map.replace(old.id, Node { id: NodeId(5), ..old.clone() }).ok().flatten();
+    let replaced = replacing.as_ref().unwrap_or(map).replacement_done();
+    let growing = map.grow(&workload::grown(map)).ok().flatten();
+    let grown = growing.as_ref().unwrap_or(map).growth_goes_on();
+    [replacing, replaced, growing, grown].into_iter().flatten().collect()
+}
+
+fn place(map: &ClusterMap) {
+    let bucket = Bucket(1);
+    trunkline_placement::replicas(&map.target(), bucket);
+    for group in [GroupId::MAP, map.ordering_group(bucket), map.position_group(TopicId(1), "consumer")] {
+        trunkline_placement::voters_by_nearness(&map.electing(), group, &map.datacenters[0].name);
+    }
+    let _ = (map.round_trip_worst(), map.datacenters_needed(), map.grown_since());
+}
+
+/// Returns a temporary directory, in memory if possible, because opening a data directory takes several fsyncs.
+fn scratch() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory")
+}
+
+/// Reads the map file of `trunkline cluster init`.
+pub(crate) fn map_file(input: &mut Input<'_>) {
+    let folder = scratch();
+    let path = folder.path().join("map.toml");
+    fs::write(&path, input.mutated(MAP_FILE.as_bytes())).expect("the directory is writable");
+    if let Ok(file) = MapFile::read(&path) {
+        place(&file.map(&(1..).map(NodeId).take(file.nodes.len()).collect::<Vec<_>>()));
+    }
+}
+
+/// Opens a data directory in which one file was changed, with a wrong or a matching checksum.
+pub(crate) fn state_files(input: &mut Input<'_>) {
+    let folder = scratch();
+    let open = || Directory::open(folder.path(), Role::MessageId);
+    let directory = open().expect("the directory is new");
+    let files = ["identity.json", "boot.json", "fingerprint.json", "sequence.json"];
+    let name = files[input.below(files.len())];
+    change_file(&directory, &folder.path().join(name), input);
+    drop(directory);
+    if let (Ok(directory), "sequence.json") = (open(), name) {
+        // A file in place of the database makes the open fail early, after the sequence number was read.
+        fs::write(directory.store(), "").expect("the directory is writable");
+        let options = trunkline_storage::Options::small();
+        let process = session::runtime().block_on(async { SimulatedProcess::alone(1).process() });
+        let _ = RocksStorage::open_in(&directory, &[], &options, &SharedMemory::new(&options), process);
+    }
+}
+
+fn change_file(directory: &Directory, path: &Path, input: &mut Input<'_>) {
+    let file = fs::read(path).expect("a new directory has the file");
+    if input.below(4) == 3 {
+        return fs::write(path, input.mutated(&file)).expect("the directory is writable");
+    }
+    // The checksum is the first member. Saving the other members as a document computes a new one.
+    let members = file.splitn(2, |byte| *byte == b',').last().unwrap_or_default();
+    directory.save("changed", &[b"{", &input.mutated(members)[..]].concat()).expect("it is writable");
+    fs::rename(directory.path().join("documents/changed"), path).expect("the document was saved");
+}
+
+/// Decodes the case as a delivery token, as a receipt, and as the body of a record.
+pub(crate) fn tokens(input: &mut Input<'_>) {
+    if let Ok(token) = Token::decode(input.0) {
+        let encoded = match token {
+            Token::Delivery(token) => token.encode(),
+            Token::Notice(token) => token.encode(),
+        };
+        assert_eq!(Token::decode(&encoded), Ok(token));
+    }
+    if let Ok(payload) = ChunkedPayload::of_body(input.0.to_vec().into()) {
+        assert_eq!(payload.count() as usize, payload.chunks.len());
+    }
+    let boot = Boot::default();
+    let log = LogName { bucket: Bucket(0), node: NodeId(1), boot, lane: Lane(0), ordinal: Ordinal(0) };
+    let valid = Receipt { cluster: ClusterId(1), topic: TopicId(1), log, sequence: Sequence(1), checksum: 0 };
+    let text = input.mutated(valid.to_text().as_bytes());
+    if let Ok(receipt) = Receipt::from_text(&String::from_utf8_lossy(&text)) {
+        assert_eq!(receipt.to_text().as_bytes(), text);
+    }
+}

@@ -1,0 +1,91 @@
+//! The `disk` target: starts a store or a voter on rows that were changed, and calls it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use trunkline_ports::storage::Row;
+use trunkline_ports::{Batch, ScanLimit, Space, Storage as _};
+use trunkline_simulation::parts::{self, AsTheyAre};
+use trunkline_testkit::{MemoryStorage, Random, SimulatedNetwork, SimulatedNode};
+use trunkline_types::{Node, Role};
+
+use crate::input::Input;
+use crate::samples::Call;
+use crate::schema::Method;
+use crate::session::{self, RECORDING};
+
+/// The simulated time that the node gets to start, and to answer each call.
+const WAIT: Duration = Duration::from_millis(50);
+
+/// The rows of one node, in the spaces that have any.
+pub(crate) struct Disk {
+    node: Node,
+    spaces: Vec<(Space, Vec<Row>)>,
+}
+
+impl Disk {
+    pub(crate) async fn copy(storage: &MemoryStorage, node: Node) -> Self {
+        let all = match node.role {
+            Role::MessageStore => trunkline_message_store::SPACES,
+            _ => &trunkline_consensus::SPACES,
+        };
+        let mut spaces = Vec::new();
+        for &space in all {
+            let rows = storage.scan(space, Bytes::new(), vec![0xff; 64].into(), ScanLimit::rows(usize::MAX));
+            spaces.push((space, rows.await.expect("the node runs")));
+        }
+        spaces.retain(|(_, rows)| !rows.is_empty());
+        Self { node, spaces }
+    }
+
+    async fn damaged(&self, input: &mut Input<'_>) -> MemoryStorage {
+        let mut batch = Batch::new();
+        for (space, rows) in &self.spaces {
+            rows.iter().for_each(|(key, value)| batch.put(*space, key.clone(), value.clone()));
+        }
+        for _ in 0..=input.below(2) {
+            let (space, rows) = &self.spaces[input.below(self.spaces.len())];
+            let (key, value) = &rows[input.below(rows.len())];
+            match input.below(8) {
+                7 => batch.delete(*space, key.clone()),
+                5 | 6 => batch.put(*space, input.mutated(key), value.clone()),
+                _ => batch.put(*space, key.clone(), input.mutated(value)),
+            }
+        }
+        let storage = MemoryStorage::new();
+        storage.write(batch).await.expect("the storage is new");
+        storage
+    }
+}
+
+/// Runs one case. The node may refuse to start, stop, or return errors, but it must not panic.
+pub(crate) fn run(input: &mut Input<'_>) {
+    let (disks, samples) = (&RECORDING.disks, &RECORDING.samples);
+    session::runtime().block_on(async {
+        let disk = &disks[input.below(disks.len())];
+        let storage = Arc::new(disk.damaged(input).await);
+        let network = SimulatedNetwork::new(&Random::new(1));
+        let node = SimulatedNode::start(&network, &session::map(), &disk.node, 2);
+        let (host, listener) = (node.host.clone(), node.listener());
+        node.host.process.spawn("start", async move {
+            let is_copy = watch::Sender::new(false);
+            if let Ok(started) = parts::start(&AsTheyAre, session::options(), host, storage, is_copy).await {
+                listener.listen(started.router);
+                std::future::pending::<()>().await;
+            }
+        });
+        sleep(WAIT).await;
+        let address = &disk.node.address;
+        let client = network.network(&network.process("client", &disk.node.datacenter));
+        for _ in 0..=input.below(3) {
+            let is_served = |method: &Method| samples.servers[method.path.as_str()].contains(address);
+            let method = Method::choose(input, is_served);
+            let call = Call { address: address.clone(), ..samples.call(method, input) };
+            let _ = timeout(WAIT, session::send(&client, method, call, false)).await;
+        }
+        network.end();
+    });
+}

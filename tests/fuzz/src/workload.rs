@@ -1,0 +1,217 @@
+//! Valid calls that give a new cluster its topics, messages and subscriptions, and that are recorded as samples.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost_types::{Duration as WireDuration, FieldMask, Timestamp};
+use trunkline_testkit::{Client, eventually, fixture};
+use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_types::{ClusterMap, Datacenter, Node, Role};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{self, admin_service, map_service, node_service};
+use trunkline_wire::method::Unary;
+use trunkline_wire::v1::{self, AckLevel, pop_service, push_service, topic_service};
+
+use crate::samples::Call;
+
+const TOPIC: &str = "main";
+/// The recorded deletions name this topic, so that most cases leave [`TOPIC`] in place.
+const SCRATCH: &str = "scratch";
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Builds a message of the public API from some of its fields.
+macro_rules! message {
+    ($name:ident { $($field:ident: $value:expr),* }) => {{
+        let mut message = v1::$name::default();
+        $(message.$field = $value.into();)*
+        message
+    }};
+}
+
+fn seconds(seconds: i64) -> WireDuration {
+    WireDuration { seconds, nanos: 0 }
+}
+
+fn mask(path: &str) -> FieldMask {
+    FieldMask { paths: vec![path.to_owned()] }
+}
+
+/// Uses every public method through the datacenter of `near`, and a few through that of `far`.
+pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> {
+    publish(near, far).await?;
+    consume(near, far).await?;
+    administer(near, far).await
+}
+
+async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
+    near.create_topic(TOPIC).await?;
+    let message = |sequence: u64| {
+        message!(Message {
+            payload: "payload",
+            key: format!("key-{}", sequence % 3),
+            attributes: [("name".to_owned(), "value".to_owned())],
+            producer_id: vec![7_u8; 16],
+            producer_sequence: sequence
+        })
+    };
+    let messages: Vec<_> = (1..=24).map(message).collect();
+    let level = AckLevel::Everywhere;
+    let push = message!(PushRequest { topic: TOPIC, messages: messages, ack_level: level });
+    near.call(push_service::PUSH, &push).await?;
+    let pushed = far.push(TOPIC, "payload", AckLevel::Ordered, TIMEOUT).await?;
+    near.receipt(&pushed.receipt).await?;
+
+    let (requests, mut responses) = near.push_stream().await?;
+    let size = PAYLOAD_INLINE_BYTES_MAX + 1;
+    let large = message!(LargeMessage { message: v1::Message::default(), payload_bytes: size as u64 });
+    let first = message!(PushStreamRequest { topic: TOPIC, messages: [message(24)], ack_level: level });
+    let _ = requests.send(&first).await;
+    let _ =
+        requests.send(&message!(PushStreamRequest { topic: TOPIC, large: large, ack_level: level })).await;
+    for data in vec![0; size].chunks(PAYLOAD_CHUNK_BYTES as usize) {
+        let chunk = message!(PayloadChunk { data: data.to_vec() });
+        let _ = requests.send(&message!(PushStreamRequest { chunk: chunk })).await;
+    }
+    drop(requests);
+    while responses.next().await?.is_some() {}
+    near.fetch(TOPIC, pushed.message_id + 1).await?;
+    near.read(TOPIC, 1).await?;
+    let from_time = Timestamp { seconds: 1, nanos: 0 };
+    far.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from_time: from_time })).await.map(drop)
+}
+
+async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
+    let consumer = "explicit";
+    let options = message!(SubscriptionOptions {
+        start: message!(Start { at: v1::start::At::MessageId(1) }),
+        ack_deadline: seconds(60),
+        ack_mode: v1::AckMode::Explicit,
+        retry: message!(Retry { min: seconds(1), max: seconds(2) }),
+        dead_letter: message!(DeadLetter { topic: "letters", attempts: 2_u32 })
+    });
+    near.create_topic("letters").await?;
+    let subscribe = message!(SubscribeRequest { topic: TOPIC, consumer: consumer, options: options });
+    near.call(pop_service::SUBSCRIBE, &subscribe).await?;
+    let pop =
+        message!(PopRequest { topic: TOPIC, consumer: consumer, max_messages: 8_u32, wait: seconds(1) });
+    for client in [near, far] {
+        let deliveries = client.call(pop_service::POP, &pop).await?.deliveries;
+        let token = |index: usize| -> Vec<Bytes> { vec![deliveries[index % deliveries.len()].token.clone()] };
+        let extend = message!(ExtendDeadlineRequest {
+            topic: TOPIC,
+            consumer: consumer,
+            tokens: token(0),
+            deadline: seconds(90)
+        });
+        client.call(pop_service::EXTEND_DEADLINE, &extend).await?;
+        let nack = message!(NackRequest { topic: TOPIC, consumer: consumer, tokens: token(1) });
+        client.call(pop_service::NACK, &nack).await?;
+        let release = message!(ReleaseRequest { topic: TOPIC, consumer: consumer, tokens: token(2) });
+        client.call(pop_service::RELEASE, &release).await?;
+        let ack = message!(AckRequest { topic: TOPIC, consumer: consumer, tokens: token(3) });
+        client.call(pop_service::ACK, &ack).await?;
+    }
+    let get = message!(GetSubscriptionRequest { topic: TOPIC, consumer: consumer });
+    far.call(pop_service::GET_SUBSCRIPTION, &get).await?;
+
+    near.subscribe(TOPIC, "default").await?;
+    let (requests, mut responses) = near.open(pop_service::CONSUME).await?;
+    let start = message!(ConsumeStart { topic: TOPIC, consumer: "default", client_id: "client" });
+    let credit = message!(ConsumeRequest { start: start, credit_messages: 4_u32, credit_bytes: 1_u64 << 20 });
+    let _ = requests.send(&credit).await;
+    while let Some(response) = responses.next().await? {
+        if let Some(delivery) = response.deliveries.first() {
+            let _ = requests.send(&message!(ConsumeRequest { acks: [delivery.token.clone()] })).await;
+        } else if !response.acked.is_empty() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn administer(near: &Client, far: &Client) -> Result<(), Status> {
+    let consumer = "default";
+    let options = message!(TopicOptions { retention_age: seconds(3_600), retention_bytes: 1_u64 << 30 });
+    let create = message!(CreateTopicRequest { topic: SCRATCH, options: options.clone() });
+    near.call(topic_service::CREATE_TOPIC, &create).await?;
+    let update =
+        message!(UpdateTopicRequest { topic: TOPIC, options: options, update_mask: mask("retention_age") });
+    near.call(topic_service::UPDATE_TOPIC, &update).await?;
+    near.call(topic_service::GET_TOPIC, &message!(GetTopicRequest { topic: TOPIC })).await?;
+    near.call(topic_service::LIST_TOPICS, &message!(ListTopicsRequest { page_size: 1_u32 })).await?;
+    let to = message!(Start { at: v1::start::At::MessageId(2) });
+    far.call(pop_service::SEEK, &message!(SeekRequest { topic: TOPIC, consumer: consumer, to: to })).await?;
+    let update = message!(UpdateSubscriptionRequest {
+        topic: TOPIC,
+        consumer: consumer,
+        options: message!(SubscriptionOptions { ack_deadline: seconds(20) }),
+        update_mask: mask("ack_deadline")
+    });
+    near.call(pop_service::UPDATE_SUBSCRIPTION, &update).await?;
+    let list = message!(ListSubscriptionsRequest { page_size: 1_u32, with_status: true });
+    near.call(pop_service::LIST_SUBSCRIPTIONS, &list).await?;
+    near.subscribe(SCRATCH, SCRATCH).await?;
+    let delete = message!(DeleteSubscriptionRequest { topic: SCRATCH, consumer: SCRATCH });
+    near.call(pop_service::DELETE_SUBSCRIPTION, &delete).await?;
+    near.call(topic_service::DELETE_TOPIC, &message!(DeleteTopicRequest { topic: SCRATCH })).await.map(drop)
+}
+
+/// Checks that a message that is pushed to a new topic through `near` can be popped through `far`.
+///
+/// # Panics
+/// If that does not succeed within 30 simulated seconds.
+pub(crate) async fn canary(near: &Client, far: &Client, topic: &str) {
+    let round_trip = async || {
+        near.create_topic(topic).await.ok()?;
+        far.subscribe(topic, topic).await.ok()?;
+        near.push(topic, "canary", AckLevel::Ordered, TIMEOUT).await.ok()?;
+        let delivery = far.pop(topic, topic, Vec::new()).await.ok()?.deliveries.pop()?;
+        (delivery.message?.message?.payload == "canary").then_some(())
+    };
+    eventually(TIMEOUT, "a canary message to be pushed and popped", round_trip).await;
+}
+
+/// Returns the two nodes that serve NodeService and AdminService. The first has the cluster map and the second is new.
+pub(crate) fn operator_nodes() -> [Node; 2] {
+    [8, 9].map(|number| fixture::node(Role::MessageId, &"nyc".into(), number))
+}
+
+/// Returns `map` with a fourth datacenter.
+pub(crate) fn grown(map: &ClusterMap) -> ClusterMap {
+    let mut grown = map.clone();
+    let round_trip_ms = map.datacenters.iter().map(|other| (other.name.clone(), 1)).collect();
+    grown.datacenters.push(Datacenter { name: "lax".into(), round_trip_ms, ..map.datacenters[0].clone() });
+    let roles = Role::ALL.into_iter().filter(|role| role.is_stateful());
+    grown.nodes.extend(roles.map(|role| fixture::node(role, &"lax".into(), 1)));
+    grown
+}
+
+/// Returns samples of the calls that change the cluster map. The workload does not make them.
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 4] {
+    fn call<Q: prost::Message, A>(to: &Node, method: Unary<Q, A>, request: &Q) -> Call {
+        let requests = vec![request.encode_to_vec().into()];
+        Call { path: method.path(), address: to.address.clone(), requests, responses: Vec::new() }
+    }
+    let json = |map: &ClusterMap| Bytes::from(serde_json::to_vec(map).expect("a map is plain data"));
+    let ([admin, new], cluster) = (operator_nodes(), map.cluster.0);
+    let voter = map.nodes_of(Role::MessageId).next().expect("the map is valid");
+    let mut founded = map.clone();
+    founded.nodes.push(new.clone());
+    let replace = internal::ReplaceRequest { old: voter.name.clone(), new: new.address.clone() };
+    let replace_node = internal::ReplaceNodeRequest {
+        cluster,
+        old: voter.id.0,
+        new: new.id.0,
+        role: new.role.to_string(),
+        datacenter: new.datacenter.0.clone(),
+        name: new.name.clone(),
+        address: new.address.clone(),
+    };
+    let add = internal::AddDatacentersRequest { cluster, map: json(&grown(map)) };
+    [
+        call(&new, node_service::BOOTSTRAP, &internal::BootstrapRequest { map: json(&founded) }),
+        call(&admin, admin_service::REPLACE, &replace),
+        call(voter, map_service::REPLACE_NODE, &replace_node),
+        call(voter, map_service::ADD_DATACENTERS, &add),
+    ]
+}
