@@ -75,13 +75,13 @@ def test_expired_message_does_not_block_the_window(nyc):
 
 
 def test_lowered_retention_applies_to_old_messages(nyc):
+    nyc.subscribe()
     # Two old messages, because a topic always records the age of its first one. Both are older than the new retention.
-    for age_gap in (1, 9):
+    for age_gap in (1, 16):
         nyc.push(b"old")
         time.sleep(age_gap)
     nyc.push(b"new")
-    nyc.subscribe()
-    nyc.update_topic(retention_age=seconds(7))
+    nyc.update_topic(retention_age=seconds(14))
     # No waiting: the calls that follow the update must reflect it.
     assert nyc.GetTopic().earliest == 3
     assert ids(nyc.Read(from_=1).messages) == [3]
