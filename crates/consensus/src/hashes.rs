@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tokio::time::Instant;
+use trunkline_ports::process::failure_timeout;
 use trunkline_types::hash64;
 use trunkline_wire::internal::AppliedHash;
 
@@ -17,8 +19,8 @@ pub(crate) struct Hashes(Arc<Mutex<Inner>>);
 struct Inner {
     /// Ascending by index.
     recent: VecDeque<AppliedHash>,
-    /// A leader's hash at an index that this voter had not applied when it arrived.
-    pending: Option<AppliedHash>,
+    /// A leader's hash at an index that this voter had not applied when it arrived, and its arrival time.
+    pending: Option<(AppliedHash, Instant)>,
 }
 
 impl Inner {
@@ -63,11 +65,20 @@ impl Hashes {
     pub(crate) fn mismatch(&self, leader: AppliedHash) -> Option<u64> {
         let mut inner = self.inner();
         let last = inner.recent.back().map(|last| last.index);
-        let candidates = [inner.pending, Some(leader)].into_iter().flatten();
-        inner.pending = candidates.clone().find(|other| Some(other.index) > last);
+        let candidates = [inner.pending, Some((leader, Instant::now()))].into_iter().flatten();
+        inner.pending = candidates.clone().find(|(other, _)| Some(other.index) > last);
         let mut differing =
-            candidates.filter(|other| inner.at(other.index).is_some_and(|own| own != other.hash));
-        differing.next().map(|other| other.index)
+            candidates.filter(|(other, _)| inner.at(other.index).is_some_and(|own| own != other.hash));
+        differing.next().map(|(other, _)| other.index)
+    }
+
+    /// Returns whether a leader's hash has waited for a failure timeout for this voter to reach its index.
+    pub(crate) fn is_behind(&self) -> bool {
+        let inner = self.inner();
+        let last = inner.recent.back().map(|last| last.index);
+        inner
+            .pending
+            .is_some_and(|(leader, at)| Some(leader.index) > last && at.elapsed() >= failure_timeout())
     }
 }
 
@@ -87,5 +98,17 @@ mod tests {
             leader.push(3, b"same");
             assert_eq!(follower.mismatch(leader.last().unwrap()), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_is_behind_after_a_timeout_until_it_catches_up() {
+        let follower = Hashes::default();
+        follower.mismatch(AppliedHash { index: 1, hash: 1 });
+        assert!(!follower.is_behind());
+        tokio::time::advance(failure_timeout()).await;
+        follower.mismatch(AppliedHash { index: 2, hash: 2 });
+        assert!(follower.is_behind());
+        follower.push(1, b"a");
+        assert!(!follower.is_behind());
     }
 }

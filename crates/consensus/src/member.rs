@@ -11,11 +11,13 @@ mod propose;
 mod route;
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -62,6 +64,7 @@ pub(crate) struct Shared {
     pub(crate) peers: Arc<Peers>,
     pub(crate) options: Arc<Options>,
     pub(crate) stopped: CancellationToken,
+    pub(crate) groups_diverged: Gauge,
 }
 
 pub(crate) struct Member {
@@ -81,6 +84,8 @@ pub(crate) struct Member {
     applied: watch::Receiver<u64>,
     admission: Arc<Semaphore>,
     validate: EntryValidator,
+    diverged: AtomicBool,
+    groups_diverged: Gauge,
     stopped: CancellationToken,
 }
 
@@ -97,13 +102,12 @@ impl Member {
         machine: Box<dyn StateMachine>,
         shared: Shared,
     ) -> Result<Arc<Self>, ConsensusError> {
-        let Shared { host, storage, writer, peers, options, stopped } = shared;
+        let Shared { host, storage, writer, peers, options, stopped, groups_diverged } = shared;
         let (me, timing) = (host.identity.node, Timing::of(host.map().round_trip_worst(), &options));
         let log = Log::open(id, storage.clone(), writer, options.tail_bytes).await?;
         let snapshots = Snapshots::open(id, storage).await?;
         let (counters, hashes) = (Arc::new(Counters::default()), Hashes::default());
-        let (applied_sender, applied) = watch::channel(0);
-        let snapshot_due = Arc::new(Notify::new());
+        let ((applied_sender, applied), snapshot_due) = (watch::channel(0), Arc::new(Notify::new()));
         let surroundings = Surroundings {
             process: host.process.clone(),
             counters: counters.clone(),
@@ -128,9 +132,8 @@ impl Member {
         let metrics = network.metrics.clone();
         let config = timing.config(&options).validate().map_err(failed)?;
         // Connected before they are needed: an election is no time for that.
-        for voter in membership::wanted(&host.map(), id).into_iter().filter(|voter| *voter != me) {
-            peers.link(voter);
-        }
+        let others = membership::wanted(&host.map(), id).into_iter().filter(|voter| *voter != me);
+        others.for_each(|voter| drop(peers.link(voter)));
         let raft = Raft::new(me, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
         let _first = metrics.set(raft.metrics());
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
@@ -164,6 +167,8 @@ impl Member {
             applied,
             admission: Arc::new(Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES)),
             validate,
+            diverged: AtomicBool::new(false),
+            groups_diverged,
             stopped,
         }))
     }
@@ -187,15 +192,29 @@ impl Member {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stops the process and returns `true` if this voter has applied other entries than `leader`.
-    pub(crate) fn stop_if_diverged(&self, leader: NodeId, applied: AppliedHash) -> bool {
-        let Some(index) = self.hashes.mismatch(applied) else { return false };
-        self.host.process.refuse(&format!(
-            "{} has diverged: this voter and leader {leader} have applied different entries up to index {index}. \
-             See docs/operations/damaged-state.md",
-            self.id
-        ));
-        true
+    /// Leaves the group if this voter has applied other entries than `leader`. The node's other groups keep running.
+    ///
+    /// This is not stored, because the hash differs at every later index too: a restarted voter leaves again.
+    pub(crate) fn leave_if_diverged(&self, leader: NodeId, applied: AppliedHash) {
+        let Some(index) = self.hashes.mismatch(applied) else { return };
+        if self.diverged.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        tracing::error!(
+            node = self.host.identity.name, group = %self.id, %leader, index,
+            "the group has diverged: this voter and its leader have applied different entries. This voter no longer \
+             serves the group (docs/operations/damaged-state.md)"
+        );
+        self.groups_diverged.inc();
+        self.stopped.cancel();
+        let raft = self.raft.clone();
+        self.host.process.spawn("raft-leave", async move {
+            let _ended = raft.shutdown().await;
+        });
+    }
+
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.diverged.load(Ordering::Relaxed)
     }
 
     pub(crate) fn snapshots(&self) -> &Snapshots {
@@ -286,6 +305,14 @@ impl Group for Handle {
 
     fn applied_hash(&self, index: u64) -> Option<u64> {
         self.0.hashes.at(index)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.0.hashes.is_behind()
+    }
+
+    fn has_diverged(&self) -> bool {
+        self.0.has_diverged()
     }
 
     fn transfer(&self, to: NodeId) {

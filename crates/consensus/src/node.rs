@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -71,6 +73,7 @@ pub async fn open(
         peers: Arc::new(Peers::new(host.clone(), guard.clone())),
         options: Arc::new(options),
         stopped: token.clone(),
+        groups_diverged: Gauge::default(),
         storage,
         host: host.clone(),
     };
@@ -112,6 +115,14 @@ impl Node {
     pub fn quarantine(&self) -> impl Future<Output = ()> + Send + use<> {
         let peers = self.shared.0.peers.clone();
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
+    }
+
+    /// Adds the gauges `groups_diverged` and `voter_quarantined`.
+    pub fn register(&self, registry: &mut Registry) {
+        let help = "Groups that this node no longer serves because its history differs from another node's";
+        registry.register("groups_diverged", help, self.shared.0.groups_diverged.clone());
+        let help = "1 while this voter's data directory is a copy that not all peers have confirmed";
+        registry.register("voter_quarantined", help, self.guard.quarantined.clone());
     }
 
     /// What each group has done since its start here.
@@ -187,7 +198,10 @@ impl Node {
         if self.members.get(group).is_some() {
             return Err(ConsensusError::Failed(format!("{group} was started already")));
         }
-        let member = Member::start(group, machine, self.shared.0.as_ref().clone()).await?;
+        // A token of its own lets one group stop without the others.
+        let shared =
+            Shared { stopped: self.shared.0.stopped.child_token(), ..self.shared.0.as_ref().clone() };
+        let member = Member::start(group, machine, shared).await?;
         self.members.insert(member.clone());
         if !member.is_initialized() {
             self.shared.0.host.process.spawn("raft-initialize", member.clone().keep_initializing());

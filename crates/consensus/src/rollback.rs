@@ -17,9 +17,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use prometheus_client::metrics::gauge::Gauge;
 use prost::Message as _;
 use tokio::sync::watch;
 use trunkline_ports::{Batch, ConsensusError, Host, ScanLimit, Storage, StorageError};
@@ -46,7 +46,8 @@ pub(crate) struct RollbackGuard {
     peers: watch::Sender<BTreeMap<NodeId, RaftProgress>>,
     /// Peers that have responded in this boot without evidence against this voter.
     confirmed_by: watch::Sender<BTreeSet<NodeId>>,
-    quarantined: AtomicBool,
+    /// 1 during the quarantine, otherwise 0.
+    pub(crate) quarantined: Gauge,
 }
 
 impl fmt::Debug for RollbackGuard {
@@ -79,7 +80,7 @@ impl RollbackGuard {
         // With this write, a handshake is enough for a peer to recognize any copy from before this boot.
         writer.write(Batch::new()).await;
         let (peers, confirmed_by) = (watch::Sender::new(peers), watch::Sender::default());
-        Ok(Self { host, storage, writer, peers, confirmed_by, quarantined: AtomicBool::new(false) })
+        Ok(Self { host, storage, writer, peers, confirmed_by, quarantined: Gauge::default() })
     }
 
     /// Returns the number of log writes that this boot has fsynced.
@@ -94,7 +95,7 @@ impl RollbackGuard {
             frames: Vec::new(),
             writes: self.writes(),
             receiver_progress: self.peers.borrow().get(&peer).copied(),
-            quarantined: self.quarantined.load(Ordering::Relaxed),
+            quarantined: self.quarantined.get() > 0,
         }
     }
 
@@ -139,7 +140,7 @@ impl RollbackGuard {
             return Err(Status::failed_precondition(why));
         }
         self.confirmed_by.send_if_modified(|peers| peers.insert(peer));
-        if hello.quarantined || self.quarantined.load(Ordering::Relaxed) {
+        if hello.quarantined || self.quarantined.get() > 0 {
             return Err(Status::unavailable("one of the two voters is quarantined"));
         }
         self.record(peer, boot, hello.writes);
@@ -179,7 +180,7 @@ impl RollbackGuard {
         self: Arc<Self>,
         connect: F,
     ) -> impl Future<Output = ()> + use<F> {
-        self.quarantined.store(true, Ordering::Relaxed);
+        self.quarantined.set(1);
         async move {
             let (mut maps, mut confirmed_by) = (self.host.map.clone(), self.confirmed_by.subscribe());
             let identity = &self.host.identity;
@@ -202,7 +203,7 @@ impl RollbackGuard {
                     () = tokio::time::sleep(WARN_INTERVAL) => tracing::warn!(%node, %waiting_for, "{QUARANTINE_MESSAGE}"),
                 }
             }
-            self.quarantined.store(false, Ordering::Relaxed);
+            self.quarantined.set(0);
         }
     }
 }

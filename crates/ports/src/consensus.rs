@@ -101,6 +101,17 @@ pub trait Group: Send + Sync + 'static {
     /// index have applied different entries. `None` if `index` is not among the entries applied recently.
     fn applied_hash(&self, index: u64) -> Option<u64>;
 
+    /// Returns whether this voter still lacks an entry that its leader had applied a failure timeout ago.
+    fn is_behind(&self) -> bool {
+        false
+    }
+
+    /// Returns whether this voter has left the group because its running hash differs from the leader's. Its state must
+    /// not be served then.
+    fn has_diverged(&self) -> bool {
+        false
+    }
+
     /// Hands leadership to another voter, if this node has it.
     fn transfer(&self, to: NodeId);
 

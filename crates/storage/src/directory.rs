@@ -7,6 +7,7 @@
 //! sequence.json   how much the database has written at least
 //! fingerprint.json  shows whether the directory is a copy
 //! corrupt.json    present once the database has been found corrupt
+//! damage.json     present while the last start has failed because of damaged files
 //! documents/NAME  small documents, replaced as a whole (the cluster map)
 //! store/          the database of the node's role
 //! ```
@@ -23,10 +24,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 use trunkline_types::{Boot, NodeId, Role};
 
-pub(crate) use self::sequence::SequenceFile;
+pub(crate) use self::sequence::{SequenceFile, Synced};
 use crate::error::REMEDY;
 
 const CORRUPT_MARKER: &str = "corrupt.json";
+const DAMAGE_MARKER: &str = "damage.json";
 
 /// Each is one line for the person who started the process.
 #[derive(Debug, Error)]
@@ -89,12 +91,31 @@ impl Directory {
         }
         let node = identity::open(&path, role)?;
         let boot = identity::next_boot(&path)?;
-        // Stores have their own check, which does not depend on the fingerprint.
+        // A store does not vote, so an outdated copy of one cannot split the order and needs no quarantine.
         let is_copy = role != Role::MessageStore && fingerprint::is_copy(&path)?;
         if !is_copy {
             fingerprint::renew(&path)?;
         }
         Ok(Self(Arc::new(Inner { path, node, boot, is_copy, saving: Mutex::default(), _lock: lock })))
+    }
+
+    /// Records that a start has failed because files in `path` are damaged. Returns whether the previous start has failed
+    /// with the same `error`. Unlike `corrupt.json`, the record does not prevent a start after a repair.
+    pub fn record_damage(path: &Path, error: &str) -> bool {
+        let (path, content) = (path.join(DAMAGE_MARKER), serde_json::json!({ "error": error }).to_string());
+        if document::load(&path).is_ok_and(|previous| previous.as_deref() == Some(content.as_bytes())) {
+            return true;
+        }
+        if let Err(error) = document::save(&path, content.as_bytes()) {
+            tracing::warn!(%error, "cannot record that the data directory is damaged");
+        }
+        false
+    }
+
+    /// Removes the record of [`Directory::record_damage`], if there is one.
+    pub fn forget_damage(&self) {
+        // A record that remains only makes a start with the same error wait instead of exit.
+        let _ = fs::remove_file(self.0.path.join(DAMAGE_MARKER));
     }
 
     pub fn node(&self) -> NodeId {

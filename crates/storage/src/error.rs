@@ -47,6 +47,7 @@ pub(crate) fn of_read(error: &rocksdb::Error) -> StorageError {
     let why = one_line(error.as_ref());
     match error.kind() {
         ErrorKind::Corruption => StorageError::Corrupt(why),
+        ErrorKind::IOError if why.contains("No such file") => StorageError::Corrupt(why),
         _ => StorageError::Failed(why),
     }
 }

@@ -59,6 +59,11 @@ pub fn unavailable(reason: &str, message: impl Into<String>) -> Status {
     with_info(Code::Unavailable, message, reason)
 }
 
+/// `UNAVAILABLE`, reason `STALE`: this node's history of `group` differs from another node's. Nothing was done.
+pub fn diverged(group: trunkline_types::GroupId) -> Status {
+    not_stored(&unavailable(reason::STALE, format!("{group} has diverged on this node; use another node")))
+}
+
 /// `ALREADY_EXISTS`: there is one, with other options than those given.
 pub fn already_exists(message: impl Into<String>) -> Status {
     with_info(Code::AlreadyExists, message, reason::OPTIONS_DIFFER)

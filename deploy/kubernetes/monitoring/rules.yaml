@@ -226,6 +226,21 @@ spec:
           annotations:
             summary: "The clock of {{ $labels.node }} differs from those of the other message-id nodes"
             runbook: docs/operations/alerts.md#trunklineclockwrong
+        - alert: TrunklineGroupDiverged
+          expr: >-
+            max by (node) (trunkline_groups_diverged) > 0
+          labels: { severity: page }
+          annotations:
+            summary: "{{ $labels.node }} no longer serves a group, because its history differs from another node's"
+            runbook: docs/operations/alerts.md#trunklinegroupdiverged
+        - alert: TrunklineVoterQuarantined
+          expr: >-
+            max by (node) (trunkline_voter_quarantined) > 0
+          for: 5m
+          labels: { severity: page }
+          annotations:
+            summary: "{{ $labels.node }} does not vote, because its data directory is a copy and another voter is unreachable"
+            runbook: docs/operations/alerts.md#trunklinevoterquarantined
         # The job that scrapes Trunkline must have that name.
         - alert: TrunklineNodeSilent
           expr: >-

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_ordering::group::{Fact, Since, State};
+use trunkline_ports::process::failure_timeout;
 use trunkline_types::limits::{FACTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, ClusterMap, NodeId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{self, AppliedHash, Behind, Facts, GroupCursor, session_response::What};
+use trunkline_wire::internal::{
+    self, AppliedHash, Behind, CheckpointCompared, Facts, GroupCursor, session_response::What,
+};
 
 use crate::convert::{facts_at, told};
 use crate::member::Member;
@@ -49,18 +52,20 @@ struct Pump {
 
 impl Pump {
     async fn run(mut self, store: NodeId, checkpoint: Option<AppliedHash>) -> Result<(), Status> {
+        if let Some(checkpoint) = checkpoint
+            && let Some(matches) = self.compare(checkpoint).await
+        {
+            self.words.say(What::Compared(CheckpointCompared { group: self.group, matches })).await?;
+            if !matches {
+                let (group, index) = (self.member.id(), checkpoint.index);
+                tracing::error!(%group, %store, index, "a store's order differs from this voter's");
+                return std::future::pending().await;
+            }
+        }
         let mut applied = self.member.view.applied.clone();
         // A voter that is behind the store would take logs for open that the store knows to be closed.
         let reached = applied.wait_for(|applied| *applied + 1 >= self.next).await.is_ok();
         if !reached {
-            return std::future::pending().await;
-        }
-        if let Some(AppliedHash { index, hash }) = checkpoint
-            && self.member.group.applied_hash(index).is_some_and(|own| own != hash)
-        {
-            tracing::error!(group = %self.member.id(), %store, index, "a store's order differs from this voter's");
-            // The store stops when it receives this voter's hash.
-            self.tell(Vec::new(), index).await?;
             return std::future::pending().await;
         }
         self.tell_numbers().await?;
@@ -91,6 +96,21 @@ impl Pump {
         }
     }
 
+    /// Returns whether the store has the same history as this voter, or `None` if this voter cannot tell.
+    async fn compare(&self, checkpoint: AppliedHash) -> Option<bool> {
+        let group = &self.member.group;
+        while *group.applied().borrow() < checkpoint.index {
+            match group.confirm(Instant::now() + failure_timeout()).await {
+                // The store has applied an entry that the whole group no longer has.
+                Ok(committed) if committed < checkpoint.index => return Some(false),
+                Ok(_) => break,
+                Err(_) => sleep(HEARTBEAT_INTERVAL).await,
+            }
+        }
+        let own = group.applied_hash(checkpoint.index).filter(|_| !group.has_diverged());
+        own.map(|own| own == checkpoint.hash)
+    }
+
     /// What short numbers stand for, before the facts that use them.
     async fn tell_numbers(&mut self) -> Result<(), Status> {
         let numbers = self.member.read(|state| state.log_numbers(self.next));
@@ -107,6 +127,9 @@ impl Pump {
     }
 
     async fn tell(&mut self, at: Vec<internal::FactsAt>, applied: u64) -> Result<(), Status> {
+        if self.member.group.has_diverged() {
+            return std::future::pending().await;
+        }
         self.told_at = Instant::now();
         let hash = self.member.group.applied_hash(applied).unwrap_or(0);
         self.words.say(What::Facts(Facts { group: self.group, at, applied, hash })).await

@@ -42,6 +42,11 @@ impl Member {
         *self.group.leadership().borrow()
     }
 
+    /// Returns whether this voter hears a leader and applies what that leader commits.
+    pub(crate) fn is_current(&self) -> bool {
+        self.leadership().leader.is_some() && !self.group.is_behind()
+    }
+
     /// Ends once entry `index` has been applied here.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, STREAM_QUEUE_MAX};
-use trunkline_types::{Boot, NodeId};
+use trunkline_types::{Boot, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     RelayRequest, RelayResponse, RelayRestart, RelayedFrame, StoreGone, relayed_frame::What,
@@ -79,6 +79,7 @@ pub(crate) async fn serve(
     let RelayRequest { hello, clock_ms, .. } = first.unwrap_or_default();
     voter.host.check(hello.as_ref())?;
     let peer = NodeId(hello.unwrap_or_default().node);
+    voter.check_role(peer, Role::MessageId)?;
     voter.clocks.hear(peer, clock_ms);
     let hello =
         RelayResponse { hello: Some(voter.host.envelope()), restarts: Vec::new(), reaches: reached(&voter) };

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::time::Instant;
 use trunkline_ports::Leadership;
 use trunkline_types::NodeId;
 
@@ -66,13 +65,6 @@ pub(crate) async fn keep(voter: Arc<Voter>, member: Arc<Member>) {
         let now = *leadership.borrow_and_update();
         let nearest = peers(&voter.host, member.group.as_ref());
         let route = choose(&member, voter.host.identity.node, now, &links.borrow_and_update(), &nearest);
-        voter.bypassed.send_modify(|bypassed| {
-            if route.goes_around() {
-                bypassed.entry(member.number).or_insert_with(Instant::now);
-            } else {
-                bypassed.remove(&member.number);
-            }
-        });
         let changed =
             voter.routes.send_if_modified(|routes| routes.insert(member.number, route) != Some(route));
         if let (true, Some(Next::Link(via))) = (changed && route.goes_around(), route.next) {

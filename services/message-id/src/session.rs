@@ -10,7 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{Boot, GroupId, NodeId};
+use trunkline_types::{Boot, GroupId, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
     Digest, GroupCursor, Heartbeat, Held, RelayedFrame, Report, RestartReports, SessionHello, SessionRequest,
@@ -23,7 +23,7 @@ use crate::facts;
 use crate::member::Member;
 use crate::relay::{Path, Relayed, Restart, gone, is_new_way};
 use crate::route::Route;
-use crate::voter::Voter;
+use crate::voter::{Voter, unpack};
 use crate::words::Words;
 
 /// Serves one store's session.
@@ -47,12 +47,10 @@ pub(crate) async fn serve(
         // What concerns the store would be told by an older map than that by which it takes it.
         return Err(status::unavailable(reason::STALE, "the store knows a newer cluster map"));
     }
-    let wanted = wanted(&voter, &hello)?;
-    if wanted.iter().any(|(member, _)| voter.is_bypassed(member.number)) {
-        return Err(bypassed());
-    }
     let envelope = hello.envelope.unwrap_or_default();
     let store = NodeId(envelope.node);
+    voter.check_role(store, Role::MessageStore)?;
+    let wanted = wanted(&voter, &hello)?;
     let welcome = SessionWelcome { envelope: Some(voter.host.envelope()) };
     let (words, written) = Words::to(responses);
     words.say(session_response::What::Welcome(welcome)).await?;
@@ -81,7 +79,8 @@ pub(crate) async fn serve(
 fn wanted(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, GroupCursor)>, Status> {
     let mut wanted: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
     for cursor in &hello.groups {
-        let member = voter.member_packed(cursor.group)?;
+        // One diverged group must not cost the store the session for its other groups.
+        let member = voter.any_member(unpack(cursor.group)?)?;
         if wanted.iter().any(|(other, _)| other.number == member.number) {
             return Err(status::invalid("groups", "names a group twice"));
         }
@@ -97,11 +96,6 @@ async fn pumped<F: Future<Output = Result<(), Status>>>(
         Some(ended) => ended,
         None => std::future::pending().await,
     }
-}
-
-/// The store goes to the next voter: one that hears the leader.
-fn bypassed() -> Status {
-    status::unavailable(reason::UNREACHABLE, "a leader is reached only through another voter")
 }
 
 pub(crate) fn silent() -> Status {
@@ -140,6 +134,7 @@ impl Reports {
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut silent_at = Instant::now() + failure_timeout();
+        let mut was_stalled = false;
         let mut names = Restoring::default();
         self.all_said(first, &mut names)?;
         loop {
@@ -153,10 +148,15 @@ impl Reports {
                 }
                 Some(restart) = restarts.recv() => self.ask(restart.group).await?,
                 _ = heartbeat.tick() => {
-                    if self.groups.keys().any(|group| self.voter.is_bypassed(*group)) {
-                        return Err(bypassed());
-                    }
-                    self.words.say(session_response::What::Heartbeat(Heartbeat {})).await?;
+                    let mut members = self.groups.keys().filter_map(|group| self.voter.members.get(group));
+                    let is_stalled = members.any(|member| !member.is_current());
+                    // Only the second time in a row, so that an election does not move the store.
+                    let what = if std::mem::replace(&mut was_stalled, is_stalled) && is_stalled {
+                        session_response::What::Stalled(Heartbeat {})
+                    } else {
+                        session_response::What::Heartbeat(Heartbeat {})
+                    };
+                    self.words.say(what).await?;
                 }
                 // Last but for the silence: it may always be ready.
                 request = requests.next() => {

@@ -72,7 +72,6 @@ pub async fn start(
         clocks: Clocks::new(),
         members,
         routes: watch::Sender::default(),
-        bypassed: watch::Sender::default(),
         links: watch::Sender::default(),
         outgoing: watch::Sender::default(),
         last_path: AtomicU64::new(0),

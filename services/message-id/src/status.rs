@@ -47,7 +47,7 @@ fn group_status(group: &dyn Group) -> GroupStatus {
     }
 }
 
-/// It can do its work: every group that it votes in has a leader.
+/// It can do its work: every group that it votes in has a leader, and it keeps up with that leader.
 pub(crate) fn is_ready(voter: &Voter) -> bool {
-    !voter.shutdown.is_draining() && voter.members.values().all(|member| member.leadership().leader.is_some())
+    !voter.shutdown.is_draining() && voter.members.values().all(|member| member.is_current())
 }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
 use trunkline_ordering::group::{Replica, Replicas, Shape};
-use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Group, Host};
 use trunkline_runtime::{Shutdown, Ticks};
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
@@ -34,8 +32,6 @@ pub(crate) struct Voter {
     pub(crate) members: BTreeMap<u16, Arc<Member>>,
     /// Which way reports go, by group number.
     pub(crate) routes: watch::Sender<Routes>,
-    /// Groups whose leader this voter reaches only through another one, and since when.
-    pub(crate) bypassed: watch::Sender<BTreeMap<u16, Instant>>,
     /// What is known of the relay streams to other voters.
     pub(crate) links: watch::Sender<LinkStates>,
     /// Into those streams; they follow the map.
@@ -49,8 +45,17 @@ pub(crate) struct Voter {
 
 impl Voter {
     /// # Errors
-    /// `FAILED_PRECONDITION`, reason `STALE`: this node is no voter of the group.
+    /// As for [`Voter::any_member`], or `UNAVAILABLE` if the member has diverged.
     pub(crate) fn member(&self, group: GroupId) -> Result<&Arc<Member>, Status> {
+        let member = self.any_member(group)?;
+        if member.group.has_diverged() { Err(status::diverged(group)) } else { Ok(member) }
+    }
+
+    /// Returns the member of a group, even if it has diverged.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION`, reason `STALE`: this node is no voter of the group.
+    pub(crate) fn any_member(&self, group: GroupId) -> Result<&Arc<Member>, Status> {
         let member = self.members.get(&group.number).filter(|member| member.id() == group);
         member.ok_or_else(|| {
             let message = format!("{} is no voter of {group}", self.host.identity.name);
@@ -63,15 +68,22 @@ impl Voter {
     /// # Errors
     /// As for [`Voter::member`].
     pub(crate) fn member_packed(&self, group: u32) -> Result<&Arc<Member>, Status> {
-        let group =
-            GroupId::from_u32(group).ok_or_else(|| status::invalid("group", "is of an unknown kind"))?;
-        self.member(group)
+        self.member(unpack(group)?)
     }
 
-    /// Whether this voter has for too long reached a group's leader through another voter only: what that one commits
-    /// does not come here either.
-    pub(crate) fn is_bypassed(&self, group: u16) -> bool {
-        self.bypassed.borrow().get(&group).is_some_and(|since| since.elapsed() >= failure_timeout())
+    /// Checks that the cluster map lists `peer` with this role.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`. A node that has just joined retries until this voter has the new map.
+    pub(crate) fn check_role(&self, peer: NodeId, role: Role) -> Result<(), Status> {
+        let map = self.host.map();
+        if map.member(peer).is_some_and(|node| node.role == role) {
+            return Ok(());
+        }
+        Err(Status::permission_denied(format!(
+            "node {peer} is not a {role} node in cluster map {}",
+            map.version
+        )))
     }
 
     /// A way back to whoever sends reports through this voter.
@@ -96,6 +108,10 @@ impl Voter {
             self.figures.reports_dropped.inc();
         }
     }
+}
+
+pub(crate) fn unpack(group: u32) -> Result<GroupId, Status> {
+    GroupId::from_u32(group).ok_or_else(|| status::invalid("group", "is of an unknown kind"))
 }
 
 /// The group as the map lays it out.

@@ -22,7 +22,7 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{AppliedHash, Record};
 
 use crate::copy_index::Snapshot;
-use crate::keys::{self, PayloadNo};
+use crate::keys::{self, PayloadNo, PeerProgress};
 use crate::payloads::{self, Kept};
 
 /// Writes under way at a time; more are gathered into the next batch.
@@ -75,6 +75,8 @@ impl Gathering {
 pub(crate) struct Commit {
     storage: Arc<dyn Storage>,
     gathering: Gathering,
+    /// Not yet part of a write.
+    peer_progress: BTreeMap<NodeId, PeerProgress>,
     sealed: VecDeque<(Batch, Written)>,
     under_way: VecDeque<Written>,
     writes: FuturesOrdered<BoxFuture<'static, Result<(), StorageError>>>,
@@ -91,6 +93,7 @@ impl Commit {
         Self {
             storage,
             gathering: Gathering::default(),
+            peer_progress: BTreeMap::new(),
             sealed: VecDeque::new(),
             under_way: VecDeque::new(),
             writes: FuturesOrdered::new(),
@@ -175,6 +178,28 @@ impl Commit {
     /// A boot of another store: written with what else is.
     pub(crate) fn seen(&mut self, node: NodeId, boot: Boot) {
         self.gathering.batch.put(keys::META, keys::seen_key(node), keys::seen_value(boot));
+    }
+
+    /// Keeps a peer's latest progress for [`Commit::save_peer_progress`].
+    pub(crate) fn peer_progress(&mut self, node: NodeId, progress: PeerProgress) {
+        self.peer_progress.insert(node, progress);
+    }
+
+    /// Adds the peers' progress to the next write. Called once a second, so that it does not cost a write per message.
+    pub(crate) fn save_peer_progress(&mut self) {
+        for (node, progress) in std::mem::take(&mut self.peer_progress) {
+            let (key, value) = keys::peer_progress_row(node, progress);
+            self.gathering.batch.put(keys::META, key, value);
+        }
+    }
+
+    /// Adds to the next write whether a group has diverged.
+    pub(crate) fn diverged(&mut self, group: u16, is_diverged: bool) {
+        if is_diverged {
+            self.gathering.batch.put(keys::META, keys::diverged_key(group), Bytes::new());
+        } else {
+            self.gathering.batch.delete(keys::META, keys::diverged_key(group));
+        }
     }
 
     /// Adds the running hash of a group's latest facts to the next write.

@@ -40,11 +40,12 @@ pub(crate) struct Copying {
 impl Worker {
     /// Copies a group's index from the nearest stores that have it, as facts from `facts_from` on continue it.
     pub(crate) fn begin_copy(&mut self, group: u16, facts_from: u64) {
-        if self.sessions.begin_copying(group) {
+        if !self.diverged.contains(group) && self.sessions.begin_copying(group) {
             tracing::info!(group, facts_from, "away for longer than facts are kept: the index is copied");
             let facts_index = facts_from.saturating_sub(1);
             self.copying.insert(group, Copying { facts_index, group, ..Copying::default() });
             self.fetch_index(group);
+            self.release_readers(group);
         }
     }
 

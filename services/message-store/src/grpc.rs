@@ -19,6 +19,7 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::status;
 
+use crate::diverged::Diverged;
 use crate::follow_stream::silent;
 use crate::handle::{Handle, Input, Location, ReadAnswer};
 use crate::metrics::Metrics;
@@ -34,6 +35,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub(crate) struct Doors {
     pub(crate) host: Host,
     pub(crate) handle: Handle,
+    pub(crate) diverged: Diverged,
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) chunk_disk: ChunkDisk,
     /// Reads that may go to disk at the same time.
@@ -175,6 +177,7 @@ impl Doors {
         if request.from == 0 {
             return Err(status::invalid("from", "must be at least 1"));
         }
+        self.diverged.check(TopicId(request.topic_id).bucket())?;
         let answer = self.handle.ask(|reply| Input::Read { request, reply }).await?;
         self.found(&request, answer).await
     }
@@ -196,6 +199,7 @@ impl Doors {
 
     async fn find_time(self, request: StoreFindTimeRequest) -> Result<StoreFindTimeResponse, Status> {
         self.host.check(request.envelope.as_ref())?;
+        self.diverged.check(TopicId(request.topic_id).bucket())?;
         let _turn = self.turn().await?;
         times::find(&*self.storage, &self.handle, &request).await
     }
@@ -208,6 +212,7 @@ impl Doors {
     async fn resolve(self, request: ResolveRequest) -> Result<ResolveResponse, Status> {
         self.host.check(request.envelope.as_ref())?;
         let log = convert::log_name(request.log)?;
+        self.diverged.check(log.bucket)?;
         match self.locate(log).await? {
             Some(location) => {
                 let earliest = self.repairs.earliest(TopicId(request.topic_id)).await;
@@ -241,6 +246,7 @@ impl Doors {
     async fn find_topic(self, request: StoreFindTopicRequest) -> Result<StoreFindTopicResponse, Status> {
         self.host.check(request.envelope.as_ref())?;
         let found = self.handle.ask(|reply| Input::FindTopic { name: request.name, reply }).await?;
+        found.iter().try_for_each(|(topic, _)| self.diverged.check(topic.bucket()))?;
         Ok(found.map_or_else(StoreFindTopicResponse::default, |(id, options)| StoreFindTopicResponse {
             found: true,
             topic_id: id.0,

@@ -24,6 +24,7 @@ mod convert;
 mod copy_index;
 mod copy_logs;
 mod dial;
+mod diverged;
 mod error;
 mod figures;
 mod follow_stream;
@@ -56,6 +57,7 @@ pub use error::StartError;
 pub use keys::SPACES;
 pub use options::Options;
 
+use diverged::Diverged;
 use figures::Figures;
 use handle::Handle;
 use layout::Layout;
@@ -88,7 +90,9 @@ pub async fn start(
     let figures = Arc::new(Figures::default());
     let repairs = Repairs::new(host.clone(), handle.clone(), storage.clone(), metrics.clone());
     let chunk_disk = ChunkDisk::new(storage.clone());
+    let diverged = Diverged::new(host.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
     let doors = grpc::Doors {
+        diverged: diverged.clone(),
         host: host.clone(),
         handle: handle.clone(),
         storage: storage.clone(),
@@ -107,6 +111,7 @@ pub async fn start(
         wake,
         layout,
         recovered,
+        diverged,
         repairs,
         chunk_disk,
         metrics,

@@ -39,12 +39,15 @@ pub(crate) struct Metrics {
     pub(crate) recent_bytes: Gauge,
     pub(crate) recent_seconds: Gauge,
     pub(crate) unknown_topics: Gauge,
+    pub(crate) groups_diverged: Gauge,
     behind: Family<Origin, Gauge<f64, AtomicU64>>,
 }
 
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+        let help = "Groups that this node no longer serves because its history differs from another node's";
+        registry.register("groups_diverged", help, metrics.groups_diverged.clone());
         let registry = registry.sub_registry_with_prefix("message_store");
         let counters = [
             ("records_appended", "Records taken as coordinator", &metrics.appended),

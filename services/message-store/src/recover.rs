@@ -9,7 +9,7 @@ use trunkline_types::{Boot, Lane, NodeId};
 use trunkline_wire::internal::AppliedHash;
 
 use crate::error::StartError;
-use crate::keys::{self, LogRow, Meta, PayloadNo, TopicRow};
+use crate::keys::{self, LogRow, Meta, PayloadNo, PeerProgress, TopicRow};
 use crate::layout::Layout;
 use crate::payloads;
 
@@ -30,6 +30,8 @@ pub(crate) struct Recovered {
     pub(crate) undecided: Undecided,
     /// The running hash of each group's latest facts.
     pub(crate) checkpoints: BTreeMap<u16, AppliedHash>,
+    /// Groups whose order here differs from a voter's.
+    pub(crate) diverged: Vec<u16>,
 }
 
 /// Payloads of records that are on disk and may lie beyond their log's end.
@@ -43,7 +45,7 @@ pub(crate) async fn recover(
 ) -> Result<Recovered, StartError> {
     check_format(storage).await?;
     let (mut copying, mut boots, mut begun) = (BTreeMap::new(), Boots::default(), Batch::new());
-    let mut checkpoints = BTreeMap::new();
+    let (mut checkpoints, mut diverged) = (BTreeMap::new(), Vec::new());
     let mut catalog = Catalog::new(layout.held.clone(), layout.map.ordering_groups);
     recover_logs(storage, &mut catalog, me, boot).await?;
     let mut rows = Rows::new(keys::META);
@@ -57,6 +59,12 @@ pub(crate) async fn recover(
             Some(Meta::Copying { group, upto }) => drop(copying.insert(group, upto)),
             Some(Meta::Everywhere { group, index }) => catalog.recover_everywhere(group, index),
             Some(Meta::Checkpoint { group, applied }) => drop(checkpoints.insert(group, applied)),
+            Some(Meta::Diverged { group }) => diverged.push(group),
+            Some(Meta::PeerProgress { node, progress: PeerProgress { counter, log, end } }) => {
+                if let Some(peer) = layout.peer(node).filter(|_| catalog.get(log).is_some()) {
+                    catalog.log_mut(log).stored_at(node, counter, peer.datacenter, end);
+                }
+            }
             None if &key[..] == keys::FORMAT_KEY => {}
             None => return Err(StartError::Corrupt("meta")),
         }
@@ -99,7 +107,7 @@ pub(crate) async fn recover(
         storage.write(begun).await?;
     }
     let undecided = recover_undecided(storage, &catalog).await?;
-    Ok(Recovered { catalog, boots, effects, copying, undecided, checkpoints })
+    Ok(Recovered { catalog, boots, effects, copying, undecided, checkpoints, diverged })
 }
 
 async fn recover_undecided(storage: &dyn Storage, catalog: &Catalog) -> Result<Undecided, StartError> {

@@ -1,19 +1,22 @@
 //! A session with a voter as bytes on their way: the nearest that answers, local ones first; back to the nearest once it
-//! answers again.
+//! is ready again. A voter that responds but does not receive what its groups commit is left for one that does.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, SUSPECT_AFTER};
 use trunkline_wire::Status;
-use trunkline_wire::internal::node_service::IDENTIFY;
+use trunkline_wire::internal::node_service::GET_STATUS;
 use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::{
-    Heartbeat, IdentifyRequest, SessionRequest, SessionRequests, SessionResponses, session_request,
+    GetStatusRequest, Heartbeat, SessionRequest, SessionRequests, SessionResponses, session_request,
+    session_response,
 };
 
 use crate::follow_stream::silent;
@@ -38,16 +41,18 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
         let Some(voter) = plan.voters.get(at) else { return };
         let nearest = plan.voters.first().filter(|_| at > 0);
         let (began, mut heard) = (Instant::now(), None);
-        let session = session_once(&host, &handle, number, voter, &mut heard);
-        let is_nearest_back = tokio::select! {
+        let stalled = Notify::new();
+        let session = session_once(&host, &handle, number, voter, &mut heard, &stalled);
+        let better = tokio::select! {
             biased;
             ended = session => {
                 if let Err(status) = ended {
                     tracing::debug!(%voter, %status, "a session has ended");
                 }
-                false
+                None
             }
-            () = nearest_answers(&host, nearest, &mut probe) => true,
+            () = nearest_is_ready(&host, nearest, &mut probe) => Some(0),
+            other = ready_voter(&host, &plan.voters, at, &stalled) => Some(other),
         };
         let was_stable = heard.is_some() && backoff.reset_if_stable(began.elapsed());
         if was_stable && at == 0 {
@@ -55,20 +60,22 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
         }
         // Dialing a voter that has gone silent would cost a second timeout.
         let was_responsive = heard.is_some_and(|heard| heard.elapsed() < SUSPECT_AFTER);
-        at = if (was_stable && was_responsive) || is_nearest_back { 0 } else { (at + 1) % plan.voters.len() };
+        at = better.unwrap_or(if was_stable && was_responsive { 0 } else { (at + 1) % plan.voters.len() });
         if at == 0 {
             backoff.wait(&host.process).await;
         }
     }
 }
 
-/// Runs one session until it ends. Sets `heard` to the time of the voter's last message.
+/// Runs one session until it ends. Sets `heard` to the time of the voter's last message, and notifies `stalled` each time the
+/// voter reports that it is stalled.
 async fn session_once(
     host: &Host,
     handle: &Handle,
     plan: usize,
     voter: &Arc<str>,
     heard: &mut Option<Instant>,
+    stalled: &Notify,
 ) -> Result<(), Status> {
     let peer = Peer::new(voter.clone(), Class::Calls);
     let opening = host.network.open(&peer, SESSION, CallOptions::default());
@@ -78,7 +85,7 @@ async fn session_once(
     handle.tell(Input::SessionUp { plan, stream, outlet }).await?;
     tokio::select! {
         biased;
-        ended = receive(handle, plan, stream, &mut receiver, heard) => ended,
+        ended = receive(handle, plan, stream, &mut receiver, heard, stalled) => ended,
         ended = send_all(&mut inlet, &sender) => ended,
     }
 }
@@ -89,12 +96,16 @@ async fn receive(
     stream: u64,
     receiver: &mut Receiver<SessionResponses>,
     heard: &mut Option<Instant>,
+    stalled: &Notify,
 ) -> Result<(), Status> {
     loop {
         let message = timeout(failure_timeout(), receiver.next()).await.map_err(|_| silent())??;
         let Some(message) = message else { return Ok(()) };
         *heard = Some(Instant::now());
         for what in message.responses.into_iter().filter_map(|response| response.what) {
+            if matches!(what, session_response::What::Stalled(_)) {
+                stalled.notify_one();
+            }
             handle.tell(Input::SessionFrame { plan, stream, what }).await?;
         }
     }
@@ -120,15 +131,35 @@ fn heartbeat() -> SessionRequests {
     SessionRequests { requests: vec![SessionRequest { what: Some(what) }] }
 }
 
-/// Ends once the nearest voter answers, where the session is with another.
-async fn nearest_answers(host: &Host, nearest: Option<&Arc<str>>, probe: &mut Backoff) {
+/// Ends once the nearest voter is ready, where the session is with another.
+async fn nearest_is_ready(host: &Host, nearest: Option<&Arc<str>>, probe: &mut Backoff) {
     let Some(nearest) = nearest else { return futures::future::pending().await };
-    let peer = Peer::new(nearest.clone(), Class::Calls);
     loop {
         probe.wait(&host.process).await;
-        let until = CallOptions::until(Instant::now() + PROBE_TIMEOUT);
-        if host.network.call(&peer, IDENTIFY, &IdentifyRequest {}, until).await.is_ok() {
+        if is_ready(host, nearest).await {
             return;
         }
     }
+}
+
+/// Returns the position of the nearest other voter that is ready while the `current` one is stalled.
+///
+/// The session stays open until there is one, because in a datacenter that is cut off a stalled voter is the best there is.
+async fn ready_voter(host: &Host, voters: &[Arc<str>], current: usize, stalled: &Notify) -> usize {
+    loop {
+        stalled.notified().await;
+        let probes = voters
+            .iter()
+            .enumerate()
+            .map(|(at, voter)| async move { at != current && is_ready(host, voter).await });
+        if let Some(at) = join_all(probes).await.into_iter().position(|is_ready| is_ready) {
+            return at;
+        }
+    }
+}
+
+async fn is_ready(host: &Host, voter: &Arc<str>) -> bool {
+    let peer = Peer::new(voter.clone(), Class::Calls);
+    let until = CallOptions::until(Instant::now() + PROBE_TIMEOUT);
+    host.network.call(&peer, GET_STATUS, &GetStatusRequest {}, until).await.is_ok_and(|status| status.ready)
 }

@@ -42,6 +42,7 @@ use trunkline_wire::internal::DiskBehind;
 use crate::commit::{Commit, Written};
 use crate::copy_index::Copying;
 use crate::dial::Dialed;
+use crate::diverged::Diverged;
 use crate::figures::Figures;
 use crate::handle::{Handle, Input};
 use crate::layout::{Layout, PeerStore};
@@ -88,6 +89,7 @@ pub(crate) struct Worker {
     pub(crate) behind: BTreeMap<NodeId, DiskBehind>,
     pub(crate) following: Following,
     pub(crate) sessions: Sessions,
+    pub(crate) diverged: Diverged,
     pub(crate) readers: Readers,
     pub(crate) loads: Loads,
     pub(crate) repairs: Repairs,
@@ -121,6 +123,7 @@ pub(crate) struct Beginning {
     pub(crate) wake: Arc<Notify>,
     pub(crate) layout: Layout,
     pub(crate) recovered: Recovered,
+    pub(crate) diverged: Diverged,
     pub(crate) repairs: Repairs,
     pub(crate) chunk_disk: ChunkDisk,
     pub(crate) metrics: Metrics,
@@ -130,7 +133,7 @@ pub(crate) struct Beginning {
 impl Worker {
     pub(crate) fn new(with: Beginning, storage: Arc<dyn Storage>) -> Self {
         let now = Instant::now();
-        let Recovered { catalog, boots, effects, copying, undecided, checkpoints } = with.recovered;
+        let Recovered { catalog, boots, effects, copying, undecided, checkpoints, .. } = with.recovered;
         let fetches = Fetches::new(with.host.clone(), with.handle.clone(), with.chunk_disk);
         let buckets = with.layout.held.len();
         let mut worker = Self {
@@ -142,6 +145,7 @@ impl Worker {
             behind: BTreeMap::new(),
             following: Following::default(),
             sessions: Sessions::new(&with.layout, checkpoints),
+            diverged: with.diverged,
             readers: Readers::default(),
             loads: Loads::new(storage.clone()),
             large: Large::new(fetches, undecided),
@@ -418,6 +422,7 @@ impl Worker {
         self.expire_appends();
         self.drop_gone_followers();
         self.session_second();
+        self.commit.save_peer_progress();
         self.copy_lacking_logs();
         self.look_for_unknown_topics();
         self.large_second();

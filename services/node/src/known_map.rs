@@ -112,7 +112,7 @@ impl KnownMap {
 
 fn load(directory: &Directory) -> Result<Option<ClusterMap>, Refusal> {
     let loaded = directory.load(DOCUMENT).map_err(|error| match error {
-        DirectoryError::Checksum { path } => Refusal::new(format!(
+        DirectoryError::Checksum { path } => Refusal::damaged(format!(
             "{} is corrupt: its checksum does not match. Replace it with the same file from another node",
             path.display()
         )),

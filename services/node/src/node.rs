@@ -212,7 +212,11 @@ impl Node {
         surroundings: &Surroundings,
         front: Option<Arc<Parts>>,
     ) -> Result<Self, Refusal> {
-        starting::start(plan, surroundings, front).await
+        let data = plan.data.clone();
+        let started = starting::start(plan, surroundings, front).await;
+        let node = started.map_err(|refusal| refusal.recorded_in(data.as_deref()))?;
+        node.directory.iter().for_each(Directory::forget_damage);
+        Ok(node)
     }
 }
 

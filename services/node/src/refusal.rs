@@ -5,9 +5,10 @@
 use std::error::Error;
 use std::fmt;
 use std::io::{self, ErrorKind};
+use std::path::Path;
 
 use trunkline_ports::{ConsensusError, StorageError};
-use trunkline_storage::{DirectoryError, OpenError};
+use trunkline_storage::{Directory, DirectoryError, OpenError};
 
 /// The exit code.
 pub(crate) const REFUSED: u8 = 2;
@@ -26,7 +27,9 @@ pub(crate) enum Kind {
     Permanent,
     /// The same start can succeed later, for example when the disk has space or the port is free.
     Transient,
-    /// An earlier start has already exited because the database is corrupt.
+    /// Files in the data directory are corrupt or missing.
+    Damaged,
+    /// An earlier start has already exited because of the same damage.
     MarkedCorrupt,
 }
 
@@ -34,6 +37,17 @@ impl Refusal {
     pub fn new(why: impl fmt::Display) -> Self {
         let message = why.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         Self { message, kind: Kind::Permanent }
+    }
+
+    /// A refusal because of a corrupt file.
+    pub(crate) fn damaged(why: impl fmt::Display) -> Self {
+        Self { kind: Kind::Damaged, ..Self::new(why) }
+    }
+
+    /// Records damage in the data directory, and returns [`Kind::MarkedCorrupt`] if it was recorded already.
+    pub(crate) fn recorded_in(self, directory: Option<&Path>) -> Self {
+        let is_repeated = |path| self.kind == Kind::Damaged && Directory::record_damage(path, &self.message);
+        if directory.is_some_and(is_repeated) { Self { kind: Kind::MarkedCorrupt, ..self } } else { self }
     }
 
     pub(crate) fn kind(&self) -> Kind {
@@ -58,6 +72,13 @@ impl Error for Refusal {}
 fn classify(error: &(dyn Error + 'static)) -> Kind {
     if matches!(error.downcast_ref(), Some(DirectoryError::MarkedCorrupt { .. })) {
         return Kind::MarkedCorrupt;
+    }
+    if matches!(
+        error.downcast_ref(),
+        Some(DirectoryError::Checksum { .. } | DirectoryError::Unreadable { .. })
+    ) || matches!(error.downcast_ref(), Some(OpenError::LostWrites { .. }))
+    {
+        return Kind::Damaged;
     }
     let needs_operator = |error: &io::Error| {
         matches!(

@@ -81,7 +81,8 @@ impl Groups {
 
     /// The group, if this node votes in it.
     pub(crate) fn get(&self, id: GroupId) -> Result<&Member, Status> {
-        self.members.get(&id).ok_or_else(|| error::not_a_voter(id))
+        let member = self.members.get(&id).ok_or_else(|| error::not_a_voter(id))?;
+        if member.group.has_diverged() { Err(status::diverged(id)) } else { Ok(member) }
     }
 
     /// The group of a subscription, if this node votes in it.

@@ -1,14 +1,36 @@
 """Lost, rolled-back or corrupt files never split the order, spread to other nodes or cause a crash loop."""
 
+import contextlib
 import json
 import shutil
+import urllib.request
 
-from client import payloads, stays, wait_until
+import pytest
+from client import ApiError, payloads, stays, tokens, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_NONE
 from trunkline.v1.push_pb2 import RECEIPT_STATE_PENDING
 
 # The exit code that supervisors do not retry.
 REFUSED = 2
+
+
+def gauge(processes, name, metric):
+    """The value of a node's gauge, or None while the node does not report it."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with contextlib.suppress(OSError), opener.open(f"http://{processes.listen[name]['admin']}/metrics", timeout=5) as page:
+        lines = page.read().decode().splitlines()
+        return next((float(line.split()[-1]) for line in lines if line.startswith(f"trunkline_{metric}{{")), None)
+
+
+def back_up(processes, *names):
+    for name in names:
+        shutil.copytree(processes.data(name), processes.directory / "backup" / name)
+
+
+def restore(processes, *names):
+    for name in names:
+        shutil.rmtree(processes.data(name))
+        shutil.copytree(processes.directory / "backup" / name, processes.data(name))
 
 
 def test_restored_voter_is_refused(processes):
@@ -35,12 +57,155 @@ def test_restored_voter_is_refused(processes):
         assert payloads(client.read(3)) == [b"first", b"second", b"third"]
 
 
-def test_voter_without_database_is_refused(processes):
-    processes.launch(["nyc"]).client().push(b"x")
-    processes.kill("nyc-id")
-    shutil.rmtree(processes.data("nyc-id") / "store")
+def test_restored_position_voter_is_refused(processes):
+    client = processes.launch().client("mci")
+    processes.kill("nyc-position")
+    back_up(processes, "nyc-position")
+    processes.kill("sea-position")
+    processes.restart("nyc-position")
+    client.push(b"x")
+    client.subscribe()
+
+    processes.kill("nyc-position")
+    restore(processes, "nyc-position")
+    processes.start("nyc-position")
+    assert wait_until(lambda: processes.exit_code("nyc-position")) == REFUSED
+
+
+def test_whole_cluster_is_restored_from_a_backup(processes):
+    """The steps of docs/operations/backup.md."""
+    nyc, mci, sea = processes.launch().clients()
+    everything = list(processes.listen)
+    stateful = [name for name in everything if "front" not in name]
+    nyc.push(b"acked", b"kept", level=ACK_LEVEL_EVERYWHERE)
+    sea.subscribe()
+    sea.Ack(tokens=tokens(sea.pop(1)))
+    for name in everything:
+        processes.stop(name)
+    back_up(processes, *stateful)
+    processes.restart(*everything)
+    assert mci.push(b"lost", level=ACK_LEVEL_EVERYWHERE) == [3]
+
+    for name in everything:
+        processes.stop(name)
+    restore(processes, *stateful)
+    processes.start(*processes.nodes_in("nyc"), *processes.nodes_in("mci"))
+    for voter in ("nyc-id", "mci-position"):
+        wait_until(lambda: gauge(processes, voter, "voter_quarantined") == 1)
+    processes.start(*processes.nodes_in("sea"))
+    processes.wait_healthy(*everything)
+    assert mci.push(b"new", level=ACK_LEVEL_EVERYWHERE) == [3]
+    for client in (nyc, mci, sea):
+        assert payloads(client.read(3)) == [b"acked", b"kept", b"new"]
+    assert payloads(sea.pop(2)) == [b"kept", b"new"]
+
+    # The copies are now the originals, so two datacenters can start without the third after a power cut.
+    processes.kill(*everything)
+    processes.restart(*processes.nodes_in("nyc"), *processes.nodes_in("mci"))
+    assert nyc.push(b"last") == [4]
+
+
+def test_stores_stop_serving_a_group_that_has_lost_entries(processes):
+    """A single voter has no peer that could expose its rollback, but the stores can."""
+    client = processes.launch(["nyc"]).client()
+    stores, original = ("nyc-store1", "nyc-store2"), processes.directory / "original"
+    client.push(b"first")
+    processes.stop("nyc-id")
+    back_up(processes, "nyc-id")
+    processes.restart("nyc-id")
+    contents = [b"first", *(b"%d" % n for n in range(20))]
+    for content in contents[1:]:
+        client.push(content)
+
+    processes.stop("nyc-id")
+    shutil.copytree(processes.data("nyc-id"), original)
+    restore(processes, "nyc-id")
     processes.start("nyc-id")
-    assert wait_until(lambda: processes.exit_code("nyc-id")) == REFUSED
+    wait_until(lambda: all(gauge(processes, store, "groups_diverged") == 1 for store in stores))
+    with pytest.raises(ApiError, match="UNAVAILABLE"):
+        client.Read(from_=1)
+
+    processes.kill("nyc-id")
+    shutil.rmtree(processes.data("nyc-id"))
+    original.rename(processes.data("nyc-id"))
+    processes.start("nyc-id")
+    wait_until(lambda: all(gauge(processes, store, "groups_diverged") == 0 for store in stores))
+    assert client.push(b"last") == [22]
+    assert payloads(client.read(22)) == [*contents, b"last"]
+
+
+def flip(path):
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 4
+    path.write_bytes(content)
+
+
+def truncate(path):
+    path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
+
+
+def delete(path):
+    shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+@pytest.mark.parametrize(
+    ("node", "files", "damage", "is_repaired"),
+    [
+        ("nyc-id", "store", delete, False),
+        ("nyc-id", "store/*.log", truncate, False),
+        ("nyc-id", "documents/cluster-map", flip, False),
+        ("nyc-position", "store/*.log", flip, False),
+        ("nyc-position", "identity.json", flip, False),
+        ("nyc-store1", "boot.json", delete, False),
+        ("nyc-store1", "store/CURRENT", flip, False),
+        ("nyc-store1", "store/MANIFEST-*", flip, False),
+        ("nyc-store1", "store/MANIFEST-*", truncate, False),
+        ("nyc-store1", "store/*.sst", delete, False),
+        ("nyc-store1", "store/*.sst", truncate, False),
+        ("nyc-store1", "store/*.blob", flip, True),
+        ("nyc-store1", "store/*.blob", truncate, True),
+        ("nyc-store1", "store/*.blob", delete, True),
+        ("nyc-store1", "store/chunks/*", flip, True),
+        ("nyc-store1", "store/chunks/*", delete, True),
+    ],
+)
+def test_damaged_file_is_repaired_or_reported_once(processes, node, files, damage, is_repaired):
+    client = processes.launch(["nyc"]).client()
+    contents, large = [b"%04d" % n * 1250 for n in range(20)], bytes(range(256)) * 6000
+    client.push(*contents)
+    (processes.directory / "large").write_bytes(large)
+    processes.cli("push", "t", "--file", processes.directory / "large", "--ack", "ordered")
+    # The restart moves the writes so far from the write-ahead log into table and blob files.
+    processes.restart(node)
+    client.subscribe()
+    processes.kill(node)
+    paths = list(processes.data(node).glob(files))
+    assert paths
+    for path in paths:
+        damage(path)
+
+    processes.start(node)
+    if not is_repaired:
+        assert wait_until(lambda: processes.exit_code(node)) == REFUSED
+        assert "Replace " in processes.log(node)
+        processes.start(node)
+        wait_until(lambda: "waiting to be stopped" in processes.log(node))
+        processes.stop(node)
+        return
+
+    def is_intact():
+        chunks = b"".join(response.data for response in client.Fetch(message_id=21))
+        return chunks == large and payloads(client.read(20)) == contents
+
+    # The damaged store serves the reads, because its sibling is unreachable at first.
+    processes.wait_healthy(node)
+    processes.kill("nyc-store2")
+    with pytest.raises((ApiError, AssertionError)):
+        client.Fetch(message_id=21, timeout=5)
+        assert len(client.Read(from_=1, max_messages=20, timeout=5).messages) == 20
+    processes.restart("nyc-store2")
+    wait_until(is_intact)
+    assert processes.exit_code(node) is None
 
 
 def test_corrupt_map_does_not_spread(processes):

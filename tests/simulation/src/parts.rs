@@ -8,8 +8,6 @@ use tokio::sync::watch;
 use trunkline_ports::{Consensus, Host, Router, Storage};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_types::{ClusterMap, Role};
-use trunkline_wire::internal::node_service::IDENTIFY;
-use trunkline_wire::internal::{IdentifyRequest, IdentifyResponse};
 
 /// The options of all services of a cluster.
 #[derive(Clone, Debug, Default)]
@@ -76,8 +74,6 @@ pub async fn start(
         }
     };
     let router = raft.merge(service.internal.clone()).merge(service.public.clone());
-    // Of the services that a node adds itself, the one that the others ask while it runs.
-    let router = router.unary(IDENTIFY, |_, _: IdentifyRequest| async { Ok(IdentifyResponse::default()) });
     Ok(Started { service, router: parts.router(&identity, router), map_committed })
 }
 

@@ -75,7 +75,7 @@ impl Follow {
                 () = self.lost(now.leader), if !leads => self.raft.trigger().elect(true).await.is_ok(),
             };
             if !goes_on {
-                self.leadership.send_replace(Leadership { is_here: false, ..now });
+                self.leadership.send_replace(Leadership { leader: None, is_here: false, ..now });
                 return;
             }
         }

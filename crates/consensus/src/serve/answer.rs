@@ -27,7 +27,8 @@ pub(super) struct Answered {
 /// group. A proposal is rejected unless the sender `is_member` of the cluster map.
 pub(super) fn answer(members: &Members, request: RaftFrame, is_member: bool) -> BoxFuture<'static, Answered> {
     let (id, group, can_wait) = (request.id, request.group, link::can_wait(request.body.as_ref()));
-    let member = GroupId::from_u32(group).and_then(|group| members.get(group));
+    let member =
+        GroupId::from_u32(group).and_then(|group| members.get(group)).filter(|member| !member.has_diverged());
     let body = async move {
         match (member, request.body) {
             (_, Some(Body::Propose(_))) if !is_member => None,
@@ -51,7 +52,8 @@ async fn body_of_answer(member: &Arc<Member>, request: Body) -> Result<Option<Bo
             let request = convert::to_append(request)?;
             let leader = request.vote.leader_id;
             let committed = request.leader_commit.as_ref().map_or(0, LogId::index);
-            if applied.is_some_and(|applied| member.stop_if_diverged(leader.node_id, applied)) {
+            applied.inspect(|applied| member.leave_if_diverged(leader.node_id, *applied));
+            if member.has_diverged() {
                 return Ok(None);
             }
             let response = raft.append_entries(request).await.ok();

@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus_client::encoding::text::encode;
+use prometheus_client::registry::Registry;
 use tokio::time::{sleep, timeout};
-use trunkline_ports::{Batch, ProposeError, Storage as _};
-use trunkline_testkit::SimulatedNode;
+use trunkline_ports::{Batch, Consensus as _, ProposeError, Storage as _};
+use trunkline_testkit::{SimulatedNode, eventually};
+use trunkline_types::GroupId;
 
-use crate::nodes::{Cluster, GROUP, Voter, agree, within};
+use crate::nodes::{Cluster, GROUP, Ledger, Voter, agree, within};
 use crate::{entry, propose, steady, three};
 
 pub(crate) async fn assert_refused(voter: &Voter) {
@@ -87,7 +90,7 @@ async fn copies_of_all_voters_resume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn diverged_voter_stops() {
+async fn diverged_voter_leaves_only_that_group() {
     let mut cluster = Cluster::new(three(), steady());
     let index = roll_back(&mut cluster, 0).await;
     let ids = cluster.ids();
@@ -100,6 +103,25 @@ async fn diverged_voter_stops() {
     batch.delete_range(trunkline_consensus::SPACES[1], vec![0xfd], vec![0xfe]);
     disk.write(batch).await.unwrap();
     let diverged = cluster.start_on(ids[1], Some(Arc::new(disk))).await;
-    let why = timeout(Duration::from_secs(30), diverged.node.process.ended()).await.expect("it stops");
-    assert!(why.contains("has diverged"), "{why}");
+    let other = GroupId::ordering(1);
+    let mut others = Vec::new();
+    for voter in [&diverged, &voters[0]] {
+        others.push(voter.consensus.start(other, Box::new(Ledger::default())).await.unwrap());
+    }
+    let has_left = async || diverged.group.has_diverged().then_some(());
+    eventually(Duration::from_secs(30), "the voter to leave the group", has_left).await;
+    let applied = *diverged.group.applied().borrow();
+    let index = propose(&voters[1], 4).await;
+    agree(&[&voters[0], &voters[1]], index).await;
+    assert!(diverged.group.confirm(within(5_000)).await.is_err());
+    assert_eq!(*diverged.group.applied().borrow(), applied);
+    assert_eq!(diverged.group.leadership().borrow().leader, None);
+
+    others.push(voters[1].consensus.start(other, Box::new(Ledger::default())).await.unwrap());
+    let committed = others[0].propose(entry(5), within(30_000)).await.expect("the other group works");
+    assert!(others[0].confirm(within(5_000)).await.unwrap() >= committed.index);
+    let (mut registry, mut metrics) = (Registry::default(), String::new());
+    diverged.consensus.register(&mut registry);
+    encode(&mut metrics, &registry).unwrap();
+    assert!(metrics.contains("\ngroups_diverged 1\n"), "{metrics}");
 }

@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use trunkline_types::{Boot, NodeId, Role};
 
-use super::{DirectoryError, SequenceFile, document};
+use super::{DirectoryError, SequenceFile, Synced, document};
+use crate::error::REMEDY;
 
 const IDENTITY: &str = "identity.json";
 const BOOT: &str = "boot.json";
@@ -79,7 +80,7 @@ fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, Directory
     }
     // The counter first: an identity without one is a directory from which something was taken.
     save(&directory.join(BOOT), &Boot::default())?;
-    SequenceFile::create(directory, 0)?;
+    SequenceFile::create(directory, Synced::default())?;
     let node = NodeId(rand::rng().next_u64().max(1));
     save(path, &Identity { format: FORMAT, node, role: role.as_str().to_owned(), created_ms: now_ms() })?;
     Ok(node)
@@ -90,7 +91,7 @@ pub(super) fn next_boot(directory: &Path) -> Result<Boot, DirectoryError> {
     let path = directory.join(BOOT);
     let unreadable = |why: &str| DirectoryError::Unreadable { path: path.clone(), why: why.into() };
     let Some(bytes) = document::load(&path)? else {
-        return Err(unreadable("it is missing, and without it starts of the node cannot be told apart"));
+        return Err(unreadable(&format!("it is missing. {REMEDY}")));
     };
     let last: Boot = parse(&path, &bytes)?;
     let counter = last.counter.checked_add(1).ok_or_else(|| unreadable("the counter is at its end"))?;

@@ -3,6 +3,9 @@
 //! RocksDB cannot tell a truncated write-ahead log from a write that a crash interrupted, nor a deleted database from a
 //! new one. This file can. It is overwritten after each fsync of the database but is not fsynced itself, so a power cut
 //! can only make it too low, which never rejects an intact database.
+//!
+//! It also has a lower bound of the size of RocksDB's MANIFEST. RocksDB opens a truncated one without an error, forgets
+//! the newer table files, and replays the write-ahead log on top, so the sequence number does not show that loss.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -14,14 +17,18 @@ use super::{DirectoryError, document};
 
 const FILE: &str = "sequence.json";
 
-#[derive(Deserialize)]
-struct Content {
-    sequence: u64,
+/// What the database has fsynced at least.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Synced {
+    pub(crate) sequence: u64,
+    /// The number and the size in bytes of the MANIFEST file.
+    pub(crate) manifest: (u64, u64),
 }
 
 /// The length is constant, so that an update overwrites part of one disk sector.
-fn encode(sequence: u64) -> String {
-    format!("{{\"sequence\": {sequence:20}}}\n")
+fn encode(Synced { sequence, manifest: (number, bytes) }: Synced) -> String {
+    format!("{{\"sequence\": {sequence:20}, \"manifest\": [{number:20}, {bytes:20}]}}\n")
 }
 
 /// The open file.
@@ -29,33 +36,33 @@ fn encode(sequence: u64) -> String {
 pub(crate) struct SequenceFile(File);
 
 impl SequenceFile {
-    /// Returns the recorded sequence number, which is 0 until the database has been created.
+    /// Returns the record. Its sequence number is 0 until the database has been created.
     ///
-    /// A missing or corrupt file yields 1: the database must exist, but its content is accepted.
-    pub(crate) fn read(directory: &Path) -> Result<u64, DirectoryError> {
+    /// A missing or corrupt file yields sequence number 1: the database must exist, but its content is accepted.
+    pub(crate) fn read(directory: &Path) -> Result<Synced, DirectoryError> {
         let path = directory.join(FILE);
         let bytes = match document::load(&path) {
             Err(DirectoryError::Checksum { .. }) => None,
             other => other?,
         };
-        let content = bytes.and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
+        let content = bytes.and_then(|bytes| serde_json::from_slice::<Synced>(&bytes).ok());
         if content.is_none() {
             tracing::warn!(path = %path.display(), "missing or corrupt; skipping the check for lost writes");
         }
-        Ok(content.map_or(1, |content| content.sequence))
+        Ok(content.unwrap_or(Synced { sequence: 1, ..Synced::default() }))
     }
 
     /// Replaces the file durably and opens it for updates.
-    pub(crate) fn create(directory: &Path, sequence: u64) -> Result<Self, DirectoryError> {
+    pub(crate) fn create(directory: &Path, synced: Synced) -> Result<Self, DirectoryError> {
         let path = directory.join(FILE);
-        document::save(&path, encode(sequence).as_bytes())?;
+        document::save(&path, encode(synced).as_bytes())?;
         File::options().write(true).open(&path).map(Self).map_err(DirectoryError::disk(&path))
     }
 
-    /// Records a sequence number that the database has fsynced.
-    pub(crate) fn update(&self, sequence: u64) {
+    /// Records what the database has fsynced.
+    pub(crate) fn update(&self, synced: Synced) {
         // After a failure the previous value remains, which is still a lower bound.
-        if let Err(error) = self.0.write_all_at(&document::seal(encode(sequence).as_bytes()), 0) {
+        if let Err(error) = self.0.write_all_at(&document::seal(encode(synced).as_bytes()), 0) {
             tracing::debug!(%error, "cannot update {FILE}");
         }
     }

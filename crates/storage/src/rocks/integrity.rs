@@ -1,13 +1,14 @@
 //! Detects lost writes when a node's database is opened, and stops the node when the database is corrupt.
 
-use std::path::PathBuf;
-use std::sync::Once;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, Once, PoisonError};
 
 use rocksdb::DB;
 use trunkline_ports::{Process, Space};
 
 use super::open;
-use crate::directory::{Directory, DirectoryError, SequenceFile, mark_corrupt};
+use crate::directory::{Directory, DirectoryError, SequenceFile, Synced, mark_corrupt};
 use crate::error::OpenError;
 use crate::memory::SharedMemory;
 use crate::options::Options;
@@ -17,6 +18,7 @@ pub(super) struct Integrity {
     directory: PathBuf,
     store: PathBuf,
     sequence: SequenceFile,
+    synced: Mutex<Synced>,
     reported: Once,
 }
 
@@ -31,10 +33,19 @@ impl Integrity {
         let (store, directory) = (directory.store(), directory.path().to_owned());
         let io_error =
             |error: DirectoryError| OpenError::Disk { path: store.clone(), why: error.to_string() };
-        let expected = SequenceFile::read(&directory).map_err(io_error)?;
+        let Synced { sequence: expected, manifest } = SequenceFile::read(&directory).map_err(io_error)?;
         // Checked first, because opening would create an empty database.
         if expected > 0 && matches!(store.join("CURRENT").try_exists(), Ok(false)) {
             return Err(OpenError::LostWrites { path: store, found: 0, expected });
+        }
+        // Also checked first, because opening would delete the table files that the MANIFEST no longer lists.
+        if let Some((_, (number, bytes))) = current_manifest(&store)
+            && number == manifest.0
+            && bytes < manifest.1
+        {
+            let why = format!("its MANIFEST has {bytes} bytes, but had {}", manifest.1);
+            mark_corrupt(&directory, &why);
+            return Err(OpenError::Corrupt { path: store, why });
         }
         let database = open::open(&store, spaces, options, memory).inspect_err(|error| {
             if let OpenError::Corrupt { why, .. } = error {
@@ -46,13 +57,31 @@ impl Integrity {
             return Err(OpenError::LostWrites { path: store, found, expected });
         }
         // RocksDB has flushed the replayed log by now, so `found` survives a power cut.
-        let sequence = SequenceFile::create(&directory, found).map_err(io_error)?;
-        Ok((Self { directory, store, sequence, reported: Once::new() }, database))
+        let synced = Synced { sequence: found, ..Synced::default() };
+        let sequence = SequenceFile::create(&directory, synced).map_err(io_error)?;
+        Ok((Self { directory, store, sequence, synced: Mutex::new(synced), reported: Once::new() }, database))
     }
 
     /// Call after each fsync, before its writes are acknowledged.
     pub(super) fn synced(&self, database: &DB) {
-        self.sequence.update(database.latest_sequence_number());
+        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        synced.sequence = database.latest_sequence_number();
+        self.sequence.update(*synced);
+    }
+
+    /// Records the size of the MANIFEST if it has changed. Call periodically.
+    pub(super) fn record_manifest(&self) {
+        let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);
+        // RocksDB may be between a write and its fsync, or between switching to this file and syncing the folder.
+        if let Some((file, manifest)) = current_manifest(&self.store)
+            && manifest != synced.manifest
+            && file.sync_data().is_ok()
+            && (manifest.0 == synced.manifest.0
+                || File::open(&self.store).and_then(|folder| folder.sync_all()).is_ok())
+        {
+            synced.manifest = manifest;
+            self.sequence.update(*synced);
+        }
     }
 
     /// Marks the directory as corrupt and stops the process. Concurrent callers wait for the first one.
@@ -62,4 +91,13 @@ impl Integrity {
             process.refuse(&OpenError::Corrupt { path: self.store.clone(), why: why.to_owned() }.to_string());
         });
     }
+}
+
+/// Returns the MANIFEST file that the database uses, with its number and size in bytes.
+fn current_manifest(store: &Path) -> Option<(File, (u64, u64))> {
+    let name = fs::read_to_string(store.join("CURRENT")).ok()?;
+    let number = name.trim_end().strip_prefix("MANIFEST-")?.parse().ok()?;
+    let file = File::open(store.join(name.trim_end())).ok()?;
+    let bytes = file.metadata().ok()?.len();
+    Some((file, (number, bytes)))
 }

@@ -53,6 +53,9 @@ fn run(shared: &Shared, mut history: History) {
 }
 
 fn look(shared: &Shared, history: &mut History, at: Duration) {
+    if let Some(integrity) = &shared.integrity {
+        integrity.record_manifest();
+    }
     if let Some(disk) = shared.room.look() {
         history.see(at, disk.used);
         shared.metrics.disk(disk, history);

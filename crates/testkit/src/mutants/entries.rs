@@ -251,6 +251,14 @@ impl Group for BrokenGroup {
         self.inner.applied()
     }
 
+    fn is_behind(&self) -> bool {
+        self.inner.is_behind()
+    }
+
+    fn has_diverged(&self) -> bool {
+        self.inner.has_diverged()
+    }
+
     fn applied_hash(&self, index: u64) -> Option<u64> {
         self.inner.applied_hash(index)
     }

@@ -37,7 +37,6 @@ async fn overwhelmed() -> (Driver, mpsc::Sender<Relayed>, mpsc::Receiver<Relayed
         clocks: Clocks::new(),
         members: BTreeMap::new(),
         routes: watch::Sender::default(),
-        bypassed: watch::Sender::default(),
         links: watch::Sender::default(),
         outgoing: watch::Sender::default(),
         last_path: AtomicU64::new(0),

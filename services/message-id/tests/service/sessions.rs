@@ -142,15 +142,7 @@ async fn a_voter_that_hears_no_leader_sends_stores_to_one_that_does() {
     let (deaf, _) = cluster.others();
     let far = DATACENTERS.iter().position(|name| **name == deaf).unwrap();
     cluster.consensus.deafen(cluster.group(), cluster.id(&deaf));
-    let ended = async {
-        loop {
-            if let Err(end) = stores[far].next().await {
-                break end;
-            }
-        }
-    };
-    let end = timeout(Duration::from_secs(5), ended).await.expect("the session ends");
-    assert_eq!(reason_of(&end).as_deref(), Some(reason::UNREACHABLE));
+    stores[far].stalled().await;
 }
 
 /// Reports may go around; what the leader commits does not come to such a voter at all.
@@ -160,27 +152,10 @@ async fn a_voter_that_hears_its_leader_no_more_sends_stores_to_one_that_does() {
     let (leader, (cut_off, third)) = (cluster.leader(), cluster.others());
     let far = DATACENTERS.iter().position(|name| **name == cut_off).unwrap();
     cluster.cut(&leader, &cut_off);
-    let end = loop {
-        if let Err(end) = timeout(Duration::from_secs(5), stores[far].next()).await.expect("the session ends")
-        {
-            break end;
-        }
-    };
-    assert_eq!(reason_of(&end).as_deref(), Some(reason::UNREACHABLE));
-    let again = async |voter: &str| {
-        let node = node(Role::MessageStore, &cut_off.as_str().into(), 1);
-        let node = SimulatedNode::start(&cluster.network, &cluster.map, &node, 2);
-        Store::open_on(node, &cluster, voter, 0, 1).await.map(drop)
-    };
-    assert_eq!(reason_of(&again(&cut_off).await.unwrap_err()).as_deref(), Some(reason::UNREACHABLE));
-    again(&third).await.expect("the third voter hears the leader");
-    cluster.network.heal_all();
-    let answers = async {
-        while again(&cut_off).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(Duration::from_secs(5), answers).await.expect("it hears the leader again");
+    stores[far].stalled().await;
+    let near = DATACENTERS.iter().position(|name| **name == third).unwrap();
+    let stalled = timeout(Duration::from_secs(3), stores[near].stalled()).await;
+    assert!(stalled.is_err(), "the third voter hears the leader");
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,18 +257,38 @@ async fn a_session_ends_when_its_voter_drains_or_the_map_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn diverged_store_gets_the_voters_hash_and_no_facts() {
+async fn diverged_store_gets_no_facts() {
     let (cluster, _, mut stores) = with_stores().await;
     stores[0].told(1).await;
     let (index, hash) = (stores[0].applied, stores[0].hash);
-    for (claimed, gets_facts) in [(hash, true), (!hash, false)] {
-        let checkpoint = Some(internal::AppliedHash { index, hash: claimed });
+    // The last store has applied an entry that the whole group has lost.
+    for (index, hash, matches) in [(index, hash, true), (index, !hash, false), (index + 1_000, hash, false)] {
+        let checkpoint = Some(internal::AppliedHash { index, hash });
         let cursor = internal::GroupCursor { checkpoint, ..internal::GroupCursor::default() };
         let store = node(Role::MessageStore, &"nyc".into(), 2);
         let store = SimulatedNode::start(&cluster.network, &cluster.map, &store, 1);
         let mut store = Store::resume(store, &cluster, "nyc", cursor, 1).await.unwrap();
-        store.told(index).await;
-        assert_eq!(!store.facts.is_empty(), gets_facts);
-        assert!(gets_facts || (store.applied, store.hash) == (index, hash));
+        let compared = internal::CheckpointCompared { group: store.group, matches };
+        assert_eq!(store.next().await.unwrap(), What::Compared(compared));
+        assert_eq!(timeout(Duration::from_secs(3), store.told(1)).await.is_ok(), matches);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sessions_and_relays_reject_nodes_outside_the_map() {
+    let (cluster, _, _) = with_stores().await;
+    let start = |role, number| {
+        SimulatedNode::start(&cluster.network, &cluster.map, &node(role, &"mci".into(), number), 1)
+    };
+    let session = Store::open_on(start(Role::MessageStore, 9), &cluster, "nyc", 0, 1).await.map(drop);
+    assert_eq!(session.unwrap_err().code(), Code::PermissionDenied);
+    for stranger in [start(Role::MessageId, 9), start(Role::MessageStore, 2)] {
+        let peer = trunkline_ports::Peer::new(cluster.address("nyc"), trunkline_ports::Class::Calls);
+        let options = trunkline_ports::CallOptions::default();
+        let opened = stranger.host.network.open(&peer, internal::order_service::RELAY, options).await;
+        let (sender, mut receiver) = opened.unwrap();
+        let hello = Some(stranger.host.envelope());
+        sender.send(&internal::RelayRequest { hello, ..Default::default() }).await.unwrap();
+        assert_eq!(receiver.next().await.unwrap_err().code(), Code::PermissionDenied);
     }
 }

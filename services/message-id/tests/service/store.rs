@@ -129,11 +129,17 @@ impl Store {
     pub async fn next(&mut self) -> Result<What, Status> {
         loop {
             match self.receive().await? {
-                Some(What::Facts(_) | What::Heartbeat(_)) => {}
+                Some(What::Facts(_) | What::Heartbeat(_) | What::Stalled(_)) => {}
                 Some(what) => return Ok(what),
                 None => return Err(Status::ok("the session has ended")),
             }
         }
+    }
+
+    /// Waits up to 5 s for the voter to report that it is stalled.
+    pub async fn stalled(&mut self) {
+        let waiting = async { while !matches!(self.receive().await.unwrap().unwrap(), What::Stalled(_)) {} };
+        tokio::time::timeout(Duration::from_secs(5), waiting).await.expect("the voter reports it");
     }
 
     async fn receive(&mut self) -> Result<Option<What>, Status> {

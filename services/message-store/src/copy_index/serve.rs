@@ -53,6 +53,9 @@ impl Worker {
             let refused = status::unavailable(reason::STALE, "the index is being copied here, too");
             return drop(reply.send(Err(refused)));
         }
+        if let Err(refused) = buckets.iter().try_for_each(|bucket| self.diverged.check(*bucket)) {
+            return drop(reply.send(Err(refused)));
+        }
         if !buckets.iter().all(whole) {
             let refused = status::failed_precondition(reason::STALE, "a bucket of these is not held here");
             return drop(reply.send(Err(refused)));

@@ -17,6 +17,8 @@ const SEEN: u8 = b's';
 const EVERYWHERE: u8 = b'e';
 const BEGUN: u8 = b'p';
 const CHECKPOINT: u8 = b'h';
+const DIVERGED: u8 = b'd';
+const PEER_PROGRESS: u8 = b't';
 const NOT_HELD: u32 = u32::MAX;
 
 pub(crate) fn facts_key(group: u16) -> Bytes {
@@ -51,6 +53,26 @@ pub(crate) fn checkpoint_key(group: u16) -> Bytes {
     [&[CHECKPOINT][..], &group.to_be_bytes()].concat().into()
 }
 
+pub(crate) fn diverged_key(group: u16) -> Bytes {
+    [&[DIVERGED][..], &group.to_be_bytes()].concat().into()
+}
+
+/// The latest progress that another store has reported: in boot `counter`, it had `log` on disk up to `end`.
+///
+/// One log is enough to expose a rollback, because a rolled-back disk lacks its latest writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PeerProgress {
+    pub(crate) counter: u32,
+    pub(crate) log: LogNo,
+    pub(crate) end: u64,
+}
+
+pub(crate) fn peer_progress_row(node: NodeId, progress: PeerProgress) -> (Bytes, Bytes) {
+    let PeerProgress { counter, log, end } = progress;
+    let value = [&counter.to_be_bytes()[..], &log.0.to_be_bytes(), &end.to_be_bytes()].concat();
+    ([&[PEER_PROGRESS][..], &node.0.to_be_bytes()].concat().into(), value.into())
+}
+
 pub(crate) fn begun_key(payload: PayloadNo) -> Bytes {
     [&[BEGUN][..], &payload.0.to_be_bytes()].concat().into()
 }
@@ -65,6 +87,8 @@ pub(crate) enum Meta {
     Seen { node: NodeId, boot: Boot },
     Everywhere { group: u16, index: u64 },
     Checkpoint { group: u16, applied: AppliedHash },
+    Diverged { group: u16 },
+    PeerProgress { node: NodeId, progress: PeerProgress },
     Begun(PayloadNo),
 }
 
@@ -87,6 +111,12 @@ pub(crate) fn meta(key: &[u8], value: &[u8]) -> Option<Meta> {
         CHECKPOINT => {
             let applied = AppliedHash { index: value.u64()?, hash: value.u64()? };
             Some(Meta::Checkpoint { group: key.u16()?, applied })
+        }
+        DIVERGED => Some(Meta::Diverged { group: key.u16()? }),
+        PEER_PROGRESS => {
+            let progress =
+                PeerProgress { counter: value.u32()?, log: LogNo(value.u32()?), end: value.u64()? };
+            Some(Meta::PeerProgress { node: NodeId(key.u64()?), progress })
         }
         BEGUN => Some(Meta::Begun(PayloadNo(key.u64()?))),
         BOOT => Some(Meta::Boot { group: key.u16()?, node: NodeId(key.u64()?), counter: value.u32()? }),

@@ -103,6 +103,7 @@ async fn by_message(doors: &Doors, place: MessagePlace) -> Result<Found, Status>
     let (topic_id, id) = (place.topic_id, number(place.message_id, "message_id")?);
     let not_here = || not_found(format!("message {id} is not here"));
     let topic = TopicId(topic_id);
+    doors.diverged.check(topic.bucket())?;
     let runs = doors.handle.ask(|reply| Input::LocateMessage { topic, id, reply }).await?;
     let request = ReadRequest { topic_id, from: id, max_messages: 1, ..ReadRequest::default() };
     let runs = cold::index(&*doors.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await;

@@ -242,6 +242,7 @@ impl Worker {
         if topic.counter() == 0 || !self.catalog.holds(topic.bucket()) {
             return Err(status::failed_precondition(reason::STALE, "the topic's bucket is not held here"));
         }
+        self.diverged.check(topic.bucket())?;
         if self.catalog.is_deleted(topic) {
             return Err(status::not_found("the topic was deleted"));
         }

@@ -54,8 +54,8 @@ impl Worker {
     }
 
     /// A boot of a store has a log on disk up to `now`. If that is less than what earlier boots of it told, no later
-    /// one is admitted either: what else it has lost, nobody here can say. This store remembers for as long as it
-    /// lives; if both have begun anew, others may remember.
+    /// one is admitted either: what else it has lost, nobody here can say. A restart of this store keeps only the
+    /// latest progress of each peer ([`crate::keys::PeerProgress`]).
     pub(super) fn has_lost(&mut self, node: NodeId, boot: Boot, log: LogNo, now: u64) -> Option<DiskBehind> {
         let known = self.catalog.log(log);
         let told = known.told_before(node, boot.counter);

@@ -187,7 +187,12 @@ impl Worker {
             return;
         }
         let taken = match what {
-            session_response::What::Welcome(_) | session_response::What::Heartbeat(_) => Ok(()),
+            session_response::What::Welcome(_)
+            | session_response::What::Heartbeat(_)
+            | session_response::What::Stalled(_) => Ok(()),
+            session_response::What::Compared(compared) => {
+                convert::ordering_group(compared.group).map(|group| self.compared(group, compared.matches))
+            }
             session_response::What::Facts(facts) => self.take_facts(facts),
             session_response::What::Restart(restart) => convert::ordering_group(restart.group).map(|group| {
                 if let Some(known) = self.sessions.groups.get_mut(&group) {
@@ -207,23 +212,21 @@ impl Worker {
         }
     }
 
+    /// Handles the result of the voter's comparison of a checkpoint with its own history.
+    fn compared(&mut self, group: u16, matches: bool) {
+        if self.diverged.set(group, !matches) {
+            self.commit.diverged(group, !matches);
+            self.release_readers(group);
+        }
+    }
+
     fn take_facts(&mut self, facts: Facts) -> Result<(), Malformed> {
         let group = convert::ordering_group(facts.group)?;
-        if self.sessions.groups.get(&group).is_none_or(|known| known.copying || known.standstill.stands()) {
+        let is_paused = |known: &GroupReports| known.copying || known.standstill.stands();
+        if self.sessions.groups.get(&group).is_none_or(is_paused) || self.diverged.contains(group) {
             return Ok(());
         }
         let applied = number(facts.applied, "facts.applied")?;
-        let hash = (facts.hash != 0).then_some(AppliedHash { index: applied, hash: facts.hash });
-        if let Some((own, voter)) = self.sessions.checkpoints.get(&group).zip(hash)
-            && own.index == voter.index
-            && own.hash != voter.hash
-        {
-            self.host.process.refuse(&format!(
-                "ordering-{group} has diverged: this store and its voter have different orders up to index \
-                 {applied}. See docs/operations/damaged-state.md"
-            ));
-            return Ok(());
-        }
         let (mut rows, mut settled) = (Vec::new(), Vec::new());
         let mut inconsistent = None;
         for at in facts.at {
@@ -238,13 +241,13 @@ impl Worker {
         {
             // Alone it is worth no write: it goes with the next facts, or within the second.
             known.applied = known.applied.max(applied);
+            if facts.hash != 0 && self.sessions.checkpoints.get(&group).is_none_or(|own| own.index < applied)
+            {
+                self.sessions.checkpoints.insert(group, AppliedHash { index: applied, hash: facts.hash });
+            }
             if !rows.is_empty() {
                 known.standstill.is_over();
-                self.catalog.stage_index(group, known.applied, &mut rows, &mut settled);
-                if let Some(hash) = hash {
-                    self.sessions.checkpoints.insert(group, hash);
-                    self.commit.checkpoint(group, hash);
-                }
+                self.stage_applied(group, &mut rows, &mut settled);
             }
         }
         self.take(rows, settled);
@@ -263,6 +266,15 @@ impl Worker {
         Ok(())
     }
 
+    /// Stages the index that the voter has applied, and writes the checkpoint with the group's rows.
+    fn stage_applied(&mut self, group: u16, rows: &mut Vec<Row>, settled: &mut Vec<Settled>) {
+        let applied = self.sessions.groups.get(&group).map_or(0, |known| known.applied);
+        self.catalog.stage_index(group, applied, rows, settled);
+        if let Some(checkpoint) = self.sessions.checkpoints.get(&group).filter(|_| !rows.is_empty()) {
+            self.commit.checkpoint(group, *checkpoint);
+        }
+    }
+
     /// What was staged: orderings are told at once, for they are committed, and their rows go with the next write of
     /// records; what is said of this store's disk waits until they are there.
     pub(crate) fn take(&mut self, rows: Vec<Row>, settled: Vec<Settled>) {
@@ -278,16 +290,19 @@ impl Worker {
         let due = |(group, known): (&u16, &mut GroupReports)| known.standstill.is_due(now).then_some(*group);
         let due: Vec<u16> = self.sessions.groups.iter_mut().filter_map(due).collect();
         due.into_iter().for_each(|group| self.sessions.end(group));
-        let (mut rows, mut settled) = (Vec::new(), Vec::new());
-        for (&group, known) in &mut self.sessions.groups {
-            self.catalog.stage_index(group, known.applied, &mut rows, &mut settled);
-            if let Some(session) = self.sessions.sessions.get_mut(&known.plan)
+        // A diverged group sends no `Held`, because its index counts entries of another history.
+        let groups = self.sessions.groups.iter().filter(|(group, _)| !self.diverged.contains(**group));
+        let groups: Vec<(u16, usize)> = groups.map(|(&group, known)| (group, known.plan)).collect();
+        for (group, plan) in groups {
+            let (mut rows, mut settled) = (Vec::new(), Vec::new());
+            self.stage_applied(group, &mut rows, &mut settled);
+            self.take(rows, settled);
+            if let Some(session) = self.sessions.sessions.get_mut(&plan)
                 && session.due.len() < DUE_MAX
             {
                 session.due.extend([Due::Held(group), Due::Digest(group)]);
             }
         }
-        self.take(rows, settled);
     }
 
     pub(super) fn fill_sessions(&mut self) {

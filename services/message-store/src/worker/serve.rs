@@ -19,6 +19,7 @@ use self::announcements::Announcements;
 use super::Worker;
 use super::identity::{self, Unfollowed};
 use crate::convert;
+use crate::keys::PeerProgress;
 use crate::outlet::Outlet;
 
 /// A follower that lacks more records of a log than this is catching up in it.
@@ -261,6 +262,9 @@ impl Worker {
     /// A peer says, under the boot with this counter, what it has on disk of a log.
     pub(super) fn peer_has(&mut self, node: NodeId, counter: u32, log: LogNo, end: u64) {
         let Some(datacenter) = self.layout.peer(node).map(|peer| peer.datacenter) else { return };
+        if end > self.catalog.log(log).at(node) {
+            self.commit.peer_progress(node, PeerProgress { counter, log, end });
+        }
         if self.catalog.log_mut(log).stored_at(node, counter, datacenter, end) {
             self.datacenter_moved(log, datacenter);
         }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use trunkline_testkit::MapBuilder;
 use trunkline_types::TopicId;
+use trunkline_wire::internal::appended;
 
-use crate::cluster::{Cluster, bodies};
+use crate::cluster::{Cluster, LONG, bodies};
 
 const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
@@ -125,14 +126,47 @@ async fn whoever_saw_a_boot_knows_it_after_a_start_of_its_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_store_stops_if_the_order_has_diverged() {
+async fn restarted_peer_exposes_a_rolled_back_store() {
     let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     push(&cluster, topic, 0..5).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    cluster.crash(TWO);
-    cluster.orderer.diverge();
+    let backup = cluster.disk(TWO).duplicate();
+    push(&cluster, topic, 5..20).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    for store in [ONE, TWO] {
+        cluster.crash(store);
+    }
+    cluster.replace_disk(TWO, backup);
+    cluster.start(ONE).await;
     cluster.start(TWO).await;
     let why = cluster.ended(TWO).await;
-    assert!(why.contains("has diverged"), "{why}");
+    assert!(why.contains("rolled back") && why.contains("on disk up to 21, now"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn diverged_store_rejects_the_group_until_a_voter_confirms_its_order() {
+    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    push(&cluster, topic, 0..5).await;
+    // Another history first, then a voter that cannot compare, then the original history.
+    for (hash, is_served) in [(2, false), (0, false), (1, true)] {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.crash(TWO);
+        cluster.orderer.set_hash(hash);
+        cluster.start(TWO).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        for wait in [Duration::ZERO, LONG] {
+            match cluster.try_read(TWO, topic, 1, wait).await {
+                Ok(read) => assert!(is_served && read.records.len() == 5, "{hash}: {read:?}"),
+                Err(error) => {
+                    assert!(!is_served && error.message().contains("has diverged"), "{hash}: {error}")
+                }
+            }
+        }
+        let mut pusher = cluster.pusher(TWO).await;
+        pusher.send(topic, &bodies("b", 0..1), trunkline_wire::v1::AckLevel::Local).await;
+        assert_eq!(matches!(pusher.answers(1).await[0].1, appended::What::Stored(_)), is_served, "{hash}");
+    }
+    assert_eq!(cluster.all(TWO, topic, 6).await[5], "b-0");
+    cluster.assert_nobody_gave_up();
 }

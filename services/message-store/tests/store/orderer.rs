@@ -82,9 +82,9 @@ impl Orderer {
         answer
     }
 
-    /// Behaves from now on like a voter that has applied other entries.
-    pub(crate) fn diverge(&self) {
-        self.with(|state| state.hash += 1);
+    /// Sets the running hash, which starts as 1. With 0, it behaves like a voter that no longer has the hashes.
+    pub(crate) fn set_hash(&self, hash: u64) {
+        self.with(|state| state.hash = hash);
     }
 
     pub(crate) fn create_topic(&self, name: &str) -> TopicId {

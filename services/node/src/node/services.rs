@@ -48,7 +48,7 @@ impl Given<'_> {
         Ok(Started { service, ..started })
     }
 
-    async fn start_service(self) -> Result<Started, Refusal> {
+    async fn start_service(mut self) -> Result<Started, Refusal> {
         let (host, shutdown) = (self.host.clone(), self.shutdown.clone());
         let service = match self.host.identity.role {
             Role::Push => {
@@ -80,7 +80,7 @@ impl Given<'_> {
         Ok(Started { service: started.service, map_committed: None, board: Some(started.page) })
     }
 
-    async fn start_message_id(self) -> Result<Started, Refusal> {
+    async fn start_message_id(mut self) -> Result<Started, Refusal> {
         let (host, shutdown) = (self.host.clone(), self.shutdown.clone());
         let ((consensus, raft), options) = (self.consensus().await?, self.options.message_id.clone());
         let voter = consensus.clone();
@@ -94,12 +94,13 @@ impl Given<'_> {
     }
 
     /// The node's Raft groups, and what other voters call.
-    async fn consensus(&self) -> Result<(Arc<Voter>, Router), Refusal> {
+    async fn consensus(&mut self) -> Result<(Arc<Voter>, Router), Refusal> {
         let shutdown = self.shutdown.clone();
         let stopped = async move { shutdown.stopped().await };
         let options = self.options.consensus.clone();
         let (node, raft) =
             trunkline_consensus::open(self.host.clone(), self.storage()?, options, stopped).await?;
+        node.register(self.registry);
         if let Some(directory) = self.directory.clone().filter(Directory::is_copy) {
             let (quarantine, name) = (node.quarantine(), self.host.identity.name.clone());
             self.host.process.spawn("quarantine", async move {

@@ -8,7 +8,9 @@ use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::{CallOptions, Class, Host, Peer, Router};
 use trunkline_runtime::Service;
 use trunkline_types::ClusterMap;
-use trunkline_wire::internal::{GetMapRequest, GetMapResponse, GetStatusRequest, node_service};
+use trunkline_wire::internal::{
+    GetMapRequest, GetMapResponse, GetStatusRequest, GetStatusResponse, node_service,
+};
 
 const WAIT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -97,9 +99,9 @@ pub(super) fn router(host: &Host) -> Router {
 
 /// Answers what a service says of itself.
 pub(super) fn status(service: &Service) -> Router {
-    let status = service.status.clone();
+    let (status, ready) = (service.status.clone(), service.ready.clone());
     Router::new().unary(node_service::GET_STATUS, move |_, _: GetStatusRequest| {
-        let status = status();
+        let status = GetStatusResponse { ready: ready(), ..status() };
         async move { Ok(status) }
     })
 }

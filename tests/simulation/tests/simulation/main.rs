@@ -5,6 +5,7 @@ mod growth;
 mod latency;
 mod metadata;
 mod over_http2;
+mod recovery;
 mod seeds;
 mod the_runner;
 mod three_raft_nodes;

@@ -154,8 +154,8 @@ impl Worker {
         let is_full = if waits { slot.is_none() } else { self.readers.queued() >= READ_WAITERS_MAX };
         let refused = if request.from == 0 {
             Some(status::invalid("from", "must be at least 1"))
-        } else if self.is_behind(topic, request.from) {
-            Some(status::unavailable(reason::UNREACHABLE, "this store has been away and copies its index"))
+        } else if let Err(refused) = self.check_readable(&request) {
+            Some(refused)
         } else if is_full {
             Some(status::overloaded("too many reads wait", RETRY_AFTER))
         } else {
@@ -174,10 +174,29 @@ impl Worker {
         }
     }
 
-    /// The index is being copied: others may have had the message for long.
-    fn is_behind(&self, topic: TopicId, from: u64) -> bool {
-        self.copying.contains_key(&self.catalog.group_of(topic.bucket()))
-            && self.catalog.topic(topic).is_none_or(|topic| from > topic.watermark())
+    /// Rejects a read that another store must answer, because the order here has diverged or its index is being copied.
+    fn check_readable(&self, request: &ReadRequest) -> Result<(), Status> {
+        let topic = TopicId(request.topic_id);
+        self.diverged.check(topic.bucket())?;
+        if self.copying.contains_key(&self.catalog.group_of(topic.bucket()))
+            && self.catalog.topic(topic).is_none_or(|topic| request.from > topic.watermark())
+        {
+            return Err(status::unavailable(
+                reason::UNREACHABLE,
+                "this store has been away and copies its index",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Ends the waiting reads of a group that takes no facts for now, so that the pop server asks another store.
+    pub(crate) fn release_readers(&mut self, group: u16) {
+        let mut released =
+            self.readers.waiting.all_where(|topic| self.catalog.group_of(topic.bucket()) == group);
+        for (_, asked) in &mut released {
+            asked.refused = self.check_readable(&asked.request).err();
+        }
+        self.readers.are_ready(released);
     }
 
     /// A topic's watermark has moved.

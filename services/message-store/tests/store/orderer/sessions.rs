@@ -9,8 +9,9 @@ use trunkline_types::{GroupId, LogName, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::produced;
 use trunkline_wire::internal::{
-    Behind, Fact, Facts, FactsAt, Heartbeat, Held, Report, SessionRequest, SessionRequests, SessionResponse,
-    SessionResponses, SessionWelcome, fact, session_request, session_response,
+    Behind, CheckpointCompared, Fact, Facts, FactsAt, Heartbeat, Held, Report, SessionRequest,
+    SessionRequests, SessionResponse, SessionResponses, SessionWelcome, fact, session_request,
+    session_response,
 };
 use trunkline_wire::short::Restoring;
 
@@ -41,9 +42,9 @@ impl Orderer {
         });
         let hash = self.state.lock().unwrap().hash;
         for cursor in &hello.groups {
-            if let Some(checkpoint) = cursor.checkpoint.filter(|checkpoint| checkpoint.hash != hash) {
-                let facts = Facts { group: cursor.group, at: Vec::new(), applied: checkpoint.index, hash };
-                send(&responses, session_response::What::Facts(facts)).await?;
+            if let Some(checkpoint) = cursor.checkpoint.filter(|_| hash != 0) {
+                let compared = CheckpointCompared { group: cursor.group, matches: checkpoint.hash == hash };
+                send(&responses, session_response::What::Compared(compared)).await?;
             }
         }
         let mut names = Restoring::default();

@@ -1,0 +1,65 @@
+//! The ordering groups whose history in this store differs from a voter's.
+//!
+//! The store takes no facts of such a group, and rejects its pushes and reads so that callers use another replica. It
+//! still replicates the group's origin logs, because they do not depend on the order. The state is stored, because a
+//! voter keeps only recent hashes and could not repeat the comparison after a late restart.
+
+use std::collections::BTreeSet;
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
+use trunkline_ports::Host;
+use trunkline_types::Bucket;
+use trunkline_wire::{Status, status};
+
+/// Clones share the state.
+#[derive(Clone, Debug)]
+pub(crate) struct Diverged {
+    host: Host,
+    groups: watch::Sender<BTreeSet<u16>>,
+    gauge: Gauge,
+}
+
+impl Diverged {
+    pub(crate) fn new(host: Host, gauge: Gauge, groups: &[u16]) -> Self {
+        let diverged = Self { host, groups: watch::Sender::default(), gauge };
+        for &group in groups {
+            diverged.set(group, true);
+        }
+        diverged
+    }
+
+    pub(crate) fn contains(&self, group: u16) -> bool {
+        self.groups.borrow().contains(&group)
+    }
+
+    /// Adds or removes a group, and returns whether that is a change.
+    pub(crate) fn set(&self, group: u16, is_diverged: bool) -> bool {
+        let update =
+            |all: &mut BTreeSet<u16>| if is_diverged { all.insert(group) } else { all.remove(&group) };
+        if !self.groups.send_if_modified(update) {
+            return false;
+        }
+        let node = &self.host.identity.name;
+        if is_diverged {
+            self.gauge.inc();
+            tracing::error!(
+                node,
+                group,
+                "the ordering group has diverged: this store and a voter have different orders. This store no longer \
+                 serves the group (docs/operations/damaged-state.md)"
+            );
+        } else {
+            self.gauge.dec();
+            tracing::info!(node, group, "a voter has confirmed this store's order; serving the group again");
+        }
+        true
+    }
+
+    /// # Errors
+    /// `UNAVAILABLE` if the group of `bucket` has diverged.
+    pub(crate) fn check(&self, bucket: Bucket) -> Result<(), Status> {
+        let group = self.host.map.borrow().ordering_group(bucket);
+        if self.contains(group.number) { Err(status::diverged(group)) } else { Ok(()) }
+    }
+}
