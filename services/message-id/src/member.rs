@@ -43,7 +43,7 @@ impl Member {
     }
 
     /// Returns whether this voter hears a leader and applies what that leader commits.
-    pub(crate) fn is_current(&self) -> bool {
+    pub(crate) fn keeps_up(&self) -> bool {
         self.leadership().leader.is_some() && !self.group.is_behind()
     }
 

@@ -149,7 +149,7 @@ impl Reports {
                 Some(restart) = restarts.recv() => self.ask(restart.group).await?,
                 _ = heartbeat.tick() => {
                     let mut members = self.groups.keys().filter_map(|group| self.voter.members.get(group));
-                    let is_stalled = members.any(|member| !member.is_current());
+                    let is_stalled = members.any(|member| !member.keeps_up());
                     // Only the second time in a row, so that an election does not move the store.
                     let what = if std::mem::replace(&mut was_stalled, is_stalled) && is_stalled {
                         session_response::What::Stalled(Heartbeat {})

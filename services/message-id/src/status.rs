@@ -49,5 +49,5 @@ fn group_status(group: &dyn Group) -> GroupStatus {
 
 /// It can do its work: every group that it votes in has a leader, and it keeps up with that leader.
 pub(crate) fn is_ready(voter: &Voter) -> bool {
-    !voter.shutdown.is_draining() && voter.members.values().all(|member| member.is_current())
+    !voter.shutdown.is_draining() && voter.members.values().all(|member| member.keeps_up())
 }
