@@ -298,8 +298,15 @@ def processes_exit_only_as_documented(history):
             is_documented = event["damaged"] and "replace" in log
         else:
             is_documented = event["disk_full"] and "no space left" in log
-        if not is_documented or "panicked" in log or "diverged" in log:
+        if not is_documented:
             yield f"{event['node']} exited with code {event['code']} at {event['end']:.1f} s: {event['log'][-600:]}"
+
+
+def no_node_panics_or_diverges(history):
+    """No node logs a panic, or an order that differs from that of its peers."""
+    for event in history.of("log"):
+        if "panicked" in event["line"] or "diverged" in event["line"]:
+            yield f"{event['node']}: {event['line']}"
 
 
 def memory_is_bounded(history):
@@ -339,6 +346,7 @@ RULES = [
     errors_are_truthful,
     nothing_is_deleted,
     processes_exit_only_as_documented,
+    no_node_panics_or_diverges,
     memory_is_bounded,
     cluster_recovers,
     run_has_evidence,

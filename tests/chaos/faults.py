@@ -168,13 +168,14 @@ class Faults:
         node = self.target
         self._damage(node)
         # Choosing the type first gives the small files the same chance as the many tables. LOG and OPTIONS are never read.
-        patterns = ["*.json", "documents/*", "store/*.sst", "store/*.sst", "store/*.blob", "store/*.log", "store/MANIFEST-*"]
+        immutable = ["store/*.sst", "store/*.blob", "store/chunks/*"]
+        patterns = [*immutable, "store/*.log", "store/MANIFEST-*", "store/CURRENT", "*.json", "documents/*"]
         rng.shuffle(patterns)
         candidates = (sorted(path for path in self.machines.data(node).glob(one) if path.stat().st_size) for one in patterns)
         path = rng.choice(next(filter(None, candidates)))
         offset, mask = rng.randrange(path.stat().st_size), 1 << rng.randrange(8)
         flip(path, offset, mask)
-        if path.suffix in (".sst", ".blob"):
+        if any(map(path.match, immutable)):
             self.flipped = path, offset, mask, path.read_bytes()
         yield f"{node}, byte {offset} of {path.name}"
 

@@ -14,6 +14,7 @@ delete    topic_id
 state     down (nodes that cannot be expected to work), cut (pairs of nodes between which packets are dropped)
 fault     kind, start, description
 exit      node, code, log, and the faults that can explain it: disk_full, damaged
+log       node, line: an error in the log of a node
 memory    node, bytes: a new peak
 recovery  start, missing: what still did not work when the time was up
 """

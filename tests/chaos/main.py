@@ -63,6 +63,7 @@ class Run:
             thread.join()
         self.finished.set()
         supervising.join()
+        self.supervisor.record_errors()
 
     def log(self, text):
         print(f"{self.recorder.now():7.1f} s  {text}")

@@ -44,7 +44,7 @@ class Supervisor:
                     self.watch(node)
                     continue
                 if node not in machines.killed:
-                    self.handle_exit(node)
+                    self.handle_exit(node, machines.exit_code(node))
                 if not machines.off[node] and not machines.paused[node] and time.monotonic() >= self.restart_at[node]:
                     self.had_full_disk.discard(node)
                     self.had_full_disk.update(+machines.full)
@@ -53,8 +53,14 @@ class Supervisor:
             machines.record_state()
 
     def watch(self, node):
-        if node in self.machines.starting and is_listening(self.machines.listen[node]["admin"]):
-            self.machines.starting.remove(node)
+        if node in self.machines.starting:
+            if is_listening(self.machines.listen[node]["admin"]):
+                self.machines.starting.remove(node)
+            elif "waiting to be stopped" in self.machines.last_error(node):
+                # The previous process found the damage, but was killed before it could exit.
+                self.machines.kill(node)
+                self.handle_exit(node, REFUSED)
+                return
         try:
             peak = self.machines.peak_memory(node)
         except (TypeError, OSError):
@@ -64,9 +70,8 @@ class Supervisor:
             self.peak_memory[node] = peak
             self.record("memory", node=node, bytes=peak)
 
-    def handle_exit(self, node):
-        machines = self.machines
-        code, log = machines.exit_code(node), machines.last_error(node)
+    def handle_exit(self, node, code):
+        machines, log = self.machines, self.machines.last_error(node)
         self.record("exit", node=node, code=code, log=log, disk_full=node in self.had_full_disk, damaged=node == machines.damaged)
         print(f"{machines.recorder.now():7.1f} s  {node} exited with code {code}: {log[-200:]}")
         machines.killed.add(node)
@@ -101,6 +106,13 @@ class Supervisor:
                 with open(self.machines.directory / "operator.log", "a") as log:
                     arguments = [BINARY, "nodes", "replace", node, node, "--timeout", "10s"]
                     self.replacing[node] = subprocess.Popen(arguments, env=env, stdout=log, stderr=log)
+
+    def record_errors(self):
+        """Copies the errors in all logs to the history."""
+        for node in NODES:
+            for line in self.machines.log(node).splitlines():
+                if " ERROR " in line or "panicked" in line:
+                    self.record("log", node=node, line=line)
 
     def unfinished(self):
         """Describes a node that is not back in service, or returns None."""

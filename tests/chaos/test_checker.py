@@ -36,6 +36,10 @@ def exit(code, log, **causes):
     return {"type": "exit", "end": 20, "node": "nyc-id", "code": code, "log": log, "damaged": False, "disk_full": False} | causes
 
 
+def log(line):
+    return {"type": "log", "end": 200, "node": "nyc-id", "line": line}
+
+
 def history(*events, final=()):
     """A valid history in which value 0 has ID 1, with more `events`. `final` has the values of the IDs from 2 on."""
     values = [0, *final]
@@ -147,9 +151,11 @@ EXAMPLES = [
     (checker.processes_exit_only_as_documented, history(exit(2, "bad magic number", damaged=True)), history()),
     (
         checker.processes_exit_only_as_documented,
-        history(exit(-6, "panicked: No space left on device", disk_full=True)),
+        history(exit(-6, "No space left on device")),
         history(exit(-6, "No space left on device", disk_full=True)),
     ),
+    (checker.no_node_panics_or_diverges, history(log("group 0 has diverged")), history(log("the node is refused"))),
+    (checker.no_node_panics_or_diverges, history(log("a thread panicked")), history()),
     (
         checker.memory_is_bounded,
         history({"type": "memory", "end": 20, "node": "nyc-front", "bytes": 2 << 30}),
