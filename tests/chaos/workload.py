@@ -16,7 +16,8 @@ from trunkline.v1.pop_pb2 import Delivery
 from trunkline.v1.push_pb2 import ReceiptState
 from xxhash import xxh3_64_intdigest
 
-TOPICS = ("a", "b")
+# These names are in different buckets.
+TOPICS = ("orders", "events")
 BATCH = 30
 CHUNK_BYTES = 256 << 10
 DEADLINE_SECONDS = 4
