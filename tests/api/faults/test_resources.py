@@ -146,6 +146,23 @@ def test_slow_uploads_do_not_starve_other_topics(dev):
                 assert stream.results(1)[0].error.message == ""
 
 
+def test_blocked_streams_do_not_block_their_connection(dev):
+    audit = dev.client(topic="audit")
+    orders = audit.using(topic="orders")
+    orders.push(b"x", level=ACK_LEVEL_EVERYWHERE)
+    audit.push(b"x")
+    dev.cli("cut", "sea")
+
+    # 48 MiB are admitted and wait for sea. The rest fills the receive windows of the streams, or is rejected.
+    with contextlib.ExitStack() as cleanup:
+        streams = [cleanup.enter_context(audit.push_stream()) for _ in range(50)]
+        for stream in streams * 6:
+            stream.send(topic="audit", ack_level=ACK_LEVEL_EVERYWHERE, messages=messages(bytes(MIB)))
+        wait_until(lambda: any(not stream.responses.empty() for stream in streams))
+        # The deadline is shorter than the 10 seconds after which a blocked stream reads again.
+        stays(lambda: not orders.Push(messages=messages(bytes(100_000)), timeout=8).results[0].HasField("error"), 5)
+
+
 def test_idle_connections_do_not_abort_a_store(processes):
     # The small write buffer makes the store open new files soon.
     client = processes.launch(["nyc"], '[storage]\nwrite-buffer = "1MiB"\n').client()
