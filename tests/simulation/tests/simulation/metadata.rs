@@ -200,10 +200,6 @@ fn changes_are_visible_with_isolated_local_voters() {
     Simulation::check(1, |world: World| async move {
         let (cluster, [first, second]) = start(&world).await;
         isolate_voters(&world);
-        // Stores stay with a voter that responds, even if it has no leader. This makes them use another one.
-        for store in ["sea-message-store-1", "sea-message-store-2"] {
-            world.network.cut(&Side::node(store), &Side::node("sea-message-id-1"));
-        }
         check_changes(&first, &second, "local", Duration::ZERO).await;
         check_changes(&cluster.clients_everywhere()[0], &second, "remote", Duration::from_secs(1)).await;
     });
