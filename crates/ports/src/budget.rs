@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// An owner may hold at most this multiple of what stays free.
 const SHARE_FACTOR: usize = 3;
@@ -29,7 +30,8 @@ struct Shared {
 struct Ledger {
     /// The sum of `owners`.
     total: usize,
-    owners: BTreeMap<u64, usize>,
+    /// The amount that each owner holds, and the last time at which it held nothing.
+    owners: BTreeMap<u64, (usize, Instant)>,
 }
 
 /// A part of a [`Budget`]. It is released when dropped.
@@ -73,12 +75,17 @@ impl Budget {
 
     /// If the budget is exceeded, stops counting the owner that holds the most, and returns it. The caller must free
     /// that owner's memory.
+    ///
+    /// An amount counts up to ten times as its owner goes on holding something for a second. Otherwise a healthy owner
+    /// with one large, new reservation would be chosen before many stalled owners that each hold a little less.
     pub fn evict(&self) -> Option<u64> {
         let mut ledger = self.ledger();
         if ledger.total <= self.0.max {
             return None;
         }
-        let (&owner, &held) = ledger.owners.iter().max_by_key(|(_, held)| **held)?;
+        let weight = |since: &Instant| (since.elapsed().as_millis() / 100).clamp(1, 10);
+        let (&owner, &(held, _)) =
+            ledger.owners.iter().max_by_key(|(_, (held, since))| *held as u128 * weight(since))?;
         ledger.release(owner, held);
         Some(owner)
     }
@@ -96,7 +103,7 @@ impl Budget {
 
     fn record(&self, ledger: &mut Ledger, owner: u64, amount: usize) -> Reservation {
         ledger.total += amount;
-        *ledger.owners.entry(owner).or_default() += amount;
+        ledger.owners.entry(owner).or_insert_with(|| (0, Instant::now())).0 += amount;
         Reservation { budget: self.clone(), owner, amount }
     }
 
@@ -107,12 +114,12 @@ impl Budget {
 
 impl Ledger {
     fn held_by(&self, owner: u64) -> usize {
-        self.owners.get(&owner).copied().unwrap_or(0)
+        self.owners.get(&owner).map_or(0, |(held, _)| *held)
     }
 
     /// An evicted owner may release more than is still counted for it.
     fn release(&mut self, owner: u64, amount: usize) {
-        let Some(held) = self.owners.get_mut(&owner) else { return };
+        let Some((held, _)) = self.owners.get_mut(&owner) else { return };
         let amount = amount.min(*held);
         *held -= amount;
         self.total -= amount;
