@@ -1,5 +1,7 @@
 """The statements of docs/errors.md about partitions, stopped nodes, full disks and overload."""
 
+import contextlib
+
 from client import ApiError, fails, ids, messages, payloads, seconds, tokens, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_ORDERED, RECEIPT_STATE_PENDING
@@ -121,5 +123,9 @@ def test_replaced_dispatcher_redelivers_until_it_learns(dev):
     again = sea.pop()
     assert ids(again) == [2]
     dev.cli("heal", "sea")
-    wait_until(lambda: sea.Ack(tokens=tokens(again)))
-    assert (sea.position(), sea.poll()) == (2, [])
+    # The commit of this ack is refused, which informs sea. The ack is then usually DELIVERY_EXPIRED.
+    with contextlib.suppress(ApiError):
+        wait_until(lambda: sea.Ack(tokens=tokens(again)))
+    nyc.push(b"c", b"d")
+    nyc.Ack(tokens=tokens(nyc.pop()))
+    assert ids(sea.pop()) == [4]
