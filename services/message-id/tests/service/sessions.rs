@@ -152,6 +152,8 @@ async fn a_voter_that_hears_its_leader_no_more_sends_stores_to_one_that_does() {
     let (leader, (cut_off, third)) = (cluster.leader(), cluster.others());
     let far = DATACENTERS.iter().position(|name| **name == cut_off).unwrap();
     cluster.cut(&leader, &cut_off);
+    // The in-memory consensus does not use the network, so the cut does not reach it.
+    cluster.consensus.deafen(cluster.group(), cluster.id(&cut_off));
     stores[far].stalled().await;
     let near = DATACENTERS.iter().position(|name| **name == third).unwrap();
     let stalled = timeout(Duration::from_secs(3), stores[near].stalled()).await;
