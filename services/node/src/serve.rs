@@ -46,7 +46,7 @@ impl Serve {
     /// What cannot be begun, in one line.
     pub async fn run(self) -> anyhow::Result<()> {
         let config = Config::read(&self.config, &self.set)?;
-        config.validate(&self.roles)?;
+        config.validate(&self.roles).map_err(exit_error)?;
         let _telemetry = trunkline_telemetry::init(&config.telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
