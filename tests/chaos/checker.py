@@ -7,6 +7,7 @@ import bisect
 import collections
 import itertools
 import math
+import signal
 import sys
 
 from history import ACKED, EVERYWHERE, LOCAL, NOT_STORED, ORDERED, STORED, load
@@ -290,15 +291,18 @@ def deleted_topics_stay_deleted(history):
                 yield f"{describe(event)} returned topic {event['topic_id']} after {describe(delete)}"
 
 
+def is_documented(exit):
+    log = exit["log"].lower()
+    if exit["code"] == 2:
+        return exit["damaged"] and "replace" in log
+    # A start exits with code 1, and a running process aborts.
+    return exit["code"] in (1, -signal.SIGABRT) and exit["disk_full"] and "no space left" in log
+
+
 def processes_exit_only_as_documented(history):
     """A process exits only if its disk is full, or with code 2 and a remedy if its state is damaged."""
     for event in history.of("exit"):
-        log = event["log"].lower()
-        if event["code"] == 2:
-            is_documented = event["damaged"] and "replace" in log
-        else:
-            is_documented = event["disk_full"] and "no space left" in log
-        if not is_documented:
+        if not is_documented(event):
             yield f"{event['node']} exited with code {event['code']} at {event['end']:.1f} s: {event['log'][-600:]}"
 
 

@@ -3,7 +3,7 @@
 import collections
 import math
 
-from checker import DATACENTERS, RULES
+from checker import DATACENTERS, RULES, is_documented
 from history import ACKED, EVERYWHERE, LOCAL, ORDERED
 from matplotlib.figure import Figure
 
@@ -75,13 +75,14 @@ def write(directory, seed, history, violations):
     plot(directory / "plot.png", history)
     faults, recoveries = history.of("fault"), history.of("recovery")
     recovery_seconds = [event["end"] - event["start"] for event in recoveries]
-    exits = collections.Counter("refused" if event["code"] == 2 else "other" for event in history.of("exit"))
+    exits = collections.Counter(event["code"] if is_documented(event) else None for event in history.of("exit"))
     summary = [
         f"- Seed {seed}, {recoveries[-1]['end'] / 60:.1f} minutes, {len(faults)} faults, {len(violations)} of {len(RULES)} rules violated.",
         f"- {history.acknowledged():,} distinct messages were acknowledged at LOCAL or above.",
         f"- {sum(len(history.value_at[topic]) for topic in history.permanent):,} IDs were compared between {len(DATACENTERS)} datacenters.",
         f"- Recovery took {percentile(recovery_seconds, 0.5):.1f} s (median) and {max(recovery_seconds):.1f} s at most.",
-        f"- Processes exited {exits['refused']} times because they were refused, and {exits['other']} times for other reasons.",
+        f"- Processes exited {exits[2]} times on damaged state, {exits.total() - exits[2] - exits[None]} times on a full disk, "
+        f"and {exits[None]} times without a documented reason.",
         f"- The largest process used about {max(event['bytes'] for event in history.of('memory')) >> 20} MiB.",
     ]
     for rule, examples in violations.items():

@@ -18,7 +18,7 @@ use trunkline_wire::internal::{ChunkedPayload, Record};
 pub(crate) use meta::*;
 
 /// The version of everything below.
-pub(crate) const FORMAT: u32 = 6;
+pub(crate) const FORMAT: u32 = 7;
 
 /// Of keys that are a [`place`]: each log grows at its end.
 const BY_PLACE: Usage = Usage::Appended { prefix: 4 };

@@ -173,4 +173,12 @@ mod tests {
         }
         assert_eq!(meta(b"format", b"1"), None);
     }
+
+    /// A version that does not know a kind of row reports the store as corrupt, so a new kind needs a new format.
+    #[test]
+    fn format_names_the_kinds_of_rows() {
+        let is_known = |kind: &u8| meta(&[*kind; 32], &[0; 32]).is_some();
+        let kinds: String = (0..=u8::MAX).filter(is_known).map(char::from).collect();
+        assert_eq!((crate::keys::FORMAT, kinds.as_str()), (7, "bcdefhnpst"));
+    }
 }
