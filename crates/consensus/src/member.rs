@@ -83,7 +83,7 @@ pub(crate) struct Member {
     freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
     admission: Arc<Semaphore>,
-    validate: EntryValidator,
+    pub(crate) validate: EntryValidator,
     diverged: AtomicBool,
     groups_diverged: Gauge,
     stopped: CancellationToken,

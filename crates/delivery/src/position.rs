@@ -152,7 +152,7 @@ impl Positions {
         if subscription.token != acquire.token_seen {
             return Answer::Overtaken(Box::new(subscription.clone()));
         }
-        subscription.token = FencingToken(subscription.token.0 + 1);
+        subscription.token = FencingToken(subscription.token.0.saturating_add(1));
         subscription.dispatcher = Some(acquire.dispatcher);
         Answer::Acquired(Box::new(subscription.clone()))
     }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// A set of `u64` kept as half-open ranges. Memory grows with the number of ranges, never with their length.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct IntervalSet {
     /// start → end, disjoint and not adjacent.
@@ -143,11 +143,19 @@ impl FromIterator<Range<u64>> for IntervalSet {
     }
 }
 
+/// Drops empty ranges and merges overlapping ones, because the other methods rely on there being none.
+impl<'de> Deserialize<'de> for IntervalSet {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(BTreeMap::<u64, u64>::deserialize(from)?.into_iter().map(|(start, end)| start..end).collect())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
+    use serde::de::value::{self, MapDeserializer};
 
     use super::*;
 
@@ -190,5 +198,12 @@ mod tests {
         let set: IntervalSet = [1..4, 6..9].into_iter().collect();
         assert!(set.contains_range(1..4) && set.contains_range(7..9) && set.contains_range(5..5));
         assert!(!set.contains_range(3..7) && !set.contains_range(0..2));
+    }
+
+    #[test]
+    fn decoding_normalizes_ranges() {
+        let stored = [(1_u64, 5_u64), (3, 8), (9, 0)].into_iter();
+        let set = IntervalSet::deserialize(MapDeserializer::<_, value::Error>::new(stored)).unwrap();
+        assert_eq!((set.range_count(), set.len(), set.last()), (1, 7, Some(7)));
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
-use crate::limits::BUCKETS_MAX;
+use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
 pub use growth::{Arrival, FEWER_DATACENTERS};
 pub use replacement::{Replaced, Replacement, Standing};
@@ -201,6 +201,7 @@ impl ClusterMap {
                 }
             }
         }
+        number("version", self.version, self.version <= PEER_NUMBER_MAX, "at most 2^48")?;
         let power = self.buckets.is_power_of_two() && self.buckets <= BUCKETS_MAX;
         number("buckets", self.buckets.into(), power, "a power of two of at most 65536")?;
         number(
@@ -365,6 +366,7 @@ mod tests {
             change(&mut map);
             map.validate().expect_err("broken").to_string()
         };
+        assert_eq!(broken(|m| m.version = u64::MAX), "version: 18446744073709551615 is not at most 2^48");
         assert_eq!(broken(|m| m.buckets = 100), "buckets: 100 is not a power of two of at most 65536");
         assert_eq!(
             broken(|m| m.datacenters[0].round_trip_ms.clear()),

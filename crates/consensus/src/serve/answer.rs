@@ -12,10 +12,11 @@ use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{RaftAppended, RaftFrame, RaftRefused, RaftTransferred, RaftVoteResponse};
 
 use crate::convert;
+use crate::entry;
 use crate::link;
 use crate::member::Member;
 use crate::members::Members;
-use crate::raft::{AppendResponse, LogId};
+use crate::raft::{AppendRequest, AppendResponse, EntryPayload, LogId};
 
 /// An answer, and whether it may wait for others.
 pub(super) struct Answered {
@@ -50,6 +51,7 @@ async fn body_of_answer(member: &Arc<Member>, request: Body) -> Result<Option<Bo
         Body::Append(request) => {
             let applied = request.applied;
             let request = convert::to_append(request)?;
+            check_entries(member, &request)?;
             let leader = request.vote.leader_id;
             let committed = request.leader_commit.as_ref().map_or(0, LogId::index);
             applied.inspect(|applied| member.leave_if_diverged(leader.node_id, *applied));
@@ -94,6 +96,20 @@ async fn body_of_answer(member: &Arc<Member>, request: Body) -> Result<Option<Bo
         | Body::Confirmed(_)
         | Body::Refused(_) => None,
     })
+}
+
+/// Rejects entries that this voter could not apply. Once committed, they would stop it at every start.
+fn check_entries(member: &Member, request: &AppendRequest) -> Result<(), Malformed> {
+    for entry in &request.entries {
+        if let EntryPayload::Normal(command) = &entry.payload
+            && let Err(why) = (member.validate)(entry::content(command))
+        {
+            let (group, index) = (member.id(), entry.log_id.index());
+            tracing::warn!(%group, index, why, "rejected a Raft entry; check that all nodes run the same version");
+            return Err(Malformed("append.entries"));
+        }
+    }
+    Ok(())
 }
 
 fn deadline(wait_ms: u32) -> Instant {

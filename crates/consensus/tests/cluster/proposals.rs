@@ -7,20 +7,26 @@ use trunkline_wire::Code;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::raft_proposed::Outcome;
 use trunkline_wire::internal::raft_service::EXCHANGE;
-use trunkline_wire::internal::{Envelope, RaftFrame, RaftFrames, RaftProposal, RaftProposed, RaftRefused};
+use trunkline_wire::internal::{
+    Envelope, RaftAppend, RaftFrame, RaftFrames, RaftLeader, RaftProposal, RaftProposed, RaftRefused,
+    RaftRun, RaftVote,
+};
 
 use crate::nodes::{Cluster, GROUP, Voter, agree, within};
 use crate::{entry, propose, steady, three};
 
 /// Sends a proposal to `voter` on a new stream that starts with `hello`, and returns the response.
 async fn send(voter: &Voter, hello: Envelope, entry: Bytes) -> Result<Body, Code> {
+    exchange(voter, hello, Body::Propose(RaftProposal { entry, hops: 2, wait_ms: 3_000 })).await
+}
+
+async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Code> {
     let host = &voter.node.host;
     let to = Peer::new(host.identity.address.as_str(), Class::Consensus);
     let (sender, mut receiver) =
         host.network.open(&to, EXCHANGE, CallOptions::default()).await.expect("the stream is open");
-    let body = Some(Body::Propose(RaftProposal { entry, hops: 2, wait_ms: 3_000 }));
     let mut message = RaftFrames { hello: Some(hello), ..RaftFrames::default() };
-    message.frames.push(RaftFrame { id: 1, group: GROUP.to_u32(), body });
+    message.frames.push(RaftFrame { id: 1, group: GROUP.to_u32(), body: Some(body) });
     sender.send(&message).await.expect("the stream is open");
     loop {
         if let Some(frame) =
@@ -60,4 +66,17 @@ async fn only_voters_can_propose() {
     }
     let index = propose(&voters[0], 2).await;
     assert_eq!(agree(&[&voters[0]], index).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_rejects_invalid_entries() {
+    let voters = Cluster::new(three(), steady()).start_all().await;
+    let hello = voters[0].node.host.envelope();
+    for (entry, is_refused) in [("\x01malformed", true), ("\x01valid", false)] {
+        let vote = Some(RaftVote { leader: Some(RaftLeader { term: 0, node: hello.node }), committed: true });
+        let runs = vec![RaftRun { leader: None, entries: vec![entry.into()] }];
+        let append = Body::Append(RaftAppend { vote, runs, ..RaftAppend::default() });
+        let response = exchange(&voters[1], hello, append).await.unwrap();
+        assert_eq!(response == Body::Refused(RaftRefused {}), is_refused, "{response:?}");
+    }
 }

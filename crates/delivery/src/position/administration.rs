@@ -33,7 +33,7 @@ impl Positions {
             return Answer::Changed(Box::new(subscription.clone()));
         }
         subscription.options = options;
-        subscription.revision += 1;
+        subscription.revision = subscription.revision.saturating_add(1);
         Answer::Updated(Box::new(subscription.clone()))
     }
 

@@ -135,18 +135,18 @@ impl Subscription {
 
     /// A new generation: nothing of it is acknowledged, and nobody dispatches it yet. Returns who did until now.
     pub(super) fn begin_again(&mut self, start_id: u64, seek: u64) -> Option<DispatcherNode> {
-        self.generation = Generation(self.generation.0 + 1);
+        self.generation = Generation(self.generation.0.saturating_add(1));
         (self.start_id, self.last_seek) = (start_id.max(1), seek);
         self.acknowledged = IntervalSet::new();
         self.counts = BTreeMap::new();
         self.letter_names = LetterNames::new();
-        self.token = FencingToken(self.token.0 + 1);
+        self.token = FencingToken(self.token.0.saturating_add(1));
         self.dispatcher.take()
     }
 
     /// The highest ID with all IDs up to it acknowledged.
     pub fn position(&self) -> u64 {
-        self.acknowledged.first_missing(self.start_id) - 1
+        self.acknowledged.first_missing(self.start_id).saturating_sub(1)
     }
 
     /// Takes newer counts over the older, and keeps those of messages that are still to be acknowledged.

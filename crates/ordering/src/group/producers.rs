@@ -109,6 +109,9 @@ impl Producers {
         now: LastPush,
     ) -> Vec<(u64, bool)> {
         let of = self.topics.entry(topic).or_default();
+        if of.last_number == u32::MAX && !of.numbers.contains_key(&first.producer) {
+            return Vec::new();
+        }
         let number = *of.numbers.entry(first.producer).or_insert_with(|| {
             of.last_number += 1;
             of.last_number

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::{
     Boot, Bucket, IntervalSet, Lane, LogName, NodeId, Ordinal, Produced, ProducerId, TopicId, hash64,
 };
@@ -51,6 +52,19 @@ struct Stored {
     gone: Gone,
     /// store, map version.
     fences: Vec<(u64, u64)>,
+}
+
+impl Stored {
+    /// Returns the name of a field whose value would make a later entry overflow a counter or reuse a number.
+    fn field_out_of_range(&self) -> Option<&'static str> {
+        let mut produced = self.logs.iter().filter_map(|log| log.last?.1);
+        let checks = [
+            ("facts.index", self.facts.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
+            ("logs.number", self.logs.iter().all(|log| log.number <= self.last_number)),
+            ("logs.last", produced.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),
+        ];
+        checks.into_iter().find(|(_, holds)| !holds).map(|(field, _)| field)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -137,6 +151,9 @@ impl State {
         };
         if stored.shape != shape {
             return Err(InvalidSnapshot::OtherGroup(stored.shape, shape));
+        }
+        if let Some(field) = stored.field_out_of_range() {
+            return Err(InvalidSnapshot::Malformed(format!("{field} is out of range")));
         }
         let topics = stored.topics.into_iter().map(restore_topic);
         let open = stored.logs.into_iter().map(restore_log).collect();
@@ -282,5 +299,13 @@ mod tests {
         snapshot[0] = FORMAT + 1;
         assert_eq!(State::restore(SHAPE, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 1)));
         assert!(matches!(State::restore(SHAPE, &[FORMAT, 7]), Err(InvalidSnapshot::Malformed(_))));
+    }
+
+    #[test]
+    fn index_that_would_overflow_is_refused() {
+        let mut stored: Stored = postcard::from_bytes(&State::new(SHAPE).snapshot()[1..]).unwrap();
+        stored.facts.push((u64::MAX, 0, Vec::new()));
+        let restored = State::restore(SHAPE, &postcard::to_extend(&stored, vec![FORMAT]).unwrap());
+        assert_eq!(restored, Err(InvalidSnapshot::Malformed("facts.index is out of range".to_owned())));
     }
 }

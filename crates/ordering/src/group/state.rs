@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use trunkline_types::limits::ENTRY_FACT_RUNS_MAX;
+use trunkline_types::limits::{ENTRY_FACT_RUNS_MAX, PEER_NUMBER_MAX};
 use trunkline_types::{Bucket, FEWER_DATACENTERS, NodeId, Produced, TopicId, TopicName};
 
 use super::entry::{Assignment, Entry, Kind, LogPart, PartRun};
@@ -321,7 +321,7 @@ impl State {
         let mut decided = Decided { runs: Vec::new(), max: room };
         let mut skip = log.ordered - part.from;
         // The record right before the next one to decide, whether that is the part's first or in the middle of it.
-        let mut before = log.last;
+        let (mut before, mut ordered) = (log.last, log.ordered);
         for run in &part.runs {
             let skipped = skip.min(run.count);
             skip -= skipped;
@@ -332,6 +332,11 @@ impl State {
                 break;
             }
             let Some(run) = self.undecided(log.name.bucket, before, run, skipped) else { break };
+            // Stores reject larger sequences and IDs, and sums of them could overflow.
+            let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id);
+            if run.count > PEER_NUMBER_MAX.saturating_sub(ordered.max(next_id)) {
+                break;
+            }
             let count = match (self.topics.standing(run.topic), run.produced) {
                 (Standing::Unknown, _) => break,
                 (Standing::Deleted, _) => decided.push(run.topic, 0, run.count, None),
@@ -342,6 +347,7 @@ impl State {
                 }
                 (Standing::Live, Some(produced)) => self.decide_produced(run, produced, now, &mut decided),
             };
+            ordered += count;
             if count > 0 {
                 before = Some(Run { count: 1, ..run.without(count - 1) });
             }

@@ -123,7 +123,7 @@ impl Topics {
         options: &[u8],
         retention: Retention,
     ) -> Result<&Topic, TooMany> {
-        if self.by_id.len() >= TOPICS_PER_GROUP_MAX {
+        if self.by_id.len() >= TOPICS_PER_GROUP_MAX || self.counter >= TopicId(u64::MAX).counter() {
             return Err(TooMany);
         }
         self.counter += 1;

@@ -419,3 +419,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn run_that_would_exceed_the_largest_id_is_not_ordered() {
+    let mut group = Group::new();
+    assert_eq!(group.assign(named(log(1, 1, 1), 1, &[(1, u64::MAX)])), 0);
+    let most = PEER_NUMBER_MAX - 1;
+    assert_eq!(group.assign(named(log(1, 1, 1), 1, &[(1, most), (2, 1)])), most, "the log is full");
+    assert_eq!(group.assign(named(log(2, 1, 1), 1, &[(2, 1), (1, 1)])), 1, "topic 1 is full");
+}
