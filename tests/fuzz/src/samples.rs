@@ -84,7 +84,7 @@ impl Samples {
         let servers = self.servers.get(path).unwrap_or_else(|| panic!("no node serves {path}"));
         let (mut address, mut frames) = match self.calls.get(path).and_then(|calls| input.pick(calls)) {
             Some(((address, _), frames)) => (address, frames.clone()),
-            None => (&servers[input.below(servers.len())], vec![self.message(method.request, input)]),
+            None => (&servers[input.below(servers.len())], vec![self.first_request(method, input)]),
         };
         let mut damaged = None;
         for _ in 0..input.below(6) {
@@ -103,6 +103,16 @@ impl Samples {
         }
         let requests = requests.into_iter().map(Bytes::from).collect();
         Call { path, address: address.clone(), requests, responses: Vec::new() }
+    }
+
+    /// Builds the first request of a method that has no recorded call.
+    fn first_request(&self, method: &Method, input: &mut Input<'_>) -> Tree {
+        let mut request = self.message(method.request, input);
+        // A sample that was recorded inside another message has no envelope of its own.
+        for field in schema::fields(method.request).iter().filter(|field| field.name() == "envelope") {
+            request.0.push((field, self.value(field, input)));
+        }
+        request
     }
 
     /// Returns a recorded message of the type `name`, or one that is built from the values of other messages.
