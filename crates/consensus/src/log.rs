@@ -68,6 +68,12 @@ impl Log {
             None => wire::RaftLogShape::default(),
         };
         let shape = Shape::from_message(&shape, last).map_err(corrupt)?;
+        // A stray key would move the end of the log far out, and openraft would scan the whole gap at the start.
+        if let Some(middle) = shape.middle()
+            && storage.get(keys::LOG, keys::entry(group, middle)).await?.is_none()
+        {
+            return Err(corrupt(Malformed("entries have a gap")));
+        }
         let next = shape.last().map_or(0, |last| last.index() + 1);
         let inner = Inner { vote, committed, shape, tail: Tail::new(next, tail_bytes_max), writes: 0 };
         Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner) })))

@@ -169,8 +169,8 @@ impl Snapshots {
     /// All of it, checked.
     pub(crate) async fn read(&self, snapshot: &StoredSnapshot) -> Result<Bytes, StorageError> {
         let corrupt = |what: &str| StorageError::Corrupt(format!("snapshot {}: {what}", snapshot.number));
-        let mut bytes =
-            BytesMut::with_capacity(usize::try_from(snapshot.size).map_err(|_| corrupt("its size"))?);
+        // The size is not trusted until the chunks have confirmed it.
+        let mut bytes = BytesMut::with_capacity(snapshot.size.min(64 << 20).try_into().unwrap_or(0));
         let mut checksums = Vec::new();
         for number in 0..snapshot.chunks {
             let chunk = self.chunk(snapshot, number).await?.ok_or_else(|| corrupt("a chunk is missing"))?;
@@ -242,7 +242,7 @@ fn decode(row: Bytes) -> Result<(StoredSnapshot, SnapshotMeta), StorageError> {
     let message = wire::RaftSnapshot::decode(row).map_err(|_| corrupt())?;
     let meta = convert::to_snapshot_meta(&message).map_err(|_| corrupt())?;
     let snapshot = StoredSnapshot {
-        number: message.number,
+        number: trunkline_wire::convert::number(message.number, "number").map_err(|_| corrupt())?,
         size: message.size,
         chunks: message.chunks,
         checksum: message.checksum,

@@ -228,3 +228,21 @@ async fn a_snapshot_is_kept_while_someone_reads_it_and_a_half_written_one_is_gon
     let (current, of) = reopened.current().unwrap();
     assert_eq!((reopened.read(&current).await.unwrap().to_vec(), of), (content(2), meta(20)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn log_with_a_stray_key_is_corrupt() {
+    let storage = MemoryStorage::new();
+    let process = SimulatedProcess::alone(1).process();
+    append(&mut log(&storage, &process, 100).await, vec![entry(1, 0), entry(1, 1), entry(1, 1 << 40)]).await;
+    let writer = Writer::start(Arc::new(storage.clone()), &process, trunkline_types::Boot::default());
+    let opened = Log::open(GROUP, Arc::new(storage), writer, 100).await;
+    assert!(opened.unwrap_err().to_string().contains("entries have a gap"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_with_an_absurd_size_is_corrupt() {
+    let (_, snapshots) = machine(&MemoryStorage::new(), &SimulatedProcess::alone(1).process()).await;
+    let mut stored = snapshots.begin().finish().await.unwrap();
+    stored.size = u64::MAX;
+    assert!(matches!(snapshots.read(&stored).await, Err(trunkline_ports::StorageError::Corrupt(_))));
+}

@@ -32,6 +32,12 @@ impl Shape {
         self.last
     }
 
+    /// Returns the index halfway between the first entry and the last one.
+    pub(crate) fn middle(&self) -> Option<u64> {
+        let after_purged = self.purged.map_or(0, |purged| purged.index() + 1);
+        Some(self.runs.front()?.0.max(after_purged).midpoint(self.last?))
+    }
+
     pub(crate) fn leader_of(&self, index: u64) -> Option<LeaderId> {
         let after = self.runs.partition_point(|&(first, _)| first <= index);
         self.runs.get(after.checked_sub(1)?).map(|&(_, leader)| leader)
