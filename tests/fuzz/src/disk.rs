@@ -83,7 +83,7 @@ pub(crate) fn run(input: &mut Input<'_>) {
         for _ in 0..=input.below(3) {
             let is_served = |method: &Method| samples.servers[method.path.as_str()].contains(address);
             let method = Method::choose(input, is_served);
-            let call = Call { address: address.clone(), ..samples.call(method, input) };
+            let call = Call { address: address.clone(), ..samples.call(method, 1, input) };
             let _ = timeout(WAIT, session::send(&client, method, call, false)).await;
         }
         network.end();

@@ -83,7 +83,13 @@ impl<'a> Input<'a> {
             6 => (0, tail.iter().copied().take(self.byte().into()).collect()),
             _ => (tail.len(), Vec::new()),
         };
-        bytes.splice(at..bytes.len().min(at + length), replacement);
+        let before = bytes.len();
+        bytes.splice(at..before.min(at + length), replacement);
+        // An earlier byte may be the length of the part that has changed.
+        if at > 0 && self.below(4) == 3 {
+            let (growth, prefix) = (bytes.len().wrapping_sub(before).to_le_bytes()[0], self.below(at));
+            bytes[prefix] = bytes[prefix].wrapping_add(growth);
+        }
     }
 
     /// Returns `original` after up to three changes.

@@ -79,13 +79,14 @@ impl Samples {
     }
 
     /// Builds a call of `method`: a recorded one if there is any, with the edits that `input` chooses.
-    pub(crate) fn call(&self, method: &'static Method, input: &mut Input<'_>) -> Call {
+    pub(crate) fn call(&self, method: &'static Method, map_version: u64, input: &mut Input<'_>) -> Call {
         let path = method.path.as_str();
         let servers = self.servers.get(path).unwrap_or_else(|| panic!("no node serves {path}"));
         let (mut address, mut frames) = match self.calls.get(path).and_then(|calls| input.pick(calls)) {
             Some(((address, _), frames)) => (address, frames.clone()),
             None => (&servers[input.below(servers.len())], vec![self.first_request(method, input)]),
         };
+        frames.iter_mut().for_each(|frame| set_map_version(frame, map_version));
         let mut damaged = None;
         for _ in 0..input.below(6) {
             let at = input.below(frames.len());
@@ -176,6 +177,16 @@ impl Samples {
             (0..=7, Value::Bytes(bytes)) => input.mutate(bytes),
             (8, Value::Bytes(bytes)) => *bytes = input.filler(),
             (_, Value::Bytes(bytes)) => *bytes = input.raw().to_vec(),
+        }
+    }
+}
+
+/// Updates the envelope of `request`. Nodes reject the recorded one after a case has changed the cluster map.
+fn set_map_version(request: &mut Tree, version: u64) {
+    for (field, value) in &mut request.0 {
+        if let (".trunkline.internal.v1.Envelope", Value::Message(envelope)) = (field.type_name(), value) {
+            let found = envelope.0.iter_mut().filter(|(field, _)| field.name() == "map_version");
+            found.for_each(|(_, value)| *value = Value::Number(version));
         }
     }
 }

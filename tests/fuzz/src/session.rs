@@ -33,8 +33,8 @@ pub(crate) const DEADLINE: Duration = Duration::from_millis(500);
 /// Simulated time in which periodic work sees the effects of the cases.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Parts of the reasons for which a node is meant to stop: a peer has shown it evidence of lost or diverged state.
-const DELIBERATE_STOPS: [&str; 0] = [];
+/// Parts of the reasons for which a node is meant to stop: a peer has shown that it was replaced or has lost state.
+const DELIBERATE_STOPS: [&str; 2] = ["was replaced by", "rolled back"];
 
 /// What was recorded from a healthy cluster.
 pub(crate) struct Recording {
@@ -162,7 +162,8 @@ impl Session {
     }
 
     pub(crate) async fn call_method(&self, method: &'static Method, input: &mut Input<'_>) {
-        let call = RECORDING.samples.call(method, input);
+        let map_version = self.tap.state().maps.iter().map(|map| map.borrow().version).max();
+        let call = RECORDING.samples.call(method, map_version.unwrap_or(1), input);
         let (clients, accepted) = (self.cluster.clients(), self.accepted.clone());
         let (network, half_close) = (self.world.network.network(clients), input.below(2) == 0);
         let task = clients.process().spawn("case", async move {

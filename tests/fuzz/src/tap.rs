@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use tokio::sync::mpsc;
-use trunkline_ports::{Handler, Identity, Router};
+use tokio::sync::{mpsc, watch};
+use trunkline_ports::{Handler, Host, Identity, Router};
 use trunkline_testkit::Parts;
+use trunkline_types::ClusterMap;
 
 use crate::samples::Call;
 
@@ -28,6 +29,8 @@ pub(crate) struct Tap(Arc<Mutex<State>>);
 pub(crate) struct State {
     /// The addresses that serve each method.
     pub(crate) servers: BTreeMap<&'static str, Vec<String>>,
+    /// The cluster map of every node that has started.
+    pub(crate) maps: Vec<watch::Receiver<Arc<ClusterMap>>>,
     /// All calls so far, if they are being recorded.
     pub(crate) recorded: Option<Vec<Call>>,
     /// Each edit applies to the next message of its method and direction.
@@ -105,6 +108,11 @@ impl Tapped {
 }
 
 impl Parts for Tap {
+    fn host(&self, host: Host) -> Host {
+        self.state().maps.push(host.map.clone());
+        host
+    }
+
     fn router(&self, of: &Identity, router: Router) -> Router {
         for path in router.paths() {
             let mut state = self.state();
