@@ -295,3 +295,13 @@ fn subscriptions_end_with_their_topic_and_no_others_do() {
     assert_eq!(positions.apply(15, commit(9, 0, 1, &[5..6])), Answer::NotFound);
     assert_eq!((positions.len(), positions.page(None, None, None, 9).subscriptions.len()), (1, 1));
 }
+
+#[test]
+fn extreme_stored_counters_do_not_overflow() {
+    let mut positions = Positions::default();
+    positions.apply(1, create("c", Start::Earliest, 1));
+    let stored = positions.subscriptions.values_mut().next().unwrap();
+    (stored.start_id, stored.token) = (0, FencingToken(u64::MAX));
+    assert_eq!(positions.lowest_position(TOPIC), Some(0));
+    assert!(matches!(positions.apply(2, acquire(u64::MAX, 1)), Answer::Acquired(_)));
+}
