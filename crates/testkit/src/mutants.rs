@@ -179,7 +179,6 @@ impl BrokenBuild {
             Mutant::AckBeforeFsync => Some(Arc::new(sessions::ReportsLate(LATE))),
             Mutant::ReportBeforeFsync => Some(Arc::new(streams::AnswersLate(LATE))),
             Mutant::ForgetAStraggler => Some(Arc::new(sessions::ForgetsStragglers::default())),
-            Mutant::OneFixedRouteForReports => Some(Arc::new(streams::RelaysForNobody)),
             Mutant::ClosedLogOrderedAgain => Some(Arc::new(sessions::OrdersClosedLogsAgain::default())),
             Mutant::SilenceTakenForHeld => Some(Arc::new(silence.clone())),
             Mutant::DestroyedDiskBelieved => Some(Arc::new(destroyed.clone())),
@@ -199,6 +198,7 @@ impl BrokenBuild {
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             // Each node has one of its own, or another port is broken.
             Mutant::FollowOnlyFromTheOrigin
+            | Mutant::OneFixedRouteForReports
             | Mutant::DiskFullAnsweredAsCertain
             | Mutant::OldLogContinued
             | Mutant::OrderAtOneDatacenter
@@ -268,6 +268,10 @@ impl Parts for BrokenBuild {
         let tamper = match (self.mutant, &self.tamper) {
             (Mutant::FollowOnlyFromTheOrigin, _) => {
                 own = Arc::new(streams::ServesOwnLogsOnly(of.node));
+                &own
+            }
+            (Mutant::OneFixedRouteForReports, _) => {
+                own = Arc::new(sessions::OneRoute(lock(&self.hosts)[&of.node].clone()));
                 &own
             }
             (Mutant::DiskFullAnsweredAsCertain, _) => {

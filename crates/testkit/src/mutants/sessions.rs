@@ -11,8 +11,8 @@ use trunkline_ports::Host;
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, SILENCE_MAX};
 use trunkline_types::{ClusterMap, LogName, NodeId, Role, TopicId};
 use trunkline_wire::internal::{
-    Digest, Heartbeat, LogReport, Predecessor, Report, Run, SessionRequest, SessionRequests, SessionResponse,
-    SessionResponses, fact, order_service, session_request, session_response,
+    Digest, Heartbeat, LogReport, Predecessor, RelayResponse, Report, Run, SessionRequest, SessionRequests,
+    SessionResponse, SessionResponses, fact, order_service, session_request, session_response,
 };
 use trunkline_wire::short::Restoring;
 
@@ -50,6 +50,45 @@ impl<T: TamperStream> TamperStream for ByName<T> {
 
     fn response(&mut self, frame: Bytes) -> Bytes {
         self.reads.response(frame)
+    }
+}
+
+/// Reports reach the leader only from a voter of the store's own datacenter, and only directly.
+#[derive(Clone, Debug)]
+pub(super) struct OneRoute(pub(super) Host);
+
+impl Tamper for OneRoute {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        if path == order_service::RELAY.path() {
+            return Some(Box::new(self.clone()));
+        }
+        let session = || ByName::boxed(LocalReportsOnly { voter: self.0.clone(), is_remote: false });
+        (path == order_service::SESSION.path()).then(session)
+    }
+}
+
+impl TamperStream for OneRoute {
+    fn response(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |response: &mut RelayResponse| response.reaches.clear())
+    }
+}
+
+struct LocalReportsOnly {
+    voter: Host,
+    is_remote: bool,
+}
+
+impl TamperStream for LocalReportsOnly {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        requests(frame, |request| match &request.what {
+            Some(session_request::What::Hello(hello)) => {
+                let (map, store) = (self.voter.map(), NodeId(hello.envelope.unwrap_or_default().node));
+                self.is_remote =
+                    map.node(store).is_some_and(|store| store.datacenter != self.voter.identity.datacenter);
+            }
+            _ if self.is_remote => request.what = Some(session_request::What::Heartbeat(Heartbeat {})),
+            _ => {}
+        })
     }
 }
 

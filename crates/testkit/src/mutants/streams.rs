@@ -7,8 +7,8 @@ use bytes::Bytes;
 use trunkline_types::NodeId;
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, FollowResponse, RaftFrames, RelayResponse, appended, follow_service,
-    order_service, raft_service, store_service,
+    AppendRequest, AppendResponse, FollowResponse, RaftFrames, appended, follow_service, raft_service,
+    store_service,
 };
 use trunkline_wire::short::Restoring;
 use trunkline_wire::status;
@@ -39,22 +39,6 @@ impl TamperStream for OwnLogs {
             response.ends.retain(|end| end.log.is_some_and(|log| log.node == self.node));
             response.records.retain(|records| records.log.is_some_and(|log| log.node == self.node));
         })
-    }
-}
-
-/// Reports go from a store's voter to the leader and no other way.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RelaysForNobody;
-
-impl Tamper for RelaysForNobody {
-    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        (path == order_service::RELAY.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
-    }
-}
-
-impl TamperStream for RelaysForNobody {
-    fn response(&mut self, frame: Bytes) -> Bytes {
-        edit(frame, |response: &mut RelayResponse| response.reaches.clear())
     }
 }
 
