@@ -188,7 +188,7 @@ pub(crate) fn closed(value: &[u8]) -> Option<(LogNo, u64)> {
 
 pub(crate) fn place_of(key: &[u8]) -> Option<(LogNo, u64)> {
     let mut fields = Fields(key);
-    Some((LogNo(fields.u32()?), fields.u64()?))
+    Some((LogNo(fields.u32()?), fields.number()?))
 }
 
 pub(crate) fn topic_of(key: &[u8]) -> Option<TopicId> {
@@ -201,7 +201,12 @@ pub(crate) fn index_value(run: &IndexRun) -> Bytes {
 
 pub(crate) fn index_run(key: &[u8], value: &[u8]) -> Option<IndexRun> {
     let (mut key, mut value) = (Fields(key.get(8..)?), Fields(value));
-    Some(IndexRun { first: key.u64()?, log: LogNo(value.u32()?), seq: value.u64()?, count: value.u64()? })
+    Some(IndexRun {
+        first: key.number()?,
+        log: LogNo(value.u32()?),
+        seq: value.number()?,
+        count: value.number()?,
+    })
 }
 
 pub(crate) fn order_value(run: &OrderedRun) -> Bytes {
@@ -215,7 +220,7 @@ pub(crate) fn order_value(run: &OrderedRun) -> Bytes {
 
 pub(crate) fn order_run(value: &[u8]) -> Option<OrderedRun> {
     let mut value = Fields(value);
-    let (topic, first_id, count) = (TopicId(value.u64()?), value.u64()?, value.u64()?);
+    let (topic, first_id, count) = (TopicId(value.u64()?), value.number()?, value.number()?);
     let produced = match value.take() {
         Some(producer) => Some(Produced { producer: ProducerId(producer), sequence: value.u64()? }),
         None => None,
@@ -238,7 +243,7 @@ pub(crate) fn void_value(void: &Void) -> Bytes {
 
 pub(crate) fn void(value: &[u8]) -> Option<Void> {
     let mut value = Fields(value);
-    Some(Void { count: value.u64()?, group: value.u16()?, index: value.u64()? })
+    Some(Void { count: value.number()?, group: value.u16()?, index: value.u64()? })
 }
 
 /// A chunk of a topic, by its first ID.
@@ -263,7 +268,9 @@ pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
 
 pub(crate) fn runs(value: &[u8]) -> Option<Vec<Run>> {
     let runs: Vec<(TopicId, u64, Option<Produced>)> = decode(value)?;
-    Some(runs.into_iter().map(|(topic, count, produced)| Run { topic, count, produced }).collect())
+    let total = runs.iter().try_fold(0_u64, |total, (_, count, _)| total.checked_add(*count))?;
+    let runs = runs.into_iter().map(|(topic, count, produced)| Run { topic, count, produced });
+    (total <= NUMBER_MAX).then(|| runs.collect())
 }
 
 /// A row of `logs`.
@@ -323,6 +330,9 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Option<T> {
     postcard::from_bytes(value).ok()
 }
 
+/// A row with a larger sequence, message ID or count is corrupt. Sums of smaller ones cannot overflow.
+const NUMBER_MAX: u64 = 1 << 56;
+
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -338,6 +348,11 @@ impl Fields<'_> {
 
     fn u32(&mut self) -> Option<u32> {
         self.take().map(u32::from_be_bytes)
+    }
+
+    /// Reads a sequence, a message ID or a count.
+    fn number(&mut self) -> Option<u64> {
+        self.u64().filter(|number| *number <= NUMBER_MAX)
     }
 
     fn u64(&mut self) -> Option<u64> {
@@ -405,5 +420,13 @@ mod tests {
         assert_eq!(payload(&value), Some((number, what)));
         let record = Record { topic_id: 1, checksum: 2, body: Bytes::from_static(b"x"), ..Record::default() };
         assert_eq!(record_value(&record)[..], [8, 1, 17, 2, 0, 0, 0, 0, 0, 0, 0, 26, 1, b'x']);
+    }
+
+    #[test]
+    fn rows_with_extreme_numbers_are_corrupt() {
+        let (topic, count) = (TopicId(3), u64::MAX);
+        assert_eq!(place_of(&place(LogNo(1), u64::MAX)), None);
+        assert_eq!(order_run(&order_value(&OrderedRun { topic, first_id: 1, count, produced: None })), None);
+        assert_eq!(runs(&runs_value(&[Run { topic, count, produced: None }; 2])), None);
     }
 }

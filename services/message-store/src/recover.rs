@@ -52,6 +52,9 @@ pub(crate) async fn recover(
     while let Some((key, value)) = rows.next(storage).await? {
         match keys::meta(&key, &value) {
             Some(Meta::Facts { group, index }) => catalog.recover_group(group, index),
+            Some(Meta::Number { log: Some(log), .. }) if catalog.get(log).is_none() => {
+                return Err(StartError::Corrupt("meta"));
+            }
             Some(Meta::Number { group, number, log }) => catalog.recover_number(group, number, log),
             Some(Meta::Boot { group, node, counter }) => catalog.recover_boot(group, node, counter),
             Some(Meta::Seen { node, boot }) => boots.saw(node, boot),
@@ -228,5 +231,26 @@ impl Rows {
             self.page = rows.into_iter();
         }
         Ok(self.page.next())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use trunkline_testkit::{MapBuilder, MemoryStorage};
+    use trunkline_types::Role;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn number_of_a_missing_log_is_corrupt() {
+        let map = Arc::new(MapBuilder::three_datacenters().build());
+        let me = map.nodes_of(Role::MessageStore).next().unwrap().id;
+        let (storage, mut batch) = (MemoryStorage::new(), Batch::new());
+        batch.put(keys::META, keys::number_key(0, 1), keys::number_value(Some(LogNo(7))));
+        storage.write(batch).await.unwrap();
+        let recovered = recover(&storage, &Layout::new(map, me).unwrap(), me, Boot::default()).await;
+        assert!(matches!(recovered, Err(StartError::Corrupt("meta"))));
     }
 }
