@@ -1,4 +1,4 @@
-"""Pushes orders and works them off, in Python with generated stubs. From the root of the repository:
+"""Pushes orders and processes them, in Python with generated stubs. Run from the root of the repository:
 
 pip install grpcio-tools googleapis-common-protos
 mkdir stubs; python3 -m grpc_tools.protoc -I proto --python_out=stubs --grpc_python_out=stubs proto/trunkline/v1/*.proto
@@ -21,7 +21,7 @@ TOPIC, CONSUMER, ORDERS = "orders", "python", 5
 
 
 def push(channel):
-    # With a producer id and sequences a push may be repeated after any error: each order counts once.
+    # A producer ID and sequence numbers make it safe to retry the push after any error.
     producer = uuid.uuid4().bytes
     orders = [
         Message(payload=f"order {number}".encode(), producer_id=producer, producer_sequence=number)

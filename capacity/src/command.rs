@@ -1,4 +1,4 @@
-//! The command line: reads files, plans, prints and writes.
+//! The `plan` command: reads the input files, computes the plan, and prints or writes it.
 
 use std::fs;
 use std::io::Write;
@@ -13,6 +13,7 @@ use crate::measured::{self, Measured};
 use crate::plan::Plan;
 use crate::report;
 
+/// The usage examples that `--help` shows.
 pub const EXAMPLES: &str = "Examples:
   trunkline plan                                       # the reference answer and ours, side by side
   trunkline plan --model reference                     # line by line, with formulas
@@ -20,75 +21,75 @@ pub const EXAMPLES: &str = "Examples:
   trunkline plan --inputs ours.toml --output plan      # plan/plan.md, plan.json and charts
   trunkline plan --emit kubernetes                     # a component for deploy/kubernetes
 
-capacity/inputs.toml is what the plan is made for by default; docs/capacity.md tells how to read it.";
+capacity/inputs.toml has the default inputs; docs/capacity.md explains how to read the plan.";
 
 const MEASURE_EXAMPLES: &str = "Examples:
   trunkline plan measure --figures docs/figures.json   # after `make bench`; `make measure` does both";
 
-/// What `trunkline plan` takes.
+/// The arguments of `trunkline plan`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Only this one, each line with its formula
+    /// Show only this model, with the formula of each line
     #[arg(long, value_enum)]
     model: Option<Model>,
-    /// What to plan for [default: the figures of the exercise]
+    /// The workload and hardware to plan for [default: the values of Google's SRE Classroom exercise]
     #[arg(long, value_name = "FILE")]
     inputs: Option<PathBuf>,
-    /// What the service was measured to do [default: as it was when this program was built]
+    /// The measured performance of the service [default: the measurements built into this program]
     #[arg(long, value_name = "FILE")]
     measured: Option<PathBuf>,
-    /// Change single values of the inputs
+    /// Override individual input values
     #[arg(long, value_name = "KEY=VALUE,…", value_delimiter = ',')]
     what_if: Vec<String>,
-    /// Write the whole plan there too, as Markdown, JSON and SVG
+    /// Also write the full plan to this directory, as Markdown, JSON and SVG
     #[arg(long, value_name = "DIR")]
     output: Option<PathBuf>,
-    /// Print what a datacenter runs instead, for deploy/
+    /// Print the deployment of one datacenter instead of the plan
     #[arg(long, value_enum, conflicts_with = "model")]
     emit: Option<Platform>,
-    /// Simulate failures for so many years
+    /// Number of years of failures to simulate
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     years: u32,
-    /// The same seed gives the same failures
+    /// Random seed of the failure simulation
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Model {
-    /// Google's answer to the exercise
+    /// Google's reference solution to the exercise
     Reference,
-    /// Our design
+    /// Trunkline's design
     Trunkline,
 }
 
 #[derive(Clone, Debug, Subcommand)]
 enum Command {
-    /// Take what `make bench` has measured into the plan
+    /// Derive the plan's measured constants from the results of `make bench`
     #[command(after_help = MEASURE_EXAMPLES)]
     Measure(Measure),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct Measure {
-    /// What `trunkline bench suite` keeps
+    /// The results file written by `trunkline bench suite`
     #[arg(long, value_name = "FILE")]
     figures: PathBuf,
-    /// Write the constants there
+    /// Write the constants to this file
     #[arg(long, value_name = "FILE", default_value = measured::DEFAULT.0)]
     measured: PathBuf,
-    /// What the machine was, in words [default: how many cores it had]
+    /// A description of the benchmark machine [default: its number of cores]
     #[arg(long, value_name = "TEXT")]
     machine: Option<String>,
 }
 
-/// Does what was asked, and prints it.
+/// Runs the command and prints its output to `out`.
 ///
 /// # Errors
-/// See [`Failure`].
+/// See [`PlanError`].
 pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), Failure> {
     if let Some(Command::Measure(measure)) = &args.command {
         return measure.run(out);
@@ -122,7 +123,7 @@ impl Measure {
     }
 }
 
-/// A file's name and text; without one, those that are built in.
+/// Returns the name and contents of `file`, or `default` if no file is given.
 fn text(file: Option<&Path>, default: (&str, &str)) -> Result<(String, String), Failure> {
     let Some(file) = file else { return Ok((default.0.to_owned(), default.1.to_owned())) };
     let name = file.display().to_string();

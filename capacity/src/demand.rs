@@ -1,21 +1,22 @@
-//! What is asked of the service, whatever it is made of.
+//! The load that the service must handle, independent of its design.
 
 use crate::inputs::Inputs;
 use crate::sheet::{POSSIBLE, Sheet};
 use crate::term::Term;
 use crate::unit::Unit;
 
+/// Average and peak message rates, and the resulting data volume.
 #[derive(Clone, Debug)]
 pub(crate) struct Demand {
     pub(crate) pushed: Term,
     pub(crate) pushed_peak: Term,
     pub(crate) popped: Term,
     pub(crate) popped_peak: Term,
-    /// Bytes of one copy, over the whole retention.
+    /// Bytes of one copy of all messages over the retention period.
     pub(crate) kept: Term,
 }
 
-/// Answers the first question's first lines, alike in all models.
+/// Computes the demand and writes its lines, which are the same in both models.
 pub(crate) fn demand(inputs: &Inputs, sheet: &mut Sheet) -> Demand {
     let load = &inputs.load;
     sheet.ask(POSSIBLE);

@@ -1,4 +1,4 @@
-//! A file of values with units, and one line about what is wrong with it.
+//! Reads TOML files whose values have units, and reports the first error in one line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use crate::failure::Failure;
 use crate::term::Term;
 use crate::unit::Unit;
 
-/// Values by their whole key (`load.message-size`), each taken once. What is wrong is told by [`Document::finish`], so that
-/// readers are lists of keys.
+/// The values of a TOML file by dotted key, such as `load.message-size`. Each value is taken once. Errors are
+/// deferred to [`Document::finish`], so callers need no error handling per key.
 #[derive(Debug)]
 pub(crate) struct Document {
     file: String,
     values: BTreeMap<String, Value>,
-    /// Keys that `--what-if` has changed.
+    /// Keys that `--what-if` has overridden.
     changed: BTreeSet<String>,
     known: Vec<String>,
     complaint: Option<String>,
@@ -39,11 +39,11 @@ impl Document {
         })
     }
 
-    /// Takes `KEY=VALUE`, where the key may be the end of a whole one: `size` is `load.message-size`.
+    /// Applies a `KEY=VALUE` override. The key may be a unique suffix: `size` selects `load.message-size`.
     pub(crate) fn change(&mut self, change: &str) -> Result<(), Failure> {
         let refused = |told: String| Err(Failure::Input(format!("--what-if: {told}")));
         let Some((wanted, value)) = change.split_once('=') else {
-            return refused(format!("{change:?} is no change, expected KEY=VALUE such as retention=365d"));
+            return refused(format!("{change:?} is not an override, expected KEY=VALUE such as retention=365d"));
         };
         let wanted = wanted.trim();
         let ending = |separator: &str| {
@@ -53,22 +53,23 @@ impl Document {
         let whole = self.values.contains_key(wanted).then(|| wanted.to_owned());
         let found = [whole.into_iter().collect(), ending("."), ending("-")];
         match found.into_iter().find(|keys| !keys.is_empty()).unwrap_or_default().as_slice() {
-            [] => refused(format!("{wanted:?} is no key, expected one of {}", self.file)),
+            [] => refused(format!("{wanted:?} is not a key, expected one of {}", self.file)),
             [key] => {
                 self.values.insert(key.clone(), Value::String(value.trim().to_owned()));
                 self.changed.insert(key.clone());
                 Ok(())
             }
-            several => refused(format!("{wanted:?} is not one key, expected one of {}", several.join(", "))),
+            several => refused(format!("{wanted:?} is ambiguous, expected one of {}", several.join(", "))),
         }
     }
 
-    /// A number, named by the last part of its key.
+    /// Takes a number and names it after the last part of its key.
     pub(crate) fn quantity(&mut self, key: &str, unit: Unit) -> Term {
         let name = key.rsplit('.').next().unwrap_or(key).replace('-', " ");
         self.named(key, &name, unit)
     }
 
+    /// Takes a number and gives it `name`.
     pub(crate) fn named(&mut self, key: &str, name: &str, unit: Unit) -> Term {
         let value = self.take(key, unit.expected(), |value| match value {
             Value::String(text) => unit.parse(text),
@@ -77,7 +78,7 @@ impl Document {
             Value::Float(number) if is_plain(unit) => unit.admit(*number),
             _ => None,
         });
-        // The complaint ends the reading; until then any number will do.
+        // `finish` will report the error, so any placeholder works.
         Term::new(name, value.unwrap_or(1.0), unit)
     }
 
@@ -86,7 +87,7 @@ impl Document {
         text.unwrap_or_default()
     }
 
-    /// Different names, at least two. Read first, where other keys follow from them.
+    /// Takes a list of two to nine distinct names. Call it first, because other keys depend on the names.
     pub(crate) fn names(&mut self, key: &str) -> Vec<String> {
         let names = self.take(key, "two to nine different names, such as [\"nyc\", \"mci\"]", |value| {
             let names: Option<Vec<String>> =
@@ -96,7 +97,7 @@ impl Document {
             ((2..=9).contains(&names.len()) && different.len() == names.len()).then_some(names)
         });
         if names.is_none() {
-            // Those keys would be unknown for no fault of theirs.
+            // Otherwise the dependent keys would be reported as unknown.
             self.values.clear();
         }
         names.unwrap_or_default()
@@ -114,8 +115,11 @@ impl Document {
         value
     }
 
+    /// Reports any error that occurred while reading.
+    ///
     /// # Errors
-    /// A key that nobody takes, first, for a missing one is often that; else the first value that was refused.
+    /// Fails on an unknown key or, if there is none, on the first invalid or missing value. Unknown keys come
+    /// first because a missing key is often a misspelled one.
     pub(crate) fn finish(self) -> Result<(), Failure> {
         let complaint = match self.values.keys().next() {
             Some(unknown) => Some(self.unknown(unknown)),

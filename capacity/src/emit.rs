@@ -1,9 +1,10 @@
-//! What a datacenter runs. Each has the same, but for its name.
+//! Generates the deployment of one datacenter from the plan. All datacenters are identical except for their
+//! names.
 //!
-//! - `compose`: a file like deploy/compose/nyc.yml with as many nodes as are planned, to lie beside nodes.yml, which has what
-//!   does not follow from the plan.
-//! - `kubernetes`: a component for the datacenters of deploy/kubernetes, which patches what base/ has: replicas, requests,
-//!   volumes, and the cache of stores.
+//! - `compose` is a file like deploy/compose/nyc.yml with the planned number of nodes. It extends nodes.yml,
+//!   which has the settings that do not depend on the plan.
+//! - `kubernetes` is a component for deploy/kubernetes that patches the replicas, requests, volumes and store
+//!   cache in base/.
 
 use std::fmt::Write as _;
 
@@ -16,7 +17,7 @@ use crate::trunkline::Fleet;
 pub(crate) enum Platform {
     /// A kustomize component for deploy/kubernetes: replicas, requests and volumes
     Kubernetes,
-    /// A file for deploy/compose, of the first datacenter
+    /// A file for deploy/compose that describes the first datacenter
     Compose,
 }
 
@@ -26,26 +27,28 @@ struct Service {
     replicas: f64,
     cores: f64,
     memory_gib: f64,
-    /// Its medium, and GiB.
+    /// The storage medium and the size in GiB of the volume, if there is one.
     volume: Option<(&'static str, f64)>,
-    /// The setting storage.block-cache in GiB, where the default is too small.
+    /// The value of `storage.block-cache` in GiB, if the default is too small.
     cache_gib: Option<f64>,
 }
 
-/// Its nodes have names that change: nobody looks for one of them.
+/// The only service that runs as a Deployment, because its nodes need no stable names.
 const NAMELESS: &str = "push";
 const GIB: f64 = 1_073_741_824.0;
-/// Memory of a store: nodes.yml has 6 GiB for one with the default cache, which is half a GiB.
+/// A store's memory without its cache. nodes.yml gives 6 GiB to a store with the default cache of 0.5 GiB.
 const BESIDE_CACHE_GIB: f64 = 5.5;
-/// Room for a day of entries: snapshots let older ones go.
+/// A voter's volume holds one day of Raft entries. Snapshots replace older ones.
 const LOG_SECONDS: f64 = 86_400.0;
-/// What deploy/kubernetes has, to which a test holds it: write-ahead logs and snapshots need room, however small the load.
+/// The minimum volume size, because write-ahead logs and snapshots need space at any load. A test compares it
+/// with deploy/kubernetes.
 const LOG_GIB_MIN: f64 = 20.0;
 
-/// The memory of each is that of deploy/compose/nodes.yml, to which a test holds it; a store has more, for its cache.
+/// Sizes the five services. Their memory matches deploy/compose/nodes.yml, which a test checks. Stores get
+/// more for their cache.
 fn services(inputs: &Inputs, fleet: &Fleet) -> [Service; 5] {
     let gib = |bytes: f64| (bytes / GIB).ceil();
-    // As if one service did all the work, and one of its machines were gone.
+    // Assume that one service does all the work and that one of its machines is down.
     let cores = |replicas: f64| (fleet.cores / (replicas - 1.0).max(1.0)).ceil();
     let front = |name, port, memory_gib, volume| {
         let replicas = fleet.fronts;

@@ -1,27 +1,28 @@
-//! Why there is no plan.
+//! The planner's error type.
 
 use std::io;
 
-/// What went wrong, by what the user can do about it.
+/// An error of the `plan` command.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The command line or a file that it names is wrong: one line that says where, and what is expected.
+    /// An argument or an input file is invalid. The one-line message gives the location and the expected
+    /// value.
     #[error("{0}")]
     Input(String),
     /// A file could not be written.
     #[error("{0}")]
     Failed(String),
-    /// Standard output did not take it.
+    /// Writing to standard output failed.
     #[error("standard output failed")]
     Output(#[from] io::Error),
 }
 
 impl Failure {
-    /// How the process should exit.
+    /// Returns the process exit code: 2 for invalid input, 0 for a closed pipe, and 1 otherwise.
     pub fn code(&self) -> u8 {
         match self {
             Self::Input(_) => 2,
-            // Nobody reads any more: no reason for words.
+            // The reader closed the pipe, as `head` does, which is not an error.
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             Self::Failed(_) | Self::Output(_) => 1,
         }

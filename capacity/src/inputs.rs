@@ -1,4 +1,4 @@
-//! What the plan is made for.
+//! The plan's inputs: workload, objectives, hardware and failure rates.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,17 @@ use crate::term::Term;
 use crate::unit::Unit;
 use crate::wan::Wan;
 
-/// The exercise's figures, and what it leaves open.
+/// The name and contents of the built-in inputs file. It has the values of Google's exercise, plus
+/// assumptions where the exercise has none.
 pub const DEFAULT: (&str, &str) = ("capacity/inputs.toml", include_str!("../inputs.toml"));
 
-/// All values of an inputs file; `inputs.toml` says what each is.
+/// The values of an inputs file. `inputs.toml` documents each of them.
 #[derive(Clone, Debug)]
 pub struct Inputs {
     pub(crate) load: Load,
     pub(crate) objectives: Objectives,
     pub(crate) datacenters: Datacenters,
-    /// By the names of the tables of round trips.
+    /// The WAN models, each with the name of its `round-trips` table.
     pub(crate) wans: Vec<(&'static str, Wan)>,
     pub(crate) hdd: Machine,
     pub(crate) ssd: Machine,
@@ -105,7 +106,7 @@ pub(crate) struct Failures {
     pub(crate) destroyed: Absence,
 }
 
-/// How often one of a kind fails, and for how long it is away.
+/// The frequency and the duration of one kind of failure.
 #[derive(Clone, Debug)]
 pub(crate) struct Absence {
     pub(crate) often: Term,
@@ -113,10 +114,10 @@ pub(crate) struct Absence {
 }
 
 impl Inputs {
-    /// Reads a file's text, with some values changed.
+    /// Parses `text`, the contents of `file`, and applies the `KEY=VALUE` overrides in `changes`.
     ///
     /// # Errors
-    /// One line that names file and key and says what is expected.
+    /// Returns [`PlanError::Input`] with the file, the key and the expected value.
     pub fn read(file: &str, text: &str, changes: &[String]) -> Result<Self, Failure> {
         let mut document = Document::parse(file, text)?;
         for change in changes {
@@ -144,7 +145,7 @@ impl Inputs {
         }
     }
 
-    /// The same with so many times the topics and consumers.
+    /// Returns a copy with the topics and consumers multiplied by `factor`.
     pub(crate) fn scaled(&self, times: f64) -> Self {
         let mut scaled = self.clone();
         let load = &mut scaled.load;
@@ -210,7 +211,7 @@ impl Datacenters {
 
 impl Machine {
     fn take(document: &mut Document, name: &'static str) -> Self {
-        // Else a price would be made of a price.
+        // Use a distinct name, because the plan also has a line called "price".
         let price = document.named(&format!("machines.{name}.price"), "price of a machine", Unit::PerMonth);
         let mut quantity = |key: &str, unit| document.quantity(&format!("machines.{name}.{key}"), unit);
         Self {

@@ -1,16 +1,18 @@
-//! The capacity plan: what the service is asked goes in, machines come out, and each number says how it came about.
+//! The capacity planner. It computes the machines that a workload needs, and shows the formula behind every
+//! number.
 //!
-//! Answers the questions of Google's method of non-abstract large system design (NALSD): is it possible, can we do better,
-//! is it feasible, is it resilient, does it scale. It is no measurement: what the service does on real machines is in
-//! `measured.toml`, which comes from `make bench`.
+//! The plan answers the questions of Google's non-abstract large system design (NALSD) method: is it
+//! possible, can we do better, is it feasible, is it resilient, and does it scale. It is a model. Its
+//! performance constants are in `measured.toml`, which is derived from `make bench`.
 //!
-//! - What goes in: [`Inputs`] and [`Measured`], read from `document`s whose values have a `unit`.
-//! - The models: `reference` (Google's answer) and `trunkline` (ours) fill a [`Sheet`] each, from the same `demand`.
-//!   They compute with `term`s, which write their formulas themselves; `wan` has the time budgets.
-//! - [`Plan`]: both, growth, and a simulated [`Year`] of failures.
-//! - What comes out: `report` (terminal, Markdown, charts) and `emit` (the nodes of a datacenter, for deploy/).
-//! - [`Sample`]: a load of the plan's shape for one machine, and what the plan says beside what a run of it has [`Seen`].
-//! - [`run`]: all of it for a command line. Nothing else here reads or writes a file.
+//! - [`Inputs`] and [`Measured`] are read from TOML files whose values have units.
+//! - The models `reference` (Google's solution) and `trunkline` each fill a [`Worksheet`] from the same
+//!   `demand`. They compute with `term`, which records formulas, and `wan`, which has the latency budgets.
+//! - [`Plan`] combines both models, a growth curve and a [`FailureSimulation`].
+//! - `report` renders the plan as text, Markdown and charts. `emit` generates deployment files.
+//! - [`SampleLoad`] scales the workload down to one machine and compares the plan with the [`SampleResults`]
+//!   of a real run.
+//! - [`run`] implements the command line. It is the only code here that accesses files.
 
 mod command;
 mod demand;

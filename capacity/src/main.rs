@@ -1,11 +1,11 @@
-//! `plan`: the capacity plan without the rest of Trunkline, so that it builds fast. `trunkline plan` is the same.
+//! A standalone build of `trunkline plan`, which compiles quickly because it omits the rest of Trunkline.
 
 use std::io;
 use std::process::ExitCode;
 
 use clap::Parser;
 
-/// What machines the service needs, each number with its formula.
+/// Compute the machines that the service needs, with the formula behind every number.
 #[derive(Debug, Parser)]
 #[command(name = "plan", after_help = trunkline_capacity::EXAMPLES)]
 struct Plan {

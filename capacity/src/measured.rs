@@ -1,4 +1,5 @@
-//! What the service was seen to do: the constants of `measured.toml`, and how they follow from what `make bench` keeps.
+//! The measured performance constants in `measured.toml`, and their derivation from the results of `make
+//! bench`.
 
 use std::fmt::Write as _;
 
@@ -11,7 +12,8 @@ use crate::unit::Unit;
 
 pub(crate) const DEFAULT: (&str, &str) = ("capacity/measured.toml", include_str!("../measured.toml"));
 
-/// Each is named as in the file. Times of operations are of a cluster whose processor was full.
+/// The constants of `measured.toml`, which describes each of them. Latencies were measured with a saturated
+/// CPU.
 #[derive(Clone, Debug)]
 pub struct Measured {
     pub(crate) cpu_per_push: Term,
@@ -30,7 +32,7 @@ pub struct Measured {
     pub(crate) disk_per_payload: Term,
 }
 
-/// One of them: the cases of the suite that show it, and how.
+/// The definition of one constant: the benchmark cases that it needs, and how to compute it from them.
 struct Constant {
     name: &'static str,
     what: &'static str,
@@ -39,7 +41,7 @@ struct Constant {
     of: fn(&[&Value]) -> Option<f64>,
 }
 
-/// Of the first case.
+/// Returns an entry of the first case's `values`.
 fn value(cases: &[&Value], name: &str) -> Option<f64> {
     cases.first()?.get("values")?.get(name)?.as_f64()
 }
@@ -153,8 +155,10 @@ const CONSTANTS: [Constant; 14] = [
 ];
 
 impl Measured {
+    /// Parses `text`, the contents of `file`.
+    ///
     /// # Errors
-    /// One line that names file and key and says what is expected.
+    /// Returns [`PlanError::Input`] with the file, the key and the expected value.
     pub fn read(file: &str, text: &str) -> Result<Self, Failure> {
         let mut document = Document::parse(file, text)?;
         let mut constant = |name: &str| {
@@ -185,11 +189,11 @@ impl Measured {
     }
 }
 
-/// The text of `measured.toml`, from that of the figures that `trunkline bench suite` keeps. `machine` says where they were
-/// measured; by default, how many cores it had.
+/// Generates `measured.toml` from the JSON results of `trunkline bench suite`. `machine` describes the
+/// benchmark machine and defaults to its number of cores.
 ///
 /// # Errors
-/// Figures that lack a case or a value.
+/// Fails if the results are not JSON, or lack a required case or value.
 pub(crate) fn from_figures(file: &str, figures: &str, machine: Option<&str>) -> Result<String, Failure> {
     let refused = |told: String| Failure::Input(format!("{file}: {told}"));
     let figures: Value = serde_json::from_str(figures)
@@ -200,7 +204,7 @@ pub(crate) fn from_figures(file: &str, figures: &str, machine: Option<&str>) -> 
     for Constant { name, what, unit, cases, of } in CONSTANTS {
         let missing = || {
             let cases = cases.join(",");
-            refused(format!("cases do not say {name}, expected a run of `make bench CASES={cases}`"))
+            refused(format!("the results have no value for {name}, expected a run of `make bench CASES={cases}`"))
         };
         let kept = |case: &&str| figures.get("cases")?.get(case);
         let runs = cases.iter().map(kept).collect::<Option<Vec<_>>>().ok_or_else(missing)?;

@@ -1,4 +1,4 @@
-//! Both models, what becomes of them as the load grows, and a year of failures.
+//! Combines both models, their growth curves and the failure simulation into one plan.
 
 use serde::Serialize;
 
@@ -11,32 +11,40 @@ use crate::unit::Unit;
 use crate::year::Year;
 use crate::{reference, trunkline, year};
 
-/// All that is known about these inputs.
+/// The complete capacity plan for one set of inputs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Plan {
+    /// The calculation for Google's reference solution.
     pub reference: Sheet,
+    /// The calculation for Trunkline.
     pub trunkline: Sheet,
+    /// The size of both designs at loads from one topic to ten million.
     pub growth: Vec<Point>,
-    /// Nothing where a year has too many failures to simulate.
+    /// The failure simulation. `None` if even one year has too many failures to simulate.
     pub year: Option<Year>,
     #[serde(skip)]
     pub(crate) fleet: Fleet,
 }
 
-/// The two models at one load.
+/// The size of both designs at one load.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Point {
+    /// The number of topics.
     pub topics: f64,
-    /// Messages a second, on average.
+    /// The average number of messages pushed per second.
     pub pushed: f64,
+    /// The size of the reference design.
     pub reference: Size,
+    /// The size of Trunkline.
     pub trunkline: Size,
 }
 
+/// The machine count and the price of a design.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Size {
+    /// The number of machines in all datacenters.
     pub machines: f64,
-    /// US dollars a month.
+    /// The price in US dollars per month.
     pub price: f64,
 }
 
@@ -47,12 +55,12 @@ impl Size {
     }
 }
 
-/// From one topic to ten million, four steps for each factor of ten.
+/// The growth curve has four points per factor of ten, from one topic to ten million.
 pub(crate) const STEPS_PER_DECADE: u8 = 4;
 const DECADES: u8 = 7;
 
 impl Plan {
-    /// Simulates so many years of failures; the same seed gives the same plan.
+    /// Computes the plan and simulates up to `years` years of failures. The same `seed` gives the same plan.
     pub fn new(inputs: &Inputs, measured: &Measured, years: u32, seed: u64) -> Self {
         let mut reference = reference::answer(inputs);
         let (mut trunkline, fleet) = trunkline::answer(inputs, measured);

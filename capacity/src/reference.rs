@@ -1,7 +1,7 @@
-//! The reference answer of Google's SRE Classroom, "Distributed PubSub", line by line.
+//! The reference solution of Google's SRE Classroom exercise "Distributed PubSub", line by line.
 //!
-//! Its totals are theirs. Where they tell no way to a total, there is one that is plausible and comes out exactly, and
-//! the line says that it is ours.
+//! The totals are Google's. Where the solution gives no derivation, this module uses a plausible one that
+//! yields the same total, and a note marks it as a reconstruction.
 
 use crate::demand::{Demand, demand};
 use crate::inputs::Inputs;
@@ -9,7 +9,7 @@ use crate::sheet::{BETTER, FEASIBLE, Sheet};
 use crate::term::Term;
 use crate::unit::Unit;
 
-/// What a call waits for, one after the other: round trips over the WAN, seeks of a disk, calls within a datacenter.
+/// One step of a call: its number of sequential WAN round trips, disk seeks and calls within a datacenter.
 struct Step {
     what: &'static str,
     wan: f64,
@@ -37,7 +37,7 @@ const POP: [Step; 5] = [
 ];
 
 impl Step {
-    /// `each` is how long one of each takes.
+    /// Returns the step's duration. `each` has the duration of one round trip, one seek and one local call.
     fn time(&self, each: [&Term; 3]) -> Term {
         let parts = [self.wan, self.seeks, self.calls].into_iter().zip(each);
         let parts = parts.filter(|(times, _)| *times > 0.0).map(|(times, each)| Term::number(times) * each);
@@ -45,11 +45,11 @@ impl Step {
     }
 }
 
-/// All lines.
+/// Computes the worksheet of the reference solution.
 pub(crate) fn answer(inputs: &Inputs) -> Sheet {
     let mut sheet = Sheet::new();
     let demand = demand(inputs, &mut sheet);
-    // One digit of bits a second.
+    // Round up to one significant digit of bits per second.
     let traffic = |rate: &Term| (rate * &inputs.load.message_size).up_to_one_digit(0.125);
     let push = sheet.line("push traffic, in and out", Unit::BitsPerSecond, traffic(&demand.pushed_peak));
     sheet.note("how they round is our reconstruction");
@@ -61,7 +61,7 @@ pub(crate) fn answer(inputs: &Inputs) -> Sheet {
     sheet
 }
 
-/// How many machines keep everything, by medium.
+/// Writes the number of machines needed to store all messages on each medium.
 fn media(inputs: &Inputs, demand: &Demand, sheet: &mut Sheet) {
     for (name, room) in
         [("in RAM", &inputs.hdd.memory), ("on SSD", &inputs.ssd.disk), ("on HDD", &inputs.hdd.disk)]
@@ -97,7 +97,7 @@ fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Sh
     sheet.note("not in the answer");
 }
 
-/// What so many bytes a second between datacenters cost.
+/// Writes and returns the monthly price of `bytes_per_second` of WAN traffic.
 pub(crate) fn wan_price(inputs: &Inputs, bytes_per_second: Term, sheet: &mut Sheet) -> Term {
     let month = Term::new("month", 30.0 * 86_400.0, Unit::Time);
     let price = bytes_per_second * month * &inputs.datacenters.link_price;

@@ -1,7 +1,8 @@
-//! A plan for people.
+//! Renders a plan in human-readable form.
 //!
-//! - `terminal`: both models side by side, or one with its formulas.
-//! - `markdown`: everything. `charts`: machines and price as the load grows.
+//! - `terminal` prints both models side by side, or one model with its formulas.
+//! - `markdown` writes the full plan.
+//! - `charts` draws machines and price against load.
 
 pub(crate) mod charts;
 pub(crate) mod markdown;
@@ -15,8 +16,8 @@ use crate::year::HITS_MIN;
 /// A table's headings and rows.
 type Table<const N: usize> = ([&'static str; N], Vec<[String; N]>);
 
-/// Lines of the same name beside each other, under each question. A line that only one model has stays before the next
-/// that both have.
+/// Pairs the lines of both models by name, under each question. A line that only one model has stays before
+/// the next shared line.
 fn beside(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
     let mut questions = Vec::new();
     for (ours, theirs) in plan.trunkline.sections.iter().zip(&plan.reference.sections) {
@@ -40,7 +41,7 @@ fn beside(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
     questions
 }
 
-/// One step for each factor of ten.
+/// Returns the growth table, with one row per factor of ten.
 fn growth(plan: &Plan) -> Table<6> {
     let row = |point: &Point| {
         [
@@ -57,7 +58,7 @@ fn growth(plan: &Plan) -> Table<6> {
     (headings, plan.growth.iter().step_by(STEPS_PER_DECADE.into()).map(row).collect())
 }
 
-/// What a year of failures does to our design; and a sentence about how it was found.
+/// Returns the table of simulated outage minutes, and its caption.
 fn year(plan: &Plan) -> (Table<2>, String) {
     let headings = ["a year of failures", "minutes outside"];
     let Some(year) = &plan.year else {
@@ -72,7 +73,7 @@ fn year(plan: &Plan) -> (Table<2>, String) {
     ((headings, rows), told)
 }
 
-/// What it loses, beside what may be lost; and a sentence likewise.
+/// Returns the table of simulated message losses with the loss budget, and its caption.
 fn losses(plan: &Plan) -> Option<(Table<3>, String)> {
     let year = plan.year.as_ref()?;
     let budget = format!("≤ {}", digits(year.loss_budget));

@@ -1,7 +1,7 @@
-//! The plan held against a run: a load of its shape, as large as one machine bears, and what the plan says of that load.
+//! Validates the plan against a real run of the planned workload, scaled down to one machine.
 //!
-//! Nothing is predicted here. The load goes into the plan as its inputs, and what is compared are lines of that plan.
-//! `make verify-plan` makes the run.
+//! This module has no model of its own. It feeds the scaled workload into the plan and compares lines of that
+//! plan with the measurements. `make verify-plan` performs the run.
 
 use std::fmt::Write as _;
 
@@ -14,61 +14,74 @@ use crate::term::Term;
 use crate::trunkline;
 use crate::unit::{Unit, digits};
 
-/// Of the machine's processor, by the plan: whoever makes the load needs some, too.
+/// The fraction of the machine's CPU that the cluster should use, which leaves the rest to the load
+/// generator.
 const BUSY: f64 = 0.5;
 const BYTES: Target = Within(0.2);
 const PROCESSOR: Target = Within(0.3);
 
-/// A load with as many messages and subscribers for each topic, and bytes for each message, as the plan's.
+/// A workload that fits one machine. It has the plan's message size, and the plan's message rate and
+/// subscribers per topic.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// Messages a second.
+    /// Messages pushed per second.
     pub rate: u32,
+    /// The number of topics.
     pub topics: u32,
+    /// The number of subscribers.
     pub subscribers: u32,
+    /// The number of topics per subscriber.
     pub topics_each: u32,
+    /// The payload size in bytes.
     pub message_bytes: u32,
-    /// Messages a second that are read when they are old, in all datacenters.
+    /// Old messages read per second in all datacenters.
     pub old_reads: f64,
-    /// Of the plan's peak.
+    /// This load as a fraction of the plan's peak.
     share: f64,
     datacenters: f64,
     plan: Sheet,
 }
 
-/// What a run has shown. What is not known is not compared.
+/// The measurements from running a [`SampleLoad`]. A value of `None` is reported as not measured.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// When, on which commit and on how many cores.
+    /// The date of the run.
     pub day: String,
+    /// The Git commit that was measured.
     pub commit: String,
+    /// The number of CPU cores of the machine.
     pub cores: usize,
-    /// For how long messages were pushed.
+    /// The duration of the push phase in seconds.
     pub seconds: f64,
+    /// The total CPU time in seconds.
     pub cpu_seconds: Option<f64>,
+    /// The total bytes sent between datacenters.
     pub wan_bytes: Option<f64>,
+    /// The total bytes of Raft entries.
     pub raft_bytes: Option<f64>,
-    /// Bytes a second by which the data of all stores grew.
+    /// The growth of all stores' data in bytes per second.
     pub growth: Option<f64>,
-    /// The same, as stores foresaw it before.
+    /// The stores' own forecast of `growth`, taken halfway through the run.
     pub growth_foreseen: Option<f64>,
-    /// Seconds that 99 % took at most.
+    /// The 99th percentile of the push latency in seconds.
     pub push_time: Option<f64>,
+    /// The 99th percentile of the pop latency in seconds.
     pub pop_time: Option<f64>,
+    /// The 99th percentile of the seconds until a message is readable in every datacenter.
     pub visible_time: Option<f64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Target {
-    /// The prediction is off by no more than this share of what was measured.
+    /// The prediction may differ from the measurement by this fraction.
     Within(f64),
-    /// The plan says "at most".
+    /// The prediction is an upper bound.
     AtMost,
 }
 
 struct Row {
     what: &'static str,
-    /// Which lines of the plan say so.
+    /// The names of the plan's lines that give the prediction.
     by: String,
     unit: Unit,
     predicted: Option<f64>,
@@ -82,10 +95,11 @@ fn whole(count: f64) -> u32 {
 }
 
 impl Sample {
-    /// Of the load in `inputs.toml`, for a machine with so many cores that runs all datacenters and the load.
+    /// Scales the workload of `inputs.toml` to a machine with `cores` cores that runs all datacenters and the
+    /// load generator.
     ///
     /// # Errors
-    /// Files that are built in and wrong.
+    /// Returns [`PlanError::Input`] if a built-in file is invalid.
     pub fn fitting(cores: usize) -> Result<Self, Failure> {
         let inputs = Inputs::read(inputs::DEFAULT.0, inputs::DEFAULT.1, &[])?;
         let measured = Measured::read(measured::DEFAULT.0, measured::DEFAULT.1)?;
@@ -117,7 +131,7 @@ impl Sample {
         }
     }
 
-    /// For people, before it begins.
+    /// Returns a one-line description of the load.
     pub fn told(&self) -> String {
         let Self { rate, topics, subscribers, topics_each, message_bytes, share, .. } = self;
         let count = |count: &u32| digits(f64::from(*count));
@@ -131,7 +145,7 @@ impl Sample {
         )
     }
 
-    /// What the plan says beside what was seen, as Markdown.
+    /// Returns a Markdown table that compares the plan's predictions with `results`.
     pub fn table(&self, seen: &Seen) -> String {
         let Seen { day, commit, cores, seconds, .. } = seen;
         let mut text = format!(
@@ -146,7 +160,7 @@ impl Sample {
         text
     }
 
-    /// Lines of the plan, summed, so many times.
+    /// Returns the label and the sum of the named lines, multiplied by `times`.
     fn line(&self, names: &[&str], times: f64) -> (String, Option<f64>) {
         let values: Option<Vec<f64>> = names.iter().map(|name| Some(self.plan.get(name)?.value)).collect();
         let by = names.join(" + ");
@@ -157,7 +171,7 @@ impl Sample {
     fn rows(&self, seen: &Seen) -> [Row; 8] {
         let a_second = |all: Option<f64>| Some(all? / seen.seconds);
         let row = |what, (by, predicted), unit, measured: Option<f64>, target| {
-            // A trial may be too short to show any of it.
+            // A short trial may measure zero, which counts as not measured.
             let measured = measured.filter(|value| *value > 0.0);
             Row { what, by, unit, predicted, measured, target }
         };
@@ -201,7 +215,8 @@ impl Sample {
     }
 }
 
-/// With this load as inputs, and a second as retention: what is kept is what a second brings.
+/// Computes the plan for this load. The retention is one second, so the stored bytes equal the growth per
+/// second.
 fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: [u32; 2]) -> Sheet {
     let mut inputs = inputs.clone();
     let load = &mut inputs.load;
@@ -211,13 +226,13 @@ fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: 
     load.messages_per_topic = Term::new("messages per topic", rate / topics, Unit::PerDay);
     load.peak = Term::new("peak", 1.0, Unit::Factor);
     load.retention = Term::new("retention", 1.0, Unit::Time);
-    // Its disk is the one that was measured, and not one that seeks.
+    // The test machine has the disk that was measured, not an HDD.
     inputs.hdd = inputs.ssd.clone();
     trunkline::answer(&inputs, measured).0
 }
 
 impl Row {
-    /// By which share of what was measured the prediction is too high.
+    /// Returns the relative error of the prediction. It is positive if the prediction is too high.
     fn error(&self) -> Option<f64> {
         Some(self.predicted? / self.measured? - 1.0)
     }
@@ -234,7 +249,7 @@ impl Row {
             self.by,
             shown(self.predicted),
             shown(self.measured),
-            // Without a sign where it is nothing.
+            // Adding 0.0 turns -0 into +0.
             error.map_or_else(String::new, |error| format!("{:+.0} %", (error * 100.0).round() + 0.0)),
             match self.target {
                 Within(share) => format!("± {}", Unit::Share.show(share)),

@@ -1,48 +1,54 @@
-//! The answers of one model, line by line.
+//! The worksheet in which a model records its calculation.
 
 use serde::Serialize;
 
 use crate::term::Term;
 use crate::unit::Unit;
 
-/// Lines under the questions of the NALSD method, in its order.
+/// The calculation of one model, grouped by the questions of Google's design method (NALSD).
 #[derive(Clone, Debug, Serialize)]
 pub struct Sheet {
+    /// One section per question, in the method's order.
     pub sections: Vec<Section>,
-    /// The question that is being answered.
+    /// The index of the section that receives new lines.
     #[serde(skip)]
     current: usize,
 }
 
+/// The lines that answer one design question.
 #[derive(Clone, Debug, Serialize)]
 pub struct Section {
+    /// The question, such as "Is it feasible?".
     pub question: &'static str,
+    /// The lines, in order of calculation.
     pub lines: Vec<Line>,
 }
 
-/// One number, and how it came about.
+/// One computed number and its derivation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Line {
+    /// The name by which other formulas refer to this line.
     pub name: String,
-    /// In seconds, bytes, US dollars a month, and their quotients.
+    /// The value in base units: seconds, bytes, US dollars per month, or their quotients.
     pub value: f64,
-    /// For people, with its unit.
+    /// The human-readable value with its unit and any bound.
     pub shown: String,
+    /// The formula, written with the names of inputs and other lines.
     pub formula: String,
-    /// The formula with its values.
+    /// The formula with values substituted for the names.
     pub figures: String,
-    /// Why so, or where it is from.
+    /// An explanation or a source. May be empty.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub note: String,
-    /// Where there is a bound: whether it is kept.
+    /// Whether the value is within its bound. `None` if it has no bound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holds: Option<bool>,
-    /// On the way to others: told where formulas are.
+    /// Whether this is an intermediate result, which the side-by-side view omits.
     #[serde(skip)]
     pub(crate) is_step: bool,
 }
 
-/// Sums of exact numbers may be off by their last bits.
+/// Tolerance for floating-point error when comparing with a bound.
 const ROUNDING: f64 = 1.0 + 1e-12;
 
 const QUESTIONS: [&str; 5] = [POSSIBLE, BETTER, FEASIBLE, RESILIENT, SCALES];
@@ -53,7 +59,7 @@ pub(crate) const RESILIENT: &str = "Is it resilient?";
 pub(crate) const SCALES: &str = "Does it scale?";
 
 impl Line {
-    /// The formula is a name or words, and its figures say nothing new.
+    /// Returns whether the substituted formula adds nothing to the formula and the value.
     pub(crate) fn is_plain(&self) -> bool {
         self.shown.starts_with(&self.figures) || self.figures == self.formula
     }
@@ -65,14 +71,14 @@ impl Sheet {
         Self { sections: sections.into(), current: 0 }
     }
 
-    /// What follows answers this. Questions are answered in the order in which answers depend on each other, and read in
-    /// their own.
+    /// Directs the following lines to the section of `question`. Models compute in dependency order, which
+    /// differs from the order of the sections.
     pub(crate) fn ask(&mut self, question: &str) {
         let at = self.sections.iter().position(|section| section.question == question);
         self.current = at.expect("there are no questions but these");
     }
 
-    /// Writes a line, and gives its number back under its name, for further formulas.
+    /// Appends a line. Returns its value as a term called `name`, for use in later formulas.
     pub(crate) fn line(&mut self, name: &str, unit: Unit, term: Term) -> Term {
         let line = Line {
             name: name.to_owned(),
@@ -89,7 +95,7 @@ impl Sheet {
         Term::new(name, value, unit)
     }
 
-    /// The same for a number that matters only to those that follow from it.
+    /// Like `line`, for an intermediate result.
     pub(crate) fn step(&mut self, name: &str, unit: Unit, term: Term) -> Term {
         let term = self.line(name, unit, term);
         if let Some(line) = self.section().lines.last_mut() {
@@ -98,13 +104,13 @@ impl Sheet {
         term
     }
 
-    /// A line whose number should be at most so much.
+    /// Appends a line with the upper limit `bound`.
     pub(crate) fn at_most(&mut self, name: &str, unit: Unit, term: Term, bound: &Term) -> Term {
         let holds = term.value <= bound.value * ROUNDING;
         self.bounded(name, unit, term, bound, if holds { "≤" } else { ">" }, holds)
     }
 
-    /// A line whose number should be at least so much.
+    /// Appends a line with the lower limit `bound`.
     pub(crate) fn at_least(&mut self, name: &str, unit: Unit, term: Term, bound: &Term) -> Term {
         let holds = term.value * ROUNDING >= bound.value;
         self.bounded(name, unit, term, bound, if holds { "≥" } else { "<" }, holds)
@@ -119,18 +125,19 @@ impl Sheet {
         term
     }
 
-    /// Says something about the line before.
+    /// Sets the note of the last line.
     pub(crate) fn note(&mut self, note: &str) {
         if let Some(line) = self.section().lines.last_mut() {
             note.clone_into(&mut line.note);
         }
     }
 
-    /// The first line of that name.
+    /// Returns the first line called `name`.
     pub fn get(&self, name: &str) -> Option<&Line> {
         self.lines().find(|line| line.name == name)
     }
 
+    /// Returns the lines of all sections.
     pub fn lines(&self) -> impl Iterator<Item = &Line> {
         self.sections.iter().flat_map(|section| &section.lines)
     }

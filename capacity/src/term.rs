@@ -1,14 +1,14 @@
-//! Numbers that know how they came about.
+//! Numbers that record their own formulas.
 //!
-//! A formula that is written beside the code that computes it is wrong one day. Here the computation writes it: `&pushed *
-//! &size` is a number, the text "pushed × message size" and the text "50,000,000 /day × 5 kB".
+//! The arithmetic operators build the formula, so it cannot diverge from the code. For example, `&pushed *
+//! &size` yields a value, the text "pushed × message size" and the text "50,000,000 /day × 5 kB".
 
 use std::borrow::Borrow;
 use std::ops::{Add, Div, Mul, Sub};
 
 use crate::unit::{Unit, digits};
 
-/// A number, what it was made of by name, and the same in figures.
+/// A value with its formula, written once with names and once with the values substituted.
 #[derive(Clone, Debug)]
 pub(crate) struct Term {
     pub(crate) value: f64,
@@ -17,7 +17,7 @@ pub(crate) struct Term {
     binding: Binding,
 }
 
-/// How firmly a formula holds together: what binds less than its surroundings needs parentheses.
+/// The precedence of a formula's outermost operator, which decides whether it needs parentheses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Binding {
     Sum,
@@ -26,29 +26,29 @@ enum Binding {
 }
 
 impl Term {
-    /// What has a name of its own.
+    /// Returns a named quantity.
     pub(crate) fn new(name: &str, value: f64, unit: Unit) -> Self {
         Self { value, formula: name.to_owned(), figures: unit.show(value), binding: Binding::Whole }
     }
 
-    /// What needs no name.
+    /// Returns a numeric literal.
     pub(crate) fn number(value: f64) -> Self {
         Self::new(&digits(value), value, Unit::Factor)
     }
 
-    /// What no formula of this kind can say: in words.
+    /// Returns a value whose derivation is described in words instead of a formula.
     pub(crate) fn said(value: f64, unit: Unit, words: &str) -> Self {
         Self::new(words, value, unit)
     }
 
-    /// To the next whole number.
+    /// Rounds up to an integer.
     pub(crate) fn up(self) -> Self {
-        // What is whole but for the last bits of a division stays so.
+        // Do not round up a value that exceeds an integer only by floating-point error.
         let value = (self.value * (1.0 - 1e-12)).ceil();
         self.within("⌈", "⌉", value)
     }
 
-    /// To the next number of one digit, counted in `unit`: 28.9 becomes 30.
+    /// Rounds up to one significant digit, counted in `unit`: 28.9 becomes 30.
     pub(crate) fn up_to_one_digit(self, unit: f64) -> Self {
         let step = unit * 10_f64.powf((self.value / unit).log10().floor());
         let value = (self.value / step * (1.0 - 1e-12)).ceil() * step;
@@ -83,7 +83,8 @@ impl Term {
         }
     }
 
-    /// `least` are the bindings that the left and the right side need to go without parentheses.
+    /// Combines two terms with the operator `sign`. `required` has the lowest precedence at which each side
+    /// needs no parentheses.
     fn join(&self, sign: &str, other: &Self, value: f64, binding: Binding, least: [Binding; 2]) -> Self {
         let side = |term: &Self, text: &str, least| {
             if term.binding < least { format!("({text})") } else { text.to_owned() }

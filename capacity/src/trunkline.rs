@@ -1,9 +1,9 @@
-//! Our design, planned: what changes against the reference answer, and what that one does not check.
+//! The capacity model of Trunkline's design. It also checks limits that the reference solution omits.
 //!
-//! - `stores`: disks, by their space and by what their heads can do; which medium costs less.
-//! - `fronts`: the machines of all other services; consensus.
-//! - `latency`: time budgets of each operation and ack level.
-//! - `resilience`: what a failure leaves, loses and costs.
+//! - `stores` sizes the disks by space and by seeks, and picks the cheaper medium.
+//! - `frontends` sizes the machines of all other services, and the Raft traffic.
+//! - `latency` computes the latency budget of each operation and ack level.
+//! - `resilience` computes the remaining capacity, the message loss and the repair time after a failure.
 
 mod fronts;
 mod latency;
@@ -18,34 +18,37 @@ use crate::sheet::{FEASIBLE, Sheet};
 use crate::term::Term;
 use crate::unit::Unit;
 
-/// What was planned, for those who go on with it. All that is counted is of one datacenter, and in seconds and bytes.
+/// The planned deployment, used for the failure simulation and for deployment files. Counts are per
+/// datacenter, and units are seconds and bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fleet {
     pub(crate) stores: f64,
     pub(crate) fronts: f64,
-    /// Of the stores' disks.
+    /// The stores' disk type, `hdd` or `ssd`.
     pub(crate) medium: &'static str,
-    /// On the disk of one store, and in its memory.
+    /// The bytes on the disk of one store.
     pub(crate) stored: f64,
+    /// The memory of one store.
     pub(crate) memory: f64,
-    /// Of that, for filters and what was read from disk.
+    /// The part of `memory` that is block cache.
     pub(crate) cache: f64,
-    /// Used at the peak when another datacenter is gone.
+    /// The cores in use at peak load while another datacenter is down.
     pub(crate) cores: f64,
-    /// What a voter writes in a second, for ordering and for positions.
+    /// The bytes per second that a voter writes, for ordering and for positions.
     pub(crate) entries: [f64; 2],
-    /// How long an empty disk takes to be filled.
+    /// The time to refill an empty disk.
     pub(crate) refill: f64,
-    /// Everywhere, at the peak.
+    /// The peak push rate of all datacenters.
     pub(crate) pushed: f64,
-    /// From one commit of a store to the next.
+    /// The interval between a store's group commits.
     pub(crate) commit: f64,
-    /// Until another datacenter has a push.
+    /// The time until a push has reached another datacenter.
     pub(crate) lag: f64,
-    /// Messages that may be lost.
+    /// The number of messages per second that may be lost.
     pub(crate) loss_budget: f64,
 }
 
+/// Computes the worksheet and the deployment of Trunkline's design.
 pub(crate) fn answer(inputs: &Inputs, measured: &Measured) -> (Sheet, Fleet) {
     let mut sheet = Sheet::new();
     let demand = demand(inputs, &mut sheet);
@@ -78,13 +81,13 @@ pub(crate) fn answer(inputs: &Inputs, measured: &Measured) -> (Sheet, Fleet) {
     (sheet, fleet)
 }
 
-/// Gives the mean between all datacenters, in bytes a second.
+/// Writes the traffic lines. Returns the average total WAN traffic in bytes per second.
 fn traffic(inputs: &Inputs, measured: &Measured, demand: &Demand, sheet: &mut Sheet) -> Term {
     let (load, datacenters) = (&inputs.load, &inputs.datacenters);
     let push = &demand.pushed_peak * &load.message_size;
     sheet.line("push traffic, in and out", Unit::BitsPerSecond, push);
     sheet.line("pop traffic", Unit::BitsPerSecond, &demand.popped_peak * &load.message_size);
-    // Measured with three datacenters, where each byte goes to two others.
+    // The constant was measured with three datacenters, where each byte goes to two others.
     let each = &measured.wan_per_payload / Term::number(2.0) * (&datacenters.count - Term::number(1.0));
     let wan = &demand.pushed * &load.message_size * &each;
     sheet.at_most("traffic between datacenters", Unit::BitsPerSecond, &wan * &load.peak, &datacenters.link);

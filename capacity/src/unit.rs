@@ -1,13 +1,14 @@
-//! What a number measures: how it is written, and how it is read.
+//! Units of measurement, with parsing and formatting.
 
 use self::Unit::*;
 
-/// Numbers are kept in seconds, bytes, US dollars a month, and their quotients; a unit says how people see them.
+/// The unit in which a number is parsed and displayed. Values are stored in seconds, bytes, US dollars per
+/// month, or their quotients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unit {
-    /// How many: a whole number.
+    /// A whole number.
     Count,
-    /// How many times.
+    /// A dimensionless multiplier.
     Factor,
     Share,
     Time,
@@ -71,7 +72,7 @@ const MONEY: &Scale = &[("USD/month", 1.0), ("USD/year", 1.0 / 12.0)];
 const TARIFF: &Scale = &[("USD/GB", 1e-9), ("USD/TB", 1e-12)];
 
 impl Unit {
-    /// What may stand behind the number.
+    /// Returns the accepted suffixes and their scale factors.
     const fn names(self) -> &'static Scale {
         match self {
             Count | Factor => &[("", 1.0)],
@@ -85,7 +86,7 @@ impl Unit {
         }
     }
 
-    /// For people whose value was refused.
+    /// Describes the valid values, for error messages.
     pub(crate) const fn expected(self) -> &'static str {
         match self {
             Count => "a whole number above 0, such as 3",
@@ -103,7 +104,7 @@ impl Unit {
         }
     }
 
-    /// Reads a number with its unit. Nothing where it is none of this unit, or out of its bounds.
+    /// Parses a number with its unit. Returns `None` if the unit is wrong or the number is out of range.
     pub(crate) fn parse(self, text: &str) -> Option<f64> {
         let text = text.trim();
         let is_of_number = |letter: char| letter.is_ascii_digit() || "+-.,_".contains(letter);
@@ -114,21 +115,21 @@ impl Unit {
         self.admit(number * scale)
     }
 
-    /// The number, where it can be one of this unit.
+    /// Returns `number` if it is in the valid range of this unit.
     pub(crate) fn admit(self, number: f64) -> Option<f64> {
-        // Beyond it products of a few numbers would no longer be finite.
+        // The limit keeps products of a few values finite.
         const MAX: f64 = 1e18;
         let is_possible = match self {
             Count => number >= 1.0 && number.fract() == 0.0,
             Share => (0.0..=1.0).contains(&number),
-            // What never happens, or costs nothing, is planned for with a zero.
+            // Zero means that an event never happens or costs nothing.
             PerYear | PerMonth | PerByte => number >= 0.0,
             _ => number > 0.0,
         };
         (is_possible && number <= MAX).then_some(number)
     }
 
-    /// To three digits, with a unit that suits the number.
+    /// Formats `value` with about three significant digits and a suitable scale.
     pub(crate) fn show(self, value: f64) -> String {
         const DECIMAL: [(&str, f64); 6] =
             [("P", 1e15), ("T", 1e12), ("G", 1e9), ("M", 1e6), ("k", 1e3), ("", 1.0)];
@@ -155,7 +156,7 @@ impl Unit {
 }
 
 fn show_time(seconds: f64) -> String {
-    // A larger unit from twice of it on: 24 h, and 2 days.
+    // Switch to days, hours or minutes at two of them: 24 h, but 2 days.
     const STEPS: [(f64, f64, &str); 5] = [
         (2.0 * DAY, DAY, "days"),
         (7_200.0, 3_600.0, "h"),
@@ -168,7 +169,7 @@ fn show_time(seconds: f64) -> String {
     format!("{} {unit}", digits(seconds / scale))
 }
 
-/// Three digits at least, thousands apart, no zeros behind.
+/// Formats `value` with at least three significant digits, thousands separators and no trailing zeros.
 pub(crate) fn digits(value: f64) -> String {
     const STEPS: [f64; 7] = [100.0, 10.0, 1.0, 0.1, 0.01, 0.001, 0.000_1];
     let decimals =

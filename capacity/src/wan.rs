@@ -1,26 +1,27 @@
-//! What must cross the WAN before an answer, at given round trips: the time budgets of the design.
+//! Computes the WAN delay of each operation from the round-trip times between datacenters.
 
 use std::collections::BTreeMap;
 
-/// What `visible` is of `measured.toml`'s visible-time, at real distances, and `ordered` of its ordered-time, at 150 ms.
+/// The WAN delay in seconds that is included in `visible-time` of `measured.toml`, at the real round trips.
 pub(crate) const OF_VISIBLE_TIME: f64 = 0.105;
+/// The WAN delay in seconds that is included in `ordered-time`, at round trips of 150 ms.
 pub(crate) const OF_ORDERED_TIME: f64 = 0.3;
 
-/// Round trips in seconds between datacenters, by their numbers.
+/// The round-trip times in seconds between datacenters, by index.
 #[derive(Clone, Debug)]
 pub(crate) struct Wan {
     datacenters: usize,
     trips: BTreeMap<(usize, usize), f64>,
 }
 
-/// What an answer waits for, one after the other, in seconds.
+/// The sequential WAN delays of ordering a message, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Order {
-    /// Until the leader knows that two datacenters have the message on disk.
+    /// Time until the leader learns that the message is durable in two datacenters.
     pub(crate) evidence: f64,
-    /// Until a majority has the entry.
+    /// Time until a majority has the Raft entry.
     pub(crate) commit: f64,
-    /// Until who waits hears of it.
+    /// Time until the waiting datacenter learns of the commit.
     pub(crate) tell: f64,
 }
 
@@ -51,21 +52,21 @@ impl Wan {
         self.trips.values().copied().fold(0.0, f64::max)
     }
 
-    /// From a leader to the nearest majority of datacenters and back.
+    /// Returns the round trip from `leader` to the nearest majority of datacenters.
     fn commit(&self, leader: usize) -> f64 {
         let mut trips: Vec<_> = self.all().map(|to| self.trip(leader, to)).collect();
         trips.sort_by(f64::total_cmp);
         trips.get(trips.len() / 2).copied().unwrap_or_default()
     }
 
-    /// Where leaders are when all is well: where a commit takes the least time (`trunkline-placement` decides it so).
+    /// Returns the datacenters with the fastest commit, where `trunkline-placement` puts the leaders.
     fn leaders(&self) -> Vec<usize> {
         let least = self.all().map(|leader| self.commit(leader)).fold(f64::INFINITY, f64::min);
         self.all().filter(|leader| self.commit(*leader) <= least).collect()
     }
 
-    /// A message goes to the leader's datacenter on its own, and is evidence as it arrives. One that was pushed there has to
-    /// reach another datacenter first, whose word comes back.
+    /// Returns the time until `leader` learns of a second durable copy. A remote message proves it by
+    /// arriving. A local message needs a round trip to the nearest other datacenter.
     fn evidence(&self, origin: usize, leader: usize) -> f64 {
         if origin == leader {
             let others = self.all().filter(|to| *to != origin).map(|to| self.trip(origin, to));
@@ -86,17 +87,17 @@ impl Wan {
         slowest
     }
 
-    /// An ORDERED push, from the datacenter and with the leader where it takes longest.
+    /// Returns the delays of an ORDERED push for the worst origin and leader.
     pub(crate) fn ordered(&self) -> Order {
         self.slowest_order(|origin, leader| self.trip(leader, origin) / 2.0)
     }
 
-    /// Until the last datacenter can read a message.
+    /// Returns the worst-case delays until every datacenter can read a message.
     pub(crate) fn visible(&self) -> Order {
         self.slowest_order(|_, leader| self.all().map(|to| self.trip(leader, to) / 2.0).fold(0.0, f64::max))
     }
 
-    /// A subscription gets a dispatcher in another datacenter: to the leader and back, and its commit.
+    /// Returns the worst-case delays of moving a dispatcher: the round trip to the leader, and the commit.
     pub(crate) fn acquire(&self) -> (f64, f64) {
         let all = self
             .leaders()

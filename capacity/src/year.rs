@@ -1,10 +1,12 @@
-//! A year of failures, simulated many times: for how long objectives are missed, and how many messages are lost.
+//! A Monte Carlo simulation of failures. It estimates the minutes per year in which the SLOs are violated,
+//! and the messages lost per year.
 //!
-//! - `failures`: draws what fails in one year.
-//! - `outages`: minutes in which too many operations are late or fail.
-//! - `losses`: messages that are gone, which takes rarer failures and so more years.
+//! - `failures` generates the failures of one year.
+//! - `outages` counts the minutes in which too many operations are late or fail.
+//! - `losses` counts lost messages. Losses need rarer failures, so it simulates more years.
 //!
-//! A seed decides everything. Failures are independent of each other, but for a datacenter's, which takes all in it along.
+//! The seed determines the result. Failures are independent, except that a datacenter failure takes down all
+//! of its machines.
 
 mod failures;
 mod losses;
@@ -19,49 +21,57 @@ use crate::trunkline::Fleet;
 use crate::unit::digits;
 use failures::{Odds, YEAR};
 
-/// More failures than this take longer than anyone waits for a plan: then fewer years are simulated.
+/// Limit on the total number of simulated failures. Fewer years are simulated if necessary, to bound the run
+/// time.
 const FAILURES_MAX: f64 = 2e6;
-/// What happened less often says nothing of how far its mean may be off.
+/// Minimum number of nonzero samples for a meaningful confidence interval.
 pub(crate) const HITS_MIN: usize = 30;
 
-/// For each simulated year so many destroyed datacenters are drawn to see what they lose, up to so many in all.
+/// Number of datacenter losses to sample per simulated year, up to `DESTROYED_MAX` in total.
 const DESTROYED_A_YEAR: u32 = 1_000;
 const DESTROYED_MAX: u32 = 1_000_000;
 
-/// What came of all years.
+/// The results of the failure simulation, as yearly averages.
 #[derive(Clone, Debug, Serialize)]
 pub struct Year {
+    /// The random seed.
     pub seed: u64,
+    /// The number of years that were simulated.
     pub years: u32,
+    /// The outage time of each operation.
     pub rows: Vec<Row>,
+    /// The message loss at each ack level.
     pub losses: Vec<Loss>,
-    /// Datacenters that were destroyed to know the losses.
+    /// The number of datacenter losses that were sampled to estimate `losses`.
     pub destroyed: u32,
-    /// Messages that may be lost in a year.
+    /// The number of messages that may be lost per year.
     pub loss_budget: f64,
 }
 
-/// What a user can ask for, and how it fared.
+/// The simulated outage time of one operation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
+    /// The operation, such as "push ORDERED".
     pub what: &'static str,
-    /// Minutes a year outside of the objective.
+    /// The minutes per year in which the operation violates its SLO.
     pub outside: Estimate,
 }
 
-/// An ack level, as if all messages were pushed at it.
+/// The simulated message loss if all messages are pushed at one ack level.
 #[derive(Clone, Debug, Serialize)]
 pub struct Loss {
+    /// The ack level, such as "push LOCAL".
     pub what: &'static str,
-    /// Messages a year.
+    /// The messages lost per year.
     pub lost: Estimate,
 }
 
-/// A mean of years.
+/// A yearly mean with its confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Estimate {
+    /// The mean per year.
     pub mean: f64,
-    /// Half the width of its 95 % confidence interval. Nothing where too few years had any.
+    /// Half the width of the 95 % confidence interval. `None` if there were too few nonzero samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub margin: Option<f64>,
 }
@@ -74,12 +84,14 @@ impl Estimate {
         Self::new(mean, deviation, values.filter(|value| *value > 0.0).count())
     }
 
-    /// `deviation`: the standard one of the mean. `hits`: how often there was any.
+    /// Creates an estimate. `deviation` is the standard error of the mean, and `hits` is the number of
+    /// nonzero samples.
     fn new(mean: f64, deviation: f64, hits: usize) -> Self {
         Self { mean, margin: (hits >= HITS_MIN).then_some(1.96 * deviation) }
     }
 
-    /// Where for this share of the year, whatever else fails, all minutes are outside.
+    /// Adds an independent outage that covers the fraction `share` of the year, without counting the overlap
+    /// twice.
     fn or_for(self, share: f64) -> Self {
         let mean = self.mean + (YEAR / 60.0 - self.mean) * share;
         Self { mean, margin: self.margin.map(|margin| margin * (1.0 - share)) }
@@ -93,7 +105,8 @@ impl Estimate {
     }
 }
 
-/// Simulates so many years, or fewer where a year has very many failures. Nothing where one alone has too many.
+/// Simulates `years` years, or fewer if they have too many failures. Returns `None` if even one year has too
+/// many.
 pub(crate) fn simulate(inputs: &Inputs, fleet: &Fleet, years: u32, seed: u64) -> Option<Year> {
     let odds = Odds::new(inputs, fleet);
     let affordable = FAILURES_MAX / odds.failures_a_year().max(1.0);

@@ -1,4 +1,5 @@
-//! Compiles proto/ without protoc, and names every method once, typed: `push_service::PUSH` and so on.
+//! Compiles proto/ without protoc, and generates a typed constant for each method, such as
+//! `push_service::PUSH`.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -39,12 +40,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// What server reflection shows: the public API and what it imports, not what nodes say to each other.
+/// Returns the descriptors for server reflection: the public API and its imports, without the internal
+/// protocol.
 fn public(all: &FileDescriptorSet) -> FileDescriptorSet {
     let file = all.file.iter().filter(|file| file.package() != "trunkline.internal.v1").cloned().collect();
     FileDescriptorSet { file }
 }
 
+/// Generates a module for each service of `package`, with a constant for each method.
 fn methods(descriptors: &FileDescriptorSet, package: &str) -> Result<String, Box<dyn Error>> {
     let mut code = String::new();
     for file in descriptors.file.iter().filter(|file| file.package() == package) {

@@ -1,4 +1,4 @@
-//! What the examples share.
+//! Helpers that the examples share.
 
 use anyhow::Context as _;
 use trunkline_client::api::Message;
@@ -7,10 +7,11 @@ use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::GrpcTransport;
 
-/// A client of the datacenters that `TRUNKLINE_ENDPOINTS` names (`nyc=HOST:PORT,…`), else of `trunkline dev`.
+/// Returns a client for the endpoints in `TRUNKLINE_ENDPOINTS` (`nyc=HOST:PORT,…`), or for `trunkline dev` if
+/// the variable is not set.
 ///
 /// # Errors
-/// Where the variable names none.
+/// Fails if the variable is set but is not a valid list of endpoints.
 pub fn client() -> anyhow::Result<Client> {
     let endpoints = match std::env::var("TRUNKLINE_ENDPOINTS") {
         Ok(endpoints) => endpoints.parse().context("TRUNKLINE_ENDPOINTS")?,
@@ -21,10 +22,10 @@ pub fn client() -> anyhow::Result<Client> {
     Ok(Client::new(network, process, &endpoints, Options::default()))
 }
 
-/// A delivery's message with its payload, which above 1 MiB does not come with it.
+/// Returns the message of a delivery with its payload. A payload above 1 MiB is fetched separately.
 ///
 /// # Errors
-/// Where the payload cannot be fetched.
+/// Fails if the payload cannot be fetched.
 pub async fn whole(client: &Client, topic: &str, delivery: &Delivery) -> Result<Message, Status> {
     let mut message = delivery.message().clone();
     if delivery.received().large.is_some() {

@@ -1,12 +1,12 @@
-//! Builds in the git commit, for `trunkline --version` and the bench; `TRUNKLINE_COMMIT` says it where there is no
-//! checkout.
+//! Embeds the git commit for `trunkline --version` and benchmark reports. Set `TRUNKLINE_COMMIT` to build
+//! without a checkout.
 
 use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=TRUNKLINE_COMMIT");
-    // Git appends to it with each commit and checkout.
+    // Git appends to this log on every commit and checkout.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         println!("cargo::rerun-if-changed={log}");
     }

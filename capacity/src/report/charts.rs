@@ -1,4 +1,5 @@
-//! Machines against load, and price against topics: both scales logarithmic, so that what grows in proportion is a line.
+//! Draws machines against load, and price against topics. Both axes are logarithmic, so proportional growth
+//! is a straight line.
 
 use std::error::Error;
 
@@ -14,7 +15,7 @@ const SIZE: (u32, u32) = (860, 480);
 const THEIRS: RGBColor = RGBColor(176, 96, 16);
 const OURS: RGBColor = RGBColor(16, 96, 160);
 
-/// The SVG of [`MACHINES`], and that of [`PRICE`].
+/// Returns the SVG contents of [`MACHINES`] and [`PRICE`].
 pub(crate) fn draw(plan: &Plan) -> Result<[String; 2], Box<dyn Error>> {
     Ok([
         chart(plan, "Machines", "messages pushed a second", |point| point.pushed, |size| size.machines)?,

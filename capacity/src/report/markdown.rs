@@ -1,4 +1,4 @@
-//! Everything, as a page.
+//! Renders the full plan as a Markdown page.
 
 use super::charts;
 use crate::plan::Plan;

@@ -1,4 +1,4 @@
-//! For a terminal: columns without lines.
+//! Renders a plan as borderless tables for a terminal.
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
@@ -6,7 +6,7 @@ use comfy_table::{CellAlignment, Table};
 use crate::plan::Plan;
 use crate::sheet::Sheet;
 
-/// Both models side by side, growth, and the year.
+/// Renders both models side by side, the growth table and the failure simulation.
 pub(crate) fn both(plan: &Plan) -> String {
     let mut rows = Vec::new();
     for (question, lines) in super::beside(plan) {
@@ -38,7 +38,7 @@ const NAMES: &str = "A name in a formula is another line, or a key of capacity/i
 What else there is, and why each line is so: docs/capacity.md
 ";
 
-/// One model: each line, how it came about, and why.
+/// Renders one model with the formula and the note of each line.
 pub(crate) fn formulas(sheet: &Sheet) -> String {
     let mut text = String::new();
     let width = sheet.lines().map(|line| line.name.chars().count()).max().unwrap_or_default();
@@ -57,7 +57,7 @@ pub(crate) fn formulas(sheet: &Sheet) -> String {
     text + "\n" + NAMES
 }
 
-/// All columns but the first are numbers where `right` says so.
+/// Renders a table. If `align_right` is set, all columns except the first are right-aligned.
 fn table<const N: usize>(headings: [&str; N], rows: Vec<[String; N]>, right: bool) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING).set_header(headings.map(str::to_uppercase));

@@ -1,4 +1,4 @@
-//! The machines that are no stores: each runs push, pop, message ID and subscription position.
+//! Sizes the frontends: the machines that each run push, pop, message-id and subscription-position.
 
 use crate::demand::Demand;
 use crate::inputs::Inputs;
@@ -8,11 +8,11 @@ use crate::term::Term;
 use crate::unit::Unit;
 
 pub(super) struct Fronts {
-    /// Of a datacenter.
+    /// The number of frontends per datacenter.
     pub(super) count: Term,
-    /// That a datacenter uses at the peak, when another is gone.
+    /// The cores that a datacenter uses at peak load while another one is down.
     pub(super) cores: Term,
-    /// Bytes a second, of ordering and of positions.
+    /// The bytes per second of ordering entries and of position entries.
     pub(super) entries: [f64; 2],
 }
 
@@ -62,7 +62,7 @@ fn consensus(
         bytes.push(size.value);
     }
     let entries = all.into_iter().reduce(|sum, next| sum + next).unwrap_or_else(|| Term::number(0.0));
-    // Whoever leads sends what all of its groups have at one tick; two databases write it.
+    // A leader sends the entries of all its groups once per tick, and two databases write them.
     let together = Term::number(2.0) * fronts * &inputs.datacenters.count * ticks;
     let fsyncs = entries.least(together);
     sheet.at_most("fsyncs of a voter", Unit::PerSecond, fsyncs, &(Term::number(1.0) / &measured.fsync));

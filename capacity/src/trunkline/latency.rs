@@ -1,4 +1,5 @@
-//! How long 99 % of operations take at most: what a full machine was measured to take, what slower disks add, and the WAN.
+//! Computes 99th-percentile latencies as the sum of the latency measured under load, the delay of slower
+//! disks, and the WAN delay.
 
 use super::stores::Stores;
 use crate::inputs::Inputs;
@@ -11,7 +12,8 @@ use crate::wan::{OF_ORDERED_TIME, OF_VISIBLE_TIME, Order, Wan};
 pub(super) fn answer(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>, sheet: &mut Sheet) {
     sheet.ask(BETTER);
     let (latency, freshness) = (&inputs.objectives.latency, &inputs.objectives.freshness);
-    // The one under way, and one's own. Stores write at the same time, and nobody waits for their indexes (docs/adr/0003).
+    // A write waits for the group commit in flight and then for its own. Stores write in parallel, and index
+    // writes are off the critical path (docs/adr/0003).
     let slower = Term::number(2.0) * (&stores.cycle - &measured.fsync);
     let slower = sheet.step("added by the disks of stores", Unit::Time, slower);
     sheet.note("the measured times have commits of a fast disk in them");
@@ -19,7 +21,7 @@ pub(super) fn answer(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>, 
     sheet.at_most("pop from disk", Unit::Time, cold, latency);
     sheet.note("of what is not recent, where the subscription is dispatched");
     let upload = upload(inputs, stores, sheet);
-    // Without what the WAN took when they were measured.
+    // Subtract the WAN delay that the measurements include.
     let ordering = &measured.ordered_time - time("its WAN", OF_ORDERED_TIME);
     let seeing = &measured.visible_time - time("its WAN", OF_VISIBLE_TIME);
     for (table, wan) in &inputs.wans {
@@ -58,20 +60,21 @@ fn waits(order: Order) -> Term {
         + time("tell", order.tell)
 }
 
-/// Until the largest payload is on the disk of its first store: nobody else has any of it before.
+/// Returns the time to upload the largest payload to its first store. Replication starts only afterwards.
 fn upload(inputs: &Inputs, stores: &Stores<'_>, sheet: &mut Sheet) -> Term {
     let commits = Term::number(2.0) * &stores.cycle;
     let upload = in_chunks(inputs, stores, &inputs.trunkline.chunks_uploaded, &commits);
     sheet.step("upload of the largest message", Unit::Time, upload)
 }
 
-/// Until it is on the disk of the farthest store too.
+/// Returns the time for the farthest store to fetch the largest payload.
 fn fetch(inputs: &Inputs, stores: &Stores<'_>, wan: &Wan) -> Term {
     let each = time("slowest round trip", wan.slowest()) + Term::number(2.0) * &stores.cycle;
     in_chunks(inputs, stores, &inputs.trunkline.chunks_fetched, &each)
 }
 
-/// So many chunks are on their way at a time, each for so long.
+/// Returns the transfer time of the largest payload with `ahead` chunks in flight, where each round takes
+/// `each`.
 fn in_chunks(inputs: &Inputs, stores: &Stores<'_>, ahead: &Term, each: &Term) -> Term {
     let size = &inputs.load.message_size_max;
     (size / (&inputs.trunkline.chunk * ahead)).up() * each + size / &stores.intake

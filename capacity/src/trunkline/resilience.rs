@@ -1,4 +1,4 @@
-//! What a failure leaves, what it loses, and what it costs to mend.
+//! Computes the remaining capacity, the message loss and the repair time after a failure.
 
 use super::fronts::Fronts;
 use super::stores::Stores;
@@ -10,16 +10,16 @@ use crate::term::Term;
 use crate::unit::Unit;
 
 pub(super) struct Losses {
-    /// Messages that may be lost.
+    /// The number of messages per second that may be lost.
     pub(super) budget: Term,
-    /// Until another datacenter has a push.
+    /// The time until a push has reached another datacenter.
     pub(super) lag: Term,
 }
 
 pub(super) struct Repair {
-    /// On the disk of a store.
+    /// The bytes on the disk of one store.
     pub(super) stored: Term,
-    /// How long a store takes to be filled.
+    /// The time to refill an empty store.
     pub(super) refill: Term,
 }
 
@@ -37,7 +37,7 @@ pub(super) fn answer(
     (losses, repaired(inputs, measured, demand, stores, sheet))
 }
 
-/// N+1 and N+2: at the peak a datacenter is gone, and then one more machine.
+/// Checks the capacity at peak load after losing a datacenter (N+1) and one more machine (N+2).
 fn left(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, fronts: &Fronts, sheet: &mut Sheet) {
     let (design, datacenters) = (&inputs.trunkline, &inputs.datacenters.count);
     let one = Term::number(1.0);
@@ -54,7 +54,7 @@ fn left(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, fronts: &Fronts, 
     sheet.note("the rest is for commits");
 }
 
-/// What single failures lose. `year::losses` simulates the same, and a test holds the two against each other.
+/// Computes the message loss from single failures. A test compares it with the simulation in `year::losses`.
 fn lost(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &mut Sheet) -> Losses {
     let failures = &inputs.failures;
     let budget = sheet.line("loss budget", Unit::PerDay, &demand.pushed * &inputs.objectives.loss);
@@ -66,13 +66,13 @@ fn lost(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &mut Sheet
     sheet.note("messages, at LOCAL; at ORDERED none, and with a single machine none");
     let waiting = sheet.line("the same if it was cut off before", Unit::Factor, here * &failures.cut.away);
     sheet.note("messages that waited on its disks for the WAN to come back");
-    // A cut has lasted half of its time when the disks go, on average.
+    // On average, the disks are destroyed halfway through a partition.
     let cut_off = &failures.cut.often * &failures.cut.away * waiting / Term::number(2.0);
     let local = &inputs.datacenters.count * &failures.destroyed.often * (at_once + cut_off);
     let local = sheet.at_most("lost at LOCAL", Unit::PerYear, local, &budget);
     sheet.note("messages, if all are pushed so, and always as many as at the peak");
     let often = &failures.machine.often + &failures.disk.often + &failures.datacenter.often;
-    // The commit that is under way and, on average, half of the next.
+    // A crash loses the group commit in flight and, on average, half of the next one.
     let none = &demand.pushed_peak * Term::number(1.5) * &stores.cycle * often + local;
     sheet.at_most("lost at NONE", Unit::PerYear, none, &budget);
     sheet.note("and what was in the memory of a store");
@@ -97,7 +97,7 @@ fn repaired(
     let missed = &demand.pushed_peak * &inputs.failures.datacenter.away;
     let missed = sheet.step("messages that a datacenter missed", Unit::Factor, missed);
     sheet.note("when it was away and its disks survived");
-    // As if production were as slow as what was measured, and no slower than its load.
+    // Assume that production is no faster than the benchmark machine.
     let spare = &measured.push_rate - &demand.pushed_peak;
     if spare.value > 0.0 {
         sheet.line("time to catch up after an outage", Unit::Time, missed / spare);

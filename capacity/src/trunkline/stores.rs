@@ -1,4 +1,4 @@
-//! How many stores, on which disks.
+//! Computes the number of stores and chooses their disk type.
 
 use crate::demand::Demand;
 use crate::inputs::{Inputs, Machine};
@@ -9,25 +9,25 @@ use crate::unit::Unit;
 
 pub(super) struct Stores<'a> {
     pub(super) machine: &'a Machine,
-    /// Of a datacenter.
+    /// The number of stores per datacenter.
     pub(super) count: Term,
-    /// Of all datacenters.
+    /// The monthly price of the stores of all datacenters.
     pub(super) price: Term,
-    /// What a datacenter has on its disks, in bytes.
+    /// The bytes on the disks of one datacenter.
     pub(super) kept: Term,
-    /// Of one store, in bytes.
+    /// The memory of one store in bytes.
     pub(super) memory: Term,
-    /// Of that, for what it has read from disk, its filters first.
+    /// The part of `memory` that is block cache, mostly for filters.
     pub(super) cache: Term,
-    /// What one disk reads for old messages in a second, when a datacenter and a store are gone.
+    /// The reads of old messages per second and disk while a datacenter and a store are down.
     pub(super) reads: Term,
-    /// From the begin of one commit to that of the next, when there is always something to write.
+    /// The interval between group commits under continuous load.
     pub(super) cycle: Term,
-    /// Bytes of payload a second that one can write when it does nothing else.
+    /// The payload bytes per second that an otherwise idle store can write.
     pub(super) intake: Term,
 }
 
-/// A medium, by what it would take.
+/// The number, price and commit time of the stores on one disk type.
 struct Choice<'a> {
     machine: &'a Machine,
     count: Term,
@@ -67,7 +67,7 @@ pub(super) fn answer<'a>(
     Stores { machine, count, price, kept, memory, cache, reads, cycle, intake }
 }
 
-/// As many as its disks need, for space and for reads, and one that may be gone.
+/// Sizes the stores for one disk type: enough for the space and for the reads, plus one spare.
 fn choice<'a>(
     machine: &'a Machine,
     inputs: &Inputs,
@@ -88,8 +88,8 @@ fn choice<'a>(
     Choice { machine, count, price, commit }
 }
 
-/// Group commit: one begins when the one before has ended, with all records that came meanwhile, so that a disk is never asked
-/// for more of them than it can do. Reads go between them. Gives the time from one to the next.
+/// Returns the interval between group commits. Each commit starts when the previous one ends and includes all
+/// waiting records, so commits never overload the disk. Reads run between them.
 fn commits(
     demand: &Demand,
     copies: &Term,
@@ -110,7 +110,7 @@ fn commits(
     cycle
 }
 
-/// Of one store: all of it, and its cache.
+/// Returns the total memory and the cache size of one store.
 fn memory(
     inputs: &Inputs,
     measured: &Measured,
@@ -119,7 +119,7 @@ fn memory(
     sheet: &mut Sheet,
 ) -> [Term; 2] {
     let (load, copies) = (&inputs.load, &inputs.datacenters.copies);
-    // Of each message a record and a row of the index.
+    // Each message has a record and an index row.
     let rows = Term::number(2.0) * &demand.kept * copies / &load.message_size / count;
     let filters =
         sheet.step("filters of a store", Unit::Bytes, rows * &inputs.trunkline.filter / Term::number(8.0));

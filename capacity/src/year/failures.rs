@@ -1,4 +1,4 @@
-//! What fails in one year.
+//! Generates the random failures of one year.
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -10,18 +10,19 @@ pub(super) const YEAR: f64 = 365.0 * 86_400.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A machine goes down and comes back with its disk.
+    /// A store goes down and returns with its disk.
     Store,
+    /// A frontend machine goes down and returns with its disk.
     Front,
     /// A store's disk is destroyed.
     Disk,
     /// A datacenter goes down and comes back with its disks.
     Datacenter,
-    /// A datacenter is alive, and no other reaches it.
+    /// A datacenter keeps running but is partitioned from the others.
     Cut,
 }
 
-/// From when to when, in seconds of the year.
+/// One failure. `from` and `until` are seconds since the start of the year.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Failure {
     pub(super) kind: Kind,
@@ -30,7 +31,7 @@ pub(super) struct Failure {
     pub(super) until: f64,
 }
 
-/// How often in a year each kind happens anywhere, and for how long.
+/// The cluster-wide yearly frequency and the duration of each kind of failure.
 pub(super) struct Odds {
     kinds: [(Kind, f64, f64); 5],
     datacenters: usize,
@@ -58,7 +59,7 @@ impl Odds {
         self.kinds.iter().map(|(_, often, _)| often).sum()
     }
 
-    /// In the order in which they begin. Each kind comes at random, independent of what came before.
+    /// Returns the failures of one year, sorted by start time. Each kind is a Poisson process.
     pub(super) fn draw(&self, random: &mut StdRng) -> Vec<Failure> {
         let mut failures = Vec::new();
         for &(kind, often, away) in self.kinds.iter().filter(|(_, often, _)| *often > 0.0) {
@@ -77,7 +78,8 @@ impl Odds {
     }
 }
 
-/// The share of time in which some datacenter is destroyed, with all of its disks. Computed, for it is too rare to be drawn.
+/// Returns the fraction of time in which some datacenter is destroyed with all its disks. This is computed
+/// because it is too rare to sample.
 pub(super) fn destroyed(inputs: &Inputs) -> f64 {
     let Absence { often, away } = &inputs.failures.destroyed;
     1.0 - (-inputs.datacenters.count.value * often.value * away.value).exp()

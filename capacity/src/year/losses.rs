@@ -1,8 +1,8 @@
-//! Messages that were acknowledged and are gone.
+//! Estimates the loss of acknowledged messages.
 //!
-//! A thousand years have perhaps three destroyed datacenters, which is too few to say anything. So here only failures are drawn
-//! that can lose messages, one after the other, for as many years as it takes to have enough of them; and of the rest of the
-//! world only how it stands at that moment.
+//! A thousand years contain only about three destroyed datacenters, which is too few for an estimate. This
+//! module therefore samples only the failures that can lose messages, over as many years as needed, and
+//! samples the state of the rest of the cluster at each of those moments.
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -12,42 +12,43 @@ use super::failures::YEAR;
 use crate::inputs::{Absence, Inputs};
 use crate::trunkline::Fleet;
 
-/// From the ack level that promises least to the one that promises most.
+/// The ack levels, from weakest to strongest.
 pub(super) const LEVELS: [&str; 4] = ["push NONE", "push LOCAL", "push ORDERED", "push EVERYWHERE"];
 
-/// What one loses varies little, so that few of them say enough.
+/// Number of restarts to sample. Few are needed because their losses vary little.
 const RESTARTS: u32 = 10_000;
 
-/// Messages, by ack level: as if all were pushed at that one.
+/// Lost messages per ack level, assuming that all messages are pushed at that level.
 type Lost = [f64; 4];
 
-/// What is exposed to failures. Times are in seconds, rates in a second.
+/// The parameters that determine message loss. Times are in seconds, and rates are per second.
 pub(super) struct Exposure {
     datacenters: usize,
     pushed: f64,
-    /// Of that, in one datacenter.
+    /// The push rate of one datacenter.
     here: f64,
-    /// All that is kept.
+    /// The number of retained messages.
     kept: f64,
-    /// Of one store or of a whole datacenter, which come back with their disks: how often, anywhere, and its share of all pushes.
+    /// For store restarts and for datacenter restarts: the cluster-wide frequency, and the affected fraction
+    /// of pushes.
     restarts: [(f64, f64); 2],
     commit: f64,
-    /// Until another datacenter has a push.
+    /// The time until a push has reached another datacenter.
     lag: f64,
     cut: Absence,
     down: Absence,
-    /// Of one datacenter.
+    /// The rate at which one datacenter is destroyed.
     destroyed: Absence,
 }
 
-/// How things stand when a datacenter is destroyed. Times are in seconds until then.
+/// The state of the cluster when a datacenter is destroyed. Times are in seconds before that moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Moment {
-    /// For how long it had been cut off.
+    /// How long the datacenter had been partitioned.
     cut: f64,
-    /// For how long all that are left had been down or cut off. Nothing where none is left.
+    /// How long all surviving datacenters had been down or partitioned. `None` if there are no survivors.
     behind: Option<f64>,
-    /// Since the last time that another one was destroyed, which has not come back.
+    /// The time since the latest destruction of another datacenter that is still missing.
     other_gone: Option<f64>,
 }
 
@@ -73,11 +74,11 @@ impl Exposure {
         }
     }
 
-    /// In a year, from as many years as have so many destroyed datacenters.
+    /// Estimates the yearly loss per ack level by sampling `destroyed` datacenter losses.
     pub(super) fn in_a_year(&self, destroyed: u32, random: &mut StdRng) -> [Estimate; 4] {
         let mut all = [Sum::default(); 4];
         for (often, share) in self.restarts {
-            // The commit that is under way, and what has come since it began.
+            // A restart loses the group commit in flight and the pushes that arrived since it started.
             let lost = |_, random: &mut StdRng| {
                 let seconds = self.commit * (1.0 + random.random::<f64>());
                 [self.pushed * share * seconds, 0.0, 0.0, 0.0]
@@ -95,7 +96,7 @@ impl Exposure {
         all.map(|sum| sum.estimate())
     }
 
-    /// `back`: when each datacenter that was destroyed is there again.
+    /// Samples the cluster's state at `now`. `back` has the time at which each destroyed datacenter returns.
     fn moment(&self, destroyed: usize, now: f64, back: &[f64], random: &mut StdRng) -> Moment {
         let mut moment = Moment { cut: since(&self.cut, random), ..Moment::default() };
         for (_, back) in back.iter().enumerate().filter(|(other, _)| *other != destroyed) {
@@ -104,7 +105,7 @@ impl Exposure {
                 moment.other_gone = Some(moment.other_gone.map_or(gone, |last| last.min(gone)));
             } else {
                 let behind = since(&self.cut, random).max(since(&self.down, random));
-                // Whoever was reached last has the most.
+                // The survivor that was reachable most recently has the most messages.
                 moment.behind = Some(moment.behind.map_or(behind, |least| least.min(behind)));
             }
         }
@@ -114,20 +115,21 @@ impl Exposure {
     fn lost(&self, moment: Moment) -> Lost {
         let Some(behind) = moment.behind else { return [self.kept; 4] };
         let local = self.here * (self.lag + behind.max(moment.cut));
-        // Two have what is ordered: it is lost where both are gone, and had nobody else to tell.
+        // An ordered message is in two datacenters. It is lost only if both are destroyed before a third
+        // receives it.
         let ordered = moment.other_gone.map_or(0.0, |gone| self.pushed * (behind - gone).max(0.0));
         [local, local, ordered, 0.0]
     }
 }
 
-/// For how long something has been away at a moment like any other: nearly always, for no time.
+/// Samples how long a failure of this kind has lasted at a random moment. This is nearly always zero.
 fn since(absence: &Absence, random: &mut StdRng) -> f64 {
     let share = (absence.often.value * absence.away.value).min(1.0);
     let place = random.random::<f64>();
     if place < share { place / share * absence.away.value } else { 0.0 }
 }
 
-/// Messages of one level, in a year.
+/// Accumulates the yearly message loss of one ack level.
 #[derive(Clone, Copy, Default)]
 struct Sum {
     mean: f64,
@@ -141,7 +143,8 @@ impl Sum {
     }
 }
 
-/// Draws so many failures of a kind, and adds what they lose in a year. `lost` is told the time of each.
+/// Samples `draws` failures of one kind and adds their yearly loss to `all`. `lost` receives the time of each
+/// failure.
 fn add(
     all: &mut [Sum; 4],
     often: f64,
@@ -164,7 +167,7 @@ fn add(
     let years = now / YEAR;
     for (all, (sum, squares, hits)) in all.iter_mut().zip(sums) {
         all.mean += sum / years;
-        // Of a sum whose terms come at random times, and independent of each other.
+        // This is the variance of a compound Poisson process.
         all.variance += squares / years.powi(2);
         all.hits += hits;
     }

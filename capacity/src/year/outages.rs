@@ -1,39 +1,40 @@
-//! How long more operations fail, or are late, than an objective allows.
+//! Counts the minutes in which more operations fail or are late than the SLO allows.
 
 use super::failures::{Failure, Kind, YEAR};
 use crate::inputs::Inputs;
 use crate::trunkline::Fleet;
 
-/// What an operation needs: a datacenter that can work by itself,
+/// Result index of the operations that need only one running datacenter.
 pub(super) const ITSELF: usize = 0;
-/// a majority and the link to it,
+/// Result index of the operations that must reach a Raft majority.
 pub(super) const MAJORITY: usize = 1;
-/// or all datacenters.
+/// Result index of the operations that need all datacenters.
 pub(super) const ALL: usize = 2;
 
+/// The cluster parameters that determine availability.
 pub(super) struct Service {
     datacenters: f64,
     stores: f64,
     fronts: f64,
     voters: f64,
     failover: f64,
-    /// The share of operations that may miss their objective.
+    /// The fraction of operations that may miss their objective.
     allowed: f64,
 }
 
-/// What is away at a moment.
+/// The failures that are active at one moment.
 struct State {
-    /// By datacenter.
+    /// Active failures per datacenter, as are `cut` and `frontends`.
     down: Vec<f64>,
     cut: Vec<f64>,
     fronts: Vec<f64>,
-    /// Failures that clients and nodes have not gone round yet, by what they concern.
+    /// Failures for which failover has not finished, as are the two fields below.
     fresh_stores: f64,
     fresh_fronts: f64,
     fresh_datacenters: f64,
 }
 
-/// When something begins (1) or ends (−1).
+/// The start (`delta` = 1) or the end (`delta` = −1) of a failure or of its failover period.
 struct Edge {
     at: f64,
     failure: usize,
@@ -53,7 +54,8 @@ impl Service {
         }
     }
 
-    /// By what operations need.
+    /// Returns the minutes of SLO violation, indexed by [`NEEDS_LOCAL`], [`NEEDS_MAJORITY`] and
+    /// [`NEEDS_ALL`].
     pub(super) fn minutes_outside(&self, failures: &[Failure]) -> [f64; 3] {
         let mut edges = Vec::with_capacity(failures.len() * 4);
         for (number, failure) in failures.iter().enumerate() {
@@ -81,7 +83,7 @@ impl Service {
         minutes
     }
 
-    /// The share of operations that fail or are late, by what they need.
+    /// Returns the fraction of operations that fail or are late, with the same indexes.
     fn failing(&self, state: &State) -> [f64; 3] {
         let late = state.fresh_stores / (self.stores * self.datacenters)
             + state.fresh_fronts / (self.fronts * self.datacenters)
@@ -127,7 +129,7 @@ impl State {
             (Kind::Front, false) => &mut self.fronts[failure.datacenter],
             (Kind::Datacenter, false) => &mut self.down[failure.datacenter],
             (Kind::Cut, false) => &mut self.cut[failure.datacenter],
-            // Its sibling has taken over; who is cut off goes on by itself at once.
+            // After failover, a store's sibling has taken over. A partitioned datacenter needs no failover.
             (Kind::Store | Kind::Disk, false) | (Kind::Cut, true) => return,
         };
         *count += edge.by;

@@ -1,4 +1,4 @@
-//! The command line, from its words to what it prints and writes.
+//! Tests the `plan` command from its arguments to its output.
 
 use std::fs;
 use std::path::Path;
@@ -90,7 +90,7 @@ fn what_the_bench_has_kept_becomes_constants() {
     );
 }
 
-/// A reader can follow each number: the page that explains the plan names every line of it.
+/// Checks that docs/capacity.md explains every line of the plan.
 #[test]
 fn every_line_is_explained() {
     let page = fs::read_to_string(root().join("docs/capacity.md")).expect("the page");
@@ -106,7 +106,7 @@ fn every_line_is_explained() {
     }
 }
 
-/// What a page says that a command prints: its examples go stale when the service is measured anew.
+/// Checks the sample output in the docs, which goes stale when the service is measured again.
 #[test]
 fn the_examples_of_pages_are_what_is_printed() {
     for (page, command, words) in [

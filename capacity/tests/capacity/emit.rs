@@ -1,4 +1,4 @@
-//! What is planned fits into deploy/.
+//! Checks that the generated deployment files are compatible with deploy/.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,7 +14,7 @@ struct Words {
     args: Args,
 }
 
-/// With constants as they once were: a machine measured later has other numbers.
+/// Returns the output of `--emit`. It uses fixed constants, so that new measurements do not break the tests.
 fn planned(platform: &str) -> String {
     let measured = "tests/measured.toml";
     let words = ["plan", "--years", "1", "--measured", measured, "--emit", platform];
@@ -31,14 +31,14 @@ fn read(file: &str) -> String {
     fs::read_to_string(deploy().join(file)).expect(file)
 }
 
-/// The number after a key, in what follows a line.
+/// Returns the first number after `key` in the text that follows `line`.
 fn after(text: &str, line: &str, key: &str) -> Option<u32> {
     let (_, section) = text.split_once(&format!("\n{line}\n"))?;
     let (_, value) = section.split_once(key)?;
     value.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// The value that the component gives a workload of this kind.
+/// Returns the value that `component` sets at `path` for a workload.
 fn patched(component: &str, [kind, name]: [&str; 2], path: &str) -> Option<u32> {
     let target = format!("  - target: {{ kind: {kind}, name: {name} }}");
     after(component, &target, &format!("path: /spec/{path}, value: "))
@@ -80,7 +80,8 @@ fn nodes_have_the_memory_and_room_that_deploy_gives_them() {
     assert_eq!(patched(&component, WORKLOADS[2], DISK), least, "its entries alone need less");
 }
 
-/// 1.39 GB of filters, and half a GiB as by default; so a store has 2 GiB more than nodes.yml gives it.
+/// The cache is 1.39 GB of filters plus the default 0.5 GiB, so a store needs 2 GiB more than nodes.yml gives
+/// it.
 #[test]
 fn the_cache_of_a_planned_store_has_room_for_its_filters() {
     let (component, nodes) = (planned("kubernetes"), read("compose/nodes.yml"));
@@ -104,7 +105,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// As its first lines say how.
+/// Follows the instructions at the top of the generated component.
 #[test]
 fn kustomize_takes_the_component_into_a_datacenter() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -138,7 +139,7 @@ fn kustomize_takes_the_component_into_a_datacenter() {
     assert!(text.contains("\n  name: nyc-trunkline-hdd\n"), "a class of that name is there");
 }
 
-/// The file in deploy/compose has fewer nodes, some of them only in its larger profile.
+/// The file in deploy/compose has fewer nodes, and some of them are only in its larger profile.
 #[test]
 fn a_planned_datacenter_has_all_that_the_one_in_deploy_has() {
     let (planned, deployed) = (planned("compose"), read("compose/nyc.yml"));

@@ -1,4 +1,4 @@
-//! What is wrong with inputs is told in one line.
+//! Checks that invalid inputs produce a one-line error.
 
 use trunkline_capacity::{DEFAULT_INPUTS, Inputs};
 use trunkline_types::limits;
@@ -63,11 +63,11 @@ fn what_is_no_toml_is_refused_with_its_line() {
 #[test]
 fn a_bad_change_is_refused_as_one() {
     for (change, told) in [
-        ("retention", "\"retention\" is no change, expected KEY=VALUE such as retention=365d"),
-        ("sizes=5kB", "\"sizes\" is no key, expected one of ours.toml"),
+        ("retention", "\"retention\" is not an override, expected KEY=VALUE such as retention=365d"),
+        ("sizes=5kB", "\"sizes\" is not a key, expected one of ours.toml"),
         (
             "disk=8TB",
-            "\"disk\" is not one key, expected one of failures.disk, machines.hdd.disk, machines.ssd.disk",
+            "\"disk\" is ambiguous, expected one of failures.disk, machines.hdd.disk, machines.ssd.disk",
         ),
         ("size=5kb", "load.message-size is \"5kb\", expected a size with its unit, such as \"5 kB\""),
         ("copies=0", "datacenters.copies is \"0\", expected a whole number above 0, such as 3"),

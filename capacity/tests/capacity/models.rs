@@ -1,9 +1,9 @@
-//! What the models say.
+//! Checks the numbers that the models compute.
 
 use proptest::prelude::*;
 use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Measured, Plan, Sheet};
 
-/// As it once was: a slower machine, measured later, breaks no test.
+/// Fixed constants, so that new measurements do not break the tests.
 const MEASURED: &str = include_str!("../measured.toml");
 
 fn plan(changes: &[String]) -> Plan {
@@ -16,7 +16,8 @@ fn shown<'a>(sheet: &'a Sheet, name: &str) -> &'a str {
     &sheet.get(name).unwrap_or_else(|| panic!("there is no line {name}")).shown
 }
 
-/// Google's SRE Classroom, "Distributed PubSub", and the numbers that follow from it.
+/// Checks the totals of Google's SRE Classroom exercise "Distributed PubSub", and the numbers derived from
+/// them.
 #[test]
 fn the_reference_answer_is_reproduced() {
     let plan = plan(&[]);
@@ -68,7 +69,7 @@ fn what_the_reference_does_not_check_is_checked() {
         ("time to refill a store", "22.6 h"),
         // 3 × 0.001 × (27.3 + 2 × 30 min × 434,028 ÷ 2)
         ("lost at LOCAL", "0.156 /year ≤ 1,825,000 /year"),
-        // 723 /s × 1.5 × 22.4 ms × 2.54, and that
+        // 723 /s × 1.5 × 22.4 ms × 2.54, plus the loss at LOCAL.
         ("lost at NONE", "61.8 /year ≤ 1,825,000 /year"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
@@ -80,7 +81,7 @@ fn what_the_reference_does_not_check_is_checked() {
     assert!(machines(&plan.trunkline) < machines(&plan.reference));
 }
 
-/// The simulated years against the formulas: two ways to the same number.
+/// Cross-checks the simulated message loss against the formulas.
 #[test]
 fn as_much_is_lost_in_simulated_years_as_formulas_say() {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, &[]).expect("inputs");
@@ -101,7 +102,8 @@ fn as_much_is_lost_in_simulated_years_as_formulas_say() {
     assert!((year.loss_budget - 1_825_000.0).abs() < 1.0);
 }
 
-/// Each is what was measured at these round trips or slower ones, and two commits of an HDD instead of an SSD: 44.3 ms.
+/// Each latency is a measurement at these round trips or slower ones, plus 44.3 ms for two commits on an HDD
+/// instead of an SSD.
 #[test]
 fn the_plan_is_not_faster_than_what_was_measured() {
     let plan = plan(&[]);
@@ -116,7 +118,8 @@ fn the_plan_is_not_faster_than_what_was_measured() {
     }
 }
 
-/// 96 times 4 chunks to the first store, 48 times 8 from there to the others, and 1.33 s at each disk.
+/// The upload takes 96 rounds of 4 chunks, replication takes 48 rounds of 8, and each disk write takes 1.33
+/// s.
 #[test]
 fn the_largest_messages_take_longer_than_others() {
     let plan = plan(&[]);
@@ -137,7 +140,7 @@ fn a_formula_says_what_was_computed() {
     assert_eq!(line.figures, "⌈25 TB ÷ 128 GB⌉ × 2 × 3");
 }
 
-/// What a formula is made of, without its signs and numbers.
+/// Returns the names in `formula`, without operators and numbers.
 fn names(formula: &str) -> impl Iterator<Item = &str> {
     let parts = formula.split(['×', '÷', '+', '−', '(', ')', '⌈', '⌉', ';']).map(str::trim);
     let is_name = |part: &&str| {
@@ -147,14 +150,14 @@ fn names(formula: &str) -> impl Iterator<Item = &str> {
     parts.filter(is_name)
 }
 
-/// The last part of each key, as formulas write it.
+/// Returns the last part of each key, spelled as in formulas.
 fn keys(text: &str) -> Vec<String> {
     let before = text.lines().filter_map(|line| line.split_once(" = "));
     let sections = text.lines().filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'));
     before.map(|(key, _)| key).chain(sections).map(|key| key.replace('-', " ")).collect()
 }
 
-/// A reader can follow each number to what it is made of.
+/// Checks that every name in a formula is another line, an input key, or explained in docs/capacity.md.
 #[test]
 fn every_name_in_a_formula_is_a_line_a_key_or_explained() {
     let (page, plan) = (include_str!("../../../docs/capacity.md"), plan(&[]));
@@ -183,7 +186,7 @@ fn more_topics_never_need_fewer_machines() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Whatever grows; also where another medium becomes the cheaper one.
+    /// Increasing any input never lowers the price, even if the cheaper disk type changes.
     #[test]
     fn more_of_anything_never_costs_less(
         key in prop::sample::select(vec!["topics", "consumers", "copies", "retention", "size", "peak"]),

@@ -1,4 +1,4 @@
-//! The client: one call after another to the endpoint that is best at the moment.
+//! The [`Client`] handle, and the endpoint selection and retry loop that its calls share.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,26 +18,32 @@ use crate::ping;
 use crate::producer::Producer;
 use crate::retry::{Budget, Kind, Verdict, verdict};
 
-/// Pause before a call is made again where it has been made already: grows to the second, with full jitter above half.
+/// The first step of the exponential retry backoff. The delay is jittered between half of the step and the
+/// full step.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// An endpoint that takes longer than this beyond a call's own wait is left for another, if there is one.
+/// The time that an idempotent attempt may take, in addition to its long-poll wait, before the client tries
+/// another endpoint. Applies only if there is another endpoint.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// A client of one cluster. Cheap to clone; clones share what they measure and their retry budget.
+/// A client of one Trunkline cluster. It sends each call to the nearest healthy datacenter, and retries or
+/// fails over when that is safe.
+///
+/// Cloning is cheap. Clones share their latency measurements and their retry budget.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
-    /// Only this endpoint, and never another.
+    /// The index of the endpoint to which this client is pinned. A pinned client never fails over.
     only: Option<usize>,
-    /// Of messages that are pushed one call at a time; clones share it.
+    /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
-    /// See [`Client::traced`].
+    /// The traceparent sent with every call. See [`Client::traced`].
     trace: Option<Arc<str>>,
-    /// Whether messages without a producer id get one.
+    /// Whether messages without a producer ID are assigned one.
     pub(crate) names: bool,
 }
 
+/// The state that all clones of a [`Client`] share.
 #[derive(Debug)]
 pub(crate) struct Inner {
     pub(crate) network: Network,
@@ -45,6 +51,7 @@ pub(crate) struct Inner {
     pub(crate) options: Options,
     endpoints: Vec<Endpoint>,
     state: Mutex<State>,
+    /// Becomes true once the first pings have identified the nearest endpoint.
     measured: watch::Receiver<bool>,
 }
 
@@ -57,7 +64,7 @@ struct State {
     failovers: u64,
 }
 
-/// The name of a datacenter that the client has no endpoint of.
+/// The error returned by [`Client::only`] if the client has no endpoint for the datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no endpoint of datacenter {name:?}; there are {known}")]
 pub struct UnknownDatacenter {
@@ -65,18 +72,18 @@ pub struct UnknownDatacenter {
     known: String,
 }
 
-/// One call's needs.
+/// The traffic class, retry safety and time limits of one call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Needs {
     pub(crate) class: Class,
     pub(crate) kind: Kind,
     pub(crate) deadline: Instant,
-    /// How long the server is asked to wait.
+    /// The long-poll wait that the request asks of the server.
     pub(crate) wait: Duration,
 }
 
 impl Client {
-    /// Begins to measure the endpoints at once.
+    /// Creates a client and spawns a background task that measures the latency of each endpoint.
     pub fn new(network: Network, process: Process, endpoints: &Endpoints, options: Options) -> Self {
         let endpoints: Vec<Endpoint> = endpoints.iter().cloned().collect();
         let (told, measured) = watch::channel(endpoints.len() == 1);
@@ -93,10 +100,10 @@ impl Client {
         Self { inner, only: None, producer: Arc::default(), trace: None, names: options.producers }
     }
 
-    /// The same client, bound to one datacenter: it fails rather than go elsewhere.
+    /// Returns a client that is pinned to one datacenter. Its calls fail instead of failing over.
     ///
     /// # Errors
-    /// [`UnknownDatacenter`] where the client has no endpoint of that name.
+    /// Returns [`UnknownDatacenter`] if the client has no endpoint for `datacenter`.
     pub fn only(&self, datacenter: &str) -> Result<Self, UnknownDatacenter> {
         let place = self.inner.endpoints.iter().position(|endpoint| endpoint.datacenter == datacenter);
         let Some(place) = place else {
@@ -107,26 +114,28 @@ impl Client {
         Ok(Self { inner, only: Some(place), producer: Arc::default(), trace, names: self.names })
     }
 
-    /// The same client, whose calls are part of a trace: a [W3C traceparent](https://www.w3.org/TR/trace-context/). Servers that
-    /// record traces record what they do for them, if it says so.
+    /// Returns a client that sends the given [W3C traceparent](https://www.w3.org/TR/trace-context/) with its
+    /// calls. If the traceparent is marked as sampled, servers with tracing enabled record spans for those
+    /// calls.
     #[must_use]
     pub fn traced(&self, traceparent: &str) -> Self {
         Self { trace: Some(traceparent.into()), ..self.clone() }
     }
 
-    /// The same client, which gives no message a producer id: a push of unknown outcome is not made again. See
-    /// [`Options::producers`].
+    /// Returns a client that does not assign producer IDs to messages, and therefore does not retry a push
+    /// whose outcome is unknown. See [`Options::producers`].
     #[must_use]
     pub fn unnamed(&self) -> Self {
         Self { names: false, ..self.clone() }
     }
 
-    /// For a call that ends then, or is a stream of any length.
+    /// Returns the transport options for a call. A `deadline` of `None` is for streams, which may stay open
+    /// indefinitely.
     pub(crate) fn call_options(&self, deadline: Option<Instant>) -> CallOptions {
         CallOptions { deadline, trace: self.trace.as_deref().map(str::to_owned) }
     }
 
-    /// All datacenters that it knows, as configured.
+    /// Returns the names of all configured datacenters, in configuration order.
     pub fn datacenters(&self) -> Vec<String> {
         self.inner.endpoints.iter().map(|endpoint| endpoint.datacenter.clone()).collect()
     }
@@ -137,11 +146,13 @@ impl Client {
         if self.alternatives() { self.inner.state().failovers } else { 0 }
     }
 
+    /// Returns the deadline for a call that starts now and long-polls for `wait`.
     pub(crate) fn deadline(&self, wait: Duration) -> Instant {
         Instant::now() + (self.inner.options.deadline + wait).min(DEADLINE_MAX)
     }
 
-    /// The endpoint to use now, of those that `tried` has not counted yet where there are any.
+    /// Returns the index of the best endpoint among those with the fewest attempts in `tried`. Waits for the
+    /// first latency measurement, at most until `deadline`.
     pub(crate) async fn endpoint(&self, tried: &[u32], deadline: Instant) -> usize {
         if let Some(only) = self.only {
             return only;
@@ -161,15 +172,18 @@ impl Client {
         self.producer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns a zeroed attempt counter for each endpoint.
     pub(crate) fn tried(&self) -> Vec<u32> {
         vec![0; self.inner.endpoints.len()]
     }
 
+    /// Returns whether this client can fail over to another endpoint.
     pub(crate) fn alternatives(&self) -> bool {
         self.only.is_none() && self.inner.endpoints.len() > 1
     }
 
-    /// Makes a call, wherever it can be answered, until its deadline.
+    /// Makes a unary call, retrying and failing over until it succeeds, the error is final, or the deadline
+    /// or retry budget runs out.
     pub(crate) async fn call<Q: Message, A: Message + Default>(
         &self,
         method: Unary<Q, A>,
@@ -188,7 +202,8 @@ impl Client {
             tried[endpoint] += 1;
             let verdict = verdict(needs.kind, &error);
             if verdict == Verdict::Final && lost(&error) {
-                // The outcome is unknown and the caller's to handle; the next call goes elsewhere.
+                // The outcome is unknown, so the caller must handle the error. The next call avoids this
+                // endpoint.
                 self.inner.failed(endpoint);
             }
             if !self.again(verdict, endpoint, &tried, needs.deadline).await {
@@ -200,6 +215,7 @@ impl Client {
         }
     }
 
+    /// Makes one attempt of a unary call at `endpoint`.
     pub(crate) async fn attempt<Q: Message, A: Message + Default>(
         &self,
         endpoint: usize,
@@ -208,7 +224,7 @@ impl Client {
         needs: Needs,
     ) -> Result<A, Status> {
         let patient = Instant::now() + needs.wait + PATIENCE;
-        // A push that is left half-way is one of unknown outcome: it has all the time there is.
+        // Abandoning a push would leave its outcome unknown, so a push gets the whole deadline.
         let impatient = needs.kind == Kind::Idempotent && self.alternatives();
         let until = if impatient { patient.min(needs.deadline) } else { needs.deadline };
         let peer = self.inner.peer(endpoint, needs.class);
@@ -223,7 +239,8 @@ impl Client {
         answer
     }
 
-    /// Waits until the next attempt, or says that there is none.
+    /// Sleeps for the backoff and returns true if the call should be retried. Returns false if the error is
+    /// final or the deadline or retry budget does not allow a retry.
     pub(crate) async fn again(
         &self,
         verdict: Verdict,
@@ -243,7 +260,7 @@ impl Client {
             }
             Verdict::After(delay) => delay + self.inner.pause(1) / 2,
         };
-        // What a server cannot answer in time any more is not asked.
+        // Do not retry if the server would not have enough time to respond.
         if now + pause + DEADLINE_MARGIN >= deadline || !self.inner.state().budget.withdraw(now) {
             return false;
         }
@@ -267,16 +284,18 @@ impl Inner {
         &self.endpoints[endpoint].datacenter
     }
 
+    /// Records the round-trip time of a successful ping.
     pub(crate) fn answered(&self, endpoint: usize, took: Duration) {
         let took = if self.options.as_configured { Duration::ZERO } else { took };
         self.state().nearness.answered(endpoint, took);
     }
 
+    /// Records a failure, which moves the endpoint to the end of the ranking for a while.
     pub(crate) fn failed(&self, endpoint: usize) {
         self.state().nearness.failed(endpoint, Instant::now());
     }
 
-    /// A call begins.
+    /// Credits the retry budget for a new call.
     pub(crate) fn deposit(&self) {
         self.state().budget.deposit();
     }
@@ -285,7 +304,7 @@ impl Inner {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// None before the first repetition.
+    /// Returns the jittered backoff after `times` failed attempts, or zero if there were none.
     pub(crate) fn pause(&self, times: u32) -> Duration {
         if times == 0 {
             return Duration::ZERO;
@@ -297,14 +316,16 @@ impl Inner {
     }
 }
 
-/// Whether the error is of the way to the server, or of a server that goes.
+/// Returns whether the error means that the server is unreachable or shutting down.
 pub(crate) fn lost(error: &Status) -> bool {
     error.code() == Code::Unavailable
         && matches!(reason_of(error).as_deref(), None | Some(reason::UNREACHABLE | reason::DRAINING))
 }
 
-/// A last attempt that ran out of time says nothing: what a server said before does. Only of calls that may be made
-/// twice; and that nothing was done is certain no more.
+/// Returns the error to report after the last attempt.
+///
+/// If the last attempt of an idempotent call timed out, an earlier error from a server is more informative.
+/// That error is returned without its "not stored" marker, because the last attempt may have taken effect.
 fn telling(said: Option<Status>, last: Status, kind: Kind) -> Status {
     match said {
         Some(said) if kind == Kind::Idempotent && last.code() == Code::DeadlineExceeded => {
@@ -314,5 +335,5 @@ fn telling(said: Option<Status>, last: Status, kind: Kind) -> Status {
     }
 }
 
-/// For calls that answer the same the second time.
+/// The retry safety of calls that can be repeated without further effect.
 pub(crate) const IDEMPOTENT: Kind = Kind::Idempotent;

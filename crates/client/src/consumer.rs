@@ -1,4 +1,5 @@
-//! Messages of a subscription as they come, each with a handle to say what became of it.
+//! The streaming [`Consumer`], which yields the messages of a subscription with a handle to ack or nack each
+//! one.
 
 mod delivery;
 mod outstanding;
@@ -16,23 +17,27 @@ use crate::client::Client;
 pub use delivery::{Acked, Delivery};
 use worker::Worker;
 
-/// As many as a server gives credit for.
+/// The largest message credit that a server accepts.
 const MESSAGES_MAX: u32 = 100_000;
 const _: () = assert!(MESSAGES_MAX as u64 == CREDIT_MESSAGES_MAX);
 
-/// How a [`Consumer`] behaves.
+/// The flow control and deadline settings of a [`Consumer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumeOptions {
-    /// Messages that the program may have at once: those it works on and those that wait for it. In IMMEDIATE, what still
-    /// waits when the program ends is lost.
+    /// The maximum number of unsettled messages, counting those that the application holds and those that are
+    /// prefetched. Clamped to 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost
+    /// when the application exits.
     pub messages_max: u32,
-    /// The same in bytes; one message may be larger.
+    /// The maximum total size of unsettled messages, in bytes. One message may exceed it. Clamped to at most
+    /// 1 GiB; defaults to 8 MiB.
     pub bytes_max: u64,
-    /// Messages that come in all, for who wants no more; what comes again is counted again.
+    /// The total number of deliveries after which the consumer requests no more. Redeliveries count. `None`,
+    /// the default, means no limit.
     pub total_max: Option<u64>,
-    /// Only these keys.
+    /// If set, only messages with keys in this key shard are delivered.
     pub share: Option<Share>,
-    /// A message is kept from others for so long while the program works on it, beyond the subscription's ack deadline.
+    /// The time for which the consumer keeps extending the ack deadline of an unsettled message. Defaults to
+    /// one hour.
     pub work_max: Duration,
 }
 
@@ -48,33 +53,39 @@ impl Default for ConsumeOptions {
     }
 }
 
-/// What a [`Consumer`] has for the program.
+/// An item returned by [`Consumer::next`].
 #[derive(Debug)]
 pub enum Event {
+    /// A delivered message.
     Message(Delivery),
-    /// IDs [from, to) will never come: retention has removed them. Told again until [`Consumer::next`] is called once
-    /// more.
+    /// A range of IDs that will never be delivered, because retention removed the messages. The next call to
+    /// [`Consumer::next`] acknowledges the range; until then the server may report it again.
     Expired {
+        /// The first ID of the range (inclusive).
         from: u64,
+        /// The end of the range (exclusive).
         to: u64,
     },
 }
 
-/// Messages as they come. It renews their ack deadlines while the program has them, and goes on over another stream, in
-/// another datacenter if need be, when one ends; what the program has stays its own where that is possible.
+/// A stream of messages from one subscription.
 ///
-/// Dropping it releases the prefetched messages in the background; deliveries that the program holds stay valid. Call
-/// [`Consumer::close`] before the process exits.
+/// A background task extends the ack deadlines of unsettled messages. If the underlying stream ends, the task
+/// opens a new one, in another datacenter if necessary. Deliveries from the old stream remain valid where
+/// possible.
+///
+/// Dropping the consumer releases the prefetched messages in the background; deliveries that the application
+/// holds stay valid. Call [`Consumer::close`] before the process exits.
 #[derive(Debug)]
 pub struct Consumer {
     events: mpsc::Receiver<Result<worker::Queued, Status>>,
     worker: mpsc::Sender<worker::Command>,
-    /// To be acknowledged once the program comes back for more.
+    /// The token of the last expired range returned. The next call to `next` acknowledges it.
     told: Option<bytes::Bytes>,
 }
 
 impl Client {
-    /// Consumes a subscription.
+    /// Starts consuming an existing subscription. Errors are reported by [`Consumer::next`].
     pub fn consume(&self, topic: &str, consumer: &str, options: ConsumeOptions) -> Consumer {
         let options = ConsumeOptions {
             messages_max: options.messages_max.clamp(1, MESSAGES_MAX),
@@ -90,13 +101,15 @@ impl Client {
 }
 
 impl Consumer {
-    /// The next message, or notice; `None` after an error. Cancel safe.
+    /// Returns the next message or expired range. Returns `None` after an error has been returned. This
+    /// method is cancel safe.
     ///
     /// # Errors
-    /// What cannot pass by itself: `NOT_SUBSCRIBED`, a field that is wrong. Nothing follows.
+    /// Returns only errors that a retry cannot fix, such as `NOT_SUBSCRIBED` or an invalid argument. The
+    /// consumer stops afterwards.
     pub async fn next(&mut self) -> Option<Result<Event, Status>> {
         if let Some(token) = &self.told {
-            // A worker that has ended has nothing to say any more.
+            // If the worker has stopped, the range cannot be acknowledged.
             if let Ok(place) = self.worker.reserve().await {
                 place.send(worker::Command::Heard(token.clone()));
             }
@@ -114,8 +127,8 @@ impl Consumer {
 
     /// Stops consuming and releases the prefetched messages, so that they do not count as failed attempts.
     ///
-    /// Resolves when the program has settled or dropped every [`Delivery`] and a server has been informed. It retries while no
-    /// server is reachable, so use a timeout.
+    /// Resolves when the application has settled or dropped every [`Delivery`] and a server has been
+    /// informed. It retries while no server is reachable, so use a timeout.
     pub async fn close(self) {
         drop(self.events);
         self.worker.closed().await;

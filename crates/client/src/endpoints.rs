@@ -1,4 +1,4 @@
-//! Where the datacenters' client addresses are.
+//! The addresses at which clients reach the datacenters of a cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,30 +8,36 @@ use thiserror::Error;
 /// One datacenter's client address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
+    /// The name of the datacenter, for example `nyc`.
     pub datacenter: String,
-    /// `HOST:PORT`.
+    /// The address, in the form `HOST:PORT`.
     pub address: String,
 }
 
-/// The client addresses of all datacenters, written `nyc=HOST:PORT,mci=HOST:PORT,…`. Where measured round trips are
-/// alike, those named first are preferred.
+/// The client addresses of all datacenters. The text form is `nyc=HOST:PORT,mci=HOST:PORT,…`. Among endpoints
+/// with similar round-trip times, the client prefers the one listed first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints(Vec<Endpoint>);
 
-/// The text does not say endpoints.
+/// The error for an invalid list of endpoints.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidEndpoints {
+    /// The list is empty.
     #[error("no endpoint is named; write for example nyc=127.0.0.1:7101,sea=127.0.0.1:7301")]
     None,
+    /// This entry does not have the form `DATACENTER=HOST:PORT`.
     #[error("{0:?} is not DATACENTER=HOST:PORT")]
     Form(String),
+    /// This datacenter appears more than once.
     #[error("datacenter {0:?} is named twice")]
     Twice(String),
 }
 
 impl Endpoints {
+    /// Creates a list of endpoints, in order of preference.
+    ///
     /// # Errors
-    /// [`InvalidEndpoints`] where there is none, or a datacenter is named twice.
+    /// Returns [`InvalidEndpoints`] if the list is empty or names a datacenter twice.
     pub fn new(endpoints: Vec<Endpoint>) -> Result<Self, InvalidEndpoints> {
         if endpoints.is_empty() {
             return Err(InvalidEndpoints::None);
@@ -44,7 +50,7 @@ impl Endpoints {
         Ok(Self(endpoints))
     }
 
-    /// Those of `trunkline dev` on its default ports.
+    /// Returns the endpoints of `trunkline dev` on its default ports.
     pub fn of_dev() -> Self {
         let endpoint = |(datacenter, port): (&str, u16)| Endpoint {
             datacenter: datacenter.to_owned(),
@@ -53,10 +59,12 @@ impl Endpoints {
         Self([("nyc", 7_101), ("mci", 7_201), ("sea", 7_301)].map(endpoint).to_vec())
     }
 
+    /// Returns the endpoints in configuration order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Endpoint> {
         self.0.iter()
     }
 
+    /// Returns the datacenter names in configuration order.
     pub fn datacenters(&self) -> impl ExactSizeIterator<Item = &str> {
         self.0.iter().map(|endpoint| endpoint.datacenter.as_str())
     }

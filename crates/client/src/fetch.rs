@@ -1,4 +1,4 @@
-//! A large payload, chunk by chunk, each checked; it goes on elsewhere where one server fails.
+//! Downloads a large payload in checksummed chunks, and resumes at another endpoint if a server fails.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use trunkline_wire::v1::{FetchRequest, FetchResponse, LargePayload, pop_service}
 use crate::client::{Client, IDEMPOTENT};
 use crate::retry::{Verdict, verdict};
 
-/// A server that gives nothing for so long is left for another.
+/// The time without a response after which the download moves to another endpoint.
 const PATIENCE: Duration = Duration::from_secs(12);
-/// Beyond it, a payload is none that this version pushes.
+/// A sanity limit on the number of chunks. No payload that this version can push has more.
 const CHUNKS_MAX: u32 = 1 << 20;
 
-/// One payload on its way here. Dropping it ends that.
+/// The download of one large payload, created by [`Client::fetch`]. Dropping it cancels the download.
 pub struct Fetch {
     client: Client,
     topic: String,
@@ -26,7 +26,7 @@ pub struct Fetch {
     bytes: u64,
     whole: Checksum,
     payload: Option<LargePayload>,
-    /// From which endpoint it comes.
+    /// The open stream and the index of its endpoint.
     source: Option<(usize, Receiver<FetchResponse>)>,
     tried: Vec<u32>,
     deadline: Instant,
@@ -42,7 +42,8 @@ impl std::fmt::Debug for Fetch {
 }
 
 impl Client {
-    /// The payload of a message that came as a reference.
+    /// Returns a download of the payload of a large message, which is delivered without its payload. No
+    /// request is sent until the first chunk is requested.
     pub fn fetch(&self, topic: &str, message_id: u64) -> Fetch {
         Fetch {
             client: self.clone(),
@@ -60,10 +61,12 @@ impl Client {
 }
 
 impl Fetch {
-    /// The next chunk; `None` once all have come and the whole fits its checksum.
+    /// Returns the next chunk, or `None` once all chunks have arrived and the whole payload matches its
+    /// checksum.
     ///
     /// # Errors
-    /// The last server's status; `DATA_LOSS` where the bytes are not those that were pushed.
+    /// Returns the last server's status if retries do not succeed, or `DATA_LOSS` if the data does not match
+    /// its checksum.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if self.payload.as_ref().is_some_and(|payload| self.bytes >= payload.bytes) {
@@ -77,7 +80,7 @@ impl Fetch {
             self.source = None;
             self.tried[endpoint] += 1;
             let verdict = match verdict(IDEMPOTENT, &error) {
-                // Other disks may have it whole.
+                // Another replica may have an intact copy.
                 Verdict::Final if error.code() == trunkline_wire::Code::DataLoss => {
                     Verdict::Elsewhere { suspect: false }
                 }
@@ -89,10 +92,10 @@ impl Fetch {
         }
     }
 
-    /// All that is left of it.
+    /// Downloads all remaining chunks into one buffer.
     ///
     /// # Errors
-    /// As [`Fetch::next`].
+    /// Fails like [`Fetch::next`].
     pub async fn all(mut self) -> Result<Bytes, Status> {
         let mut all = BytesMut::new();
         while let Some(chunk) = self.next().await? {
@@ -101,18 +104,20 @@ impl Fetch {
         Ok(all.freeze())
     }
 
+    /// Verifies the checksum of the whole payload.
     fn end(&self) -> Result<Option<Bytes>, Status> {
         let expected = self.payload.as_ref().map(|payload| payload.checksum);
         if expected == Some(self.whole.get()) {
             return Ok(None);
         }
         Err(Status::data_loss(format!(
-            "the payload of message {} does not fit its checksum",
+            "the payload of message {} does not match its checksum",
             self.message_id
         )))
     }
 
-    /// `None`: what came was no chunk.
+    /// Receives one response, opening a stream if necessary. Returns `None` if the response contains no
+    /// chunk. An error includes the index of the endpoint that failed.
     async fn receive(&mut self) -> Result<Option<Bytes>, (usize, Status)> {
         let (endpoint, mut receiver) = match self.source.take() {
             Some(source) => source,
@@ -121,15 +126,15 @@ impl Fetch {
         let response = match timeout(PATIENCE, receiver.next()).await {
             Ok(Ok(Some(response))) => response,
             Ok(Ok(None)) => {
-                return Err((endpoint, Status::unavailable("the server has ended the payload")));
+                return Err((endpoint, Status::unavailable("the stream ended before the last chunk")));
             }
             Ok(Err(status)) => return Err((endpoint, status)),
-            Err(_) => return Err((endpoint, Status::unavailable("the server gives nothing"))),
+            Err(_) => return Err((endpoint, Status::unavailable("timed out waiting for a chunk"))),
         };
         self.source = Some((endpoint, receiver));
         if let Some(payload) = response.payload {
             if self.payload.as_ref().is_some_and(|before| *before != payload) {
-                return Err((endpoint, Status::data_loss("another payload answers for this message")));
+                return Err((endpoint, Status::data_loss("the payload's size or checksum changed")));
             }
             self.payload = Some(payload);
         }
@@ -137,9 +142,9 @@ impl Fetch {
             return Ok(None);
         }
         if checksum(&response.data) != response.checksum || self.next >= CHUNKS_MAX {
-            return Err((endpoint, Status::data_loss("a chunk does not fit its checksum")));
+            return Err((endpoint, Status::data_loss("a chunk does not match its checksum")));
         }
-        // What has come shows that there is a way: trouble from here on is new.
+        // Progress resets the attempt counts and the deadline.
         (self.tried, self.deadline) = (self.client.tried(), self.client.deadline(Duration::ZERO));
         self.next += 1;
         self.bytes += response.data.len() as u64;
@@ -147,17 +152,18 @@ impl Fetch {
         Ok(Some(response.data))
     }
 
-    /// `&mut`, for a shared receiver could not go to another thread.
+    /// Opens a stream that starts at the next chunk. Takes `&mut self` because the future would not be `Send`
+    /// with a shared reference to the receiver.
     async fn open(&mut self) -> Result<(usize, Receiver<FetchResponse>), (usize, Status)> {
         let endpoint = self.client.endpoint(&self.tried, self.deadline).await;
         let peer = self.client.inner.peer(endpoint, Class::Payloads);
         let options = self.client.call_options(None);
         let opening = self.client.inner.network.open(&peer, pop_service::FETCH, options);
         let opened = timeout(PATIENCE, opening).await;
-        let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")));
+        let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")));
         let (sender, receiver) = opened.map_err(|status| (endpoint, status))?;
         let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next);
-        // Whoever cannot send it hears why.
+        // If sending fails, the receiver reports the reason.
         let _ = sender.send(&FetchRequest { topic, message_id, first_chunk }).await;
         Ok((endpoint, receiver))
     }

@@ -1,17 +1,18 @@
-//! The Rust client: finds the nearest datacenter, fails over, retries by the error rules, batches and keeps order.
+//! The Rust client for Trunkline. It finds the nearest datacenter, fails over, retries when that is safe, and
+//! batches pushes while preserving their order.
 //!
-//! It speaks through [`trunkline_ports::Network`], so it runs over gRPC and in the simulator alike; whoever makes it
-//! plugs in the transport.
+//! The client performs all I/O through [`trunkline_ports::Network`], so it runs both over gRPC and in the
+//! simulator. The caller supplies the transport.
 //!
-//! - [`Endpoints`]: where the datacenters are.
-//! - [`Client`]: every call, at the endpoint that is best at the moment. Whatever fails is made again wherever that may
-//!   help, within a budget: also pushes, for their messages have producer ids and sequences, and so count once. Those
-//!   without are made again only when it is certain that nothing was stored.
-//! - [`PushStream`]: many messages to one topic, in order, batched.
-//! - [`Fetch`]: a large payload, chunk by chunk. Pushing one needs nothing special: what is too large to go with its
-//!   message goes in chunks, from memory or from a [`PayloadSource`].
-//! - [`Subscriber`]: pops, and echoes what it was given.
-//! - [`Consumer`]: messages as they come, each with a handle; deadlines are renewed, streams resumed.
+//! - [`Endpoints`] lists the addresses of the datacenters.
+//! - [`Client`] makes each call at the best available endpoint, and retries failures within a retry budget.
+//!   Pushes are retried too, because the cluster deduplicates them by producer ID and sequence number. A
+//!   message without a producer ID is retried only if it was certainly not stored.
+//! - [`PushStream`] pushes many messages to one topic, in order and in batches.
+//! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
+//!   memory or from a [`PayloadSource`].
+//! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
+//! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
 
 mod client;
 mod consumer;
@@ -40,6 +41,6 @@ pub use payload::PayloadSource;
 pub use push::{Failure, Outcome, Pushed};
 pub use push_stream::{Pending, PushStream};
 pub use subscriber::Subscriber;
-/// The messages of the API.
+/// The protobuf messages of the public API.
 pub use trunkline_wire::v1 as api;
 pub use trunkline_wire::{Code, Status};

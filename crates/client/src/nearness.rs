@@ -1,22 +1,22 @@
-//! Which endpoint to ask first: pure, from what was measured.
+//! Ranks endpoints by measured latency and recent failures. This module performs no I/O.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Round trips that differ by less are alike.
+/// Round-trip times are rounded down to a multiple of this before they are compared.
 const ALIKE: Duration = Duration::from_millis(5);
-/// An endpoint that failed comes last for so long, unless a ping succeeds before.
+/// The time for which a failed endpoint is ranked last, unless a ping or call succeeds earlier.
 const SUSPECT_FOR: Duration = Duration::from_secs(5);
 
-/// What is known of one endpoint.
+/// The smoothed round-trip time and last failure of one endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Measured {
     round_trip: Option<Duration>,
     failed_at: Option<Instant>,
 }
 
-/// All endpoints, by their place in the configuration.
+/// The measurements of all endpoints, indexed in configuration order.
 #[derive(Clone, Debug)]
 pub(crate) struct Nearness(Vec<Measured>);
 
@@ -25,7 +25,7 @@ impl Nearness {
         Self(vec![Measured::default(); endpoints])
     }
 
-    /// A ping was answered.
+    /// Records a successful ping and updates the moving average of the round-trip time.
     pub(crate) fn answered(&mut self, endpoint: usize, took: Duration) {
         let measured = &mut self.0[endpoint];
         measured.failed_at = None;
@@ -35,7 +35,7 @@ impl Nearness {
         });
     }
 
-    /// A call went well; how long it took says nothing about the way.
+    /// Records a successful call. Its duration is ignored, because it does not reflect network latency.
     pub(crate) fn served(&mut self, endpoint: usize) {
         self.0[endpoint].failed_at = None;
     }
@@ -44,8 +44,8 @@ impl Nearness {
         self.0[endpoint].failed_at = Some(now);
     }
 
-    /// Best first: those that work by round trip, then those that were not measured, then those that failed, the
-    /// longest ago first.
+    /// Returns the endpoint indexes, best first: healthy endpoints by round-trip time, then unmeasured ones,
+    /// then recently failed ones with the oldest failure first.
     pub(crate) fn order(&self, now: Instant) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.0.len()).collect();
         order.sort_by_key(|&endpoint| {
@@ -74,7 +74,7 @@ mod tests {
         nearness.answered(1, ms(3));
         nearness.answered(0, ms(4));
         nearness.answered(2, ms(70));
-        assert_eq!(nearness.order(now), [0, 1, 2, 3], "3 ms and 4 ms are alike");
+        assert_eq!(nearness.order(now), [0, 1, 2, 3], "3 ms and 4 ms rank equally");
         nearness.answered(2, ms(1));
         nearness.answered(2, ms(1));
         for _ in 0..20 {

@@ -1,24 +1,28 @@
-//! How a client behaves.
+//! Settings of a client and of its push streams.
 
 use std::time::Duration;
 
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::v1::AckLevel;
 
-/// For all calls of a client.
+/// Settings that apply to all calls of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// How long one call may take with all its retries; at most 60 s. A long poll has its wait on top.
+    /// The time limit for one call, including all retries. The wait of a long poll is added to it, and the
+    /// sum is capped at 60 s.
     pub deadline: Duration,
-    /// How often each endpoint is pinged.
+    /// The interval between latency measurements of each endpoint. Defaults to 3 s.
     pub ping_every: Duration,
-    /// Prefers endpoints in the order in which they are configured, and not the nearest; those that fail come last all the same.
+    /// If true, endpoints are preferred in configuration order instead of by latency. Failed endpoints are
+    /// still tried last. Defaults to false.
     pub as_configured: bool,
-    /// Messages that have no producer id get one, so that a push can be made again whatever became of it.
+    /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
+    /// without creating duplicates.
     pub producers: bool,
-    /// Payloads above it go in chunks. Equal to the servers' own.
+    /// The largest payload, in bytes, that is sent inline. Larger payloads are sent in chunks. Must equal the
+    /// servers' limit.
     pub inline_bytes_max: u64,
-    /// Of every chunk but the last. Equal to the servers' own.
+    /// The size in bytes of every chunk except the last. Must equal the servers' chunk size.
     pub chunk_bytes: u32,
 }
 
@@ -35,19 +39,25 @@ impl Default for Options {
     }
 }
 
-/// For one stream of pushes.
+/// Settings of one [`PushStream`](crate::PushStream).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamOptions {
+    /// The durability that each message must reach. Defaults to the topic's default level.
     pub level: AckLevel,
-    /// How long a message waits for others to travel with. Zero sends what is readily there.
+    /// The time that a message waits for more messages to join its batch. Zero sends the queued messages
+    /// immediately. Defaults to 1 ms.
     pub linger: Duration,
-    /// A batch goes out when it has so many bytes; at most 4 MiB less the largest message.
+    /// The batch size in bytes at which a batch is sent without lingering. Capped at 2 MiB, so that one more
+    /// message still fits in a request. Defaults to 256 KiB.
     pub batch_bytes: usize,
-    /// Messages that are sent and not answered; beyond it sending waits.
+    /// The maximum number of messages without a result. Sending waits while this many are in flight. Defaults
+    /// to 4,096.
     pub window: usize,
-    /// When the stream ends early, go on over a new one: with what was not answered, or, where messages have no producer
-    /// id, with what was certainly not stored. What was acknowledged before, but not at ORDERED, and what is sent after
-    /// may then be ordered the other way round. Without it the caller decides.
+    /// Whether to continue on a new stream if the stream fails. Messages without a result are then sent
+    /// again; those without a producer ID only if they were certainly not stored.
+    ///
+    /// Reopening can reorder messages: one that was acknowledged below ORDERED on the old stream may be
+    /// ordered after one sent on the new stream. Defaults to false, which leaves the decision to the caller.
     pub reopen: bool,
 }
 

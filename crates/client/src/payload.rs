@@ -1,4 +1,4 @@
-//! Where a large payload's bytes come from. (Small ones are in memory anyway.)
+//! Sources of large payloads, and the code that sends them in chunks.
 
 use std::fmt;
 use std::io;
@@ -10,12 +10,13 @@ use trunkline_ports::{Sender, StreamClosed};
 use trunkline_types::{Checksum, checksum};
 use trunkline_wire::v1::{PayloadChunk, PushStreamRequest};
 
-/// Bytes that may be read more than once: what was refused is sent again.
+/// A random-access source of a large payload, such as a file. It must support repeated reads, because a
+/// failed push is sent again.
 pub trait PayloadSource: Send + Sync + 'static {
-    /// How many there are.
+    /// Returns the size of the payload in bytes.
     fn bytes(&self) -> u64;
 
-    /// `length` of them from `at` on.
+    /// Reads `length` bytes starting at byte offset `offset`. A short read fails the push.
     fn read(&self, at: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>>;
 }
 
@@ -31,21 +32,21 @@ impl PayloadSource for Bytes {
     }
 }
 
-/// A shared source.
+/// A cloneable handle to a [`PayloadSource`].
 #[derive(Clone)]
 pub(crate) struct Source(Arc<dyn PayloadSource>);
 
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Source").field(&self.bytes()).finish()
+        f.debug_tuple("SharedPayload").field(&self.bytes()).finish()
     }
 }
 
-/// Why not all of a payload was sent.
+/// The reason why a payload was not sent completely.
 #[derive(Debug)]
 pub(crate) enum Unsent {
     Closed,
-    /// It could not be read here; the server stores nothing of it.
+    /// Reading the source failed. The server stores nothing of the payload.
     Unread(io::Error),
 }
 
@@ -64,7 +65,7 @@ impl Source {
         self.0.bytes()
     }
 
-    /// Sends all of it, chunk by chunk; the last says what the whole is.
+    /// Sends the whole payload in chunks. The last chunk also carries the checksum of the whole payload.
     pub(crate) async fn send(
         &self,
         sender: &Sender<PushStreamRequest>,

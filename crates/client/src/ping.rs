@@ -1,4 +1,4 @@
-//! Measures how near each endpoint is, again and again, as long as the client lives.
+//! The background task that periodically measures the latency of each endpoint.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,13 +13,13 @@ use trunkline_wire::v1::{GetReceiptRequest, push_service};
 
 use crate::client::Inner;
 
-/// An endpoint that takes longer is out of reach.
+/// An endpoint that does not respond within this time counts as unreachable.
 const PING_MAX: Duration = Duration::from_secs(2);
-/// A traceparent that says "not recorded": a ping is part of nothing that anyone follows.
+/// A traceparent with the sampled flag cleared, so that servers do not trace pings.
 const NOT_RECORDED: &str = "00-00000000000000000000000000000001-0000000000000001-00";
 
-/// Tells `measured` as soon as calls need not wait any more: when the nearest has answered, and the others have had
-/// a little longer.
+/// Pings all endpoints until the client is dropped. Sets `measured` to true as soon as calls can choose an
+/// endpoint, which is shortly after the first response.
 pub(crate) async fn run(client: Weak<Inner>, measured: watch::Sender<bool>) {
     loop {
         let Some(inner) = client.upgrade() else { return };
@@ -36,7 +36,7 @@ async fn round(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
     let begun = Instant::now();
     let mut pings: FuturesUnordered<_> =
         (0..inner.endpoints()).map(|endpoint| ping(inner, endpoint)).collect();
-    // The first to answer is the nearest; others that are alike are given the time to show it.
+    // The first endpoint to respond is the nearest. Wait a little longer for others with similar latency.
     let mut enough = begun + PING_MAX;
     loop {
         match timeout_at(enough, pings.next()).await {
@@ -55,7 +55,8 @@ async fn round(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
     }
 }
 
-/// The cheapest question there is: an empty receipt is refused at the door, without asking anyone.
+/// Pings one endpoint and returns whether it responded. The ping is a `GetReceipt` with an empty receipt,
+/// which the server rejects during validation without contacting another node.
 async fn ping(inner: &Inner, endpoint: usize) -> bool {
     let begun = Instant::now();
     let peer = inner.peer(endpoint, Class::Calls);
@@ -67,7 +68,7 @@ async fn ping(inner: &Inner, endpoint: usize) -> bool {
     if lives {
         inner.answered(endpoint, begun.elapsed());
     } else {
-        tracing::debug!(datacenter = inner.datacenter(endpoint), "the endpoint does not answer");
+        tracing::debug!(datacenter = inner.datacenter(endpoint), "ping failed");
         inner.failed(endpoint);
     }
     lives

@@ -1,5 +1,5 @@
-//! Names messages, so that a push of unknown outcome can be made again: a producer id drawn at random, and in each topic
-//! the next sequence.
+//! Assigns deduplication keys to messages, so that a push with an unknown outcome can be retried. A key is a
+//! random producer ID and the topic's next sequence number.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,25 @@ use trunkline_ports::Process;
 use trunkline_types::ProducerId;
 use trunkline_wire::v1::Message;
 
-/// Topics that one producer id is used for; then another one is drawn.
+/// The number of topics beyond which a new producer ID is generated.
 const TOPICS_MAX: usize = 1 << 16;
-/// Messages that failed leave gaps in the sequences, which a cluster must remember: after so many another id is drawn.
+/// The number of failures after which a new producer ID is generated. Failed messages leave gaps in the
+/// sequence numbers, and the cluster must remember each gap.
 const FAILURES_MAX: u32 = 256;
 
-/// One producer at a time.
+/// The current producer ID and its sequence numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Producer {
-    /// Empty until a first message is named.
+    /// Empty until the first message is assigned a key.
     id: Bytes,
-    /// The next sequence by topic; `None` where the cluster takes no more producers.
+    /// The next sequence number for each topic, or `None` if the topic has reached its producer limit.
     topics: BTreeMap<String, Option<u64>>,
     failures: u32,
 }
 
 impl Producer {
-    /// Names messages of a topic, in order, but for those that have a name, and as long as the cluster takes it.
+    /// Assigns the producer ID and consecutive sequence numbers to the messages that have no producer ID.
+    /// Assigns nothing if the topic has reached its producer limit.
     pub(crate) fn name(&mut self, process: &Process, topic: &str, messages: &mut [Message]) {
         if self.id.is_empty() || self.failures >= FAILURES_MAX || self.topics.len() > TOPICS_MAX {
             *self = Self { id: draw(process), ..Self::default() };
@@ -32,7 +34,7 @@ impl Producer {
         if !self.topics.contains_key(topic) {
             self.topics.insert(topic.to_owned(), Some(1));
         }
-        let next = self.topics.get_mut(topic).expect("it was put there");
+        let next = self.topics.get_mut(topic).expect("the topic was inserted above");
         for message in messages.iter_mut().filter(|message| message.producer_id.is_empty()) {
             let Some(sequence) = next else { return };
             message.producer_id.clone_from(&self.id);
@@ -41,28 +43,30 @@ impl Producer {
         }
     }
 
+    /// Returns whether the message carries the current producer ID.
     pub(crate) fn is_own(&self, message: &Message) -> bool {
         !message.producer_id.is_empty() && message.producer_id == self.id
     }
 
-    /// A message of this producer was not acknowledged.
+    /// Records that a message of this producer was not acknowledged.
     pub(crate) fn failed(&mut self) {
         self.failures += 1;
     }
 
-    /// The cluster takes no more producers in this topic: its messages go without from now on.
+    /// Stops assigning keys for `topic`, because it has reached its producer limit.
     pub(crate) fn too_many(&mut self, topic: &str) {
         self.topics.insert(topic.to_owned(), None);
     }
 }
 
+/// Generates a random producer ID with the prefix that marks it as generated.
 fn draw(process: &Process) -> Bytes {
     let mut id = [process.random().to_be_bytes(), process.random().to_be_bytes()].concat();
     id[..ProducerId::DRAWN.len()].copy_from_slice(&ProducerId::DRAWN);
     id.into()
 }
 
-/// Without the name that this client gave it.
+/// Removes the producer ID and sequence number from a message.
 pub(crate) fn unname(message: &mut Message) {
     message.producer_id = Bytes::new();
     message.producer_sequence = 0;

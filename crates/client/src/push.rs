@@ -1,4 +1,4 @@
-//! Push and receipts.
+//! Unary pushes and receipt lookups.
 
 use std::time::Duration;
 
@@ -16,31 +16,35 @@ use crate::payload::PayloadSource;
 use crate::producer::unname;
 use crate::retry::{Kind, Verdict, uncertain, verdict};
 
-/// A message that reached its level.
+/// The result of a message that reached the requested ack level.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pushed {
-    /// Opaque; empty at `NONE`.
+    /// An opaque handle for [`Client::receipt`]. Empty at level `NONE`.
     pub receipt: String,
-    /// From `ORDERED` on.
+    /// The ID of the message. Set at level `ORDERED` and above.
     pub message_id: Option<u64>,
+    /// The ack level that the message reached.
     pub reached: AckLevel,
-    /// At `EVERYWHERE`: the datacenters that have it on disk.
+    /// At level `EVERYWHERE`, the datacenters that have the message on disk.
     pub datacenters: Vec<String>,
-    /// A message of the same producer and sequence was there before; the ID is that one's.
+    /// True if a message with the same producer ID and sequence number was pushed before. `message_id` is
+    /// then the ID of that message.
     pub duplicate: bool,
 }
 
-/// A message that did not reach its level.
+/// The error of a message that did not reach the requested ack level.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// `trunkline_wire::status::is_not_stored` says whether it may have been stored.
+    /// The cause. Unless `trunkline_wire::status::is_not_stored` returns true for it, the message may have
+    /// been stored.
     pub status: Status,
-    /// Where it was stored all the same.
+    /// The receipt, if the message was stored despite the error.
     pub receipt: Option<String>,
+    /// The ack level that the message reached, or `Unspecified` if none is known.
     pub reached: AckLevel,
 }
 
-/// One message's result.
+/// The result of pushing one message.
 pub type Outcome = Result<Pushed, Failure>;
 
 impl From<Status> for Failure {
@@ -56,13 +60,16 @@ impl std::fmt::Display for Failure {
 }
 
 impl Client {
-    /// Pushes messages to a topic, in order, and creates the topic if need be. Made again, here or elsewhere, where it
-    /// may help: messages that have a producer id, as all have unless the options say otherwise, count once; without one
-    /// only when it is certain that nothing was stored.
+    /// Pushes messages to a topic, in order, and returns one result per message. The server creates a missing
+    /// topic if it is configured to.
+    ///
+    /// Failed calls are retried, in any datacenter. By default every message gets a producer ID, so retries
+    /// create no duplicates. Messages without a producer ID are retried only if they were certainly not
+    /// stored.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` before anything is sent, where a limit is exceeded. The call's status when none of it was
-    /// stored, or when it broke and nothing is known of it.
+    /// Returns `INVALID_ARGUMENT` without sending anything if a limit is exceeded. Returns the call's status
+    /// if no message was stored, or if the call failed with an unknown outcome.
     pub async fn push(
         &self,
         topic: &str,
@@ -91,12 +98,13 @@ impl Client {
         }
         let results = answer?;
         if results.len() != request.messages.len() {
-            return Err(Status::internal("the server has not answered every message"));
+            return Err(Status::internal("the server did not return one result per message"));
         }
         Ok(results.into_iter().map(outcome).collect())
     }
 
-    /// Whether the cluster takes no more producers here: what this client has named itself is pushed without, then.
+    /// If the topic has reached its producer limit and this client assigned all deduplication keys in
+    /// `request`, removes those keys and returns true. The caller then pushes again.
     fn goes_without_producer(
         &self,
         request: &mut PushRequest,
@@ -112,6 +120,7 @@ impl Client {
         is_it
     }
 
+    /// Sends a push request, and retries it for as long as it fails as a whole and a retry is safe.
     async fn call_push(&self, request: &PushRequest, needs: Needs) -> Result<Vec<PushResult>, Status> {
         self.inner.deposit();
         let mut tried = self.tried();
@@ -121,7 +130,8 @@ impl Client {
             let answer = self.attempt(endpoint, push_service::PUSH, request, needs).await;
             let answer = answer.map(|answer| answer.results);
             let why = match &answer {
-                // What is not certain is the caller's; and what is, its server has tried again.
+                // The caller must handle unknown outcomes, and the server has already retried definite
+                // failures.
                 Ok(_) if needs.kind == Kind::Push => None,
                 Ok(results) => failed_as_a_whole(results),
                 Err(why) => Some(why.clone()),
@@ -130,7 +140,8 @@ impl Client {
             tried[endpoint] += 1;
             let verdict = verdict(needs.kind, &why);
             if verdict == Verdict::Final && lost(&why) {
-                // The outcome is unknown and the caller's to handle; the next call goes elsewhere.
+                // The outcome is unknown, so the caller must handle the error. The next call avoids this
+                // endpoint.
                 self.inner.failed(endpoint);
             }
             if !self.again(verdict, endpoint, &tried, needs.deadline).await {
@@ -140,11 +151,13 @@ impl Client {
         }
     }
 
-    /// Pushes one message, of whatever size. One above 1 MiB goes by a stream of its own: below ORDERED, and without a
-    /// producer id of the caller's, it keeps no place among the pushes before and after it.
+    /// Pushes one message of any size.
+    ///
+    /// A payload above 1 MiB is sent on its own stream. Its order relative to earlier and later pushes is
+    /// therefore not preserved, unless the level is at least ORDERED or the caller sets the producer ID.
     ///
     /// # Errors
-    /// As [`Client::push`], and the message's own failure.
+    /// Fails like [`Client::push`], or with the error of the message itself.
     pub async fn push_one(&self, topic: &str, mut message: Message, level: AckLevel) -> Outcome {
         if message.payload.len() as u64 > self.inner.options.inline_bytes_max {
             let payload = std::mem::take(&mut message.payload);
@@ -154,10 +167,10 @@ impl Client {
         outcomes.pop().expect("one result for one message")
     }
 
-    /// Pushes one message with a payload that is not in memory, in chunks.
+    /// Pushes one message whose payload is read in chunks from `payload`.
     ///
     /// # Errors
-    /// As [`Client::push_one`]. A payload that cannot be read was not stored.
+    /// Fails like [`Client::push_one`]. If the payload cannot be read, the message is not stored.
     pub async fn push_large(
         &self,
         topic: &str,
@@ -170,10 +183,10 @@ impl Client {
         stream.send_large(message, payload).await?.outcome().await
     }
 
-    /// What became of a push, wherever it was made.
+    /// Returns the current state of a pushed message. The receipt may come from any datacenter.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
         let request = GetReceiptRequest { receipt: receipt.to_owned() };
         let needs = Needs {
@@ -186,14 +199,14 @@ impl Client {
     }
 }
 
-/// Why nothing of it was acknowledged, or even stored with a receipt.
+/// Returns the first error if every message failed and none has a receipt.
 fn failed_as_a_whole(results: &[PushResult]) -> Option<Status> {
     let fails = |result: &PushResult| result.error.is_some() && result.receipt.is_empty();
     let first = results.first().and_then(|result| result.error.as_ref());
     first.filter(|_| results.iter().all(fails)).map(from_message)
 }
 
-/// Whether any of it may have been stored.
+/// Returns whether the attempt may have stored any message.
 fn may_have_stored(answer: &Result<Vec<PushResult>, Status>) -> bool {
     match answer {
         Err(why) => !is_not_stored(why),
@@ -203,7 +216,8 @@ fn may_have_stored(answer: &Result<Vec<PushResult>, Status>) -> bool {
     }
 }
 
-/// The last attempt's answer. Where an earlier one may have stored something, no failure is certain any more.
+/// Returns the result of the last attempt. If an earlier attempt may have stored messages, removes the "not
+/// stored" marker from all errors.
 fn after(stored: bool, answer: Result<Vec<PushResult>, Status>) -> Result<Vec<PushResult>, Status> {
     if !stored {
         return answer;
@@ -215,11 +229,12 @@ fn after(stored: bool, answer: Result<Vec<PushResult>, Status>) -> Result<Vec<Pu
     Ok(results)
 }
 
-/// A topic has too many producers, or a producer too many gaps.
+/// Returns whether the error means that a topic has too many producers, or a producer has too many gaps.
 pub(crate) fn is_producer_limit(why: &Status) -> bool {
     reason_of(why).as_deref() == Some(reason::PRODUCER_LIMIT)
 }
 
+/// Converts a protobuf result to the client's result type.
 pub(crate) fn outcome(result: PushResult) -> Outcome {
     let reached = result.reached();
     match &result.error {

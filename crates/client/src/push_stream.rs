@@ -1,4 +1,4 @@
-//! Many messages to one topic, in order, over one stream.
+//! The [`PushStream`] handle, which pushes many messages to one topic in order.
 
 mod worker;
 
@@ -16,11 +16,14 @@ use crate::payload::{PayloadSource, Source};
 use crate::push::Outcome;
 use worker::Worker;
 
-/// Messages between the handle and its task.
+/// The capacity of the channel between the handle and its worker task, in messages.
 const QUEUED_MAX: usize = 256;
 
-/// A handle on the task that owns the stream. Messages are stored and ordered as they are sent; their results come
-/// as they are reached. Dropping it lets what was sent finish.
+/// An ordered stream of pushes to one topic, created by [`Client::push_stream`].
+///
+/// A background task batches the messages. They are stored and ordered in the order in which they are sent,
+/// and each result is available as soon as the server returns it. Messages that were already sent still
+/// complete if the handle is dropped.
 #[derive(Debug)]
 pub struct PushStream {
     queue: mpsc::Sender<Queued>,
@@ -28,22 +31,23 @@ pub struct PushStream {
     inline_bytes_max: u64,
 }
 
-/// A message's result to come.
+/// The pending result of a message that was sent on a [`PushStream`].
 #[derive(Debug)]
 pub struct Pending(oneshot::Receiver<Outcome>);
 
-/// A message on its way to the task.
+/// A message in the channel to the worker task.
 #[derive(Debug)]
 struct Queued {
     message: Message,
-    /// The payload, where it does not go with the message.
+    /// The payload, if it must be sent in chunks.
     large: Option<Source>,
     told: oneshot::Sender<Outcome>,
     place: OwnedSemaphorePermit,
 }
 
 impl Client {
-    /// Opens a stream of pushes to one topic, at the nearest datacenter.
+    /// Creates a stream of pushes to one topic. It connects to the nearest datacenter when the first message
+    /// is sent.
     pub fn push_stream(&self, topic: &str, options: StreamOptions) -> PushStream {
         let options = StreamOptions {
             batch_bytes: options.batch_bytes.clamp(1, BATCH_BYTES_MAX - 2 * PAYLOAD_INLINE_BYTES_MAX),
@@ -59,11 +63,14 @@ impl Client {
 }
 
 impl PushStream {
-    /// Sends a message, in chunks where it is too large for one; waits while too many are not answered yet. One that
-    /// exceeds a limit is not sent: its result says so, and the stream goes on.
+    /// Sends a message, in chunks if its payload is large, and returns a handle to its result. Waits while
+    /// the window of in-flight messages is full.
+    ///
+    /// A message that exceeds a limit is not sent. Its result is an error, and the stream stays usable.
     ///
     /// # Errors
-    /// The stream is over: the message was certainly not sent. Results tell what it ended with.
+    /// Returns `UNAVAILABLE` if the stream has ended. The message was then certainly not sent. The results of
+    /// earlier messages carry the cause.
     pub async fn send(&self, mut message: Message) -> Result<Pending, Status> {
         if message.payload.len() as u64 > self.inline_bytes_max {
             let payload = std::mem::take(&mut message.payload);
@@ -73,10 +80,11 @@ impl PushStream {
         self.queue(message, None, checked).await
     }
 
-    /// Sends a message whose payload is not in memory, in its place among the others.
+    /// Like [`PushStream::send`], but reads the payload in chunks from `payload`. The message keeps its order
+    /// in the stream.
     ///
     /// # Errors
-    /// As [`PushStream::send`].
+    /// Fails like [`PushStream::send`].
     pub async fn send_large(&self, message: Message, payload: impl PayloadSource) -> Result<Pending, Status> {
         let (payload_bytes, message) = (payload.bytes(), message);
         let announced = LargeMessage { message: Some(message), payload_bytes };
@@ -93,7 +101,7 @@ impl PushStream {
         let place = self.window.clone().acquire_owned().await.expect("never closed");
         let (told, pending) = oneshot::channel();
         if let Err(why) = checked {
-            // The receiver is right here.
+            // This cannot fail, because the receiver is still in scope.
             let _ = told.send(Err(why.into()));
             return Ok(Pending(pending));
         }
@@ -102,23 +110,24 @@ impl PushStream {
         Ok(Pending(pending))
     }
 
-    /// Whether the stream has ended, so that nothing more can be sent.
+    /// Returns whether the stream has ended, so that no more messages can be sent.
     pub fn is_over(&self) -> bool {
         self.queue.is_closed()
     }
 }
 
 impl Pending {
-    /// The message's result.
+    /// Waits for the result of the message.
     ///
     /// # Errors
-    /// Its failure; where that does not say that nothing was stored, it may have been.
+    /// Returns the error of the message. Unless the error is marked as "not stored", the message may have
+    /// been stored.
     pub async fn outcome(self) -> Outcome {
         self.0.await.unwrap_or_else(|_| Err(Status::unavailable("the stream's task has ended").into()))
     }
 }
 
 fn over() -> Status {
-    let gone = Status::unavailable("the stream is over; open a new one");
+    let gone = Status::unavailable("the stream is closed; open a new one");
     trunkline_wire::status::not_stored(&gone)
 }

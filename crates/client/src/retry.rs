@@ -1,4 +1,4 @@
-//! Whether a failed call is tried again: pure rules on the error, within a budget.
+//! Retry policy: classifies errors, and limits retries with a budget. This module performs no I/O.
 
 use std::time::Duration;
 
@@ -7,37 +7,38 @@ use trunkline_wire::status::{is_not_stored, reason, reason_of, retry_after, unav
 use trunkline_wire::v1::Message;
 use trunkline_wire::{Code, Status};
 
-/// What a call risks when it is made twice.
+/// Describes whether a call is safe to repeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Nothing: reads, and whatever answers the same the second time.
+    /// A read or another call that has no further effect when repeated.
     Idempotent,
-    /// A duplicate, unless it is certain that nothing was stored.
+    /// A push without producer IDs. Repeating it can create duplicates, unless nothing was stored.
     Push,
-    /// A push of messages that have producer ids: nothing, and what it may have stored stays unknown.
+    /// A push whose messages all have producer IDs. It is safe to repeat, but a later error cannot prove that
+    /// nothing was stored.
     Produced,
 }
 
 impl Kind {
-    /// Of a push of these.
+    /// Returns the retry safety of a push of `messages`.
     pub(crate) fn of_push(messages: &[Message]) -> Self {
         let named = messages.iter().all(|message| !message.producer_id.is_empty());
         if named { Self::Produced } else { Self::Push }
     }
 }
 
-/// What to do after an error.
+/// The action to take after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The error is the answer.
+    /// Return the error to the caller.
     Final,
-    /// Another endpoint may do better. `suspect`: so will it for other calls.
+    /// Retry at another endpoint. If `suspect` is true, other calls should avoid the failed endpoint too.
     Elsewhere { suspect: bool },
-    /// After this delay, wherever.
+    /// Retry after this delay, at any endpoint.
     After(Duration),
 }
 
-/// The same error where an earlier attempt may have stored what this one did not.
+/// Removes the "not stored" marker from an error, because an earlier attempt may have stored the messages.
 pub(crate) fn uncertain(error: &Status) -> Status {
     if !is_not_stored(error) {
         return error.clone();
@@ -48,7 +49,7 @@ pub(crate) fn uncertain(error: &Status) -> Status {
     }
 }
 
-/// Decides by the error rules of the API (docs/errors.md).
+/// Decides whether to retry after `error`, following the error rules of the API (docs/errors.md).
 pub(crate) fn verdict(kind: Kind, error: &Status) -> Verdict {
     if kind == Kind::Push && !is_not_stored(error) {
         return Verdict::Final;
@@ -56,7 +57,7 @@ pub(crate) fn verdict(kind: Kind, error: &Status) -> Verdict {
     let because = reason_of(error);
     let because = because.as_deref();
     match error.code() {
-        // Other disks may have room.
+        // Another datacenter may have free disk space.
         Code::ResourceExhausted if because == Some(reason::DISK_FULL) => {
             Verdict::Elsewhere { suspect: false }
         }
@@ -73,18 +74,18 @@ pub(crate) fn verdict(kind: Kind, error: &Status) -> Verdict {
     }
 }
 
-/// Retries are paid for by calls, so that clients do not multiply the load of a cluster that is in trouble.
-/// (Finagle's retry budget.)
+/// A token bucket that limits retries to a fraction of calls, so that clients do not multiply the load on a
+/// struggling cluster. Modeled on Finagle's retry budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    /// In tenths of a retry.
+    /// The balance, in tenths of a retry.
     tenths: u64,
     refilled: Instant,
 }
 
-/// Retries that may be made in a row by a client that was idle.
+/// The capacity of the budget, which is the largest burst of retries.
 const RETRIES_MAX: u64 = 20;
-/// A retry a second is free.
+/// The interval at which the budget gains one retry regardless of calls.
 const FREE_EVERY: Duration = Duration::from_secs(1);
 
 impl Budget {
@@ -92,12 +93,12 @@ impl Budget {
         Self { tenths: RETRIES_MAX * 10, refilled: now }
     }
 
-    /// Each call pays for a tenth of a retry.
+    /// Adds a tenth of a retry. Called once for each call.
     pub(crate) fn deposit(&mut self) {
         self.tenths = (self.tenths + 1).min(RETRIES_MAX * 10);
     }
 
-    /// Whether a retry may be made.
+    /// Takes one retry from the budget. Returns false if the budget is exhausted.
     pub(crate) fn withdraw(&mut self, now: Instant) -> bool {
         while now.saturating_duration_since(self.refilled) >= FREE_EVERY {
             if self.tenths >= RETRIES_MAX * 10 {

@@ -1,4 +1,4 @@
-//! One process of a consumer: pops, and echoes what it was given, so that a lost reply loses nothing.
+//! The polling [`Subscriber`]. It acknowledges by sending tokens back, so a lost response loses no messages.
 
 use std::time::Duration;
 
@@ -12,22 +12,25 @@ use trunkline_wire::v1::{PopRequest, PopResponse, pop_service};
 use crate::client::{Client, IDEMPOTENT, Needs};
 use crate::subscriptions::{bounded, duration};
 
-/// Pops one at a time. The next pop acknowledges what the one before returned; [`Subscriber::ack`] does so without
-/// popping. Dropped before either, its last deliveries come again, to whoever pops next.
+/// A polling client of one subscription.
+///
+/// Each [`Subscriber::pop`] acknowledges the messages of the previous pop, and [`Subscriber::ack`]
+/// acknowledges them without popping. If the subscriber is dropped before either call, those messages are
+/// delivered again, to any client.
 #[derive(Debug)]
 pub struct Subscriber {
     client: Client,
     topic: String,
     consumer: String,
     client_id: String,
-    /// Deliveries.
+    /// The delivery tokens of the last pop.
     previous: Vec<Bytes>,
-    /// Expired ranges.
+    /// The expired-range tokens of the last pop.
     heard: Vec<Bytes>,
 }
 
 impl Client {
-    /// A subscriber under a name of its own, drawn at random.
+    /// Creates a subscriber for an existing subscription, with a random client ID.
     pub fn subscriber(&self, topic: &str, consumer: &str) -> Subscriber {
         let random = || self.inner.process.random();
         Subscriber {
@@ -42,22 +45,26 @@ impl Client {
 }
 
 impl Subscriber {
-    /// What it calls from now on is part of another trace: see [`Client::traced`].
+    /// Sets the traceparent for all later calls. See [`Client::traced`].
     pub fn trace(&mut self, traceparent: &str) {
         self.client = self.client.traced(traceparent);
     }
 
-    /// The name under which it pops.
+    /// Returns the client ID that this subscriber sends with each pop.
     pub fn client_id(&self) -> &str {
         &self.client_id
     }
 
-    /// The next messages in order, waiting for a first one at most `wait`. Acknowledges what the pop before returned.
-    /// When it fails, nothing is lost: the next one says the same again. If that cannot be acknowledged any more, for
-    /// the topic was deleted and created again, it begins anew with the subscription that there is now.
+    /// Acknowledges the previous pop and returns the next messages in order. Waits up to `wait` for the first
+    /// message.
+    ///
+    /// A failed call loses nothing, because the next call sends the same acknowledgements. If the topic was
+    /// deleted and created again, the old tokens are dropped and the call continues with the current
+    /// subscription.
     ///
     /// # Errors
-    /// The call's status; `NOT_SUBSCRIBED` also when the topic was deleted. Subscribe, and pop on.
+    /// Returns the status of the failed call. `NOT_SUBSCRIBED` can also mean that the topic was deleted;
+    /// subscribe again and then continue to pop.
     pub async fn pop(&mut self, max_messages: u32, wait: Duration) -> Result<PopResponse, Status> {
         match self.pop_once(max_messages, wait).await {
             Err(error) if is_expired(&error) && !(self.previous.is_empty() && self.heard.is_empty()) => {
@@ -83,27 +90,28 @@ impl Subscriber {
         let deadline = self.client.deadline(wait);
         let needs = Needs { class: Class::Records, kind: IDEMPOTENT, deadline, wait };
         let response = self.client.call(pop_service::POP, &request, needs).await?;
-        // Copies: a part of the response would keep all of it in memory.
+        // Copy the tokens, because a slice would keep the whole response buffer alive.
         let copy = |token: &Bytes| Bytes::copy_from_slice(token);
         self.previous = response.deliveries.iter().map(|delivery| copy(&delivery.token)).collect();
         self.heard = response.expired.iter().map(|range| copy(&range.token)).collect();
         Ok(response)
     }
 
-    /// Acknowledges what was last returned; answers when that is committed.
+    /// Acknowledges the messages of the last pop, and returns when the acknowledgement is committed.
     ///
     /// # Errors
-    /// The call's status; then the tokens are kept for the next attempt or pop. `DELIVERY_EXPIRED`: some messages are
-    /// another's now, the others are acknowledged, and nothing is kept.
+    /// Returns the status of the failed call and keeps the tokens for the next ack or pop. The exception is
+    /// `DELIVERY_EXPIRED`: some messages now belong to another client, the rest are acknowledged, and no
+    /// tokens are kept.
     pub async fn ack(&mut self) -> Result<(), Status> {
         let all = self.previous.len();
         self.ack_first(all).await
     }
 
-    /// Acknowledges the first `count` deliveries of what was last returned, and leaves the rest to come again.
+    /// Acknowledges the first `count` deliveries of the last pop. The rest are delivered again.
     ///
     /// # Errors
-    /// As [`Subscriber::ack`].
+    /// Fails like [`Subscriber::ack`].
     pub async fn ack_first(&mut self, count: usize) -> Result<(), Status> {
         let mut expired = None;
         self.previous.truncate(count);
@@ -130,14 +138,15 @@ impl Subscriber {
         self.client.release(&self.topic, &self.consumer, tokens).await
     }
 
-    /// Forgets what was last returned: it comes again.
+    /// Forgets the tokens of the last pop without acknowledging them, so that the messages are delivered
+    /// again.
     pub fn leave(&mut self) {
         self.previous.clear();
         self.heard.clear();
     }
 }
 
-/// Tokens that will never acknowledge anything any more are of no use.
+/// Returns whether the error means that the tokens can never be acknowledged.
 fn is_expired(error: &Status) -> bool {
     reason_of(error).as_deref() == Some(reason::DELIVERY_EXPIRED)
 }

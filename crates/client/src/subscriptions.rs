@@ -1,4 +1,4 @@
-//! Subscriptions, acknowledgements and reads, call by call.
+//! Client methods for the unary calls of `PopService`: subscriptions, acknowledgements and reads.
 
 use std::time::Duration;
 
@@ -13,14 +13,15 @@ use trunkline_wire::v1::{
 
 use crate::client::{Client, IDEMPOTENT, Needs};
 
-/// A wait is cut so that the call, which may take 60 s at most, has time for retries beside it.
+/// The longest long-poll wait. It leaves time for retries within the 60 s limit of a call.
 const WAIT_MAX: Duration = Duration::from_secs(50);
 
 impl Client {
-    /// Subscribing again with the same options answers the existing subscription.
+    /// Creates a subscription, or returns it if it already exists with the same options.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call: `FAILED_PRECONDITION` if the subscription exists with different
+    /// options.
     pub async fn subscribe(
         &self,
         topic: &str,
@@ -33,10 +34,11 @@ impl Client {
         answer.subscription.ok_or_else(unnamed)
     }
 
-    /// Takes a subscription to another place, back or forward. However often it has to be asked for, it counts once.
+    /// Moves a subscription backward or forward in its topic. Internal retries share a seek ID, so the seek
+    /// is applied only once.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn seek(&self, topic: &str, consumer: &str, to: Start) -> Result<Subscription, Status> {
         let random = || self.inner.process.random();
         let request = SeekRequest {
@@ -48,10 +50,11 @@ impl Client {
         self.simple(pop_service::SEEK, &request).await?.subscription.ok_or_else(unnamed)
     }
 
-    /// Changes the options of a subscription that are set here, or that `request` names.
+    /// Changes the options listed in the request's `update_mask`, or the options that are set if the mask is
+    /// empty. Returns the updated subscription.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn update_subscription(
         &self,
         request: &UpdateSubscriptionRequest,
@@ -60,28 +63,33 @@ impl Client {
         answer.subscription.ok_or_else(unnamed)
     }
 
-    /// Deletes a subscription. Returns false if it did not exist, or if an earlier attempt of this call deleted it.
+    /// Deletes a subscription. Returns false if it did not exist, or if an earlier attempt of this call
+    /// deleted it.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn delete_subscription(&self, topic: &str, consumer: &str) -> Result<bool, Status> {
         let request = DeleteSubscriptionRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
         self.simple(pop_service::DELETE_SUBSCRIPTION, &request).await.map(|response| response.deleted)
     }
 
-    /// Acknowledges deliveries of a subscription by their tokens; answers when that is committed.
+    /// Acknowledges up to 1,000 deliveries by their tokens, and returns when the acknowledgement is
+    /// committed.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
+    /// deliveries.
     pub async fn ack(&self, topic: &str, consumer: &str, tokens: Vec<bytes::Bytes>) -> Result<(), Status> {
         let request = AckRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens };
         self.simple(pop_service::ACK, &request).await.map(drop)
     }
 
-    /// Gives deliveries back: they come again after `delay`, or when the subscription's retry says.
+    /// Nacks up to 1,000 deliveries. They are delivered again after `delay`, or after the subscription's
+    /// retry delay if it is `None`.
     ///
     /// # Errors
-    /// The call's status; `DELIVERY_EXPIRED` where some are not the caller's any more.
+    /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
+    /// deliveries.
     pub async fn nack(
         &self,
         topic: &str,
@@ -95,10 +103,12 @@ impl Client {
         self.simple(pop_service::NACK, &request).await.map(drop)
     }
 
-    /// Returns up to 1,000 unprocessed deliveries. They are available again at once and do not count as attempts.
+    /// Releases up to 1,000 unprocessed deliveries. They are available again immediately and do not count as
+    /// attempts.
     ///
     /// # Errors
-    /// The call's status; `DELIVERY_EXPIRED` if the caller no longer holds some of them.
+    /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
+    /// deliveries.
     pub async fn release(
         &self,
         topic: &str,
@@ -109,10 +119,12 @@ impl Client {
         self.simple(pop_service::RELEASE, &request).await.map(drop)
     }
 
-    /// Gives deliveries so much time from now on; the subscription's ack deadline where it is not said.
+    /// Sets the ack deadline of up to 1,000 deliveries to `by` from now. `None` uses the subscription's ack
+    /// deadline.
     ///
     /// # Errors
-    /// The call's status; `DELIVERY_EXPIRED` where some are not the caller's any more.
+    /// Returns the status of the failed call: `DELIVERY_EXPIRED` if the caller no longer holds some of the
+    /// deliveries.
     pub async fn extend_deadline(
         &self,
         topic: &str,
@@ -126,15 +138,19 @@ impl Client {
         self.simple(pop_service::EXTEND_DEADLINE, &request).await.map(drop)
     }
 
+    /// Returns a subscription and its status, including its lag.
+    ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn subscription(&self, topic: &str, consumer: &str) -> Result<GetSubscriptionResponse, Status> {
         let request = GetSubscriptionRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
         self.simple(pop_service::GET_SUBSCRIPTION, &request).await
     }
 
+    /// Returns one page of subscriptions, sorted by topic and then by consumer.
+    ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn list_subscriptions(
         &self,
         request: &ListSubscriptionsRequest,
@@ -142,10 +158,11 @@ impl Client {
         self.simple(pop_service::LIST_SUBSCRIPTIONS, request).await
     }
 
-    /// Reads messages from an ID on, without a subscription; waits for a first one at most `wait`.
+    /// Reads up to `max_messages` messages starting at ID `from`, without a subscription. Waits up to `wait`,
+    /// at most 50 s, for the first message.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn read(
         &self,
         topic: &str,
@@ -157,10 +174,10 @@ impl Client {
         self.read_as(request, wait).await
     }
 
-    /// The same from the first message on that was ordered at a time or later.
+    /// Like [`Client::read`], but starts at the first message that was ordered at or after `time`.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn read_from_time(
         &self,
         topic: &str,
@@ -182,10 +199,10 @@ impl Client {
 }
 
 fn unnamed() -> Status {
-    Status::internal("the server has not said which subscription")
+    Status::internal("the response contains no subscription")
 }
 
-/// None for zero.
+/// Converts a wait to its protobuf form, in which zero is `None`.
 pub(crate) fn duration(wait: Duration) -> Option<prost_types::Duration> {
     if wait.is_zero() { None } else { prost_types::Duration::try_from(wait).ok() }
 }

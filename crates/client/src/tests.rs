@@ -1,4 +1,4 @@
-//! A client among servers that do as they are told.
+//! Tests of the client against scripted fake servers.
 
 mod calls;
 mod consuming;
@@ -14,7 +14,7 @@ use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork};
 use crate::{Client, Endpoint, Endpoints, Options};
 use fakes::Server;
 
-/// A client in nyc, and a server in nyc, mci and sea: 0, 33 and 70 ms away.
+/// A client in nyc, and fake servers in nyc, mci and sea, which are 0, 33 and 70 ms away.
 struct World {
     network: SimulatedNetwork,
     servers: Vec<Server>,
@@ -26,7 +26,7 @@ impl World {
         Self::with(Options::default())
     }
 
-    /// Its client gives messages no producer id.
+    /// Creates a fixture whose client assigns no producer IDs.
     fn without_producers() -> Self {
         Self::with(Options { producers: false, ..Options::default() })
     }
@@ -49,7 +49,7 @@ impl World {
         self.servers.iter().find(|server| server.datacenter == datacenter).expect("one of the three")
     }
 
-    /// Pushes taken by nyc, mci and sea.
+    /// Returns the number of messages accepted by nyc, mci and sea.
     fn taken(&self) -> [usize; 3] {
         ["nyc", "mci", "sea"].map(|name| self.server(name).taken())
     }

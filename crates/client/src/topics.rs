@@ -1,4 +1,4 @@
-//! TopicService, call by call.
+//! Client methods for the calls of `TopicService`.
 
 use std::time::Duration;
 
@@ -12,26 +12,28 @@ use trunkline_wire::{Message, Status, method::Unary};
 use crate::client::{Client, IDEMPOTENT, Needs};
 
 impl Client {
+    /// Returns one page of topics, sorted by name.
+    ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn list_topics(&self, request: &ListTopicsRequest) -> Result<ListTopicsResponse, Status> {
         self.simple(topic_service::LIST_TOPICS, request).await
     }
 
-    /// Creating an existing topic with the same options answers it.
+    /// Creates a topic, or returns it if it already exists with the same options.
     ///
     /// # Errors
-    /// The call's status; `ALREADY_EXISTS` where it is there with other options.
+    /// Returns the status of the failed call: `ALREADY_EXISTS` if the topic exists with different options.
     pub async fn create_topic(&self, topic: &str, options: TopicOptions) -> Result<Topic, Status> {
         let request = CreateTopicRequest { topic: topic.to_owned(), options: Some(options) };
         let answer = self.simple(topic_service::CREATE_TOPIC, &request).await?;
-        answer.topic.ok_or_else(|| Status::internal("the server has not said which topic"))
+        answer.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
-    /// Changes the options that `paths` names, or all of them where it names none. The topic as it is then.
+    /// Changes the options listed in `paths`, or all options if `paths` is empty. Returns the updated topic.
     ///
     /// # Errors
-    /// The call's status; `NOT_FOUND` where there is no such topic.
+    /// Returns the status of the failed call: `NOT_FOUND` if the topic does not exist.
     pub async fn update_topic(
         &self,
         topic: &str,
@@ -42,13 +44,13 @@ impl Client {
         let update_mask = Some(prost_types::FieldMask { paths });
         let request = UpdateTopicRequest { topic: topic.to_owned(), options: Some(options), update_mask };
         let answer = self.simple(topic_service::UPDATE_TOPIC, &request).await?;
-        answer.topic.ok_or_else(|| Status::internal("the server has not said which topic"))
+        answer.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
-    /// The topic, and how far this datacenter can read it.
+    /// Returns a topic and the range of message IDs that the serving datacenter can read.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn topic(&self, topic: &str) -> Result<GetTopicResponse, Status> {
         self.simple(topic_service::GET_TOPIC, &GetTopicRequest { topic: topic.to_owned() }).await
     }
@@ -56,14 +58,14 @@ impl Client {
     /// Deletes a topic. Returns false if it did not exist, or if an earlier attempt of this call deleted it.
     ///
     /// # Errors
-    /// The call's status.
+    /// Returns the status of the failed call.
     pub async fn delete_topic(&self, topic: &str) -> Result<bool, Status> {
         self.simple(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.to_owned() })
             .await
             .map(|response| response.deleted)
     }
 
-    /// A short call that answers the same the second time.
+    /// Makes an idempotent unary call with the default deadline and no long poll.
     pub(crate) async fn simple<Q: Message, A: Message + Default>(
         &self,
         method: Unary<Q, A>,

@@ -1,4 +1,5 @@
-//! Between openraft's types and the messages of raft.proto, which are also what is stored.
+//! Conversions between openraft's types and the messages of `raft.proto`, which are used both on the wire and
+//! on disk.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ pub(crate) fn from_leader(leader: &LeaderId) -> wire::RaftLeader {
     wire::RaftLeader { term: leader.term, node: leader.node_id.0 }
 }
 
-/// Terms and indexes are counted on, here and in openraft.
+/// Decodes a leader ID. Rejects an implausibly large term, because this crate and openraft increment terms
+/// and indexes, which must not overflow.
 pub(crate) fn to_leader(leader: &wire::RaftLeader) -> Result<LeaderId, Malformed> {
     Ok(LeaderId { term: number(leader.term, "leader.term")?, node_id: NodeId(leader.node) })
 }
@@ -44,13 +46,15 @@ pub(crate) fn to_log_id_or_none(log_id: Option<&wire::RaftLogId>) -> Result<Opti
     log_id.map(to_log_id).transpose()
 }
 
-/// In an append and its answer, a place of the leader's own entries does not name it again: almost all are.
+/// Removes the leader from `log_id` if it equals `leader`.
+///
+/// This shortens appends and their responses, in which almost every log ID belongs to the sending leader.
 pub(crate) fn sparing(mut log_id: wire::RaftLogId, leader: &LeaderId) -> wire::RaftLogId {
     log_id.leader.take_if(|named| *named == from_leader(leader));
     log_id
 }
 
-/// See [`sparing`].
+/// Decodes a log ID, and fills in `leader` if [`elide_leader`] has removed it.
 pub(crate) fn naming(log_id: &wire::RaftLogId, leader: &LeaderId) -> Result<LogId, Malformed> {
     to_log_id(&wire::RaftLogId { leader: log_id.leader.or_else(|| Some(from_leader(leader))), ..*log_id })
 }
@@ -75,7 +79,7 @@ pub(crate) fn to_membership(membership: &wire::RaftMembership) -> Result<Members
     Membership::new(configurations, set(&membership.nodes)).map_err(|_| Malformed("membership"))
 }
 
-/// `size`, `checksum`, `chunks` and `number` are left to the caller.
+/// Encodes snapshot metadata. The caller must set `size`, `checksum`, `chunks` and `number`.
 pub(crate) fn from_snapshot_meta(meta: &SnapshotMeta) -> wire::RaftSnapshot {
     wire::RaftSnapshot {
         last: meta.last_log_id.as_ref().map(from_log_id),
@@ -168,13 +172,13 @@ pub(crate) fn to_append(request: wire::RaftAppend) -> Result<AppendRequest, Malf
     Ok(AppendRequest { vote, prev_log_id: previous, entries, leader_commit })
 }
 
-/// `leader` is that of the append.
+/// Encodes the response to an append that `leader` has sent.
 pub(crate) fn from_append_response(response: &AppendResponse, leader: &LeaderId) -> wire::RaftAppended {
     use wire::raft_appended::Outcome;
     let outcome = match response {
         AppendResponse::Success => Outcome::Success(true),
         AppendResponse::PartialSuccess(Some(upto)) => Outcome::Upto(sparing(from_log_id(upto), leader)),
-        // Nothing of it: as good as not fitting.
+        // No entry was accepted, which is equivalent to a conflict.
         AppendResponse::PartialSuccess(None) | AppendResponse::Conflict => Outcome::Conflict(true),
         AppendResponse::HigherVote(vote) => Outcome::HigherVote(from_vote(vote)),
     };
@@ -260,7 +264,7 @@ mod tests {
         }
     }
 
-    /// What replication costs beside the entries: paid per append and follower, so a reason to make few of them.
+    /// This overhead is paid per append and follower, which is a reason to batch entries.
     #[test]
     fn an_append_costs_less_than_50_bytes_beside_its_entries() {
         let leader = LeaderId { term: 100, node_id: NodeId(u64::MAX) };

@@ -1,5 +1,7 @@
-//! An entry as it is stored and sent: one byte that says what it is, then its content. Place and leader are beside it:
-//! in the key and in the log's shape on disk, once per run in a message.
+//! The encoding of a log entry on disk and on the wire: one tag byte, followed by the content.
+//!
+//! The index and the leader are not part of the encoding. On disk they are in the key and in the
+//! `LogMetadata`. A message carries them once per run of entries.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
@@ -13,7 +15,7 @@ const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// What a proposer gave, as it is stored.
+/// Encodes a proposed payload as a normal entry.
 pub(crate) fn command(content: &[u8]) -> Command {
     let mut bytes = BytesMut::with_capacity(content.len() + 1);
     bytes.put_u8(NORMAL);
@@ -21,7 +23,7 @@ pub(crate) fn command(content: &[u8]) -> Command {
     Command(bytes.freeze())
 }
 
-/// What the proposer gave.
+/// Returns the proposed payload, without the tag byte.
 pub(crate) fn content(command: &Command) -> &[u8] {
     &command.0[1..]
 }

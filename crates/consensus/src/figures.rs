@@ -1,20 +1,22 @@
-//! What a group has done since its start, counted for metrics.
+//! Per-group counters that are exported as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One group's figures at this voter.
+/// Statistics of one Raft group on this voter, counted since the group was started here.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Entries that were proposed through this voter, whatever became of them.
+    /// Number of entries proposed through this voter, whether or not they were committed.
     pub proposals: u64,
-    /// Entries applied here.
+    /// Number of normal entries applied on this voter. Blank and membership entries are not counted.
     pub committed: u64,
-    /// Bytes of the entries that this voter led to their commit, as stored and sent, each counted once.
+    /// Encoded size, in bytes, of the entries that this voter committed as leader. Each entry is counted
+    /// once, regardless of the number of followers.
     pub raft_bytes: u64,
-    /// Snapshots taken here.
+    /// Number of snapshots taken on this voter.
     pub snapshots: u64,
 }
 
+/// The live counters behind [`GroupStats`].
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     proposals: AtomicU64,
@@ -28,7 +30,8 @@ impl Counters {
         self.proposals.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// `led` are its bytes where this voter proposed it as leader.
+    /// Counts an applied entry. `leader_bytes` is its encoded size if this voter proposed it as leader,
+    /// otherwise `None`.
     pub(crate) fn applied(&self, led: Option<usize>) {
         self.committed.fetch_add(1, Ordering::Relaxed);
         self.raft_bytes.fetch_add(led.map_or(0, |bytes| bytes as u64), Ordering::Relaxed);

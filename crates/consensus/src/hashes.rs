@@ -1,4 +1,5 @@
-//! The running hash of the entries that a group has applied, which shows after the fact that two voters have diverged.
+//! A running hash of the entries that a group has applied. Comparing it between voters detects that they have
+//! diverged.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,7 @@ use trunkline_wire::internal::AppliedHash;
 /// Number of hashes kept per group: 256 KiB, or about four minutes of a busy ordering group.
 const KEPT: usize = 16_384;
 
-/// One group's recent hashes at this voter. Clones share the state.
+/// The recent running hashes of one group on this voter, by log index. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hashes(Arc<Mutex<Inner>>);
 
@@ -51,10 +52,12 @@ impl Hashes {
         self.inner().recent = VecDeque::from([snapshot]);
     }
 
+    /// Returns the hash at the last applied index.
     pub(crate) fn last(&self) -> Option<AppliedHash> {
         self.inner().recent.back().copied()
     }
 
+    /// Returns the hash at `index`, or `None` if that entry is not applied yet or its hash was evicted.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
         self.inner().at(index)
     }

@@ -1,20 +1,24 @@
-//! Where what is on disk: groups side by side, numbers big-endian so that keys sort as they count.
+//! The storage layout of the Raft log, state and snapshots.
+//!
+//! All groups share the same column families, with the group ID as key prefix. Numbers are big-endian, so
+//! that keys sort numerically.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use trunkline_ports::Space;
 use trunkline_types::{Boot, GroupId, NodeId};
 
-/// Entries of all groups: (group, index) → entry.
+/// Log entries of all groups: (group, index) → entry.
 pub(crate) const LOG: Space = Space::new("raft-log");
-/// What a voter must remember beside its log: (group, what) → value.
+/// A voter's persistent state other than log entries: (group, [`StateKey`]) → value, plus a few node-wide
+/// keys.
 pub(crate) const STATE: Space = Space::new("raft-state");
-/// Chunks of snapshots: (group, number, chunk) → bytes.
+/// Snapshot chunks: (group, snapshot number, chunk index) → bytes.
 pub(crate) const SNAPSHOTS: Space = Space::new("raft-snapshots");
 
-/// The spaces that a node's store must have.
+/// The column families that the storage passed to [`open`](crate::open) must have.
 pub const SPACES: [Space; 3] = [LOG, STATE, SNAPSHOTS];
 
-/// What one row of [`STATE`] says.
+/// Identifies one of a group's rows in [`STATE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Vote = 1,
@@ -23,9 +27,10 @@ pub(crate) enum State {
     Snapshot = 4,
 }
 
-/// The format of everything below; in [`STATE`], under a key that no group has.
+/// Version of the storage format. It is stored in [`STATE`], under a key that no group uses.
 pub(crate) const FORMAT: u32 = 2;
 
+/// Returns the key under which [`FORMAT_VERSION`] is stored.
 pub(crate) fn format() -> Bytes {
     Bytes::from_static(&[0xff; 5])
 }
@@ -43,11 +48,12 @@ pub(crate) fn peer_of(key: &[u8]) -> Option<NodeId> {
     Some(NodeId(u64::from_be_bytes(key.get(1..)?.try_into().ok()?)))
 }
 
-/// Key in [`STATE`] of the number of log writes in one boot of this voter (`u64`, big-endian).
+/// Key in [`STATE`] of the number of log writes in one incarnation of this voter (`u64`, big-endian).
 pub(crate) fn own_progress(boot: Boot) -> Bytes {
     [&[0xfe][..], &boot.counter.to_be_bytes(), &boot.random.to_be_bytes()].concat().into()
 }
 
+/// Returns the key of one of a group's rows in [`STATE`].
 pub(crate) fn state(group: GroupId, what: State) -> Bytes {
     let mut key = BytesMut::with_capacity(5);
     key.put_u32(group.to_u32());
@@ -55,6 +61,7 @@ pub(crate) fn state(group: GroupId, what: State) -> Bytes {
     key.freeze()
 }
 
+/// Returns the key of a log entry in [`LOG`].
 pub(crate) fn entry(group: GroupId, index: u64) -> Bytes {
     let mut key = BytesMut::with_capacity(12);
     key.put_u32(group.to_u32());
@@ -62,17 +69,18 @@ pub(crate) fn entry(group: GroupId, index: u64) -> Bytes {
     key.freeze()
 }
 
-/// The end of a group's log, for scans: above every index that is ever reached.
+/// Returns the exclusive upper bound for a scan of a group's log. No entry ever reaches this index.
 pub(crate) fn entries_end(group: GroupId) -> Bytes {
     entry(group, u64::MAX)
 }
 
-/// The index in a key that [`entry`] made.
+/// Extracts the log index from a key built by [`entry`].
 pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     let index = key.get(4..12)?;
     Some(u64::from_be_bytes(index.try_into().ok()?))
 }
 
+/// Returns the key in [`SNAPSHOTS`] of chunk `chunk` of snapshot `number`.
 pub(crate) fn chunk(group: GroupId, number: u64, chunk: u32) -> Bytes {
     let mut key = BytesMut::with_capacity(16);
     key.put_u32(group.to_u32());

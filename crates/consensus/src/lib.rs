@@ -1,18 +1,25 @@
-//! The consensus port on openraft: many groups per node on one log, one writer and one fsync.
+//! Implements the `Consensus` port with openraft. All Raft groups of a node share one log, one writer and one
+//! fsync.
 //!
-//! What it is not: it knows nothing of topics or positions (entries and snapshots are bytes).
+//! Entries and snapshots are opaque bytes: this crate knows nothing about topics or positions. Start with
+//! [`open`], which returns the [`RaftNode`] that runs the groups.
 //!
-//! The path of a proposal: `member/propose` (here, or over a link to the leader) → openraft → `log` (memory, then
-//! `writer`, one batch and one fsync for all groups) and `network/pipeline` (many appends under way to each follower) →
-//! `link` → the follower's `serve/exchange` → its `log` → back → `machine` (applied) → answer.
+//! # Path of a proposal
+//! 1. `member/propose` submits the entry to openraft, or forwards it to the leader.
+//! 2. `log` keeps it in memory, and `writer` persists it in one batch with the writes of other groups.
+//! 3. Meanwhile `network/pipeline` sends it to each follower over a `link`, with many appends in flight.
+//! 4. The follower's `serve/exchange` appends it to that node's `log` and responds.
+//! 5. Once it is committed, `machine` applies it, and the proposer receives the result.
 //!
-//! - [`open`], [`Node`]: all groups of a node.
-//! - `member/initialize`, `member/membership`, `member/balance`, `member/hand_over`: a group's first members; those that
-//!   the map puts in their places; its leader's return to where it belongs; its way to another voter on drain. Services do
-//!   none of this.
-//! - `raft`: the only place that names openraft. `convert`, `entry`, `keys`: what is sent and stored.
-//! - `rollback`: keeps a voter that has lost state from voting.
-//! - `timing`: all times, from the map's worst round trip.
+//! # Other modules
+//! - `member/initialize` bootstraps a group, and `member/membership` keeps its voters in line with the
+//!   cluster map.
+//! - `member/balance` returns leadership to the preferred voter, and `member/hand_over` transfers it during a
+//!   drain. Services need not do any of this.
+//! - `raft` is the only module that imports openraft.
+//! - `convert`, `entry` and `keys` define the wire and storage formats.
+//! - `rollback` keeps a voter that has lost state from voting.
+//! - `timing` derives the timeouts from the longest round trip in the cluster map.
 
 mod backoff;
 mod convert;

@@ -1,7 +1,8 @@
-//! The connection to one peer: requests of all groups out, answers in, as many per message as there are.
+//! The connection to one peer. It multiplexes the requests and responses of all groups, and batches them into
+//! messages.
 //!
-//! It is always there or on its way: dialed again, with backoff, whenever it has been silent for too long. A request
-//! that was never sent says so.
+//! A background task reconnects with backoff whenever the connection fails or times out. The error of a
+//! failed request shows whether the peer can have received it.
 
 mod connection;
 mod pending;
@@ -19,46 +20,52 @@ use trunkline_wire::internal::raft_frame::Body;
 
 use crate::rollback::RollbackGuard;
 
-/// Requests that wait for the connection before others are refused.
+/// Maximum number of queued requests. Further requests fail with [`LinkError::NotSent`].
 const QUEUE_MAX: usize = 4_096;
 
-/// Why a request has no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum NoAnswer {
-    /// The peer has certainly not seen it.
+    /// The request was never sent, so it is safe to retry.
     #[error("the peer cannot be reached")]
     NotSent,
-    /// The connection ended first.
+    /// The connection ended before the response arrived. The peer may have processed the request.
     #[error("the connection to the peer was lost")]
     Lost,
 }
 
+/// The peer's response to a request, or the reason why there is none.
 pub(crate) type Answer = Result<Body, NoAnswer>;
 
+/// A queued request and the channel for its response.
 pub(crate) struct Request {
     pub(crate) frame: RaftFrame,
     pub(crate) answer: oneshot::Sender<Answer>,
 }
 
-/// From one message on a connection to the next, where all that there is to say can wait.
+/// Minimum interval between two messages on a connection if all their frames may linger (see [`can_linger`]).
 pub(crate) const APART: Duration = Duration::from_millis(8);
 
-/// Between two messages on a connection where nobody waits for an answer: among many voters most are such, and if one
-/// breaks, the transport notices by itself. Well below the 2 s of silence that version 0.1 takes for the end.
+/// Keepalive interval of a connection without outstanding requests.
+///
+/// It is long because most connections in a large cluster are idle, and the transport detects a broken
+/// connection by itself. It must stay well below 2 s, the idle timeout of version 0.1.
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Without a word for so long, such a connection has ended.
+/// Returns how long an idle connection may go without a message before it is considered dead.
 pub(crate) fn idle_timeout() -> Duration {
     IDLE_INTERVAL + trunkline_ports::process::failure_timeout()
 }
 
-/// Whether a request, and its answer, may wait for company: an append without entries, which says what is committed, or
-/// only that the leader is there. The next entries are a few milliseconds away. A read that is confirmed by it waits up to twice
-/// [`APART`] longer.
+/// Returns whether a request and its response may be delayed in order to be batched with others.
+///
+/// This is true of an append without entries, which is a heartbeat or only advances the commit index. Under
+/// load the next entries follow within a few milliseconds. A read that such an append confirms is delayed by
+/// up to twice [`LINGER`].
 pub(crate) fn can_wait(body: Option<&Body>) -> bool {
     matches!(body, Some(Body::Append(append)) if append.runs.is_empty())
 }
 
-/// A handle on the connection; it ends with the last of them.
+/// A handle to the connection to one peer. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct Link {
     peer: NodeId,
@@ -68,6 +75,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
+    /// Spawns the task that connects to `peer` and keeps reconnecting.
     pub(crate) fn start(host: &Host, peer: NodeId, guard: Arc<RollbackGuard>) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
         let (up, is_up) = watch::channel(false);
@@ -79,17 +87,19 @@ impl Link {
         self.peer
     }
 
-    /// Whether the peer was heard lately.
+    /// Returns whether the connection is established and has not timed out.
     pub(crate) fn is_up(&self) -> bool {
         *self.is_up.borrow()
     }
 
-    /// The same, as it changes.
+    /// Returns a receiver that tracks [`Self::is_up`].
     pub(crate) fn watch(&self) -> watch::Receiver<bool> {
         self.is_up.clone()
     }
 
-    /// Sends a request behind all that were submitted before. The answer's sender is dropped only with the process.
+    /// Queues a request behind all earlier ones, and returns the receiver of its result.
+    ///
+    /// The sender of the result is dropped without a value only if the process ends.
     pub(crate) fn submit(&self, group: GroupId, body: Body) -> oneshot::Receiver<Answer> {
         let (answer, receiver) = oneshot::channel();
         let frame = RaftFrame { id: 0, group: group.to_u32(), body: Some(body) };

@@ -1,4 +1,5 @@
-//! One group's log on the node's log: entries in memory at once, on disk when the node's writer has them there.
+//! The Raft log of one group. Appended entries are readable from memory immediately, and become durable when
+//! the node's shared writer has synced them.
 
 mod read;
 mod shape;
@@ -21,7 +22,7 @@ use crate::{convert, entry, keys};
 use shape::Shape;
 use tail::Tail;
 
-/// A handle on a group's log: what openraft appends to, and what it reads from. Cheap to clone.
+/// A handle to one group's Raft log, which openraft appends to and reads from. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Log(Arc<Shared>);
 
@@ -37,7 +38,7 @@ struct Inner {
     committed: Option<LogId>,
     shape: Shape,
     tail: Tail,
-    /// Counts this log's writes.
+    /// Number of appends so far. It identifies the write that makes an entry durable.
     writes: u64,
 }
 
@@ -48,7 +49,8 @@ impl fmt::Debug for Log {
 }
 
 impl Log {
-    /// Reads what is there, but for the entries. `tail_bytes_max` bounds what is kept in memory of what is on disk.
+    /// Loads the vote, the commit index and the log metadata, but no entries. `tail_bytes_max` limits the
+    /// cache of entries that are already durable.
     pub(crate) async fn open(
         group: GroupId,
         storage: Arc<dyn Storage>,
@@ -79,12 +81,13 @@ impl Log {
         Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner) })))
     }
 
-    /// Whether anything was ever in this log.
+    /// Returns `true` if the log has no entries and none were purged.
     pub(crate) fn is_pristine(&self) -> bool {
         self.inner().shape.last().is_none()
     }
 
-    /// The last entry that is on disk with all before it; the last purged one where there is none.
+    /// Returns the ID of the last entry of the durable prefix, or of the last purged entry if that prefix is
+    /// empty.
     pub(crate) fn last_on_disk(&self) -> Option<LogId> {
         let inner = self.inner();
         let index = inner.shape.last_index().and_then(|last| last.checked_sub(inner.tail.unwritten()));
@@ -93,7 +96,8 @@ impl Log {
         on_disk.max(inner.shape.purged)
     }
 
-    /// Whether this log has, or had, just this entry.
+    /// Returns whether the log has an entry with exactly this leader and index. May also be `true` for a
+    /// purged entry.
     pub(crate) fn contains(&self, log_id: &LogId) -> bool {
         let inner = self.inner();
         let is_there = inner.shape.last_index().is_some_and(|last| log_id.index() <= last);
@@ -104,7 +108,7 @@ impl Log {
         self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Entries in memory, and the batch that brings them to disk, with its number.
+    /// Adds `entries` to the in-memory tail. Returns the batch that persists them, and its write number.
     fn admit(&self, entries: impl IntoIterator<Item = Entry>) -> (Batch, u64) {
         let mut inner = self.inner();
         inner.writes += 1;
@@ -151,8 +155,8 @@ impl RaftLogStorage<Types> for Log {
         Ok(())
     }
 
-    /// Not worth an fsync: it goes with the next write. A voter that restarts without it applies the rest of its log
-    /// once a leader says that it is committed.
+    /// Saves the commit index with the next write, because it is not worth its own fsync. A voter that
+    /// restarts with an older value applies the rest of its log once a leader reports it as committed.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.inner().committed = committed;
         if let Some(committed) = committed {

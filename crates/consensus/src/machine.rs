@@ -1,4 +1,4 @@
-//! A group's state machine as openraft drives it: entries applied in order, snapshots taken and restored.
+//! Adapts a service's state machine to openraft: applies entries in order, and takes and restores snapshots.
 
 use std::fmt;
 use std::io;
@@ -19,21 +19,23 @@ use crate::raft::{
 };
 use crate::snapshot::{Snapshots, StoredSnapshot};
 
-/// What a machine shares with the rest of its member.
+/// State that a [`MachineAdapter`] shares with the rest of its group member.
 #[derive(Clone, Debug)]
 pub(crate) struct Surroundings {
     pub(crate) process: Process,
     pub(crate) counters: Arc<Counters>,
     pub(crate) hashes: Hashes,
-    /// Last index applied.
+    /// Publishes the last applied index.
     pub(crate) applied: watch::Sender<u64>,
-    /// Told when so many bytes were applied that a snapshot is due.
+    /// Notified when `snapshot_bytes` of entries have been applied since the last snapshot.
     pub(crate) snapshot_due: Arc<Notify>,
     pub(crate) snapshot_bytes: u64,
 }
 
+/// Wraps a service's [`StateMachine`] in the interface that openraft expects.
 pub(crate) struct Machine {
-    /// Never locked: there is one owner. It makes the whole `Sync`, as openraft wants it.
+    /// Never locked, because it has a single owner. The mutex only makes the adapter `Sync`, which openraft
+    /// requires.
     machine: Mutex<Box<dyn StateMachine>>,
     snapshots: Snapshots,
     surroundings: Surroundings,
@@ -44,12 +46,13 @@ pub(crate) struct Machine {
 
 impl fmt::Debug for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Machine").field("last_applied", &self.last_applied).finish_non_exhaustive()
+        f.debug_struct("MachineAdapter").field("last_applied", &self.last_applied).finish_non_exhaustive()
     }
 }
 
 impl Machine {
-    /// An empty machine; openraft restores the current snapshot and what the log has beyond it.
+    /// Wraps an empty state machine. openraft then restores the current snapshot and replays the log after
+    /// it.
     pub(crate) fn new(
         machine: Box<dyn StateMachine>,
         snapshots: Snapshots,
@@ -69,6 +72,8 @@ impl Machine {
         self.machine.get_mut().unwrap_or_else(PoisonError::into_inner).as_mut()
     }
 
+    /// Applies one entry and returns its result. `proposed_here` is `true` if this voter proposed it as
+    /// leader.
     fn apply_one(&mut self, entry: &Entry, led: bool) -> Bytes {
         let log_id = entry.log_id;
         self.surroundings.hashes.push(log_id.index(), &entry::encode(entry));
@@ -88,6 +93,7 @@ impl Machine {
         answer
     }
 
+    /// Publishes the last applied index, and requests a snapshot if one is due.
     fn tell_applied(&mut self) {
         let Some(last) = self.last_applied.map(|last| last.index()) else { return };
         self.machine().applied(last);
@@ -98,7 +104,8 @@ impl Machine {
         }
     }
 
-    /// What cannot be restored ends the process: going on without it would be another state machine.
+    /// Stops the process because a snapshot cannot be restored. Continuing without it would diverge from the
+    /// other voters.
     fn unusable(&self, why: String) -> io::Error {
         self.surroundings.process.refuse(&format!(
             "a snapshot cannot be restored: {why}. Start the version that wrote it, or replace this node"
@@ -125,7 +132,8 @@ impl RaftStateMachine<Types> for Machine {
             answers.extend(responder.map(|responder| (responder, answer)));
         }
         self.tell_applied();
-        // After everyone was told: a proposer that has its answer finds it applied.
+        // Respond only after publishing, so that a proposer that has its result also sees the entry as
+        // applied.
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
         Ok(())
     }
@@ -172,7 +180,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// A state that was copied at one moment, on its way to disk.
+/// A point-in-time copy of the state, which is written to disk as a snapshot.
 pub(crate) struct Builder {
     /// The running hash of the applied entries. Stored in the first 8 bytes.
     hash: u64,
@@ -204,8 +212,9 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
+/// Stops the process after a failed snapshot write, and returns the error for openraft.
 fn cannot_write(process: &Process, error: &StorageError) -> io::Error {
-    tracing::error!(%error, "a snapshot cannot be written; the process ends");
+    tracing::error!(%error, "a snapshot cannot be written; stopping the process");
     process.fail(&format!("a snapshot cannot be written: {error}"));
     io::Error::other(error.to_string())
 }

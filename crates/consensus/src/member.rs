@@ -1,4 +1,4 @@
-//! This node's member of one group: what services hold.
+//! This node's member of one Raft group, and the [`Group`] handle through which services use it.
 
 mod balance;
 mod confirm;
@@ -46,16 +46,18 @@ pub(crate) use balance::Balance;
 use freshness::Freshness;
 use leadership::Follow;
 
-/// A proposal counts for at least so much: it costs more than its bytes.
+/// Bytes per admission permit. Every proposal takes at least one permit, because it has overhead beyond its
+/// payload.
 const PERMIT_BYTES: usize = 256;
-/// The largest entry: with it a message of several still fits into a frame.
+/// Maximum size of a proposed entry. It leaves enough room in a transport frame for the other entries of a
+/// batch.
 const ENTRY_BYTES_MAX: usize = 2 << 20;
-/// Pause between two attempts that both certainly proposed nothing.
+/// Delay before retrying an attempt that is known to have had no effect.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 const _: () = assert!(2 * ENTRY_BYTES_MAX < FRAME_BYTES_MAX);
 
-/// What all members of a node share.
+/// Resources that all group members of a node share.
 #[derive(Clone)]
 pub(crate) struct Shared {
     pub(crate) host: Host,
@@ -67,6 +69,7 @@ pub(crate) struct Shared {
     pub(crate) groups_diverged: Gauge,
 }
 
+/// This node's voter or learner in one Raft group: the openraft instance with its log, snapshots and links.
 pub(crate) struct Member {
     id: GroupId,
     me: NodeId,
@@ -79,9 +82,11 @@ pub(crate) struct Member {
     counters: Arc<Counters>,
     hashes: Hashes,
     leadership: watch::Receiver<Leadership>,
+    /// When the last append or heartbeat from a leader was accepted.
     heard: watch::Sender<Instant>,
     freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
+    /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
     admission: Arc<Semaphore>,
     pub(crate) validate: EntryValidator,
     diverged: AtomicBool,
@@ -96,7 +101,7 @@ impl fmt::Debug for Member {
 }
 
 impl Member {
-    /// Reads what is on disk, and goes on from there. Must run in a task of the process.
+    /// Recovers the group's state from disk and starts it. Must be called from a task of the `Process`.
     pub(crate) async fn start(
         id: GroupId,
         machine: Box<dyn StateMachine>,
@@ -131,7 +136,7 @@ impl Member {
         };
         let metrics = network.metrics.clone();
         let config = timing.config(&options).validate().map_err(failed)?;
-        // Connected before they are needed: an election is no time for that.
+        // Connect to the other voters now, so that an election does not have to wait for connections.
         let others = membership::wanted(&host.map(), id).into_iter().filter(|voter| *voter != me);
         others.for_each(|voter| drop(peers.link(voter)));
         let raft = Raft::new(me, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
@@ -181,7 +186,7 @@ impl Member {
         &self.raft
     }
 
-    /// Records an append or a heartbeat of the current leader, whose commit index is `committed`.
+    /// Records an append or a heartbeat from the current leader, whose commit index is `committed`.
     pub(crate) fn hears_leader(&self, committed: u64) {
         let (now, applied) = (Instant::now(), *self.applied.borrow());
         self.heard.send_replace(now);
@@ -192,9 +197,11 @@ impl Member {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves the group if this voter has applied other entries than `leader`. The node's other groups keep running.
+    /// Leaves the group if this voter has applied different entries than `leader`. The node's other groups
+    /// keep running.
     ///
-    /// This is not stored, because the hash differs at every later index too: a restarted voter leaves again.
+    /// The divergence is not persisted, because the hash also differs at every later index, so a restarted
+    /// voter leaves again.
     pub(crate) fn leave_if_diverged(&self, leader: NodeId, applied: AppliedHash) {
         let Some(index) = self.hashes.mismatch(applied) else { return };
         if self.diverged.swap(true, Ordering::Relaxed) {
@@ -221,7 +228,7 @@ impl Member {
         &self.snapshots
     }
 
-    /// The last entry on this voter's disk.
+    /// Returns the ID of this voter's last durable entry.
     pub(crate) fn on_disk(&self) -> Option<RaftLogId> {
         self.log.last_on_disk().as_ref().map(convert::from_log_id)
     }
@@ -236,7 +243,7 @@ impl Member {
         metrics.membership_config.voter_ids().collect()
     }
 
-    /// The other voters, by nearness to this node.
+    /// Returns the other voters, nearest first.
     fn other_voters(&self) -> Vec<NodeId> {
         let map = self.host.map();
         let near = trunkline_placement::voters_by_nearness(&map, self.id, &self.host.identity.datacenter);
@@ -247,14 +254,15 @@ impl Member {
             .collect()
     }
 
-    /// Waits until trying again may have another outcome. `false` when there is no time left for that.
+    /// Waits for a leadership change or for [`RETRY_PAUSE`], whichever comes first. Returns `false` if
+    /// `deadline` has passed.
     async fn pause(&self, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) -> bool {
         let until = deadline.min(Instant::now() + RETRY_PAUSE);
         let _changed = tokio::time::timeout_at(until, leadership.changed()).await;
         Instant::now() < deadline
     }
 
-    /// Hands leadership to another voter, if it is here.
+    /// Starts a leadership transfer to `to`. Does nothing unless this node leads and `to` is another voter.
     pub(crate) fn transfer(&self, to: NodeId) {
         if to == self.me || !self.leadership.borrow().is_here || !self.voters().contains(&to) {
             return;
@@ -266,7 +274,7 @@ impl Member {
     }
 }
 
-/// A group as a service holds it.
+/// The implementation of [`Group`] that services receive.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle(pub(crate) Arc<Member>);
 
@@ -324,7 +332,8 @@ impl Group for Handle {
     }
 }
 
-/// Takes a snapshot whenever enough bytes were applied; after enough entries openraft does it by itself.
+/// Takes a snapshot whenever the byte threshold is reached. openraft itself handles the threshold on the
+/// number of entries.
 async fn take_snapshots(raft: Raft<Machine>, due: Arc<Notify>, stopped: CancellationToken) {
     loop {
         tokio::select! {

@@ -1,4 +1,4 @@
-//! The groups that run on this node.
+//! The registry of the Raft groups that run on this node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -7,6 +7,7 @@ use trunkline_types::GroupId;
 
 use crate::member::Member;
 
+/// This node's group members, by group ID.
 #[derive(Debug, Default)]
 pub(crate) struct Members(RwLock<BTreeMap<GroupId, Arc<Member>>>);
 

@@ -1,4 +1,5 @@
-//! openraft's network on our links: one factory per group, one cheap client per purpose and peer.
+//! Implements openraft's network traits on top of the shared peer links, with one factory per group and
+//! lightweight clients per peer.
 
 mod followers;
 mod pipeline;
@@ -34,9 +35,10 @@ use followers::Followers;
 
 type Error = RPCError<Types>;
 
+/// Delay before openraft retries an unreachable peer.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Makes a group's clients.
+/// Creates the RPC clients of one group.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) group: GroupId,
@@ -47,8 +49,9 @@ pub(crate) struct Network {
     pub(crate) hashes: Hashes,
     pub(crate) followers: Arc<Followers>,
     pub(crate) timing: Timing,
-    /// openraft's core owns this factory, and with it a reader of its own metrics: it logs an error where it has none,
-    /// which happens when a process is killed and the tasks that hold the group end first.
+    /// Keeps a receiver of openraft's metrics alive for as long as openraft's core, which owns this factory.
+    /// The core logs an error if no receiver is left, which would happen when a process is killed and the
+    /// tasks that hold the group end first.
     pub(crate) metrics: Arc<OnceLock<Metrics>>,
 }
 
@@ -60,13 +63,15 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// Talks to one peer for one group.
+/// Sends the Raft RPCs of one group to one peer.
 pub(crate) struct Client {
     network: Network,
     link: Arc<Link>,
 }
 
 impl Client {
+    /// Queues a request. An append without entries also carries this voter's applied hash, for divergence
+    /// detection.
     fn submit(&self, mut body: Body) -> oneshot::Receiver<Answer> {
         if let Body::Append(append) = &mut body
             && append.runs.is_empty()
@@ -81,6 +86,7 @@ impl Client {
         self.answer(answer, kind, deadline).await
     }
 
+    /// Waits up to `deadline` for a response, and converts failures to openraft errors.
     fn answer(
         &self,
         answer: oneshot::Receiver<Answer>,
@@ -90,7 +96,7 @@ impl Client {
         let (id, target) = (self.network.host.identity.node, self.link.peer());
         async move {
             match tokio::time::timeout(deadline, answer).await {
-                Ok(Ok(Ok(Body::Refused(_)))) => Err(unreachable("the group is not there")),
+                Ok(Ok(Ok(Body::Refused(_)))) => Err(unreachable("the group is not running on the peer")),
                 Ok(Ok(Ok(body))) => Ok(body),
                 Ok(Ok(Err(NoAnswer::NotSent))) => Err(unreachable("the peer cannot be reached")),
                 Ok(Ok(Err(NoAnswer::Lost)) | Err(_)) => Err(unreachable("the connection was lost")),
@@ -113,11 +119,11 @@ impl RaftNetworkV2<Types> for Client {
             Body::Appended(response) => {
                 convert::to_append_response(&response, &rpc.vote.leader_id).map_err(malformed)
             }
-            _ => Err(malformed(Malformed("answer"))),
+            _ => Err(malformed(Malformed("response"))),
         }
     }
 
-    /// Many appends are under way at once: over the WAN, one at a time would be one per round trip.
+    /// Pipelines appends, because sending one at a time would allow only one append per WAN round trip.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -158,7 +164,7 @@ impl RaftNetworkV2<Types> for Client {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = tokio::time::timeout(option.hard_ttl(), sending) => {
-                sent.unwrap_or_else(|_| Err(unreachable("the snapshot took too long").into()))
+                sent.unwrap_or_else(|_| Err(unreachable("the snapshot transfer timed out").into()))
             }
         }
     }
@@ -171,11 +177,11 @@ impl RaftNetworkV2<Types> for Client {
         let body = Body::Transfer(convert::from_transfer(&rpc));
         match self.request(body, RPCTypes::TransferLeader, option.hard_ttl()).await? {
             Body::Transferred(answer) if answer.accepted => Ok(Ok(())),
-            _ => Err(RPCError::Network(NetworkError::from_string("the peer does not take the leadership"))),
+            _ => Err(RPCError::Network(NetworkError::from_string("the peer rejected the leadership transfer"))),
         }
     }
 
-    /// What cannot be reached is tried again soon: the link has its own backoff.
+    /// Retries after a short constant delay, because the link has its own backoff.
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(std::iter::repeat(RETRY)))
     }
@@ -184,7 +190,7 @@ impl RaftNetworkV2<Types> for Client {
 fn voted(body: Body) -> Result<VoteResponse, Error> {
     match body {
         Body::Voted(response) => convert::to_vote_response(&response).map_err(malformed),
-        _ => Err(malformed(Malformed("answer"))),
+        _ => Err(malformed(Malformed("response"))),
     }
 }
 

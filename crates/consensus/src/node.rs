@@ -1,4 +1,4 @@
-//! All groups of a node on one log.
+//! The entry point of the crate: runs all Raft groups of a node on one shared log.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -27,14 +27,15 @@ use crate::rollback::RollbackGuard;
 use crate::serve;
 use crate::writer::Writer;
 
-/// Draining waits so long for leaderships to be taken. No longer than what the balance of a new leader needs before it
-/// would give one back.
+/// Maximum time that a drain waits for its leadership transfers. It does not exceed the time after which a
+/// new leader's balancer would transfer leadership back.
 const HAND_OVER_MAX: Duration = Duration::from_secs(3);
 
-/// How often the voters of groups are compared with the map, from its first change of nodes on.
+/// Interval at which each group's voters are compared with the cluster map. The checks start with the first
+/// node replacement or added datacenter.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A node's Raft groups. Cheap to clone.
+/// Runs all Raft groups of one node, and implements [`Consensus`]. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Node {
     shared: SharedNode,
@@ -42,21 +43,25 @@ pub struct Node {
     guard: Arc<RollbackGuard>,
 }
 
+/// Wraps the shared resources to give them a `Debug` implementation.
 #[derive(Clone)]
 struct SharedNode(Arc<Shared>);
 
 impl std::fmt::Debug for SharedNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Shared")
+        f.write_str("NodeResources")
     }
 }
 
-/// Opens the node's Raft log on `storage`, which must have [`SPACES`](crate::SPACES), and returns what other voters call.
-/// Groups are started one by one with [`Consensus::start`]. When `stopped` resolves, all of them end.
+/// Opens the node's Raft log on `storage`, which must have the [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES).
+///
+/// Returns the node and the router that serves RPCs from other voters. Start each group with
+/// [`Consensus::start`]. All groups stop when `stopped` resolves.
 ///
 /// # Errors
-/// [`ConsensusError::Storage`] where the log cannot be read; [`ConsensusError::Failed`] where it was written by a later
-/// version, an option makes no sense, or a peer has shown that this voter has lost state.
+/// - [`ConsensusError::Storage`] if the log cannot be read or written.
+/// - [`ConsensusError::Failed`] if the log has an unsupported format, an option is invalid, or a peer has
+///   shown that this voter has lost state.
 pub async fn open(
     host: Host,
     storage: Arc<dyn Storage>,
@@ -87,6 +92,7 @@ pub async fn open(
     Ok((Arc::new(node), router))
 }
 
+/// Verifies the stored format version, or writes it if the storage is new.
 async fn check_format(storage: &dyn Storage) -> Result<(), ConsensusError> {
     let found = storage.get(keys::STATE, keys::format()).await?;
     match found.as_deref().map(<[u8; 4]>::try_from) {
@@ -117,7 +123,7 @@ impl Node {
         self.guard.clone().quarantine(move |peer| drop(peers.link(peer)))
     }
 
-    /// Adds the gauges `groups_diverged` and `voter_quarantined`.
+    /// Registers the gauges `groups_diverged` and `voter_quarantined`.
     pub fn register(&self, registry: &mut Registry) {
         let help = "Groups that this node no longer serves because its history differs from another node's";
         registry.register("groups_diverged", help, self.shared.0.groups_diverged.clone());
@@ -125,16 +131,17 @@ impl Node {
         registry.register("voter_quarantined", help, self.guard.quarantined.clone());
     }
 
-    /// What each group has done since its start here.
+    /// Returns the statistics of each group, counted since it was started on this node.
     pub fn figures(&self) -> BTreeMap<GroupId, Figures> {
         self.members.all().into_iter().map(|member| (member.id(), member.figures())).collect()
     }
 
-    /// Every group that runs here.
+    /// Returns a handle to every group that runs on this node.
     pub fn groups(&self) -> Vec<Arc<dyn Group>> {
         self.members.all().into_iter().map(|member| Arc::new(Handle(member)) as Arc<dyn Group>).collect()
     }
 
+    /// Periodically transfers the leadership of each group to its preferred voter.
     async fn balance(self) {
         let interval = self.shared.0.options.balance_interval;
         if interval.is_zero() {
@@ -150,14 +157,14 @@ impl Node {
             for member in self.members.all() {
                 let balance = balances.entry(member.id()).or_default();
                 if let Some(to) = balance.look(member.look(), Instant::now()) {
-                    tracing::debug!(group = %member.id(), %to, "leadership goes to the first-ranked voter");
+                    tracing::debug!(group = %member.id(), %to, "transferring leadership to the first-ranked voter");
                     member.transfer(to);
                 }
             }
         }
     }
 
-    /// Sees to it that each group that is led here has the voters of the map.
+    /// Keeps the voters of each group that this node leads in line with the cluster map.
     async fn follow_map(self) {
         let mut map = self.shared.0.host.map.clone();
         loop {
@@ -198,7 +205,7 @@ impl Node {
         if self.members.get(group).is_some() {
             return Err(ConsensusError::Failed(format!("{group} was started already")));
         }
-        // A token of its own lets one group stop without the others.
+        // A child token lets one group stop without stopping the others.
         let shared =
             Shared { stopped: self.shared.0.stopped.child_token(), ..self.shared.0.as_ref().clone() };
         let member = Member::start(group, machine, shared).await?;
@@ -219,7 +226,8 @@ impl Consensus for Node {
         let node = self.clone();
         let process = self.shared.0.host.process.clone();
         Box::pin(async move {
-            // In a task of the process, so that openraft's own tasks are the process's too.
+            // Start the group in a task of the `Process`, so that the tasks that openraft spawns belong to it
+            // too.
             let (sender, started) = oneshot::channel();
             process.spawn(
                 "raft-start",
@@ -235,7 +243,7 @@ impl Consensus for Node {
         Box::pin(async move {
             let all = join_all(members.all().into_iter().map(Member::hand_over));
             if timeout(HAND_OVER_MAX, all).await.is_err() {
-                tracing::debug!("not every leadership was taken in time");
+                tracing::debug!("timed out waiting for leadership transfers");
             }
         })
     }

@@ -1,4 +1,4 @@
-//! What of this crate is configured.
+//! Configuration of the consensus layer.
 
 use std::time::Duration;
 
@@ -8,26 +8,30 @@ use serde::{Deserialize, Serialize};
 pub(crate) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(380);
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// Local tunables of a node's Raft groups.
+/// Node-local settings that apply to each of the node's Raft groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Options {
-    /// A snapshot is taken after so many entries.
+    /// Number of entries after which a snapshot is taken. Default: 100,000.
     pub snapshot_entries: u64,
-    /// A snapshot is taken after so many bytes of entries.
+    /// Bytes of applied entries after which a snapshot is taken. Default: 32 MiB.
     pub snapshot_bytes: u64,
-    /// So many entries stay behind a snapshot, for voters that are a little behind.
+    /// Number of entries that stay in the log although a snapshot covers them, so that a slightly lagging
+    /// voter needs no snapshot. Default: 5,000.
     pub entries_kept: u64,
-    /// So many bytes of each group's newest entries stay in memory.
+    /// Bytes of each group's newest entries that are cached in memory. Default: 4 MiB.
     pub tail_bytes: usize,
-    /// Entries that one append carries at most.
+    /// Maximum number of entries per append request. Default: 512.
     pub entries_per_append_max: u64,
-    /// Bytes of proposals, per group, that wait for their commit; beyond it they are refused.
+    /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. Default: 16 MiB,
+    /// minimum: 1 MiB.
     pub proposals_bytes_max: usize,
-    /// How often leaders are compared with where they should be. Zero: never.
+    /// Interval at which leadership is moved back to each group's preferred voter. Zero disables balancing.
+    /// Default: 3 s.
     #[serde(with = "humantime_serde")]
     pub balance_interval: Duration,
-    /// A leader's lease: voters wait at least this long for it before they elect another. Long round trips raise it.
+    /// The leader lease: voters wait at least this long for their leader before they elect another. Long
+    /// round trips raise it. From 380 ms (the default) to 10 s.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,
 }
@@ -35,8 +39,8 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            // While the whole state is encoded (10 MB for tens of thousands of subscriptions), entries wait. So it is rare; a
-            // restart may apply as many entries again.
+            // Snapshots are rare, because entries wait while the whole state is encoded (10 MB for tens of
+            // thousands of subscriptions). In return, a restart may replay this many entries.
             snapshot_entries: 100_000,
             snapshot_bytes: 32 << 20,
             entries_kept: 5_000,
@@ -50,8 +54,10 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks that all values are within their allowed ranges.
+    ///
     /// # Errors
-    /// A sentence in the words of the file, for the first thing that is wrong.
+    /// Returns a message about the first invalid value, which names its key in the configuration file.
     pub fn validate(&self) -> Result<(), String> {
         let positive = [
             ("snapshot-entries", self.snapshot_entries),

@@ -1,4 +1,4 @@
-//! The links to all peers, made when a group first needs them.
+//! The links to all peers. Each is created when a group first needs it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +19,7 @@ pub(crate) struct Peers {
 
 impl fmt::Debug for Peers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Peers")
+        f.write_str("PeerLinks")
     }
 }
 
@@ -28,6 +28,7 @@ impl Peers {
         Self { host, guard, links: Mutex::new(BTreeMap::new()) }
     }
 
+    /// Returns the link to `peer`, and starts it if necessary.
     pub(crate) fn link(&self, peer: NodeId) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links
@@ -36,12 +37,12 @@ impl Peers {
             .clone()
     }
 
-    /// Whether a peer was heard lately. Begins to listen to one that was not needed before.
+    /// Returns whether the link to `peer` is up. Starts the link if it does not exist yet.
     pub(crate) fn is_up(&self, peer: NodeId) -> bool {
         self.link(peer).is_up()
     }
 
-    /// Lets go of those that are no more.
+    /// Drops the links to nodes that are no longer members of the cluster.
     pub(crate) fn forget_others(&self, map: &ClusterMap) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|peer, _| map.member(*peer).is_some());

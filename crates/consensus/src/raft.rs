@@ -1,4 +1,4 @@
-//! The only place that names openraft: its types with this crate's parameters filled in.
+//! The only module that imports openraft. It re-exports openraft's types with this crate's type parameters.
 
 mod runtime;
 
@@ -23,8 +23,10 @@ pub(crate) use openraft::async_runtime::watch::WatchReceiver;
 pub(crate) use runtime::Runtime;
 
 openraft::declare_raft_types!(
-    /// One replicated log of opaque entries. Leaders are (term, node), totally ordered: where two candidates of one
-    /// term collide the higher node wins at once, so that a split vote does not cost another election timeout.
+    /// The openraft type configuration for a log of opaque entries.
+    ///
+    /// Leader IDs are totally ordered (term, node) pairs. If two candidates of one term collide, the higher
+    /// node ID wins immediately, so a split vote does not cost another election timeout.
     pub(crate) Types:
         D = Command,
         R = Bytes,
@@ -54,7 +56,7 @@ pub(crate) type TransferResponse = Result<(), openraft::raft::TransferLeaderErro
 pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<Types>;
 pub(crate) type StreamAppendResult = openraft::raft::StreamAppendResult<Types>;
 
-/// A proposed entry as it is stored and sent: one byte that says what it is, then what the proposer gave.
+/// A proposed entry in its stored and transmitted form: a tag byte followed by the payload.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Command(pub(crate) Bytes);
 

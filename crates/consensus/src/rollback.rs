@@ -1,18 +1,18 @@
 //! Keeps a voter that has lost state out of Raft.
 //!
-//! Raft is safe only if a voter remembers its votes and the entries that it has acknowledged. A voter that was restored
-//! from an older copy cannot know that it has forgotten some, so its peers remember for it:
+//! Raft is safe only if a voter remembers its votes and the entries that it has acknowledged. A voter that
+//! was restored from an older copy cannot detect that it has lost some, so its peers track its progress:
 //!
-//! - Each voter counts its log writes per boot, and stores the count with each write.
+//! - Each voter counts its log writes per incarnation, and stores the count with each write.
 //! - Each response carries the count, and the caller stores the latest one.
-//! - A stream starts with each side sending the other's recorded progress. A voter whose disk lacks that progress
-//!   exchanges no frames.
+//! - A stream starts with each side sending the other's recorded progress. A voter whose disk lacks that
+//!   progress exchanges no frames.
 //!
-//! Only responses are recorded or can stop this node, because they come from an address in the cluster map, while anyone
-//! can open a stream and claim to be a voter.
+//! Only responses are recorded or can stop this node, because they come from an address in the cluster map,
+//! while anyone can open a stream and claim to be a voter.
 //!
 //! The peer that has the evidence may be down. A voter that knows that its directory is a copy is therefore
-//! *quarantined*: it exchanges no frames until every peer has been asked.
+//! *quarantined*: it exchanges no frames until every peer has responded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,7 +44,7 @@ pub(crate) struct RollbackGuard {
     writer: Writer,
     /// The latest known progress of each peer.
     peers: watch::Sender<BTreeMap<NodeId, RaftProgress>>,
-    /// Peers that have responded in this boot without evidence against this voter.
+    /// Peers that have responded in this incarnation without evidence against this voter.
     confirmed_by: watch::Sender<BTreeSet<NodeId>>,
     /// 1 during the quarantine, otherwise 0.
     pub(crate) quarantined: Gauge,
@@ -57,10 +57,10 @@ impl fmt::Debug for RollbackGuard {
 }
 
 impl RollbackGuard {
-    /// Loads the peers' progress and records this boot.
+    /// Loads the peers' progress and records this incarnation.
     ///
     /// # Errors
-    /// [`ConsensusError::Failed`] if an earlier boot was found to have lost state, or a storage error.
+    /// [`ConsensusError::Failed`] if an earlier incarnation was found to have lost state, or a storage error.
     pub(crate) async fn open(
         host: Host,
         storage: Arc<dyn Storage>,
@@ -77,13 +77,14 @@ impl RollbackGuard {
                 row.ok_or_else(|| StorageError::Corrupt("a peer's progress".to_owned()))?;
             peers.insert(peer, progress);
         }
-        // With this write, a handshake is enough for a peer to recognize any copy from before this boot.
+        // With this write, a handshake is enough for a peer to recognize any copy from before this
+        // incarnation.
         writer.write(Batch::new()).await;
         let (peers, confirmed_by) = (watch::Sender::new(peers), watch::Sender::default());
         Ok(Self { host, storage, writer, peers, confirmed_by, quarantined: Gauge::default() })
     }
 
-    /// Returns the number of log writes that this boot has fsynced.
+    /// Returns the number of log writes that this incarnation has fsynced.
     pub(crate) fn writes(&self) -> u64 {
         self.writer.writes()
     }

@@ -1,4 +1,4 @@
-//! What other voters ask of this one.
+//! The server side of `RaftService`: handles RPCs from other voters.
 
 mod answer;
 mod exchange;
@@ -14,6 +14,7 @@ use trunkline_wire::internal::{Envelope, RaftKnowsRequest, RaftKnowsResponse, ra
 use crate::members::Members;
 use crate::rollback::RollbackGuard;
 
+/// Returns the router with all methods of `RaftService`.
 pub(crate) fn router(host: &Host, members: &Arc<Members>, guard: &Arc<RollbackGuard>) -> Router {
     let guard = guard.clone();
     let (exchange_host, exchange_members) = (host.clone(), members.clone());
@@ -37,17 +38,21 @@ pub(crate) fn router(host: &Host, members: &Arc<Members>, guard: &Arc<RollbackGu
         })
 }
 
-/// Only a group that was started here can say "no": of another it is not known what the log has.
+/// Reports whether a group is initialized, and its committed voters.
+///
+/// Fails for a group that has not been started here, because the contents of its log are unknown.
 fn knows(host: &Host, members: &Members, request: &RaftKnowsRequest) -> Result<RaftKnowsResponse, Status> {
     check(host, request.envelope.as_ref())?;
     let member = GroupId::from_u32(request.group).and_then(|group| members.get(group));
-    let member = member.ok_or_else(|| Status::unavailable("the group is not there"))?;
+    let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
     let voters = member.voters_agreed().into_iter().map(|voter| voter.0).collect();
     Ok(RaftKnowsResponse { initialized: member.is_initialized(), voters })
 }
 
-/// The cluster, and that it was not replaced: Raft keeps its own safety under any map, and group 0 is what carries the
-/// map. A voter that was refused for an old map could be the one that the others need.
+/// Checks that the sender belongs to this cluster and has not been replaced.
+///
+/// The map version is deliberately not checked. Raft is safe under any map, and group 0 is what replicates
+/// the map, so a voter with an old map may be needed for a quorum.
 fn check(host: &Host, hello: Option<&Envelope>) -> Result<(), Status> {
     let Some(hello) = hello else {
         return Err(Status::invalid_argument("malformed message: hello"));

@@ -1,5 +1,7 @@
-//! Snapshots on disk, in chunks: written beside the current one, made current in one batch, deleted when nobody reads
-//! them any more.
+//! Stores snapshots on disk in chunks.
+//!
+//! A new snapshot is written alongside the current one, and becomes current in one atomic write. An old
+//! snapshot is deleted once it has no readers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +17,12 @@ use crate::convert;
 use crate::keys;
 use crate::raft::SnapshotMeta;
 
-/// A chunk, on disk and on the wire.
+/// Size of a snapshot chunk, on disk and on the wire.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-/// The largest snapshot that is accepted: it is restored in one piece of memory.
+/// Maximum size of a received snapshot. A snapshot is restored from a single buffer in memory.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 8 << 30;
 
-/// A group's snapshots. Cheap to clone.
+/// The snapshots of one group on disk. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Snapshots(Arc<Shared>);
 
@@ -28,35 +30,43 @@ struct Shared {
     group: GroupId,
     storage: Arc<dyn Storage>,
     inner: Mutex<Inner>,
-    /// One becomes current at a time: one that was taken here and one that a leader has sent may meet.
+    /// Serializes changes of the current snapshot, because a local snapshot can race with one from the
+    /// leader.
     making_current: tokio::sync::Mutex<()>,
 }
 
 struct Inner {
     current: Option<(StoredSnapshot, SnapshotMeta)>,
-    /// Numbers with chunks on disk; those that nobody holds and that are not current can go.
+    /// The snapshots that have chunks on disk, by number. One that is neither referenced nor current can be
+    /// deleted.
     held: BTreeMap<u64, Weak<()>>,
+    /// Number of the next snapshot.
     next: u64,
 }
 
-/// A complete snapshot on disk. Its chunks stay as long as a clone of it is held.
+/// A complete snapshot on disk. Its chunks are not deleted while a clone of this value exists.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredSnapshot {
+    /// Identifies the snapshot among those of its group on this node.
     pub(crate) number: u64,
+    /// Total size in bytes.
     pub(crate) size: u64,
+    /// Number of chunks.
     pub(crate) chunks: u32,
+    /// Hash of the concatenated hashes of the chunks.
     pub(crate) checksum: u64,
     hold: Arc<()>,
 }
 
 impl fmt::Debug for Snapshots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Snapshots").field(&self.0.group).finish()
+        f.debug_tuple("SnapshotStore").field(&self.0.group).finish()
     }
 }
 
 impl Snapshots {
-    /// Finds the current snapshot, and deletes what a crash has left half-written.
+    /// Loads the description of the current snapshot, and deletes all other chunks, such as those left by a
+    /// crash.
     pub(crate) async fn open(group: GroupId, storage: Arc<dyn Storage>) -> Result<Self, StorageError> {
         let row = storage.get(keys::STATE, keys::state(group, keys::State::Snapshot)).await?;
         let current = row.map(decode).transpose()?;
@@ -103,7 +113,7 @@ impl Snapshots {
         self.inner().current.clone()
     }
 
-    /// Begins a snapshot; nothing of it counts until [`Snapshots::make_current`].
+    /// Starts writing a new snapshot. It has no effect until [`SnapshotStore::make_current`] is called.
     pub(crate) fn begin(&self) -> SnapshotWriter {
         let mut inner = self.inner();
         let (number, hold) = (inner.next, Arc::new(()));
@@ -117,7 +127,8 @@ impl Snapshots {
         }
     }
 
-    /// From now on this is the one that is read and restored, unless a newer one is already.
+    /// Durably makes `snapshot` the one that is sent and restored. Does nothing if a newer one is already
+    /// current.
     pub(crate) async fn make_current(
         &self,
         snapshot: StoredSnapshot,
@@ -137,7 +148,7 @@ impl Snapshots {
         self.sweep().await
     }
 
-    /// Deletes what is not current and not held.
+    /// Deletes the snapshots that are neither current nor referenced.
     async fn sweep(&self) -> Result<(), StorageError> {
         let mut batch = Batch::new();
         {
@@ -156,7 +167,7 @@ impl Snapshots {
         if batch.is_empty() { Ok(()) } else { self.0.storage.write(batch).await }
     }
 
-    /// One chunk. `None` where it is not there (any more).
+    /// Reads one chunk. Returns `None` if it does not exist.
     pub(crate) async fn chunk(
         &self,
         snapshot: &StoredSnapshot,
@@ -166,7 +177,7 @@ impl Snapshots {
         self.0.storage.get(keys::SNAPSHOTS, key).await
     }
 
-    /// All of it, checked.
+    /// Reads the whole snapshot, and verifies its size and checksum.
     pub(crate) async fn read(&self, snapshot: &StoredSnapshot) -> Result<Bytes, StorageError> {
         let corrupt = |what: &str| StorageError::Corrupt(format!("snapshot {}: {what}", snapshot.number));
         // The size is not trusted until the chunks have confirmed it.
@@ -178,7 +189,7 @@ impl Snapshots {
             bytes.extend_from_slice(&chunk);
         }
         if bytes.len() as u64 != snapshot.size || hash64(&checksums) != snapshot.checksum {
-            return Err(corrupt("its checksum"));
+            return Err(corrupt("size or checksum mismatch"));
         }
         Ok(bytes.freeze())
     }
@@ -193,7 +204,7 @@ pub(crate) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Adds bytes; resolves when every whole chunk of them is on disk.
+    /// Appends `bytes`, and resolves when all full chunks are on disk.
     pub(crate) async fn push(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         for part in bytes.chunks(CHUNK_BYTES) {
             self.pending.extend_from_slice(part);
@@ -215,7 +226,7 @@ impl SnapshotWriter {
         self.snapshots.0.storage.write(batch).await
     }
 
-    /// The whole, on disk.
+    /// Writes the last chunk, and returns the complete snapshot.
     pub(crate) async fn finish(mut self) -> Result<StoredSnapshot, StorageError> {
         let rest = self.pending.split().freeze();
         if !rest.is_empty() {

@@ -1,4 +1,5 @@
-//! openraft's own storage suite on our log and state machine, and what it does not ask.
+//! Runs openraft's storage test suite against this crate's log and state machine, and tests restarts, which
+//! the suite does not cover.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::writer::Writer;
 
 const GROUP: GroupId = GroupId::ordering(1);
 
-/// Remembers everything it was given.
+/// A state machine whose state is the concatenation of all applied entries.
 #[derive(Default)]
 struct Memory(Vec<u8>);
 
@@ -65,12 +66,13 @@ async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) 
     Log::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
 }
 
-/// A snapshot on its way between two voters, which the suite does not model.
+/// A snapshot with the store that contains its chunks. The suite does not model the transfer between voters.
 struct Carried {
     snapshot: StoredSnapshot,
     from: Snapshots,
 }
 
+/// A state machine that copies a snapshot's chunks into its own store before it installs the snapshot.
 struct Carrier {
     machine: Machine,
     snapshots: Snapshots,
@@ -123,7 +125,7 @@ impl RaftStateMachine<Types> for Carrier {
     }
 }
 
-/// Each store on a disk of its own.
+/// Builds each log and state machine on separate storage.
 struct Stores {
     process: Process,
     tail_bytes_max: usize,
@@ -211,14 +213,14 @@ async fn a_snapshot_is_kept_while_someone_reads_it_and_a_half_written_one_is_gon
     };
     let first = write(1, 10).await;
     let second = write(2, 20).await;
-    assert_eq!(storage.len(crate::keys::SNAPSHOTS), 6, "the first is still held");
+    assert_eq!(storage.len(crate::keys::SNAPSHOTS), 6, "the first snapshot is still referenced");
     assert_eq!(snapshots.read(&first).await.unwrap(), content(1));
     drop(first);
     let third = write(3, 15).await;
     assert_eq!(
         snapshots.current().map(|(current, _)| current.number),
         Some(second.number),
-        "the newer one stays"
+        "the newer snapshot stays current"
     );
     drop(third);
     let mut half = snapshots.begin();

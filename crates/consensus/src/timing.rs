@@ -1,7 +1,8 @@
-//! Raft's times from the map's worst round trip.
+//! Derives Raft's timeouts from the longest round trip in the cluster map.
 //!
-//! openraft gives a heartbeat its interval as deadline, so that must exceed the round trip; and a leader's lease is the
-//! longest election timeout, so that must exceed a heartbeat and its answer, or it lapses between two of them.
+//! openraft uses the heartbeat interval as the deadline of a heartbeat, so the interval must exceed the round
+//! trip. The leader lease equals the maximum election timeout. It must exceed the interval plus a round trip,
+//! or it would expire between two heartbeats.
 
 use std::time::Duration;
 
@@ -9,31 +10,33 @@ use crate::link;
 use crate::options::Options;
 use crate::raft::{Config, SnapshotPolicy};
 
-/// Each group has its own heartbeats, to each follower: most of what an idle cluster says.
+/// Minimum heartbeat interval. Each group sends its own heartbeats to each follower, and they are most of an
+/// idle cluster's traffic.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
-/// What an answer may be late beside the round trip before a lease lapses.
+/// Extra delay of a response, beyond the round trip, that the lease tolerates.
 const SLACK: Duration = Duration::from_millis(10);
-/// A heartbeat and its answer may each wait for company.
+/// Maximum batching delay of a heartbeat plus that of its response.
 const COMPANY: Duration = link::APART.saturating_mul(2);
-/// openraft wants the shortest election timeout above the heartbeat; a little is enough, for it begins only after the
-/// lease.
+/// openraft requires the minimum election timeout to exceed the heartbeat interval. A small margin is enough,
+/// because the timeout starts only after the lease.
 const ABOVE_HEARTBEAT: Duration = Duration::from_millis(5);
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// All times of one group.
+/// The heartbeat interval and the timeouts of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
     pub(crate) election_min: Duration,
-    /// Also the leader's lease: without a quorum's word for so long it is none.
+    /// The maximum election timeout, which is also the leader lease: a leader that no quorum has acknowledged
+    /// for this long stops acting as leader.
     pub(crate) election_max: Duration,
-    /// An append without an answer for so long is sent again.
+    /// Time after which an append without a response is retried.
     pub(crate) append: Duration,
 }
 
 impl Timing {
-    /// `round_trip` is the worst between any two voters.
+    /// Computes the timing for `round_trip`, the longest round trip between any two voters.
     pub(crate) fn of(round_trip: Duration, options: &Options) -> Self {
         let heartbeat = HEARTBEAT_MIN.max(round_trip * 13 / 10);
         // openraft's ticks let a heartbeat be a fifth late.
@@ -46,6 +49,7 @@ impl Timing {
         }
     }
 
+    /// Returns the openraft configuration for this timing and `options`.
     pub(crate) fn config(&self, options: &Options) -> Config {
         Config {
             cluster_name: "trunkline".to_owned(),
@@ -59,10 +63,11 @@ impl Timing {
             max_in_snapshot_log_to_keep: options.entries_kept,
             purge_batch_size: 64,
             broadcast_submitted_on_append: Some(true),
-            // At least twice the lease: a leader that is alone falls silent for so long before it probes again.
+            // A leader that has lost its quorum stops sending for this long before it probes again. It must
+            // be at least twice the lease.
             quorum_loss_probe_interval: Some(2 * millis(self.election_max)),
             enable_pre_vote: Some(true),
-            // What is applied is not on disk: leadership is earned anew after a restart.
+            // The applied state is not on disk, so a restarted leader must be elected again.
             enable_leader_restore: Some(false),
             ..Config::default()
         }

@@ -1,5 +1,5 @@
-//! The one writer of a node's Raft log: what groups want on disk, in order, as many as wait in one batch and so in one
-//! fsync.
+//! The single writer of a node's Raft log. It combines the queued writes of all groups, in order, into one
+//! batch with one fsync (group commit).
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -14,11 +14,12 @@ use trunkline_types::Boot;
 
 use crate::keys;
 
-/// Writes that wait before their groups wait too.
+/// Maximum number of queued writes. Groups wait when the queue is full.
 const QUEUE_MAX: usize = 4_096;
-/// A batch is closed when it has so many bytes, so that one fsync stays short.
+/// A batch takes no more writes once it has reached this size, so that each fsync stays short.
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// A callback that runs when a write is durable.
 type Done = Box<dyn FnOnce() + Send>;
 
 struct Write {
@@ -26,19 +27,22 @@ struct Write {
     done: Option<Done>,
 }
 
-/// A handle on the writer. Cheap to clone. The writer ends only with its process; who waits for it then is not answered,
-/// for there is nothing left to do about an error.
+/// A handle to the writer task. Clones share the queue.
+///
+/// The task ends only when its process is stopping. Pending calls then never resolve, because callers could
+/// do nothing useful with an error.
 #[derive(Clone)]
 pub(crate) struct Writer {
     writes: mpsc::Sender<Write>,
-    /// Rows that need no fsync of their own: they go with the next batch, the newest of each key.
+    /// Rows that need no fsync of their own. The newest value of each key is written with a later batch.
     lazy: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
-    /// Number of batches that this boot has fsynced.
+    /// Number of batches that this incarnation has fsynced.
     synced: Arc<AtomicU64>,
 }
 
 impl Writer {
-    /// Starts the writer. A write that fails ends the process: what is on disk then is unknown, and is not guessed.
+    /// Starts the writer. A failed write stops the process, because the state of the disk is unknown
+    /// afterwards.
     pub(crate) fn start(storage: Arc<dyn Storage>, process: &Process, boot: Boot) -> Self {
         let (writes, queue) = mpsc::channel(QUEUE_MAX);
         let lazy = Arc::new(Mutex::new(BTreeMap::new()));
@@ -48,12 +52,12 @@ impl Writer {
         Self { writes, lazy, synced }
     }
 
-    /// Returns the number of batches that this boot has fsynced. Each batch stores its own number.
+    /// Returns the number of batches that this incarnation has fsynced. Each batch stores its own number.
     pub(crate) fn writes(&self) -> u64 {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Queues a write; resolves once it has its place. `done` is called when it is on disk.
+    /// Queues a write, and resolves once it is in the queue. `done` is called when the write is durable.
     pub(crate) async fn queue(&self, batch: Batch, done: Option<Done>) {
         let write = Write { changes: batch.changes, done };
         if self.writes.send(write).await.is_err() {
@@ -61,7 +65,7 @@ impl Writer {
         }
     }
 
-    /// Resolves when the batch is on disk.
+    /// Writes `batch`, and resolves when it is durable.
     pub(crate) async fn write(&self, batch: Batch) {
         let (done, on_disk) = oneshot::channel();
         self.queue(
@@ -76,13 +80,13 @@ impl Writer {
         }
     }
 
-    /// A row of the state space that is to be on disk at some time after now.
+    /// Schedules a row of the state column family to be written with a later batch. Does not trigger a write.
     pub(crate) fn write_lazily(&self, key: Bytes, value: Bytes) {
         self.lazy.lock().unwrap_or_else(PoisonError::into_inner).insert(key, value);
     }
 }
 
-/// Whoever waits for a writer that has panicked would wait for ever.
+/// Stops the process if the writer panics, because callers would otherwise wait forever.
 struct Alarm(Process);
 
 impl Drop for Alarm {
@@ -116,14 +120,15 @@ async fn run(
     }
 }
 
-/// Everything that waits, up to a batch's size.
+/// Combines `first` and the queued writes into one batch, up to the size limit. Lazy rows are included only
+/// if the queue was drained.
 fn gather(
     first: Write,
     queue: &mut mpsc::Receiver<Write>,
     lazy: &Mutex<BTreeMap<Bytes, Bytes>>,
 ) -> (Batch, Vec<Done>) {
-    // Taken first: what a lazy row says of earlier writes (that they are committed) must not be on disk before them, and
-    // those are in the queue by now.
+    // Take the lazy rows first. A lazy row can mark earlier writes as committed, so it must not reach the
+    // disk before them, and those writes are in the queue by now.
     let lazy_rows = std::mem::take(&mut *lazy.lock().unwrap_or_else(PoisonError::into_inner));
     let mut batch = Batch { changes: first.changes };
     let mut done: Vec<Done> = first.done.into_iter().collect();
@@ -153,7 +158,7 @@ fn size(change: &Change) -> usize {
 }
 
 fn fail(process: &Process, error: &StorageError) {
-    tracing::error!(%error, "the Raft log cannot be written; the process ends");
+    tracing::error!(%error, "the Raft log cannot be written; stopping the process");
     process.fail(&format!("the Raft log cannot be written: {error}"));
 }
 
@@ -175,7 +180,7 @@ mod tests {
             assert!(sender.try_send(write(size)).is_ok());
         }
         let (batch, _) = gather(write(10), &mut queue, &lazy);
-        assert_eq!(batch.changes.len(), 2, "the batch is full, and one more write waits");
+        assert_eq!(batch.changes.len(), 2, "the batch is full, and one write is still queued");
         let first = queue.try_recv().unwrap_or_else(|_| write(0));
         let (batch, _) = gather(first, &mut queue, &lazy);
         assert_eq!(batch.changes.len(), 2);

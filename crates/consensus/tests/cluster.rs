@@ -1,4 +1,4 @@
-//! Three voters on a simulated network: latency, failover, cuts, restarts.
+//! Integration tests of a Raft group on a simulated network: latency, failover, partitions and restarts.
 
 #[path = "cluster/life.rs"]
 mod life;
@@ -27,6 +27,7 @@ fn three() -> MapBuilder {
     MapBuilder::three_datacenters()
 }
 
+/// Returns options that disable leader balancing.
 fn steady() -> Options {
     Options { balance_interval: Duration::ZERO, ..Options::default() }
 }
@@ -35,14 +36,14 @@ fn entry(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-/// One voter after the other.
+/// Selects a voter round-robin.
 fn turn(voters: &[Voter], number: u64) -> &Voter {
     let turn = number % voters.len() as u64;
     &voters[usize::try_from(turn).expect("a small number")]
 }
 
 async fn propose(voter: &Voter, number: u64) -> u64 {
-    let committed = voter.group.propose(entry(number), within(10_000)).await.expect("a quorum is there");
+    let committed = voter.group.propose(entry(number), within(10_000)).await.expect("a quorum is available");
     assert_eq!(committed.answer, entry(number));
     committed.index
 }
@@ -127,7 +128,7 @@ async fn a_follower_proposes_and_confirms_through_the_leader() {
     let leading = leader(&voters).await;
     let (follower, other) = (&voters[(leading + 1) % 3], &voters[(leading + 2) % 3]);
     let index = propose(follower, 7).await;
-    let confirmed = other.group.confirm(within(5_000)).await.expect("a quorum is there");
+    let confirmed = other.group.confirm(within(5_000)).await.expect("a quorum is available");
     assert!(confirmed >= index);
     assert_eq!(other.ledger.all().get(&index).map(Vec::as_slice), Some(&entry(7)[..]));
 }
@@ -141,7 +142,7 @@ async fn a_voter_that_cannot_reach_the_leader_goes_through_the_third() {
     propose(follower, 1).await;
     cluster.cut_between(&voters[leading], follower);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(leader(&voters).await, leading, "the third voter still hears the leader");
+    assert_eq!(leader(&voters).await, leading, "the third voter still reaches the leader");
     let index = propose(follower, 2).await;
     cluster.network.heal_all();
     agree(&[&voters[0], &voters[1], &voters[2]], index).await;
@@ -158,14 +159,14 @@ async fn a_voter_that_hears_no_leader_confirms_nothing_and_says_so_soon() {
     let index = propose(follower, 1).await;
     let began = Instant::now();
     let refused = follower.group.confirm(within(10_000)).await;
-    assert_eq!(refused, Err(ProposeError::NoQuorum(GROUP)), "what was committed has not come here");
-    assert!(began.elapsed() < Duration::from_secs(1), "another can be asked in time: {:?}", began.elapsed());
+    assert_eq!(refused, Err(ProposeError::NoQuorum(GROUP)), "the commit has not reached this voter");
+    assert!(began.elapsed() < Duration::from_secs(1), "it fails early enough to try another voter: {:?}", began.elapsed());
     cluster.network.heal_all();
-    let confirmed = follower.group.confirm(within(10_000)).await.expect("it hears the leader again");
+    let confirmed = follower.group.confirm(within(10_000)).await.expect("the leader is reachable again");
     assert!(confirmed >= index);
 }
 
-/// Else its stores stay with it, and hear of nothing that is committed. Simulator, seed 57.
+/// Otherwise its stores would stay connected to it and miss all commits. Found by the simulator with seed 57.
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_is_cut_off_from_its_successor_does_not_take_itself_for_the_leader() {
     let mut cluster = Cluster::new(three(), steady());
@@ -173,12 +174,12 @@ async fn a_voter_that_is_cut_off_from_its_successor_does_not_take_itself_for_the
     let leading = leader(&voters).await;
     let successor = &voters[(leading + 1) % 3];
     voters[leading].group.transfer(successor.id);
-    // The request to stand for election has come there, and its outcome not back: 33 ms are the round trip.
+    // The round trip is 33 ms, so the transfer request has arrived, but its outcome has not come back yet.
     tokio::time::sleep(Duration::from_millis(20)).await;
     cluster.cut_between(&voters[leading], successor);
     let mut there = successor.group.leadership();
     let led = tokio::time::timeout(Duration::from_secs(2), there.wait_for(|now| now.is_here)).await.is_ok();
-    assert!(led, "with the third voter's vote");
+    assert!(led, "the successor wins with the third voter's vote");
     let mut here = voters[leading].group.leadership();
     let noticed = here.wait_for(|now| now.leader != Some(voters[leading].id));
     assert!(tokio::time::timeout(Duration::from_secs(5), noticed).await.is_ok());
@@ -225,7 +226,7 @@ async fn a_voter_that_missed_more_than_the_log_keeps_gets_a_snapshot() {
     assert_eq!(ledger.len(), 400);
     let taken: u64 = voters.iter().map(|voter| voter.consensus.figures()[&GROUP].snapshots).sum();
     assert!(taken >= 2, "{taken} snapshots");
-    assert_eq!(back.consensus.figures()[&GROUP].snapshots, 0, "its own was sent to it");
+    assert_eq!(back.consensus.figures()[&GROUP].snapshots, 0, "it received its snapshot from the leader");
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,7 +280,8 @@ async fn nine_voters_outlive_a_datacenter_and_one_more_machine() {
     agree(&voters.iter().collect::<Vec<_>>(), last).await;
 }
 
-/// Nobody in sea hears a leader in mci, and the first voters that one there would ask are its neighbors.
+/// No voter in sea can reach a leader in mci, and the nearest voters, which it would try first, are also in
+/// sea.
 #[tokio::test(start_paused = true)]
 async fn a_datacenter_that_cannot_reach_the_leaders_goes_through_the_third() {
     let map = three().nodes(Role::MessageId, 3).voters(3);
@@ -304,7 +306,7 @@ async fn a_datacenter_that_cannot_reach_the_leaders_goes_through_the_third() {
             assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
-        assert_eq!(sea.group.leadership().borrow().leader, None, "who is not heard may be none any more");
+        assert_eq!(sea.group.leadership().borrow().leader, None, "an unreachable leader is reported as unknown");
         assert!(mci.group.leadership().borrow().is_here);
         let start = Instant::now();
         let index = propose(sea, 3).await;
@@ -330,7 +332,7 @@ async fn leadership_returns_to_the_first_ranked_voter_when_all_is_well() {
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
     propose(&voters[1], 2).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(leader(&voters).await, 0, "it stays");
+    assert_eq!(leader(&voters).await, 0, "leadership does not move again");
 }
 
 #[tokio::test(start_paused = true)]
@@ -409,6 +411,6 @@ async fn an_idle_group_says_little() {
     let before = cluster.network.deliveries();
     tokio::time::sleep(Duration::from_secs(10)).await;
     let per_second = (cluster.network.deliveries() - before) / 10;
-    // Heartbeats and their answers to two followers, and the links' own.
+    // The heartbeats to two followers with their responses, plus the keepalives of the links.
     assert!(per_second <= 2 * 2 * 10 + 6 * 2 * 2, "{per_second} messages a second");
 }

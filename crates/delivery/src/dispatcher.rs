@@ -1,25 +1,34 @@
-//! One subscription's deliveries, in the hands of one pop server.
+//! The state machine that delivers the messages of one subscription to its clients.
 //!
-//! [`Dispatcher::step`] takes an [`Event`] and the time, and says what is to be done as [`Effect`]s. The time is any
-//! number of milliseconds that does not go back; [`Dispatcher::wake_at`] says when [`Event::Time`] is needed next.
+//! A pop server drives a [`Dispatcher`] by passing each [`Event`] to [`Dispatcher::step`] and carrying out
+//! the resulting [`Effect`]s. Time is a monotonic number of milliseconds with any origin.
+//! [`Dispatcher::wake_at`] returns when the next [`Event::Time`] is due.
 //!
-//! **I5, nothing hides behind a position**: an ID is acknowledged only by the token of a delivery (or, in the bare
-//! form, by the bare form's next Pop), because it is in the dead letter topic, or because it is expired and a client has
-//! acknowledged to know it. What was handed out and not acknowledged comes again: at its client's next Pop, by a nack, at
-//! the ack deadline, or when its Consume stream ends. A take-over starts from the committed acknowledgements and no
-//! others. (IMMEDIATE is at most once: acknowledged and committed before it is handed out.)
+//! # Invariant I5
 //!
-//! - [`token`]: the words that name a delivery, or a notice.
+//! A message ID is acknowledged only in these cases:
+//!
+//! - A client presents its delivery token, or an anonymous client makes its next Pop.
+//! - The message has been pushed to the dead-letter topic.
+//! - The message has expired, and a client has acknowledged the expired range.
+//!
+//! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
+//! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
+//! IMMEDIATE is at most once: it commits the acknowledgement before the delivery.
+//!
+//! # Modules
+//!
 //! - [`effect`]: events and effects.
-//! - [`policy`]: what of a subscription's options matters here.
-//! - `ledger`: what is acknowledged, and the commits behind.
-//! - `outstanding`: who has what, until when, and what must come yet; `keys`, `ready`: in which order, and to whom;
-//!   `tale`: what became of one message so far.
-//! - `settling`: what tokens do.
-//! - `notices`: what will never be delivered; `reserving`: IMMEDIATE.
-//! - `shelf`: messages in memory; `reading`: when to read more, and when it is known that there is nothing.
-//! - `serving`: who gets what.
-//! - [`locality`]: where dispatch belongs.
+//! - [`token`]: the signed tokens of deliveries and expired ranges.
+//! - [`policy`]: the subscription options that affect delivery.
+//! - [`locality`]: decides when the dispatcher should move to another datacenter.
+//! - `serving`: answers waiting Pops. `settling`: handles acks, nacks, releases and deadline extensions.
+//! - `ack_tracker`: acknowledged IDs and their commits.
+//! - `outstanding`: unacknowledged messages, with `history` for their attempts, and `keys` and `ready` for
+//!   their order.
+//! - `expired_ranges`: IDs that can no longer be delivered.
+//! - `prefetch`: messages in memory. `reading`: reads from stores.
+//! - `reserving`: acknowledges messages in advance for ack mode IMMEDIATE.
 
 pub mod effect;
 pub mod locality;
@@ -63,24 +72,31 @@ use reserving::Reserving;
 use serving::Waiting;
 use shelf::Shelf;
 
-/// What a pop server has acquired, and where it begins.
+/// The committed state of a subscription that a pop server has acquired. A [`Dispatcher`] starts from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// [`subscription_check`] of the subscription.
+    /// The [`subscription_check`] of the subscription.
     pub check: u32,
+    /// The secret that signs the subscription's tokens.
     pub token_key: TokenKey,
+    /// Distinguishes subscriptions that were created under the same name.
     pub instance: u64,
+    /// The number of seeks so far.
     pub generation: Generation,
+    /// The fencing token that this dispatcher acquired.
     pub token: FencingToken,
+    /// The first message ID of this generation.
     pub start_id: u64,
-    /// As committed.
+    /// The IDs whose acknowledgement is committed.
     pub acknowledged: IntervalSet,
-    /// As committed.
+    /// The committed counts of failed attempts, by message ID.
     pub counts: BTreeMap<u64, Counts>,
+    /// The subscription's delivery options.
     pub policy: Policy,
 }
 
-/// See the [module](self).
+/// Decides which client of a subscription receives which message, and when acknowledgements are committed.
+/// `M` is the message type. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Dispatcher<M> {
     check: u32,
@@ -91,23 +107,28 @@ pub struct Dispatcher<M> {
     policy: Policy,
     ledger: Ledger,
     outstanding: Outstanding,
-    /// Under earlier dispatchers.
+    /// Failed attempts under earlier dispatchers, by message ID.
     counts: BTreeMap<u64, Counts>,
     shelf: Shelf<M>,
     reading: Reading,
     reserving: Reserving,
+    /// Pops that have no response yet, oldest first.
     waiting: VecDeque<Waiting>,
     notices: Notices,
-    /// For the dead letter topic, each once this commit has succeeded.
+    /// Messages for the dead-letter topic, each with the number of the commit that must succeed first.
     dead: Vec<(u64, Dead<M>)>,
+    /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: u64,
-    /// Dispatch belongs elsewhere: it moves once nobody has anything, for the next dispatcher would give it to others.
+    /// Whether the subscription should move to another server. It moves once no client holds a message,
+    /// because the next dispatcher would deliver those messages again.
     moves: bool,
+    /// Whether the dispatcher has stopped delivering, and ends after its last commit.
     releasing: bool,
     ended: bool,
 }
 
 impl<M: Payload> Dispatcher<M> {
+    /// Creates a dispatcher that has no deliveries outstanding.
     pub fn new(lease: Lease) -> Self {
         let start_id = lease.start_id.max(1);
         let ledger = Ledger::new(lease.token, start_id, lease.acknowledged);
@@ -135,7 +156,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// One event at `now_ms`.
+    /// Handles one event at time `now_ms`, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         let expired = self.outstanding.expire(now_ms, &self.policy);
         self.ledger.count(expired, now_ms);
@@ -183,8 +204,8 @@ impl<M: Payload> Dispatcher<M> {
         self.settle(now_ms, effects);
     }
 
-    /// The same subscription has other options. False: its ack mode cannot change under way; release it, and whoever
-    /// acquires it next has the new one.
+    /// Applies changed subscription options. Returns `false` and changes nothing if the ack mode differs. In
+    /// that case the caller must release this dispatcher and start a new one.
     pub fn configure(&mut self, policy: Policy) -> bool {
         let fits = policy.ack_mode == self.policy.ack_mode;
         if fits {
@@ -193,7 +214,8 @@ impl<M: Payload> Dispatcher<M> {
         fits
     }
 
-    /// When the next [`Event::Time`] is needed.
+    /// Returns the time at which the dispatcher needs an [`Event::Time`], or `None` if it has no timer
+    /// running.
     pub fn wake_at(&self) -> Option<u64> {
         [
             self.outstanding.next_due(),
@@ -208,26 +230,29 @@ impl<M: Payload> Dispatcher<M> {
         .min()
     }
 
-    /// The highest ID with all IDs up to it acknowledged, committed or not.
+    /// Returns the subscription's position: the highest ID up to which all IDs are acknowledged. This
+    /// includes acknowledgements that are not committed yet.
     pub fn position(&self) -> u64 {
         self.ledger.lowest() - 1
     }
 
-    /// IDs whose [`Effect::Move`] waits for a commit.
+    /// Returns the IDs of the messages whose [`Effect::DeadLetter`] is waiting for a commit.
     pub fn about_to_move(&self) -> impl Iterator<Item = u64> {
         self.dead.iter().map(|(_, dead)| dead.id)
     }
 
-    /// Handed out and not acknowledged.
+    /// Returns the number of messages that clients hold and have not acknowledged.
     pub fn outstanding(&self) -> usize {
         self.outstanding.len()
     }
 
+    /// Returns this dispatcher's fencing token.
     pub fn token(&self) -> FencingToken {
         self.token
     }
 
-    /// Nothing is lost or brought forward by releasing it now.
+    /// Returns whether the dispatcher can be released without losing an acknowledgement or redelivering a
+    /// message early.
     pub fn is_idle(&self) -> bool {
         self.waiting.is_empty()
             && self.outstanding.is_empty()
@@ -236,28 +261,30 @@ impl<M: Payload> Dispatcher<M> {
             && self.ledger.is_settled()
     }
 
-    /// Whether a Pop has no answer yet.
+    /// Returns whether any Pop is waiting for its response.
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Whether a message waits for a retry delay, for its key or for another member. Such a message holds the delivery
-    /// window, so the driver must send [`Event::Trimmed`] regularly while clients pop: a full window causes no reads.
+    /// Returns whether a message is waiting for a retry delay, for its key or for the client of another key
+    /// shard. Such a message holds the delivery window open. A full window causes no reads, so the driver
+    /// must send [`Event::Trimmed`] regularly while clients pop.
     pub fn has_pending(&self) -> bool {
         self.outstanding.pending_len() > 0
     }
 
-    /// Whether messages have been read ahead and not delivered yet.
+    /// Returns whether messages have been prefetched and not delivered yet.
     pub fn has_prefetched(&self) -> bool {
         self.shelf.ahead() > self.shelf.next()
     }
 
-    /// Bytes of messages in memory.
+    /// Returns the approximate memory in bytes that cached messages use.
     pub fn held_bytes(&self) -> u64 {
         self.shelf.bytes()
     }
 
-    /// Forgets the messages in memory, except what somebody waits for; they are read again when somebody asks.
+    /// Evicts cached messages to free memory. Prefetched messages are kept while a Pop is waiting. Evicted
+    /// messages are read again on demand.
     pub fn shed(&mut self) {
         if self.waiting.is_empty() {
             self.shelf.clear();
@@ -267,12 +294,13 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
+    /// Runs after every event: answers Pops, and starts the reads and commits that are due.
     fn settle(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
         if self.ended {
             return;
         }
         self.releasing |= self.moves && self.outstanding.is_empty() && !self.outstanding.has_delayed();
-        // What others' tokens have acknowledged needs no reading.
+        // Skip IDs that were acknowledged with the tokens of an earlier dispatcher.
         self.shelf.advance(self.ledger.first_missing(self.shelf.next()));
         let missing = self.serve(now_ms, effects);
         self.reserve(now_ms);
@@ -291,7 +319,7 @@ impl<M: Payload> Dispatcher<M> {
             return;
         }
         self.accept(&pop.echoed, now_ms);
-        // Only there a Pop says something of the one before.
+        // Only in ON_NEXT_POP does a Pop settle the deliveries of the previous one.
         let follows = self.policy.ack_mode == AckMode::OnNextPop;
         match &pop.client {
             Client::Bare if follows => self.acknowledge_all_of(&Client::Bare, now_ms),
@@ -319,7 +347,7 @@ impl<M: Payload> Dispatcher<M> {
         self.waiting.push_back(Waiting::new(now_ms, self.reading.begun(), pop, own));
     }
 
-    /// The lowest ID that may still be delivered and is not acknowledged.
+    /// Returns the lowest ID that is neither acknowledged nor expired.
     fn lowest(&self) -> u64 {
         let mut id = self.ledger.lowest();
         loop {
@@ -331,7 +359,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// The subscription is somebody else's: all who wait are to ask there.
+    /// Ends the dispatcher, and redirects all waiting Pops and acks to its successor.
     fn end(&mut self, effects: &mut Vec<Effect<M>>) {
         self.ended = true;
         for waiting in self.waiting.drain(..) {

@@ -1,8 +1,9 @@
-//! Decides who gets which message. Pure: no I/O, no clock, no task, no randomness; its Cargo.toml has none.
+//! Pure state machines for subscriptions. They perform no I/O, and use no clock, task or randomness.
 //!
-//! - [`position`]: the state machine of a position group: what each subscription has acknowledged, and who may hand
-//!   out its messages.
-//! - [`dispatcher`]: one subscription's deliveries, in the hands of one pop server.
+//! - [`position`]: the replicated state of a position group, which records each subscription's
+//!   acknowledgements and its dispatcher.
+//! - [`dispatcher`]: the in-memory state of one subscription on a pop server, which decides deliveries and
+//!   redeliveries.
 
 pub mod dispatcher;
 pub mod position;

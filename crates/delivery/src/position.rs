@@ -1,13 +1,13 @@
-//! The state machine of a position group.
+//! The Raft state machine of a position group.
 //!
-//! Entries are proposed by subscription-position nodes and applied in the same order on every voter; each gets an
-//! [`Answer`]. What makes it safe (I5): a commit counts only under the present instance, generation and fencing token,
-//! so a dispatcher that lost its subscription, or has not heard of a seek, cannot move its position.
+//! Subscription-position nodes propose entries, and every voter applies them in the same order. A commit
+//! takes effect only if it names the subscription's current instance, generation and fencing token. A
+//! dispatcher that was replaced, or that has missed a seek, therefore cannot move the position (I5).
 //!
-//! - [`entry`]: what can be asked, as it stands in the Raft log.
-//! - [`answer`]: what comes of it, for the proposer.
-//! - [`subscription`]: what is remembered of one subscription.
-//! - [`snapshot`]: the whole state as bytes. `administration`: seeks, other options, ends.
+//! - [`entry`]: the commands in the Raft log.
+//! - [`apply_result`]: the results that proposers receive.
+//! - [`subscription`]: the state of one subscription.
+//! - [`snapshot`]: serialization of the whole state.
 
 pub mod answer;
 pub mod entry;
@@ -33,17 +33,18 @@ pub use subscription::{
     AckMode, Counts, DeadLetter, DispatcherNode, LetterNames, Options, Retry, Start, Subscription,
 };
 
-/// Names one subscription: a topic that was deleted and created again is another topic.
+/// Identifies a subscription. It uses the topic's ID, because a topic that is deleted and created again is a
+/// different topic.
 pub type Key = (TopicId, ConsumerName);
 
-/// Entries examined by one [`Positions::page`].
+/// The maximum number of subscriptions that one [`Positions::page`] call examines.
 const SCAN_MAX: usize = 10_000;
 
-/// All subscriptions of one group.
+/// The replicated state of a position group: all of its subscriptions.
 #[derive(Debug)]
 pub struct Positions {
     subscriptions: BTreeMap<Key, Subscription>,
-    /// The same in the order of lists.
+    /// An index of `subscriptions` in listing order.
     by_name: BTreeSet<(TopicName, ConsumerName, TopicId)>,
     subscriptions_max: usize,
 }
@@ -54,34 +55,42 @@ impl Default for Positions {
     }
 }
 
-/// One page of a list.
+/// One page of a subscription listing.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Page<'a> {
+    /// The subscriptions that match the filters, in listing order.
     pub subscriptions: Vec<&'a Subscription>,
-    /// Where to go on, if there may be more.
+    /// The value of `after` for the next page, or `None` if this page is the last.
     pub scanned: Option<(TopicName, ConsumerName)>,
 }
 
 impl Positions {
-    /// The bound must be the same on every voter.
+    /// Creates an empty state that accepts up to `subscriptions_max` subscriptions. All voters must use the
+    /// same limit.
     pub fn new(subscriptions_max: usize) -> Self {
         Self { subscriptions: BTreeMap::new(), by_name: BTreeSet::new(), subscriptions_max }
     }
 
+    /// Returns the number of subscriptions.
     pub fn len(&self) -> usize {
         self.subscriptions.len()
     }
 
+    /// Returns whether the group has no subscriptions.
     pub fn is_empty(&self) -> bool {
         self.subscriptions.is_empty()
     }
 
+    /// Returns the subscription of `consumer` to `topic`, if it exists.
     pub fn find(&self, topic: TopicId, consumer: &ConsumerName) -> Option<&Subscription> {
         self.subscriptions.get(&(topic, consumer.clone()))
     }
 
-    /// Subscriptions by topic name, then consumer, bytewise, above `after`. Bounded in what it returns and in what it
-    /// looks at.
+    /// Lists up to `limit` subscriptions that come after `after`, sorted bytewise by topic name and then by
+    /// consumer. `topic` and `consumer` are optional filters.
+    ///
+    /// One call examines at most 10,000 subscriptions, so a page can be short or empty without being the
+    /// last.
     pub fn page(
         &self,
         topic: Option<&TopicName>,
@@ -109,12 +118,13 @@ impl Positions {
         Page { subscriptions, scanned: None }
     }
 
-    /// The lowest position of a topic's subscriptions; `None`: it has none here.
+    /// Returns the lowest position of the topic's subscriptions in this group, or `None` if it has none.
     pub fn lowest_position(&self, topic: TopicId) -> Option<u64> {
         self.of_topic(topic).map(|(_, subscription)| subscription.position()).min()
     }
 
-    /// Applies one committed entry. Deterministic: index, entry and own state are all there is.
+    /// Applies the entry committed at Raft log index `index`. The result depends only on the arguments and
+    /// the current state.
     pub fn apply(&mut self, index: u64, entry: Entry) -> Answer {
         match entry {
             Entry::Create(create) => self.create(index, create),
@@ -192,7 +202,7 @@ impl Positions {
         from.take_while(move |((id, _), _)| *id == topic)
     }
 
-    /// Topics that have subscriptions, above `after`, in the order of their ids.
+    /// Returns the IDs above `after` of the topics that have subscriptions, in ascending order.
     pub fn topics(&self, after: TopicId) -> impl Iterator<Item = TopicId> + '_ {
         let mut next = TopicId(after.0.saturating_add(1));
         std::iter::from_fn(move || {
@@ -209,12 +219,13 @@ impl Positions {
     }
 }
 
-/// No consumer's name is below it.
+/// Returns the consumer name that sorts first.
 fn least_consumer() -> ConsumerName {
     ConsumerName::new("-").expect("the first character of the alphabet of names")
 }
 
-/// Both sets from `start` on; `None` if that takes more ranges than are allowed.
+/// Returns the union of `current` and the IDs of `added` from `start` on, or `None` if it has too many
+/// ranges.
 fn with(known: &IntervalSet, more: &IntervalSet, start: u64) -> Option<IntervalSet> {
     let mut all = known.clone();
     for range in more.iter() {

@@ -1,6 +1,8 @@
-//! Random schedules: clients that lose replies, give back or vanish, servers that die or are deposed without knowing,
-//! commits that are lost before or after they are applied; in every ack mode, with and without keys. Then a calm phase in
-//! which everything must come to its end.
+//! A property test of two dispatchers and their position group under random schedules.
+//!
+//! Clients lose responses, nack and disconnect. Dispatchers crash, or are replaced without noticing. Commits
+//! are lost before or after they are applied. The test covers every ack mode, with and without keys, and ends
+//! with a fault-free phase in which all messages must be acknowledged.
 
 #![allow(clippy::unwrap_used, reason = "a test says so by failing")]
 
@@ -26,10 +28,10 @@ const TOPIC: TopicId = TopicId(65_536);
 
 const ACK_DEADLINE_MS: u32 = 2_000;
 
-/// One message in so many has no key; the others have one of so many less one.
+/// Every fourth message has no key. The others have one of three keys.
 const KEYS: u64 = 4;
 
-/// This one pops as a Consume stream does.
+/// The index of the client that is a Consume stream.
 const STREAM: usize = 2;
 
 fn key_of(id: u64) -> Option<Key> {
@@ -53,7 +55,7 @@ struct WaitingPop {
     client: usize,
     processed: usize,
     fate: Fate,
-    /// The topic's last message when it began.
+    /// The topic's last ID when the Pop started.
     last: u64,
 }
 
@@ -61,13 +63,13 @@ struct Held {
     client: usize,
     due_ms: u64,
     token: DeliveryToken,
-    /// The first of the attempts from which on it was always this client's.
+    /// The first of the consecutive attempts that went to this client.
     since: u32,
     is_lost: bool,
 }
 
 impl Held {
-    /// Whether a token speaks for the delivery.
+    /// Returns whether `token` can settle this delivery.
     fn is_named_by(&self, token: &DeliveryToken) -> bool {
         token.token == self.token.token && (self.since..=self.token.attempt).contains(&token.attempt)
     }
@@ -76,14 +78,14 @@ impl Held {
 #[derive(Default)]
 struct Server {
     dispatcher: Option<Dispatcher<Message>>,
-    /// The one that does not wait, and the one that does.
+    /// The immediate read and the long poll.
     reads: [Option<Wanted>; 2],
     commit: Option<(u64, Commit)>,
     lease: Option<Subscription>,
     waiting: BTreeMap<u64, WaitingPop>,
-    /// Who has what of this dispatcher, until when, as the clients must take it.
+    /// The deliveries of this dispatcher that clients hold, from the clients' point of view.
     holds: BTreeMap<u64, Held>,
-    /// Who had each message last, and since which attempt.
+    /// The last client of each message, and its first consecutive attempt.
     last: BTreeMap<u64, (usize, u32)>,
 }
 
@@ -101,12 +103,12 @@ struct World {
     now_ms: u64,
     last: u64,
     numbers: u64,
-    /// Tokens that a client has processed and not yet seen answered.
+    /// For each client, the tokens that it has processed and will acknowledge with its next Pop.
     echo: [Vec<DeliveryToken>; 3],
-    /// Of the stream: answers that have come to it from each server. (None goes back to a deposed dispatcher.)
+    /// The number of responses that the stream has received from each server.
     rounds: [u64; 2],
     delivered: BTreeSet<u64>,
-    /// By a client.
+    /// The IDs that have reached a client.
     received: BTreeSet<u64>,
     processed: BTreeSet<u64>,
 }
@@ -162,7 +164,7 @@ impl World {
         self.positions.find(TOPIC, &consumer()).unwrap()
     }
 
-    /// Nothing fails any more: one client gets and acknowledges everything.
+    /// Runs without faults until one client has acknowledged every message.
     fn calm(&mut self) {
         self.take_over(0);
         self.servers[1] = Server::default();

@@ -1,19 +1,24 @@
-//! The state machine of an ordering group, and its leader's assignments from reports.
+//! The Raft state machine of an ordering group, and the leader's logic that turns reports from stores into
+//! proposals.
 //!
-//! - [`entry`]: what is committed, as bytes. No entry carries an ID.
-//! - [`state`]: what committed entries make: topics, IDs, how far each log is ordered; and what it answers.
-//! - [`fact`] and [`history`]: what stores are told of it, kept until stores of two datacenters have it on disk.
-//! - [`topics`], [`logs`], [`producers`]: the tables of the state. [`retention`]: how long a topic's messages are kept;
-//!   [`trims`]: how they go.
-//! - [`snapshot`]: the whole state as bytes.
-//! - [`leader`]: decides what to propose, from what live sessions of stores say now ([`sessions`], [`runs`],
-//!   [`replicas`]) and the state.
-//! - [`order_time`]: order time, which dates messages, and retention time, which expires them.
-//! - [`digest`]: one number for what a session holds.
+//! Stores report which records are durable. The leader proposes an assignment for the records that are
+//! durable in two datacenters. Applying it gives them message IDs and produces order events, which voters
+//! stream to the stores.
 //!
-//! **Invariant** (I3): entries carry no IDs and no claim is believed against the state: each is checked when it is
-//! applied, so late, repeated and reordered proposals of any leader are harmless.
-//! **Invariant** (I10): silence is never "held": only what a live session has said counts.
+//! - [`entry`]: the Raft entries and their encoding.
+//! - [`state`]: the state that results from applying entries. Its tables are [`topics`], [`logs`] and
+//!   [`producers`].
+//! - [`event`] and [`history`]: order events, retained until they are durable in two datacenters.
+//! - [`retention`] and [`trims`]: when messages expire, and how they are removed.
+//! - [`snapshot`]: the encoding of the whole state.
+//! - [`leader`]: decides what to propose. Its inputs are the state, [`sessions`], [`runs`] and [`replicas`].
+//! - [`commit_time`]: commit time, which dates messages, and retention time, which expires them.
+//! - [`mod@digest`]: the checksum of a report session.
+//!
+//! **Invariant** (I3): entries carry no IDs, and each is validated against the state when it is applied.
+//! Late, repeated and reordered proposals from any leader are therefore harmless.
+//!
+//! **Invariant** (I10): a store counts as having a record only if it has reported so in a live session.
 
 pub mod digest;
 pub mod entry;

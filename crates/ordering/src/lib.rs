@@ -1,7 +1,9 @@
-//! Decides the order of messages. Pure: no I/O, no clock, no task, no randomness; its Cargo.toml has none.
+//! The state machines that decide the order of messages. They are pure: they do no I/O and use no clock,
+//! tasks or randomness.
 //!
-//! - [`group`]: the state machine of an ordering group, and its leader's assignments from reports.
-//! - [`store`]: what a store knows: its logs, how far it holds them, the index of the committed order, watermarks.
+//! - [`group`]: the replicated state of an ordering group, and the leader's logic that turns reports into
+//!   proposals.
+//! - [`store`]: a store's in-memory state: its logs, its index of the committed order, and its watermarks.
 
 pub mod group;
 pub mod store;

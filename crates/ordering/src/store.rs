@@ -1,23 +1,25 @@
-//! What a store knows: its logs, how far it holds them, the index of the committed order, watermarks.
+//! A store's in-memory state: its origin logs, its index of the committed order, and its watermarks.
 //!
-//! - [`log`]: how far one log has come here, and as far as is known elsewhere. All ends are exclusive.
-//! - [`runs`]: what the records beyond the ordered ones are, for reports.
-//! - [`topic`]: which (log, sequence) each ID of a topic is, and up to which ID all is readable.
-//! - [`catalog`]: all logs, topics and groups; [`facts`] enter it in two steps: staged when they come, settled when they
-//!   may be told: an ordering at once, what is on disk when it is. Or all of a group at once, by [`copy`].
-//! - [`producers`]: who has pushed what with a sequence, for bounds; the group decides.
-//! - `closed`: what stays of logs that are closed and complete. [`unknown`]: records that wait for a topic to be created.
-//! - [`trim`]: what is there no more; [`sizes`]: how much of a topic is there, where that is limited; [`told_topics`]: what
-//!   is said of both.
-//! - [`reports`]: what a session with a voter is told; [`held`]: what is said beside it each second.
-//! - [`source`]: from whom a follower takes what it lacks. [`boots`]: who must not go on under its identity.
-//! - [`awaiting`]: records of large payloads whose payload is on its way.
-//! - [`appends`]: which answers pushes still wait for; [`succession`]: when an origin log gets a successor.
+//! The message-store service is the *driver* of these types. It does all I/O, and passes times as durations
+//! since its start.
 //!
-//! Times are durations since the driver's start: nothing here knows a clock.
+//! - [`catalog`]: all logs, topics and groups of the store.
+//! - [`log`], [`runs`], [`topic`]: one log's progress, its unordered records, and one topic's index.
+//! - [`events`]: applies order events to the catalog. [`copy`] applies an index that was copied from another
+//!   store.
+//! - [`producers`]: enforces the producer limits.
+//! - `closed`: the set of closed logs. [`unknown`]: records whose topic has not been created.
+//! - [`trim`]: deletes trimmed and discarded records. [`sizes`]: measures topics that have a retention size.
+//! - [`reports`], [`progress`], [`topic_progress`]: the reports that the store sends to ordering groups.
+//! - [`source`]: chooses the replica from which a follower fetches a log.
+//! - [`incarnations`]: detects peers whose data directory was copied or rolled back.
+//! - [`pending_payloads`]: records whose large payload has not arrived yet.
+//! - [`appends`]: pushes that wait for a response. [`rollover`]: starts an overtaking log after an outage.
 //!
-//! **Invariant** (I3): IDs are accepted only if they continue the topic's last, records only if they continue the log.
-//! **Invariant** (I2): nothing is reported that the driver has not said to be on disk.
+//! **Invariant** (I3): IDs are accepted only if they continue their topic, and records only if they continue
+//! their log.
+//!
+//! **Invariant** (I2): a record is reported only after the driver has confirmed that it is durable.
 
 pub mod appends;
 pub mod awaiting;

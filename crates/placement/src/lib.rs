@@ -1,31 +1,31 @@
-//! Decides where things live: buckets to stores, groups to voters, by rendezvous hashing (Thaler and Ravishankar, 1998).
+//! Assigns buckets to stores and Raft groups to voters, by rendezvous hashing (Thaler and Ravishankar, 1998).
 //!
-//! Pure functions of the cluster map. Every node computes the same answer from the same map version, and adding or
-//! replacing one node moves only what that node gains or loses: nodes are ranked by their places, and one that replaces
-//! another has its place.
+//! All functions are pure functions of the cluster map, so every node computes the same result from the same
+//! map version. Adding a node moves only the buckets and groups that it gains. Nodes are ranked by slot, and
+//! a replacement inherits the old node's slot, so replacing a node affects no other node.
 
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, GroupKind, Node, NodeId, Role, hash64};
 
-/// The stores that hold a bucket in one datacenter, best rank first. The first that can be reached coordinates; the
-/// first is relay.
+/// Returns the replicas of `bucket` in `datacenter`, in rank order. The first reachable one is the
+/// coordinator, and the first one is the relay.
 pub fn replicas_in<'a>(map: &'a ClusterMap, bucket: Bucket, datacenter: &DatacenterName) -> Vec<&'a Node> {
     let stores = map.nodes_of(Role::MessageStore).filter(|node| node.datacenter == *datacenter);
     ranked(stores, b"bucket", u64::from(bucket.0), map.replicas_per_datacenter)
 }
 
-/// All stores that hold a bucket, datacenter by datacenter in the map's order.
+/// Returns all replicas of `bucket`, grouped by datacenter in the map's order.
 pub fn replicas(map: &ClusterMap, bucket: Bucket) -> Vec<&Node> {
     map.datacenters.iter().flat_map(|datacenter| replicas_in(map, bucket, &datacenter.name)).collect()
 }
 
-/// Whether a store holds a bucket.
+/// Returns `true` if `store` is a replica of `bucket`.
 pub fn holds(map: &ClusterMap, store: NodeId, bucket: Bucket) -> bool {
     map.node(store).is_some_and(|node| {
         replicas_in(map, bucket, &node.datacenter).iter().any(|replica| replica.id == store)
     })
 }
 
-/// The voters of a group in one datacenter, best rank first.
+/// Returns the voters of `group` in `datacenter`, in rank order.
 pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &DatacenterName) -> Vec<&'a Node> {
     let role = match group.kind {
         GroupKind::Map | GroupKind::Ordering => Role::MessageId,
@@ -35,8 +35,10 @@ pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &Datacente
     ranked(nodes, b"group", u64::from(group.to_u32()), map.voters_per_datacenter)
 }
 
-/// All voters of a group, in the datacenters that count. The first one initializes the group, and is the one that its leadership goes to when all is
-/// well: groups are spread over the datacenters whose round trip to a quorum is shortest.
+/// Returns the voters of `group` in all active datacenters.
+///
+/// The first voter initializes the group and is its preferred leader. Preferred leaders are spread over the
+/// datacenters with the shortest round trip to a quorum.
 pub fn voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
     let mut datacenters: Vec<&DatacenterName> = map.counting().map(|datacenter| &datacenter.name).collect();
     let near = nearest_to_quorum(map);
@@ -48,7 +50,7 @@ pub fn voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
     datacenters.into_iter().flat_map(|datacenter| voters_in(map, group, datacenter)).collect()
 }
 
-/// The datacenters from which a majority of datacenters is reached in the least time, in the map's order.
+/// Returns the datacenters with the shortest round trip to a majority of datacenters, in the map's order.
 fn nearest_to_quorum(map: &ClusterMap) -> Vec<&DatacenterName> {
     let commit_time = |from: &DatacenterName| {
         let mut trips: Vec<_> = map.counting().map(|to| map.round_trip(from, &to.name)).collect();
@@ -59,7 +61,8 @@ fn nearest_to_quorum(map: &ClusterMap) -> Vec<&DatacenterName> {
     map.counting().map(|datacenter| &datacenter.name).filter(|name| Some(commit_time(name)) == best).collect()
 }
 
-/// Which voter a node of `datacenter` asks first, second, …: its own datacenter's, then the others by round trip.
+/// Returns the voters of `group` in the order in which a node in `datacenter` should try them: local voters
+/// first, then by round-trip time.
 pub fn voters_by_nearness<'a>(
     map: &'a ClusterMap,
     group: GroupId,
@@ -70,6 +73,7 @@ pub fn voters_by_nearness<'a>(
     voters
 }
 
+/// Returns the `take` nodes with the highest scores for the bucket or group `number`.
 fn ranked<'a>(nodes: impl Iterator<Item = &'a Node>, what: &[u8], number: u64, take: u16) -> Vec<&'a Node> {
     let mut scored: Vec<(u64, &Node)> = nodes.map(|node| (score(what, number, node.place()), node)).collect();
     scored.sort_by_key(|&(score, node)| (std::cmp::Reverse(score), node.place()));
@@ -172,16 +176,16 @@ mod tests {
         let before = map(4);
         let swapped = |id: NodeId| if id == NodeId(3) { NodeId(999) } else { id };
         let new = Node { id: NodeId(999), ..before.node(NodeId(3)).cloned().expect("a store of nyc") };
-        let begun = before.replace(NodeId(3), new).expect("it fits").expect("it is news");
-        let after = begun.replacement_done().expect("it has begun");
+        let begun = before.replace(NodeId(3), new).expect("the replacement is valid").expect("the map changes");
+        let after = begun.replacement_done().expect("a replacement is in progress");
         for bucket in (0..256).map(Bucket) {
             let ids = |map| replicas(map, bucket).iter().map(|node| node.id).collect::<Vec<_>>();
-            assert_eq!(ids(&before), ids(&begun), "the new one holds nothing before it is done");
+            assert_eq!(ids(&before), ids(&begun), "the new node has no buckets until the replacement finishes");
             assert_eq!(ids(&before).into_iter().map(swapped).collect::<Vec<_>>(), ids(&after));
         }
         let voter = before.node(NodeId(1)).cloned().expect("a voter of nyc");
         let begun = before.replace(voter.id, Node { id: NodeId(998), ..voter.clone() });
-        let target = begun.expect("it fits").expect("it is news").target();
+        let target = begun.expect("the replacement is valid").expect("the map changes").target();
         for group in (0..4).map(GroupId::ordering).chain([GroupId::MAP]) {
             let ids = |map| voters(map, group).iter().map(|node| node.id).collect::<Vec<_>>();
             let swapped = |id| if id == voter.id { NodeId(998) } else { id };

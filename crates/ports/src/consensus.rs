@@ -1,4 +1,4 @@
-//! Raft groups, as their users see them: propose an entry, apply what was committed.
+//! The interface between services and their Raft groups: propose entries, and apply committed ones.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -11,90 +11,109 @@ use trunkline_types::{GroupId, NodeId};
 /// Checks that an entry can be decoded, independently of any state. The error describes the defect.
 pub type EntryValidator = fn(&[u8]) -> Result<(), String>;
 
-/// Applied to in the same order on every voter. Must be deterministic: entry, index and own state are all there is.
+/// The replicated state of a Raft group.
+///
+/// Every voter applies the same entries in the same order. An implementation must be deterministic: its
+/// results may depend only on the entry, its index and the current state.
 pub trait StateMachine: Send + 'static {
     /// Returns the check that every proposal must pass before it enters the log, because a committed entry that cannot
     /// be applied stops every voter. The default accepts all entries.
     fn validator(&self) -> EntryValidator {
         |_| Ok(())
     }
-    /// Applies one committed entry; returns the answer for its proposer.
+    /// Applies the entry committed at `index`, and returns the encoded result for the proposer.
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes;
-    /// Several entries were applied, `index` the last: the moment to tell others. Default: nothing.
+    /// Called after a batch of entries that ends at `index` has been applied, so that the state machine can
+    /// notify its observers once per batch. The default does nothing.
     fn applied(&mut self, index: u64) {
         let _ = index;
     }
-    /// The whole state, with a format version.
+    /// Serializes the whole state, including a format version.
     fn snapshot(&self) -> Bytes;
-    /// Replaces the state. `Err` says what is wrong: such a snapshot ends the process.
+    /// Replaces the state with a snapshot taken at `index`.
     ///
     /// # Errors
-    /// A sentence about a snapshot that cannot be read, for example one of a later version.
+    /// Returns a description of the problem if the snapshot cannot be decoded, for example because a later
+    /// version wrote it. The caller then stops the process.
     fn restore(&mut self, index: u64, snapshot: &[u8]) -> Result<(), String>;
 }
 
-/// An entry's place and its state machine's answer.
+/// The result of a successful proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
+    /// The Raft log index of the entry.
     pub index: u64,
+    /// The value that [`StateMachine::apply`] returned for the entry.
     pub answer: Bytes,
 }
 
+/// The error of [`Group::propose`] and [`Group::confirm`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// No leader with a quorum could be reached: certainly not proposed.
+    /// No leader with a quorum was reachable. The entry was not proposed.
     #[error("no quorum of {0} can be reached")]
     NoQuorum(GroupId),
-    /// Proposed, and no answer before the deadline or the end of the leadership: it may be committed yet.
+    /// The entry was proposed, but the deadline passed or the leader changed before the result arrived. It
+    /// may still be committed.
     #[error("the outcome of a proposal to {0} is unknown")]
     Unknown(GroupId),
-    /// Too much is waiting already.
+    /// The queue of pending proposals is full. The entry was not proposed.
     #[error("{0} has too many proposals waiting")]
     Overloaded(GroupId),
     /// The entry failed the [`StateMachine::validator`] of the leader. It was not proposed.
     #[error("{0} rejected the proposal: {1}; check that all nodes run the same version")]
     Invalid(GroupId, String),
+    /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown,
 }
 
+/// The error of [`Consensus::start`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConsensusError {
+    /// The group's log or snapshot could not be read.
     #[error("{0}")]
     Storage(#[from] crate::storage::StorageError),
+    /// The group could not start for another reason.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Who leads a group, as this voter knows it.
+/// This voter's view of a group's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
+    /// The current Raft term.
     pub term: u64,
+    /// The leader of that term, or `None` if it is unknown.
     pub leader: Option<NodeId>,
-    /// This node leads and has a quorum's confirmation of it within the last election timeout.
+    /// Whether this node is the leader, and a quorum has confirmed that within the last election timeout.
     pub is_here: bool,
 }
 
-/// This node's member of one group.
+/// A handle to this node's member of one Raft group.
 pub trait Group: Send + Sync + 'static {
+    /// Returns the ID of the group.
     fn id(&self) -> GroupId;
 
-    /// Commits an entry through the leader, wherever it is: directly, or through a voter that can reach it. Resolves
-    /// when it has been applied by the leader.
+    /// Proposes an entry, and resolves when the leader has applied it.
+    ///
+    /// A follower forwards the entry to the leader, through a third voter if it cannot reach the leader
+    /// directly.
     fn propose(&self, entry: Bytes, deadline: Instant)
     -> BoxFuture<'static, Result<Committed, ProposeError>>;
 
-    /// Resolves once this voter has applied everything that was committed, anywhere, before the call (read index).
-    /// Returns the applied index.
+    /// Waits until this voter has applied every entry that was committed before the call, and returns the
+    /// applied index. This is Raft's ReadIndex (Ongaro's dissertation, section 6.4).
     fn confirm(&self, deadline: Instant) -> BoxFuture<'static, Result<u64, ProposeError>>;
 
+    /// Subscribes to changes of leadership.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// Whether this voter's state is at most two heartbeats (400 ms by default) behind the leader's. Makes no call.
     /// It is a hint for freshness; use [`Group::confirm`] for a guarantee.
     fn is_current(&self) -> bool;
 
-    /// Last index applied here.
+    /// Subscribes to the last index that this voter has applied.
     fn applied(&self) -> watch::Receiver<u64>;
 
     /// Returns the running hash of all entries up to and including `index`. Two voters with different hashes at one
@@ -112,26 +131,27 @@ pub trait Group: Send + Sync + 'static {
         false
     }
 
-    /// Hands leadership to another voter, if this node has it.
+    /// Transfers leadership to the voter `to`. Does nothing if this node is not the leader.
     fn transfer(&self, to: NodeId);
 
-    /// The voters, by this node's log; none until the group is initialized.
+    /// Returns the voters according to this node's log. Empty until the group is initialized.
     fn voters(&self) -> Vec<NodeId>;
 }
 
-/// All groups of a node, on one log.
+/// The Raft groups of one node, which share one log.
 ///
-/// It also sees to a group's life: a new group is initialized by its first-ranked voter, once it is certain that it is
-/// new, and leadership returns to that voter when all is well.
+/// The implementation also manages each group. The first-ranked voter initializes a group after making sure
+/// that it is new, and leadership returns to that voter whenever it is healthy.
 pub trait Consensus: Send + Sync + 'static {
-    /// Starts this node's member of a group, from what is on disk. Once per group and process.
+    /// Starts this node's member of `group` from its state on disk. Call it once per group and process.
     fn start(
         &self,
         group: GroupId,
         machine: Box<dyn StateMachine>,
     ) -> BoxFuture<'static, Result<Arc<dyn Group>, ConsensusError>>;
 
-    /// On drain: hands every leadership that is here to the next voter that is up and keeps up. Resolves when they are
-    /// taken, or nobody can take them; at the latest after 3 s.
+    /// Transfers each leadership of this node to the next voter that is reachable and up to date. Called
+    /// while the node drains. Resolves when all transfers have finished or are impossible, and after 3 s at
+    /// the latest.
     fn hand_over(&self) -> BoxFuture<'static, ()>;
 }

@@ -1,4 +1,4 @@
-//! What a service is given: who it is, and what it may touch.
+//! The context that every service receives: the node's identity and its access to the outside world.
 
 use std::sync::Arc;
 
@@ -12,46 +12,60 @@ use crate::network::Network;
 use crate::process::Process;
 use crate::traces::Traces;
 
-/// Who a node is, for this start of it.
+/// Identifies a node and its current incarnation.
 #[derive(Clone, Debug)]
 pub struct Identity {
+    /// The node's ID.
     pub node: NodeId,
+    /// The current start of the node.
     pub boot: Boot,
+    /// The service that the node runs.
     pub role: Role,
+    /// The datacenter that the node is in.
     pub datacenter: DatacenterName,
-    /// `HOST:PORT` at which other nodes reach it.
+    /// The `HOST:PORT` at which other nodes reach this node.
     pub address: String,
-    /// For people: `nyc-store-1`.
+    /// A human-readable name, such as `nyc-store-1`.
     pub name: String,
 }
 
-/// Cheap to clone; every service gets one per node.
+/// The identity of a node, its ports and its cluster map. Services use it for all tasks, clocks and network
+/// access. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Host {
+    /// The identity of this node.
     pub identity: Arc<Identity>,
+    /// Spawns tasks, and provides the wall clock and random numbers.
     pub process: Process,
+    /// Calls other nodes.
     pub network: Network,
+    /// Creates trace spans.
     pub traces: Traces,
-    /// The newest map this node knows. Version 0 until there is one; services are started after that.
+    /// The newest cluster map known to this node. Its version is 0 until the node has joined a cluster;
+    /// services start only after that.
     pub map: watch::Receiver<Arc<ClusterMap>>,
 }
 
 impl Host {
+    /// Returns the current cluster map.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.map.borrow().clone()
     }
 
-    /// What this node acts under, for everything it sends.
+    /// Returns the envelope to send with requests. It identifies this node, its cluster and its map version.
     pub fn envelope(&self) -> Envelope {
         let map = self.map.borrow();
         Envelope::new(map.cluster, map.version, self.identity.node, self.identity.boot)
     }
 
-    /// Refuses what comes from another cluster, from a node that was replaced, or under a map older than this node's.
-    /// (A newer map is fine: this node's own watch is on its way to it.)
+    /// Validates the envelope of an incoming request. A newer map version is accepted, because this node will
+    /// soon receive that map.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION`, reason `STALE` or `NODE_REPLACED`: nothing was done.
+    /// - `INVALID_ARGUMENT` if the envelope is missing.
+    /// - `FAILED_PRECONDITION` with reason `STALE` if the sender belongs to another cluster or has an older
+    ///   map.
+    /// - `FAILED_PRECONDITION` with reason `NODE_REPLACED` if the sender has been replaced.
     pub fn check(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
         let map = self.map.borrow();
         let Some(envelope) = envelope else {
@@ -67,10 +81,10 @@ impl Host {
         Ok(())
     }
 
-    /// Refuses a node that is no more.
+    /// Checks that `node` has not been replaced.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION`, reason `NODE_REPLACED`: nothing was done.
+    /// `FAILED_PRECONDITION` with reason `NODE_REPLACED`.
     pub fn check_standing(&self, node: NodeId) -> Result<(), Status> {
         replaced(&self.map.borrow(), node)
     }

@@ -1,16 +1,16 @@
-//! The seam: everything through which a service meets the world, as traits that the simulator replaces.
+//! The traits through which services reach the outside world. The simulator replaces their implementations.
 //!
-//! - [`process`]: tasks, the wall clock, randomness, and the end of the process.
-//! - [`network`]: calls and streams to other nodes, typed, over a [`Transport`] that moves bytes.
-//! - [`router`]: what a node answers, by method.
+//! - [`process`]: tasks, the wall clock, random numbers and process exit.
+//! - [`network`]: typed calls and streams to other nodes, on top of a [`Transport`] that carries bytes.
+//! - [`router`]: the handlers for incoming calls.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
-//! - [`storage`]: an ordered key-value store with one order of writes and an answer after fsync.
-//! - [`consensus`]: Raft groups, as "propose" and "apply".
-//! - [`traces`]: spans of work that is not a call of its own.
-//! - [`host`]: the bundle of these that a service is given.
+//! - [`storage`]: an ordered key-value store that acknowledges writes after fsync.
+//! - [`consensus`]: Raft groups.
+//! - [`traces`]: trace spans for work on shared streams.
+//! - [`context`]: the [`NodeContext`] that bundles these for a service.
 //!
-//! No service opens a socket, reads a wall clock, spawns a task, draws a random number or touches a disk in any
-//! other way. Elapsed time is tokio's (`tokio::time`), which the simulator pauses.
+//! Services must not open sockets, read the wall clock, spawn tasks, generate random numbers or access a disk
+//! in any other way. They measure elapsed time with `tokio::time`, which the simulator controls.
 
 pub mod budget;
 pub mod consensus;

@@ -1,4 +1,5 @@
-//! Calls and streams to other nodes: typed here, bytes below.
+//! The client side of calls and streams. [`Network`] encodes typed messages, and a [`Transport`] carries the
+//! bytes.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -15,52 +16,60 @@ use tokio::time::Instant;
 use trunkline_wire::Status;
 use trunkline_wire::method::{Streaming, Unary};
 
-/// Which connection a call takes. Streams that move much never share one with those that must be prompt.
+/// The kind of traffic that a call belongs to. Each class has its own connection to a peer, so that bulk
+/// transfers do not delay latency-sensitive calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// Requests and answers, and everything that is neither of the others.
+    /// Unary calls, and all traffic that has no class of its own.
     Calls,
-    /// Raft.
+    /// Raft messages.
     Consensus,
-    /// Records between stores.
+    /// Replication of records between stores.
     Follow,
-    /// Appends from push servers, reads by pop servers.
+    /// Appends from push servers, and reads by pop servers.
     Records,
-    /// Large payloads, chunk by chunk.
+    /// Chunks of large payloads.
     Payloads,
 }
 
-/// Where to: `HOST:PORT` of an internal listener (or a client listener, for crates/client).
+/// The destination of a call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer {
+    /// The `HOST:PORT` of the peer's listener.
     pub address: Arc<str>,
+    /// Selects the connection to use.
     pub class: Class,
 }
 
 impl Peer {
+    /// Creates a destination. Does not connect.
     pub fn new(address: impl Into<Arc<str>>, class: Class) -> Self {
         Self { address: address.into(), class }
     }
 }
 
-/// What goes with a call beside its request.
+/// The deadline and trace context of an outgoing call.
 #[derive(Clone, Debug, Default)]
 pub struct CallOptions {
-    /// Sent along as grpc-timeout and enforced here too; `None` for streams that live long.
+    /// Sent as `grpc-timeout` and also enforced locally. `None` for long-lived streams.
     pub deadline: Option<Instant>,
-    /// W3C traceparent.
+    /// The W3C `traceparent` of the calling span.
     pub trace: Option<String>,
 }
 
 impl CallOptions {
+    /// Returns options with a deadline and no trace context.
     pub fn until(deadline: Instant) -> Self {
         Self { deadline: Some(deadline), trace: None }
     }
 }
 
-/// A stream to a peer as bytes. Dropping `sender` ends the caller's half; dropping both resets the stream.
+/// The caller's end of a stream of encoded messages. Dropping `sender` half-closes the stream. Dropping both
+/// fields resets it.
 pub struct RawStream {
+    /// Requests to the peer.
     pub sender: mpsc::Sender<Bytes>,
+    /// Responses from the peer. An error is the stream's final status.
     pub receiver: BoxStream<'static, Result<Bytes, Status>>,
 }
 
@@ -70,11 +79,14 @@ impl fmt::Debug for RawStream {
     }
 }
 
-/// Moves bytes between nodes: tonic in production, messages in the simulator. Frames of one stream arrive in order
-/// or the stream ends. Connecting happens inside; a peer that cannot be reached is `UNAVAILABLE`, reason
-/// `UNREACHABLE`. A call's error does not say by itself whether the peer has seen the request, except that it
-/// was never sent, for want of a connection: that one carries `stored = "no"`.
+/// Carries encoded messages between nodes: over gRPC in production, and in memory in the simulator.
+///
+/// The messages of a stream arrive in order, or the stream ends. The transport connects on demand. An
+/// unreachable peer yields `UNAVAILABLE` with reason `UNREACHABLE`. After an error the peer may or may not
+/// have received the request, unless the error has `stored = "no"`, which the transport sets if it had no
+/// connection to send the request on.
 pub trait Transport: Send + Sync + 'static {
+    /// Makes a unary call to the method at `path`, and returns the encoded response.
     fn call(
         &self,
         to: &Peer,
@@ -83,6 +95,7 @@ pub trait Transport: Send + Sync + 'static {
         options: CallOptions,
     ) -> BoxFuture<'static, Result<Bytes, Status>>;
 
+    /// Opens a stream to the method at `path`.
     fn open(
         &self,
         to: &Peer,
@@ -91,7 +104,7 @@ pub trait Transport: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<RawStream, Status>>;
 }
 
-/// The typed face of a [`Transport`].
+/// Makes typed calls over a [`Transport`]. Cheap to clone.
 #[derive(Clone)]
 pub struct Network(Arc<dyn Transport>);
 
@@ -102,12 +115,15 @@ impl fmt::Debug for Network {
 }
 
 impl Network {
+    /// Wraps a transport.
     pub fn new(transport: impl Transport) -> Self {
         Self(Arc::new(transport))
     }
 
+    /// Makes a unary call.
+    ///
     /// # Errors
-    /// The peer's status, or `UNAVAILABLE` / `DEADLINE_EXCEEDED` of the way to it.
+    /// Returns the peer's status, or `UNAVAILABLE` or `DEADLINE_EXCEEDED` from the transport.
     pub async fn call<Q: Message, A: Message + Default>(
         &self,
         to: &Peer,
@@ -119,8 +135,11 @@ impl Network {
         decode(response)
     }
 
+    /// Opens a stream, and returns its sending and receiving halves.
+    ///
     /// # Errors
-    /// As for [`Network::call`]; a handler's refusal may also come with the first message.
+    /// The same as [`Network::call`]. A rejection by the peer's handler may instead be returned by the first
+    /// [`Receiver::next`].
     pub async fn open<Q: Message, A: Message + Default>(
         &self,
         to: &Peer,
@@ -140,12 +159,13 @@ fn decode<A: Message + Default>(bytes: Bytes) -> Result<A, Status> {
     A::decode(bytes).map_err(|error| Status::internal(format!("malformed message: {error}")))
 }
 
-/// The other side has ended the stream, or cannot be reached any more.
+/// The error of sending on a stream that the other side has closed, or whose connection is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the stream is closed")]
 pub struct StreamClosed;
 
-/// The caller's half of a stream. Bounded: waits while the peer does not read.
+/// The sending half of an outgoing stream. Its buffer is bounded, so a peer that does not read causes
+/// backpressure.
 pub struct Sender<Q> {
     raw: mpsc::Sender<Bytes>,
     message: PhantomData<fn(Q)>,
@@ -164,37 +184,43 @@ impl<Q> Clone for Sender<Q> {
 }
 
 impl<Q> Sender<Q> {
+    /// Wraps a channel of encoded messages.
     pub fn new(raw: mpsc::Sender<Bytes>) -> Self {
         Self { raw, message: PhantomData }
     }
 
-    /// Ends when the stream does.
+    /// Waits until the stream is closed.
     pub async fn closed(&self) {
         self.raw.closed().await;
     }
 
+    /// Returns whether the stream is closed.
     pub fn is_closed(&self) -> bool {
         self.raw.is_closed()
     }
 
-    /// Waits until all that was sent is on its way: for what is too large to wait here.
+    /// Waits until the transport has taken all buffered messages. Call it between large messages, so that
+    /// they do not pile up in the buffer.
     ///
     /// # Errors
-    /// [`StreamClosed`] once the stream has ended.
+    /// [`StreamClosed`] if the stream has ended.
     pub async fn flushed(&self) -> Result<(), StreamClosed> {
         self.raw.reserve_many(self.raw.max_capacity()).await.map(drop).map_err(|_| StreamClosed)
     }
 }
 
 impl<Q: Message> Sender<Q> {
+    /// Queues a message, waiting while the buffer is full. Success does not mean that the peer has received
+    /// it.
+    ///
     /// # Errors
-    /// [`StreamClosed`]; the message may or may not have been seen by the peer before.
+    /// [`StreamClosed`] if the stream has ended.
     pub async fn send(&self, message: &Q) -> Result<(), StreamClosed> {
         self.raw.send(encode(message)).await.map_err(|_| StreamClosed)
     }
 }
 
-/// The other half of a stream.
+/// The receiving half of a stream.
 pub struct Receiver<A> {
     raw: BoxStream<'static, Result<Bytes, Status>>,
     message: PhantomData<fn() -> A>,
@@ -207,16 +233,17 @@ impl<A> fmt::Debug for Receiver<A> {
 }
 
 impl<A> Receiver<A> {
+    /// Wraps a stream of encoded messages.
     pub fn new(raw: BoxStream<'static, Result<Bytes, Status>>) -> Self {
         Self { raw, message: PhantomData }
     }
 }
 
 impl<A: Message + Default> Receiver<A> {
-    /// The next message; `None` when the other side has ended its half. Cancel safe.
+    /// Returns the next message, or `None` after the other side has closed its half. Cancel safe.
     ///
     /// # Errors
-    /// The status the stream ended with.
+    /// Returns the stream's final status, or `INTERNAL` if a message cannot be decoded.
     pub async fn next(&mut self) -> Result<Option<A>, Status> {
         match self.raw.next().await {
             Some(frame) => decode(frame?).map(Some),

@@ -1,4 +1,4 @@
-//! A process: its tasks, its wall clock, its randomness, and its end.
+//! Tasks, the wall clock, random numbers and process exit.
 
 use std::fmt;
 use std::future::Future;
@@ -20,47 +20,49 @@ pub fn failure_timeout() -> Duration {
     CURRENT.try_with(Process::failure_timeout).unwrap_or(SILENCE_MAX)
 }
 
-/// What stands behind a [`Process`]: the operating system, or the simulator.
+/// The implementation of a [`Process`]: the operating system or the simulator.
 pub trait ProcessPort: Send + Sync + 'static {
-    /// Runs a task until it ends, is aborted, or the process ends.
+    /// Runs a task until it finishes, is aborted, or the process exits.
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()>;
-    /// Milliseconds since 1970. May jump. Never decides anything about safety.
+    /// Returns the milliseconds since the Unix epoch. The clock may jump, so safety must never depend on it.
     fn wall_clock_ms(&self) -> u64;
     /// See [`failure_timeout`].
     fn failure_timeout(&self) -> Duration {
         SILENCE_MAX
     }
-    /// 64 random bits.
+    /// Returns 64 random bits.
     fn random(&self) -> u64;
-    /// Ends the process as a crash would: for what must not go on, such as a failed fsync.
+    /// Stops the process like a crash, after a fatal error such as a failed fsync.
     fn fail(&self, why: &str);
-    /// Ends the process just as surely, but says so to people: for what is no fault of the program, such as a data
-    /// directory that was copied or holds the format of another version.
+    /// Stops the process because of a problem that an operator must fix, such as a data directory that was
+    /// copied or has another version's format.
     fn refuse(&self, why: &str) {
         self.fail(why);
     }
 }
 
-/// A cheap handle on the process that the caller runs in.
+/// A handle to the process that a node runs in. Cheap to clone.
 #[derive(Clone)]
 pub struct Process(Arc<dyn ProcessPort>);
 
 impl Process {
+    /// Wraps an implementation.
     pub fn new(port: impl ProcessPort) -> Self {
         Self(Arc::new(port))
     }
 
-    /// The process of the task that calls, for libraries that spawn through a static function (openraft).
-    /// `None` outside every task that was spawned through a [`Process`].
+    /// Returns the process of the calling task, or `None` if the task was not spawned through a [`Process`].
+    /// This is for libraries that spawn through a static function, such as openraft.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 
+    /// Spawns a task that runs at most as long as the process. `name` identifies it in diagnostics.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> Task {
         Task(self.0.spawn(name, Box::pin(CURRENT.scope(self.clone(), task))))
     }
 
-    /// Milliseconds since 1970, for people and for order time's proposals.
+    /// Returns the milliseconds since the Unix epoch. The clock may jump, so safety must never depend on it.
     pub fn wall_clock_ms(&self) -> u64 {
         self.0.wall_clock_ms()
     }
@@ -70,16 +72,17 @@ impl Process {
         self.0.failure_timeout()
     }
 
+    /// Returns 64 random bits. In the simulator they depend only on the seed.
     pub fn random(&self) -> u64 {
         self.0.random()
     }
 
-    /// Ends the process as a crash would.
+    /// Stops the process like a crash. See [`ProcessPort::fail`].
     pub fn fail(&self, why: &str) {
         self.0.fail(why);
     }
 
-    /// Ends the process for what is no fault of the program.
+    /// Stops the process because of a problem that an operator must fix. See [`ProcessPort::refuse`].
     pub fn refuse(&self, why: &str) {
         self.0.refuse(why);
     }
@@ -91,25 +94,27 @@ impl fmt::Debug for Process {
     }
 }
 
-/// A spawned task. Dropping it leaves the task running; [`Task::abort_on_drop`] does not.
+/// A handle to a spawned task. Dropping it leaves the task running, unless [`Task::abort_on_drop`] is used.
 #[derive(Debug)]
 pub struct Task(JoinHandle<()>);
 
 impl Task {
+    /// Cancels the task at its next await point.
     pub fn abort(&self) {
         self.0.abort();
     }
 
+    /// Returns whether the task has finished or was aborted.
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 
-    /// Waits for its end, however it came.
+    /// Waits until the task has finished or was aborted.
     pub async fn ended(self) {
         let _ = self.0.await;
     }
 
-    /// A guard that ends the task with its owner.
+    /// Returns a guard that aborts the task when it is dropped.
     pub fn abort_on_drop(self) -> TaskGuard {
         TaskGuard(self)
     }
@@ -120,6 +125,7 @@ impl Task {
 pub struct TaskGuard(Task);
 
 impl TaskGuard {
+    /// Returns whether the task has finished or was aborted.
     pub fn is_finished(&self) -> bool {
         self.0.is_finished()
     }

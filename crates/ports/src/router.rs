@@ -1,4 +1,5 @@
-//! What a node answers: a handler for each method, typed where it is written, bytes where it is hosted.
+//! The server side of calls and streams. Services register typed handlers, and transports call them with
+//! bytes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,26 +18,26 @@ use trunkline_wire::method::{Streaming, Unary};
 use crate::budget::ResponseMeter;
 use crate::network::{CallOptions, Receiver, StreamClosed};
 
-/// What came with a call beside its request.
+/// The metadata of an incoming call.
 #[derive(Clone, Debug)]
 pub struct CallContext {
-    /// Nobody waits for an answer after it. Always set: where the caller named none, it is the default deadline for
-    /// unary calls and far away for streams.
+    /// The time at which the caller stops waiting. If the caller set none, this is the default deadline for
+    /// unary calls, and a time far in the future for streams.
     pub deadline: Instant,
-    /// W3C traceparent.
+    /// The W3C `traceparent` of the call's span.
     pub trace: Option<String>,
     /// Counts the caller's unread responses. Set for calls that come through a listener for clients.
     pub meter: Option<Arc<dyn ResponseMeter>>,
 }
 
 impl CallContext {
-    /// For the calls that answering this one takes.
+    /// Returns options that propagate this call's deadline and trace context to a downstream call.
     pub fn onward(&self) -> CallOptions {
         CallOptions { deadline: Some(self.deadline), trace: self.trace.clone() }
     }
 }
 
-/// The answering half of a stream as bytes.
+/// The sending half of an incoming stream, for encoded responses.
 pub type RawResponder = mpsc::Sender<Bytes>;
 type UnaryHandler =
     Arc<dyn Fn(CallContext, Bytes) -> BoxFuture<'static, Result<Bytes, Status>> + Send + Sync>;
@@ -45,12 +46,13 @@ type StreamingHandler = Arc<
     dyn Fn(CallContext, RawRequests, RawResponder) -> BoxFuture<'static, Result<(), Status>> + Send + Sync,
 >;
 
-/// One method's handler, for the host that decodes the transport. The host runs the future in the node's process
-/// and drops it when the caller is gone.
+/// The handler of one method, which takes and returns encoded messages. The transport runs its future in the
+/// node's process, and drops the future if the caller cancels.
 #[derive(Clone)]
 pub enum Handler {
+    /// Handles a unary call.
     Unary(UnaryHandler),
-    /// Ends the stream with the status that it returns.
+    /// Handles a stream. The result becomes the stream's final status.
     Streaming(StreamingHandler),
 }
 
@@ -63,7 +65,8 @@ impl fmt::Debug for Handler {
     }
 }
 
-/// The answering half of a stream. Bounded: waits while the caller does not read.
+/// The sending half of an incoming stream. Its buffer is bounded, so a caller that does not read causes
+/// backpressure.
 pub struct Responder<A> {
     raw: RawResponder,
     meter: Option<Arc<dyn ResponseMeter>>,
@@ -83,8 +86,10 @@ impl<A> Clone for Responder<A> {
 }
 
 impl<A: Message> Responder<A> {
+    /// Queues a response, waiting while the buffer is full.
+    ///
     /// # Errors
-    /// [`StreamClosed`] once the caller is gone.
+    /// [`StreamClosed`] if the caller has closed the stream.
     pub async fn send(&self, message: &A) -> Result<(), StreamClosed> {
         self.send_encoded(self.encode(message)).await
     }
@@ -102,7 +107,7 @@ impl<A: Message> Responder<A> {
     /// Sends the result of [`Responder::encode`].
     ///
     /// # Errors
-    /// [`StreamClosed`] once the caller is gone.
+    /// [`StreamClosed`] if the caller has closed the stream.
     pub async fn send_encoded(&self, encoded: Bytes) -> Result<(), StreamClosed> {
         self.raw.send(encoded).await.map_err(|_| StreamClosed)
     }
@@ -112,26 +117,30 @@ impl<A: Message> Responder<A> {
         self.meter.as_ref().map_or(usize::MAX, |meter| meter.headroom())
     }
 
-    /// Waits until all that was sent is on its way: for what is too large to wait here.
+    /// Waits until the transport has taken all buffered responses. Call it between large responses, so that
+    /// they do not pile up in the buffer.
     ///
     /// # Errors
-    /// [`StreamClosed`] once the caller is gone.
+    /// [`StreamClosed`] if the caller has closed the stream.
     pub async fn flushed(&self) -> Result<(), StreamClosed> {
         self.raw.reserve_many(self.raw.max_capacity()).await.map(drop).map_err(|_| StreamClosed)
     }
 
+    /// Waits until the caller has closed the stream.
     pub async fn closed(&self) {
         self.raw.closed().await;
     }
 }
 
-/// Methods by path. Services make one each; a listener merges those it hosts.
+/// Maps gRPC method paths to handlers. Each service builds one router, and a listener merges the routers of
+/// the services that it hosts.
 #[derive(Clone, Debug, Default)]
 pub struct Router {
     handlers: BTreeMap<&'static str, Handler>,
 }
 
 impl Router {
+    /// Creates a router without handlers.
     pub fn new() -> Self {
         Self::default()
     }
@@ -175,14 +184,15 @@ impl Router {
         self
     }
 
-    /// All of this and all of `other`.
+    /// Adds the handlers of `other`. They replace handlers with the same path.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         self.handlers.extend(other.handlers);
         self
     }
 
-    /// Every handler replaced by what `change` makes of it, for a host that puts something around them.
+    /// Replaces each handler with the result of `wrap`, which receives the method's path. Used to add
+    /// middleware.
     #[must_use]
     pub fn map(mut self, change: impl Fn(&'static str, Handler) -> Handler) -> Self {
         for (path, handler) in &mut self.handlers {
@@ -191,10 +201,12 @@ impl Router {
         self
     }
 
+    /// Returns the handler of the method at `path`, such as `/trunkline.v1.PushService/Push`.
     pub fn handler(&self, path: &str) -> Option<&Handler> {
         self.handlers.get(path)
     }
 
+    /// Returns the paths of all registered methods.
     pub fn paths(&self) -> impl Iterator<Item = &'static str> + '_ {
         self.handlers.keys().copied()
     }

@@ -1,56 +1,71 @@
-//! An ordered key-value store: one order of writes, an answer after fsync.
+//! An ordered key-value store that applies writes in order and acknowledges them after fsync.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use thiserror::Error;
 
-/// A named keyspace (a column family of RocksDB). Each role names its own; all exist from the first open on. Its name alone
-/// says which one it is: the rest is how it is kept.
+/// A named keyspace, which is a column family in RocksDB.
+///
+/// Each role declares its own column families, and all of them exist from the first open. Equality compares
+/// only the name. The other fields select how the data is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct Space {
+    /// The name on disk.
     pub name: &'static str,
-    /// Values are payloads: kept in blob files, written once, and cached by nobody below the service.
+    /// Whether the values are payloads. They are written once to blob files, and the storage does not cache
+    /// them.
     pub blobs: bool,
-    /// Keys that begin with the same so many bytes belong together: a scan among them does not touch the disk for
-    /// what has none of them. 0: no such thing.
+    /// The length in bytes of the key prefix that groups related rows, or 0 for none. A scan within one
+    /// prefix skips the files that have no key with that prefix.
     pub prefix: u8,
-    /// Values are chunks of large payloads, and lie beside everything else. A key is the number of the payload (`u64`,
-    /// big-endian) and what tells its chunks apart. They are read one by one (`get`), and deleted by one range for all of a
-    /// payload, which is written no more from then on. See [`Storage::write`] for their order.
+    /// Whether the values are chunks of large payloads, which are stored in files outside the database.
+    ///
+    /// A key is the payload's number (`u64`, big-endian) followed by the chunk's identifier. Chunks are read
+    /// individually with [`Storage::get`]. All chunks of a payload are deleted by one range deletion, after
+    /// which the payload must not be written again. See [`Storage`] for the ordering of these writes.
     pub chunks: bool,
+    /// The expected access pattern.
     pub usage: Usage,
 }
 
-/// How a space is used: that is made cheaper.
+/// The access pattern that a column family is optimized for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
+    /// No particular pattern.
     Any,
-    /// Keys that begin with the same so many bytes are mostly written in ascending order.
+    /// Keys with the same prefix are mostly written in ascending order.
     Appended {
+        /// The length of the prefix in bytes.
         prefix: u8,
     },
-    /// Written all the time, and read when the store is opened: a later read is slow. Never read backward.
+    /// Written continuously, but read only at start-up. Later reads are slow, and reverse scans are not
+    /// supported.
     ReadAtStart,
 }
 
 impl Space {
+    /// Returns a column family for small values.
     pub const fn new(name: &'static str) -> Self {
         Self { name, blobs: false, prefix: 0, chunks: false, usage: Usage::Any }
     }
 
+    /// Returns a column family whose values are payloads. See the field `blobs`.
     pub const fn of_payloads(name: &'static str) -> Self {
         Self { blobs: true, ..Self::new(name) }
     }
 
+    /// Returns a column family whose values are chunks of large payloads. See the field `chunks`.
     pub const fn of_chunks(name: &'static str) -> Self {
         Self { chunks: true, ..Self::of_payloads(name) }
     }
 
+    /// Sets the length of the key prefix that groups related rows.
     #[must_use]
     pub const fn with_prefix(self, bytes: u8) -> Self {
         Self { prefix: bytes, ..self }
     }
 
+    /// Sets the expected access pattern.
     #[must_use]
     pub const fn with_usage(self, usage: Usage) -> Self {
         Self { usage, ..self }
@@ -65,93 +80,113 @@ impl PartialEq for Space {
 
 impl Eq for Space {}
 
+/// One operation of a [`Batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
+    /// Sets a key (the second field) to a value (the third).
     Put(Space, Bytes, Bytes),
+    /// Deletes a key.
     Delete(Space, Bytes),
-    /// Keys in [from, to).
+    /// Deletes the keys in `[from, to)`.
     DeleteRange(Space, Bytes, Bytes),
 }
 
-/// Changes that are applied all or none.
+/// Changes that are applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
+    /// The changes, in the order in which they are applied.
     pub changes: Vec<Change>,
 }
 
 impl Batch {
+    /// Creates an empty batch.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Returns whether the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
+    /// Sets `key` to `value`.
     pub fn put(&mut self, space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.changes.push(Change::Put(space, key.into(), value.into()));
     }
 
+    /// Deletes `key`.
     pub fn delete(&mut self, space: Space, key: impl Into<Bytes>) {
         self.changes.push(Change::Delete(space, key.into()));
     }
 
+    /// Deletes the keys in `[from, to)`.
     pub fn delete_range(&mut self, space: Space, from: impl Into<Bytes>, to: impl Into<Bytes>) {
         self.changes.push(Change::DeleteRange(space, from.into(), to.into()));
     }
 }
 
-/// How much one scan returns at most. At least one row comes, whatever its size.
+/// The maximum size of a scan's result. The first row is returned even if it exceeds `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanLimit {
+    /// The maximum number of rows.
     pub rows: usize,
+    /// The maximum total size of keys and values.
     pub bytes: usize,
 }
 
 impl ScanLimit {
+    /// Returns a limit on the number of rows only.
     pub const fn rows(rows: usize) -> Self {
         Self { rows, bytes: usize::MAX }
     }
 }
 
-/// The first rows with keys in [from, to), at most so many.
+/// One key range of a [`Storage::replay`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
+    /// The first key, inclusive.
     pub from: Bytes,
+    /// The last key, exclusive.
     pub to: Bytes,
+    /// The maximum number of rows to return from the start of this range.
     pub rows: usize,
 }
 
+/// The error of a [`Storage`] operation.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StorageError {
-    /// Refused before anything was written: the disk is below its reserve.
+    /// The free disk space is below the reserve. Nothing was written.
     #[error("the disk is full: {0}")]
     Full(String),
-    /// A write or fsync failed; what was written is unknown. The process is ending: nothing is retried.
+    /// A write or fsync failed, and the state on disk is unknown. The process is stopping; do not retry.
     #[error("the disk failed: {0}")]
     Failed(String),
-    /// What is on disk does not fit its checksum.
+    /// Data on disk does not match its checksum.
     #[error("corrupt: {0}")]
     Corrupt(String),
 }
 
+/// A key and its value.
 pub type Row = (Bytes, Bytes);
 
-/// One node's store.
+/// The persistent key-value store of one node.
 ///
-/// - Batches are applied in the order in which `write` was *called*; each is atomic.
-/// - The future of `write` resolves once the batch and all before it are on disk (fsync). Batches that wait together
-///   share one fsync. Dropping the future does not take the batch back.
+/// - Batches are atomic, and are applied in the order of the calls to `write`.
+/// - The future of `write` resolves when the batch and all earlier batches are fsynced. Concurrent batches
+///   share one fsync. Dropping the future does not cancel the write.
 /// - A read sees every batch whose `write` has resolved, and possibly later ones.
-/// - After a crash a prefix of the batches is there, at least all that had resolved.
-/// - A batch with chunks is in no order with others but those that delete them, so that these need not wait for it: it
-///   has chunks alone, and rows that nobody else writes meanwhile.
+/// - After a crash, the store contains a prefix of the batches that includes all resolved ones.
+/// - A batch that writes chunks is an exception, so that small writes need not wait for it. It is ordered
+///   only relative to the batches that delete those chunks. It may contain only chunks, and rows that no
+///   concurrent batch writes.
 pub trait Storage: Send + Sync + 'static {
+    /// Writes a batch, and resolves when it is fsynced.
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;
 
+    /// Returns the value of `key`, or `None` if there is none.
     fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>>;
 
-    /// Rows with keys in [from, to), ascending.
+    /// Returns the rows with keys in `[from, to)`, in ascending order.
     fn scan(
         &self,
         space: Space,
@@ -160,10 +195,11 @@ pub trait Storage: Send + Sync + 'static {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>>;
 
-    /// Rows with keys in [from, to), descending from `to`.
+    /// Returns the rows with keys in `[from, to)`, in descending order.
     ///
     /// # Panics
-    /// For a space of [`Usage::ReadAtStart`], where RocksDB would silently leave out what is not flushed.
+    /// Panics for a column family with [`AccessPattern::ReadAtStart`], because RocksDB would silently omit
+    /// its unflushed rows.
     fn scan_back(
         &self,
         space: Space,
@@ -172,8 +208,8 @@ pub trait Storage: Send + Sync + 'static {
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>>;
 
-    /// Gives the room of rows that were deleted from these ranges of a space, [from, to) each, back to the disk, as far as
-    /// that is worth its cost: so many bytes. May take long; reads and writes go on meanwhile.
+    /// Frees the disk space of deleted rows in the given `[from, to)` ranges if that is worth the cost, and
+    /// returns the number of bytes freed. This can take long, but does not block reads or writes.
     fn reclaim(
         &self,
         _space: Space,
@@ -182,9 +218,10 @@ pub trait Storage: Send + Sync + 'static {
         Box::pin(async { Ok(0) })
     }
 
-    /// Rows of several parts, one part after the other, within one limit that may cut short any of them: for who reads
-    /// much that is old, and once. It waits for its like and holds up nobody else, and what it has read stays in no
-    /// cache.
+    /// Returns the rows of several key ranges, in the order of the ranges, until `limit` is reached.
+    ///
+    /// This is meant for bulk reads of old data. Replays queue behind each other, do not delay other
+    /// operations, and bypass the caches.
     fn replay(
         &self,
         space: Space,
@@ -212,6 +249,7 @@ pub trait Storage: Send + Sync + 'static {
         })
     }
 
-    /// Whether new pushes fit above the disk reserve; Follow and Raft may go on below it.
+    /// Returns whether the free disk space is above the reserve. If not, new pushes are rejected, while
+    /// replication and Raft continue to use the reserve.
     fn has_room(&self) -> bool;
 }

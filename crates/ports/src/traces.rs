@@ -1,35 +1,39 @@
-//! Spans of work that shares a stream with others' work, and so has no call of its own whose span it could have.
+//! Trace spans for work on shared streams, which has no RPC of its own to carry a span.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// What stands behind [`Traces`]: the telemetry of the process.
+/// The implementation of [`Traces`], provided by the process's telemetry.
 pub trait TracesPort: Send + Sync + 'static {
-    /// A span under a W3C traceparent; `None` where that one is not recorded.
+    /// Starts a child span of a W3C `traceparent`. Returns `None` if that trace is not sampled.
     fn under(&self, traceparent: &str, name: &'static str) -> Option<Span>;
 }
 
-/// What stands behind a [`Span`].
+/// The implementation of a [`Span`].
 pub trait SpanPort: fmt::Debug + Send + Sync + 'static {
-    /// The span as the parent of others.
+    /// Returns the W3C `traceparent` for children of this span.
     fn traceparent(&self) -> String;
+    /// Sets an attribute of the span.
     fn attribute(&self, name: &'static str, value: String);
+    /// Adds an event at the current time.
     fn event(&self, name: &'static str);
 }
 
-/// A span that is recorded. It ends when its last clone is dropped.
+/// A sampled span. It ends when its last clone is dropped.
 pub type Span = Arc<dyn SpanPort>;
 
-/// A cheap handle. The default records nothing.
+/// Creates trace spans. Cheap to clone. The default value records nothing.
 #[derive(Clone, Default)]
 pub struct Traces(Option<Arc<dyn TracesPort>>);
 
 impl Traces {
+    /// Wraps an implementation.
     pub fn new(port: impl TracesPort) -> Self {
         Self(Some(Arc::new(port)))
     }
 
-    /// A span under its caller's; `None` while nothing is recorded here, or its caller is not.
+    /// Starts a child span of `traceparent`. Returns `None` if tracing is off, there is no parent, or the
+    /// parent is not sampled.
     pub fn under(&self, traceparent: Option<&str>, name: &'static str) -> Option<Span> {
         self.0.as_ref()?.under(traceparent?, name)
     }

@@ -1,4 +1,4 @@
-//! Delays between attempts: exponential, with full jitter (Brooker, "Exponential Backoff and Jitter", 2015), bounded.
+//! Capped exponential backoff with equal jitter (Brooker, "Exponential Backoff and Jitter", 2015).
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use trunkline_ports::Process;
 /// A connection that lasts this long counts as a success.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Grows from `first` to `max`; [`Backoff::reset`] after a success.
+/// The delay between retries. It doubles with each attempt, from `first` up to `max`.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     first: Duration,
@@ -16,10 +16,12 @@ pub struct Backoff {
 }
 
 impl Backoff {
+    /// Creates a backoff whose first step is `first`, and whose steps never exceed `max`.
     pub const fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, attempts: 0 }
     }
 
+    /// Returns to the first step. Call it after a success.
     pub fn reset(&mut self) {
         self.attempts = 0;
     }
@@ -35,7 +37,8 @@ impl Backoff {
         is_stable
     }
 
-    /// The next delay: between half of and the whole exponential step.
+    /// Returns the next delay, which is a random duration between half of the current step and the whole
+    /// step.
     pub fn next(&mut self, process: &Process) -> Duration {
         let step = self.first.saturating_mul(1 << self.attempts.min(16)).min(self.max);
         self.attempts = self.attempts.saturating_add(1);

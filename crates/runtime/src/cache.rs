@@ -27,6 +27,7 @@ impl<K: Ord, V: Clone> Cache<K, V> {
         Some(value)
     }
 
+    /// Inserts or replaces an entry, and marks it as recently used. May evict other entries.
     pub fn insert(&mut self, key: K, value: V) {
         if self.young.len() >= self.max && !self.young.contains_key(&key) {
             self.old = std::mem::take(&mut self.young);
@@ -35,6 +36,7 @@ impl<K: Ord, V: Clone> Cache<K, V> {
         self.young.insert(key, value);
     }
 
+    /// Removes the entry for `key`, if there is one.
     pub fn remove(&mut self, key: &K) {
         self.young.remove(key);
         self.old.remove(key);

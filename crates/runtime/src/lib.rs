@@ -1,13 +1,14 @@
-//! What every driver needs: backoff, shutdown, retries, and the production side of the process port.
+//! Utilities that all services share, and the production implementation of the process port.
 //!
-//! - [`service`]: the shape in which a service hands itself to its process.
-//! - [`shutdown`]: drain first, then stop.
-//! - [`backoff`]: delays between attempts, with jitter, bounded.
-//! - [`deadline`]: when a response must leave.
-//! - [`replaced`]: a node whose place another has stops.
-//! - [`ticks`]: moments at which several senders speak together.
-//! - [`cache`], [`metadata`]: a bounded cache, and the protocol that invalidates cached topics and subscriptions.
-//! - [`os_process`]: [`trunkline_ports::Process`] on tokio and the operating system.
+//! - [`service`]: the handle that a started service returns to its node.
+//! - [`shutdown`]: graceful shutdown in two phases, drain and stop.
+//! - [`backoff`]: delays between retries.
+//! - [`deadline`]: the time by which a server must respond.
+//! - [`replaced`]: stops a node that has been replaced.
+//! - [`ticks`]: shared timer ticks, which let several senders batch their messages.
+//! - [`cache`], [`metadata`]: a bounded cache, and the protocol that invalidates cached topics and
+//!   subscriptions.
+//! - [`os_process`]: [`trunkline_ports::Process`] on top of Tokio and the operating system.
 
 pub mod backoff;
 pub mod cache;

@@ -1,4 +1,4 @@
-//! [`Process`](trunkline_ports::Process) on tokio and the operating system.
+//! The production implementation of [`Process`], on top of Tokio and the operating system.
 
 use std::fmt;
 use std::future::Future as _;
@@ -16,8 +16,10 @@ use tokio_util::task::TaskTracker;
 use trunkline_ports::{Process, ProcessPort};
 use trunkline_types::limits::SILENCE_MAX;
 
-/// One node's tasks within an operating system process. [`OsProcess::kill`] ends them all, as `trunkline stop` does
-/// in `dev`, where one operating system process runs every node.
+/// The tasks of one node within an operating system process.
+///
+/// [`OsProcess::kill`] cancels all of them. `trunkline dev` uses this to stop single nodes, because it runs
+/// every node in one operating system process.
 #[derive(Clone)]
 pub struct OsProcess {
     failure_timeout: Duration,
@@ -27,7 +29,7 @@ pub struct OsProcess {
     on_refusal: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
-/// The flag is what each poll looks at; the token only wakes, once.
+/// Signals that a node's tasks must end. Each poll checks `flag`, and `token` wakes the tasks that are idle.
 #[derive(Clone, Debug, Default)]
 struct Killed {
     flag: Arc<AtomicBool>,
@@ -61,7 +63,8 @@ impl OsProcess {
         }
     }
 
-    /// The same with another end for what is no fault of the program. No task of this process is polled again by then.
+    /// Sets a separate handler for [`ProcessPort::refuse`]. All tasks are cancelled before it is called. By
+    /// default, `on_failure` handles both cases.
     #[must_use]
     pub fn refusing(self, on_refusal: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { on_refusal: Arc::new(on_refusal), ..self }
@@ -73,16 +76,20 @@ impl OsProcess {
         Self { failure_timeout, ..self }
     }
 
+    /// Returns a handle for services.
     pub fn process(&self) -> Process {
         Process::new(self.clone())
     }
 
-    /// For an owner that may be dropped without having killed it: a runtime that ends drops some tasks while others run on.
+    /// Returns a guard that cancels all tasks when it is dropped.
+    ///
+    /// This covers an owner that is dropped without calling [`OsProcess::kill`]. A Tokio runtime that shuts
+    /// down drops some tasks while others are still running.
     pub fn kill_on_drop(&self) -> KillOnDrop {
         KillOnDrop(self.killed.clone())
     }
 
-    /// Drops every task where it stands, and waits until they are gone.
+    /// Cancels every task at its current await point, and waits until all have been dropped.
     pub async fn kill(&self) {
         self.killed.now();
         self.tasks.close();
@@ -90,7 +97,7 @@ impl OsProcess {
     }
 }
 
-/// Kills its process when it is dropped, and does not wait for that.
+/// Cancels the tasks of an [`OsProcess`] when it is dropped, without waiting for them.
 #[derive(Debug)]
 pub struct KillOnDrop(Killed);
 
@@ -110,7 +117,8 @@ impl ProcessPort for OsProcess {
             let mut killed = std::pin::pin!(token.cancelled());
             let mut is_registered = false;
             std::future::poll_fn(|context| {
-                // A task keeps its waker for life, so it registers once: to do so takes a lock that all tasks share.
+                // A task's waker never changes, so it is registered only once. Registering takes a lock that
+                // all tasks share.
                 let is_new = !std::mem::replace(&mut is_registered, true);
                 if flag.load(Ordering::Acquire) || (is_new && killed.as_mut().poll(context).is_ready()) {
                     return Poll::Ready(());
@@ -155,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// Says that its task is gone.
+    /// Sends a signal when it is dropped.
     struct Held(Option<oneshot::Sender<()>>);
 
     impl Drop for Held {

@@ -1,9 +1,10 @@
-//! A node that was replaced does not go on: another has its place, and nobody listens to it any more.
+//! Stops a node that has been replaced. Other nodes reject its requests, so it has no reason to keep running.
 
 use trunkline_ports::Host;
 use trunkline_types::Standing;
 
-/// Ends the process once the cluster map says that the node is no more. Every node that stands in the map runs it.
+/// Waits until the cluster map lists this node as replaced, and then stops the process. Every node in the map
+/// runs this task.
 pub async fn refuse(host: Host) {
     let mut map = host.map.clone();
     let me = host.identity.node;
@@ -14,8 +15,8 @@ pub async fn refuse(host: Host) {
     if let Standing::Replaced(known) = map.standing(me) {
         let by = known.by;
         host.process.refuse(&format!(
-            "node {me} was replaced by {by}, as the cluster map of version {} says. Empty its data directory, or \
-             remove it: what it holds is not needed any more",
+            "node {me} was replaced by {by}, according to cluster map version {}. Its data directory is no longer \
+             needed: empty or remove it",
             map.version
         ));
     }

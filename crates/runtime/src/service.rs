@@ -1,4 +1,4 @@
-//! The shape in which a service hands itself to its process.
+//! The handle that a started service returns to its node.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,17 +7,20 @@ use futures::future::BoxFuture;
 use trunkline_ports::Router;
 use trunkline_wire::internal::GetStatusResponse;
 
-/// A started service: what it answers, what it says of itself, how it is drained.
+/// A running service: its RPC handlers, and the hooks that the node uses for status, health checks and
+/// shutdown.
 pub struct Service {
-    /// Methods for the internal listener.
+    /// The handlers for the internal listener.
     pub internal: Router,
-    /// Methods for clients; empty where clients have no business.
+    /// The handlers for the client listener. Empty if the service has no public API.
     pub public: Router,
-    /// Groups, replication and figures; identity and map version are filled in by the process.
+    /// Returns the service's Raft groups, replication state and statistics. The node adds its identity and
+    /// map version.
     pub status: Arc<dyn Fn() -> GetStatusResponse + Send + Sync>,
-    /// Whether it can do its work now: what its health says.
+    /// Returns whether the service is ready to serve requests. Backs the readiness check.
     pub ready: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// Resolves when what was under way when draining began is done. Called once, after `Shutdown::drain`.
+    /// Resolves when the requests that were in flight at the start of draining have finished. The node awaits
+    /// it after `Shutdown::drain`.
     pub drained: BoxFuture<'static, ()>,
 }
 

@@ -1,9 +1,11 @@
-//! Drain first, then stop.
+//! Graceful shutdown in two phases.
 
 use tokio_util::sync::CancellationToken;
 
-/// Told to every task of a node. *Draining*: refuse new work, finish what is under way, hand over what can be handed
-/// over. *Stopped*: end now.
+/// The shutdown signal that all tasks of a node share. Cheap to clone.
+///
+/// While the node is *draining*, tasks reject new work, finish the work in flight and transfer leaderships
+/// and subscriptions. Once it is *stopped*, they return at once.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
     drain: CancellationToken,
@@ -11,30 +13,33 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
+    /// Creates a signal in the running state.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Starts draining.
     pub fn drain(&self) {
         self.drain.cancel();
     }
 
-    /// Implies draining.
+    /// Signals all tasks to stop. This also starts draining.
     pub fn stop(&self) {
         self.drain.cancel();
         self.stop.cancel();
     }
 
+    /// Returns whether draining has started.
     pub fn is_draining(&self) -> bool {
         self.drain.is_cancelled()
     }
 
-    /// Ends when draining begins.
+    /// Waits until draining starts.
     pub async fn draining(&self) {
         self.drain.cancelled().await;
     }
 
-    /// Ends when everything is to end.
+    /// Waits until [`Shutdown::stop`] is called.
     pub async fn stopped(&self) {
         self.stop.cancelled().await;
     }

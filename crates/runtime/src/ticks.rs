@@ -1,10 +1,10 @@
-//! Common ticks: what several senders of one node have to say leaves together, and so shares packets and fsyncs.
+//! Shared timer ticks. Senders on one node that flush at the same tick share packets and fsyncs.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Moments at a fixed distance from one another, the same for everyone who holds a copy.
+/// A sequence of instants at a fixed interval. All copies produce the same instants.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticks {
     origin: Instant,
@@ -12,14 +12,16 @@ pub struct Ticks {
 }
 
 impl Ticks {
+    /// Creates ticks that start now and repeat every `interval`.
+    ///
     /// # Panics
-    /// If `interval` is zero.
+    /// Panics if `interval` is zero.
     pub fn every(interval: Duration) -> Self {
-        assert!(!interval.is_zero(), "ticks have a distance");
+        assert!(!interval.is_zero(), "the tick interval must not be zero");
         Self { origin: Instant::now(), interval }
     }
 
-    /// The first tick after `now`.
+    /// Returns the first tick that is later than `now`.
     pub fn after(&self, now: Instant) -> Instant {
         let since = now.saturating_duration_since(self.origin).as_nanos();
         let into = since % self.interval.as_nanos();

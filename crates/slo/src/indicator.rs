@@ -1,34 +1,45 @@
-//! What is promised, and what is measured of it.
+//! The service level objectives (SLOs), their indicators, and the correctness violations that a probe
+//! detects.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Of operations, and of messages that must be fresh, one in so many may be bad.
+/// The error budget: one in this many operations or freshness measurements may be bad.
 pub const BAD_ONE_IN: u64 = 100;
-/// An operation is good when it succeeds within this time.
+/// The latency target. An operation is good if it succeeds within this time.
 pub const OPERATION_MAX: Duration = Duration::from_millis(500);
-/// A message is fresh where it can be read within this time after its push began.
+/// The freshness target. A message is fresh in a datacenter if it can be read there within this time after
+/// its push began.
 pub const FRESH_MAX: Duration = Duration::from_secs(1);
 
-/// What clients ask of a datacenter.
+/// A client operation whose latency and success the probe measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Operation {
+    /// A push at ack level NONE.
     PushNone,
+    /// A push at ack level LOCAL.
     PushLocal,
+    /// A push at ack level ORDERED.
     PushOrdered,
+    /// A push at ack level EVERYWHERE.
     PushEverywhere,
-    /// One that must return a message, for there is one to pop.
+    /// A pop that must return a message, because one is known to be available.
     Pop,
-    /// The same, by a consumer that has popped at another datacenter before.
+    /// Like `Pop`, but by a consumer whose previous pop was in another datacenter.
     FirstPop,
+    /// An acknowledgement of popped messages.
     Ack,
+    /// The creation of a subscription.
     Subscribe,
+    /// A listing of the probe's topics.
     ListTopics,
-    /// Of a message that is [`crate::schedule::OLD`], so not in the memory of stores any more.
+    /// A read of a message that is at least [`crate::schedule::OLD_MESSAGE_AGE`] old, so that stores must
+    /// read it from disk.
     ReadOld,
 }
 
 impl Operation {
+    /// All operations.
     pub const ALL: [Self; 10] = [
         Self::PushNone,
         Self::PushLocal,
@@ -41,16 +52,16 @@ impl Operation {
         Self::ListTopics,
         Self::ReadOld,
     ];
-    /// By ack level.
+    /// The push operations, by increasing ack level.
     pub const PUSHES: [Self; 4] = [Self::PushNone, Self::PushLocal, Self::PushOrdered, Self::PushEverywhere];
 
-    /// Whether it takes an occasion that may never come: a second datacenter, or a message that has become old. Before
-    /// the first one nothing is missing.
+    /// Returns whether the operation has a precondition that may never be met: a second datacenter, or an old
+    /// message. Such an operation is left out of reports until it has been measured.
     pub const fn is_occasional(self) -> bool {
         matches!(self, Self::FirstPop | Self::ReadOld)
     }
 
-    /// As metrics and JSON name it.
+    /// Returns the name used in metrics and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::PushNone => "push_none",
@@ -73,17 +84,28 @@ impl fmt::Display for Operation {
     }
 }
 
-/// What has good and bad events. Datacenters are named by their place in the probe's list.
+/// A service level indicator, which classifies events as good or bad. Datacenters are indexes into the
+/// probe's client list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Indicator {
-    /// An operation at a datacenter succeeds within [`OPERATION_MAX`].
-    Operation { datacenter: usize, operation: Operation },
-    /// What is pushed at one datacenter can be read at the other within [`FRESH_MAX`].
-    Fresh { from: usize, to: usize },
+        /// An operation succeeds within [`OPERATION_MAX`].
+    Operation {
+        /// The index of the client that makes the call.
+        datacenter: usize,
+        /// The measured operation.
+        operation: Operation,
+    },
+    /// A message that is pushed in one datacenter can be read in another within [`FRESH_MAX`].
+    Fresh {
+        /// The datacenter of the push.
+        from: usize,
+        /// The datacenter of the read.
+        to: usize,
+    },
 }
 
 impl Indicator {
-    /// How long a good event takes at most.
+    /// Returns the longest time that a good event may take.
     pub const fn within(self) -> Duration {
         match self {
             Self::Operation { .. } => OPERATION_MAX,
@@ -96,26 +118,28 @@ impl Indicator {
     }
 }
 
-/// What must never happen.
+/// A violation of a correctness guarantee. Unlike bad events, violations have no error budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Violation {
-    /// A message was acknowledged, and will never be there.
+    /// An acknowledged message will never be readable.
     Lost,
     /// One message has two IDs.
     Doubled,
-    /// Another message stands at an ID than elsewhere, or one that came later stands before one that was ordered.
+    /// Two datacenters have different messages at one ID, or a message is ordered before one that had its ID
+    /// before it was pushed.
     Reordered,
-    /// A message is not what was pushed.
+    /// A payload differs from the one that was pushed.
     Altered,
-    /// A message is there that was not pushed, or that was certainly not stored.
+    /// A topic contains a message that was never pushed to it, or that was reported as not stored.
     Invented,
-    /// An ID was passed over.
+    /// A reader or consumer skipped an ID that has not expired.
     Gap,
     /// A message was delivered again after its acknowledgement was committed.
     WentBack,
 }
 
 impl Violation {
+    /// All kinds of violation.
     pub const ALL: [Self; 7] = [
         Self::Lost,
         Self::Doubled,
@@ -126,7 +150,7 @@ impl Violation {
         Self::WentBack,
     ];
 
-    /// As metrics and JSON name it.
+    /// Returns the name used in metrics and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lost => "lost",

@@ -1,4 +1,4 @@
-//! Takes what has happened and says what it means.
+//! The state machine that turns a probe's observations into measurements and violations.
 
 mod report;
 #[cfg(test)]
@@ -17,87 +17,109 @@ use crate::windows::Count;
 
 pub use report::{LargeMessages, Line, Messages, Report, Wrong};
 
-/// The last things that went wrong, for people.
+/// The number of recent incidents that are kept for display.
 const INCIDENTS_MAX: usize = 20;
 
-/// What a probe tells.
+/// An observation that the probe reports to the [`SloEvaluator`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It is awake: said every [`crate::PULSE`].
+    /// The probe process is running. Sent every [`crate::HEARTBEAT_INTERVAL`].
     Awake,
-    /// It came too late to make this beat.
+    /// The probe was too late to run this tick, and skipped it.
     Missed(Beat),
-    /// A call has ended.
+    /// A timed call has finished.
     Done(Done),
-    /// Something has happened in a topic.
+    /// An event in the topic with the given index.
     Topic(usize, Heard),
-    /// A message of [`crate::schedule::LARGEST`] bytes was to go whole from one datacenter to another.
+    /// The transfer of a message of [`crate::schedule::LARGEST`] bytes between two datacenters has finished.
     Large(Large),
 }
 
-/// A call that has ended.
+/// The result of a timed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Done {
+    /// The index of the client that made the call.
     pub datacenter: usize,
+    /// The operation that was called.
     pub operation: Operation,
-    /// When it was to begin.
+    /// The time at which the call was scheduled to start.
     pub since: Duration,
-    /// The reason, in a word, where it failed.
+    /// The reason code if the call failed, or `None` if it succeeded.
     pub failed: Option<String>,
-    /// See [`Marks::trace`].
+    /// The trace number. See [`PayloadCodec::trace_id`].
     pub trace: u64,
 }
 
-/// What became of a large message.
+/// The result of pushing a maximum-size message in one datacenter and fetching it in another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Large {
-    /// Where it was pushed.
+    /// The datacenter of the push.
     pub from: usize,
-    /// When that began.
+    /// The time at which the push started.
     pub since: Duration,
-    /// The reason, in a word, where it did not get there.
+    /// The reason code if the transfer failed, or `None` if it succeeded.
     pub failed: Option<String>,
-    /// See [`Marks::trace`].
+    /// The trace number. See [`PayloadCodec::trace_id`].
     pub trace: u64,
 }
 
-/// What follows.
+/// An action that the [`SloEvaluator`] requests from the probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// To count.
+    /// Record a measurement in the metrics.
     Measured(Measured),
-    /// What became of a large message: to count.
+    /// Record the outcome of a large transfer in the metrics.
     Large(Outcome),
-    /// To count, and to tell.
-    Violated { topic: usize, violation: Violation, what: String, trace: Option<String> },
-    /// Ask what became of a message, and say it as [`Heard::Receipt`].
-    Ask { topic: usize, number: u64, receipt: String },
+        /// Log a violation and record it in the metrics.
+    Violated {
+        /// The index of the topic.
+        topic: usize,
+        /// The kind of violation.
+        violation: Violation,
+        /// A human-readable description.
+        what: String,
+        /// The trace ID of the push, if the message is known.
+        trace: Option<String>,
+    },
+    /// Look up a receipt, and report the result as a receipt event of the topic.
+    Ask {
+        /// The index of the topic.
+        topic: usize,
+        /// The probe's number for the message.
+        number: u64,
+        /// The receipt that the push returned.
+        receipt: String,
+    },
 }
 
-/// An event of an indicator.
+/// One classified event of an indicator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Measured {
+    /// The indicator to which the event belongs.
     pub indicator: Indicator,
+    /// The classification of the event.
     pub outcome: Outcome,
-    /// Of a success.
+    /// The latency, if the event succeeded and could be measured.
     pub took: Option<Duration>,
-    /// Of a failure.
+    /// The reason code, if the call failed.
     pub reason: Option<String>,
 }
 
-/// What one event says of its indicator.
+/// The classification of one event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
+    /// The event succeeded within its target.
     Good,
-    /// A success that took too long.
+    /// The event succeeded, but took longer than its target.
     Late,
+    /// The call returned an error.
     Failed,
-    /// The probe itself was not able to tell.
+    /// The event is inconclusive, for example because the probe itself was stalled.
     NotMeasured,
 }
 
 impl Outcome {
-    /// As metrics name it.
+    /// Returns the name used in metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Good => "good",
@@ -118,16 +140,18 @@ impl Outcome {
     }
 }
 
-/// Something that went wrong, when, in words.
+/// A human-readable record of a bad event or violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incident {
+    /// The time at which it was observed.
     pub at: Duration,
+    /// A description of the problem.
     pub what: String,
-    /// Under this ID there is more of it, where servers record traces.
+    /// The ID of the related trace. The trace exists only if the servers record traces.
     pub trace: Option<String>,
 }
 
-/// All that a probe knows. [`Judge::step`] takes events in the order of their times.
+/// Evaluates a probe's observations against the SLOs. Pass events to [`SloEvaluator::step`] in time order.
 #[derive(Clone, Debug)]
 pub struct Judge {
     marks: Marks,
@@ -136,7 +160,7 @@ pub struct Judge {
     pulse: Pulse,
     ledgers: Vec<Ledger>,
     tallies: BTreeMap<Indicator, Tally>,
-    /// How often, and when last.
+    /// The count and the time of the last occurrence of each kind of violation.
     violations: BTreeMap<Violation, (u64, Duration)>,
     messages: Messages,
     large: LargeMessages,
@@ -144,7 +168,8 @@ pub struct Judge {
 }
 
 impl Judge {
-    /// `datacenters` and `topics` are the names of the places and topics that the schedule numbers.
+    /// Creates an evaluator. `datacenters` and `topics` are the names for the client and topic indexes of
+    /// `schedule`.
     pub fn new(schedule: &Schedule, marks: Marks, datacenters: Vec<String>, topics: Vec<String>) -> Self {
         let operations = schedule.timed.iter().flat_map(|&datacenter| {
             Operation::ALL.map(|operation| Indicator::Operation { datacenter, operation })
@@ -165,13 +190,15 @@ impl Judge {
         }
     }
 
+    /// Processes an event that occurred at `now`, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now: Duration, event: Event, effects: &mut Vec<Effect>) {
         match event {
             Event::Awake => self.pulse.beat(now),
             Event::Missed(beat) => {
                 let Beat { push, call } = beat;
                 self.missed(now, push.datacenter, push.operation, effects);
-                // Whether there would have been an occasion is not known.
+                // The precondition of an occasional call may not have been met, so it does not count as
+                // missed.
                 if !call.operation.is_occasional() {
                     self.missed(now, call.datacenter, call.operation, effects);
                 }
@@ -218,7 +245,8 @@ impl Judge {
         self.measured(now, Measured { indicator, outcome, took, reason }, Some(trace), effects);
     }
 
-    /// There are few of them, and a client has tried for a long time before it says that one failed.
+    /// Records a large transfer. Every failure counts, because transfers are rare and the client has already
+    /// retried for a long time.
     fn large(&mut self, now: Duration, large: Large, effects: &mut Vec<Effect>) {
         let Large { from, since, failed, trace } = large;
         let Some(why) = failed else {
@@ -233,7 +261,8 @@ impl Judge {
         effects.push(Effect::Large(Outcome::Failed));
     }
 
-    /// A message that comes late shows something only if its reader was looking when it was due.
+    /// Records a freshness measurement. A message counts as late only if its reader was reading when it was
+    /// due.
     fn fresh(&mut self, now: Duration, fresh: Fresh, effects: &mut Vec<Effect>) {
         let Fresh { number, from, to, since, watched } = fresh;
         let indicator = Indicator::Fresh { from, to };
@@ -271,7 +300,7 @@ impl Judge {
         effects: &mut Vec<Effect>,
     ) {
         let Measured { indicator, outcome, .. } = measured;
-        // What is not timed here is too far away for it.
+        // Operations in remote datacenters are not timed, so they have no stats.
         let Some(tally) = self.tallies.get_mut(&indicator) else { return };
         measured.took = measured.took.filter(|_| outcome != Outcome::NotMeasured);
         tally.add(now, outcome.count(), measured.took);

@@ -1,8 +1,7 @@
-//! What became of the messages of one topic: what must be there, and what must not.
+//! Checks the correctness of one topic.
 //!
-//! Each datacenter has a reader, which reads the topic in order, and may have a consumer, which pops it. Readers say
-//! what stands where; whatever contradicts what was pushed, what was answered, or what another reader has seen is a
-//! [`Violation`].
+//! Each datacenter has a reader, which reads the topic in order, and may have a consumer, which pops it. Any
+//! observation that contradicts the pushes, their responses, or another reader is a [`Violation`].
 
 mod consumer;
 mod entry;
@@ -26,35 +25,38 @@ use old::Old;
 pub use heard::{Answer, Fate, Heard};
 pub(crate) use heard::{Finding, Fresh};
 
-/// Messages that are remembered until all is known of them.
+/// The maximum number of messages that are tracked until all readers have seen them.
 const MESSAGES_MAX: usize = 4_096;
-/// IDs of which it is remembered what stands there.
+/// The maximum number of IDs whose content is remembered.
 const IDS_MAX: usize = 4_096;
-/// A message that cannot be read by then counts as late, once, whenever it comes.
+/// The age at which an unread message counts as late. It is not counted again if it arrives afterwards.
 const GIVEN_UP: Duration = Duration::from_secs(30);
 
+/// The progress of one datacenter's reader.
 #[derive(Clone, Debug, Default)]
 struct Reader {
     next: Option<u64>,
-    /// When it last got a message. Where a datacenter is cut off, reads succeed for hours and bring nothing.
+    /// The time at which the reader last received a message. In a datacenter that is cut off, reads can
+    /// succeed for hours without returning any.
     got: Option<Duration>,
-    /// See [`Fresh::watched`].
+    /// See [`FreshnessSample::reading_since`].
     watching: Option<Duration>,
 }
 
+/// The expected and observed contents of one topic.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     readers: Vec<Reader>,
     consumers: Vec<Consumer>,
-    /// By number.
+    /// The tracked messages, by their probe-assigned number.
     messages: BTreeMap<u64, Entry>,
-    /// What stands where, by ID.
+    /// The content that was first observed at each ID.
     ids: BTreeMap<u64, Content>,
-    /// The last number that was pushed.
+    /// The highest message number pushed so far.
     pushed: Option<u64>,
-    /// Of messages up to this number not all is remembered any more.
+    /// Messages up to this number may have been evicted, so they are not checked for duplicates.
     forgotten: Option<u64>,
-    /// The highest ID that a push was acknowledged with.
+    /// The highest ID that a push has returned.
     ordered: u64,
     old: Old,
 }
@@ -73,6 +75,7 @@ impl Ledger {
         }
     }
 
+    /// Processes an event and appends the resulting findings to `findings`.
     pub(crate) fn step(&mut self, now: Duration, heard: Heard, findings: &mut Vec<Finding>) {
         match heard {
             Heard::Pushing(push) => self.pushing(&push),
@@ -107,7 +110,7 @@ impl Ledger {
             }
             Heard::ReadAgain { messages, expired } => {
                 for range in expired {
-                    let what = format!("ID {} has expired before its time", range.start);
+                    let what = format!("ID {} expired before its retention age", range.start);
                     findings.push(Finding::wrong(Violation::Lost, None, what));
                 }
                 for (id, content) in messages {
@@ -120,18 +123,18 @@ impl Ledger {
         }
     }
 
-    /// A message that became old, and is not expired.
+    /// Returns the ID of a message that is old but has not expired.
     pub(crate) fn old(&self, now: Duration) -> Option<u64> {
         self.old.id(now)
     }
 
-    /// Messages that were acknowledged and have no ID yet, as far as anyone has seen, for so long.
+    /// Returns the number of acknowledged messages that are at least `after` old and have no known ID.
     pub(crate) fn overdue(&self, now: Duration, after: Duration) -> usize {
         let is_overdue = |entry: &&Entry| entry.awaits_id() && now.saturating_sub(entry.at) >= after;
         self.messages.values().filter(is_overdue).count()
     }
 
-    /// Whether a message has no answer yet, or is stored and may still be seen where it was not.
+    /// Returns whether any message still awaits its push response, or is stored and still awaits a reader.
     pub(crate) fn is_waiting(&self) -> bool {
         self.messages.values().any(Entry::is_awaited)
     }
@@ -174,35 +177,35 @@ impl Ledger {
         }
     }
 
-    /// The cluster says which ID a message has.
+    /// Checks an ID that a push response or a receipt reports for a message.
     fn told(&mut self, number: u64, id: u64, findings: &mut Vec<Finding>) {
         let is_another = |stands: &Content| ![Content::Own(number), Content::Altered].contains(stands);
         if self.ids.get(&id).is_some_and(is_another) {
-            let what = format!("message {number} is said to have ID {id}, where another one stands");
+            let what = format!("message {number} reportedly has ID {id}, which belongs to another message");
             findings.push(Finding::wrong(Violation::Reordered, number, what));
         } else if let Some(entry) = self.messages.get_mut(&number) {
             findings.extend(entry.has(id));
         }
     }
 
-    /// A reader goes on to an ID: what lies between is expired, or a gap.
+    /// Reports a gap if a reader advances to ID `to` and skips IDs that have not expired.
     fn pass(&self, reader: usize, to: u64, expired: &[Range<u64>], findings: &mut Vec<Finding>) {
         let Some(next) = self.readers[reader].next.filter(|next| *next != to) else { return };
         if !covers(expired, next..to) {
-            let what = format!("a reader was given ID {to} where {next} was next");
+            let what = format!("a reader received ID {to} instead of {next}");
             findings.push(Finding::wrong(Violation::Gap, None, what));
         }
     }
 
-    /// One ID names the same bytes everywhere and for ever. Whether nobody has seen it before: then it is also found out
-    /// whether they may be there.
+    /// Checks that an ID has the same content for every observer. Returns true if the ID is new, in which
+    /// case this also checks that the content belongs in the topic.
     fn stands(&mut self, id: u64, content: Content, findings: &mut Vec<Finding>) -> bool {
         if let Some(known) = self.ids.get(&id) {
             if *known != content {
                 let is_altered = content == Content::Altered || *known == Content::Altered;
                 let violation = if is_altered { Violation::Altered } else { Violation::Reordered };
                 let number = [content, *known].iter().find_map(Content::number);
-                let what = format!("ID {id} is not the same everywhere");
+                let what = format!("ID {id} has different content for different readers");
                 findings.push(Finding::wrong(violation, number, what));
             }
             return false;
@@ -221,15 +224,15 @@ impl Ledger {
                 findings.push(Finding::wrong(Violation::Invented, None, what));
             }
             Content::Altered => {
-                let what = format!("ID {id} does not fit its checksum");
+                let what = format!("ID {id} does not match its checksum");
                 findings.push(Finding::wrong(Violation::Altered, None, what));
             }
         }
         true
     }
 
-    /// A reader has seen it, or will. Whether a message may be where nobody has seen one yet is for readers to find out: they
-    /// see all of them, in order.
+    /// Checks a message from a pop or a repeated read. A plausible message at a new ID is left for the
+    /// readers to check, because only they see every ID in order.
     fn again(&mut self, id: u64, content: Content, findings: &mut Vec<Finding>) {
         let is_possible = matches!(content, Content::Own(_) | Content::Before);
         if !is_possible || self.ids.contains_key(&id) {
@@ -237,6 +240,7 @@ impl Ledger {
         }
     }
 
+    /// Checks that a message at a new ID was pushed, was not rejected, and does not already have another ID.
     fn first_seen(&mut self, number: u64, id: u64, findings: &mut Vec<Finding>) {
         if let Some(entry) = self.messages.get(&number) {
             if entry.answer == Some(Answer::Refused) {
@@ -251,7 +255,7 @@ impl Ledger {
         }
     }
 
-    /// A reader sees a message: at one ID, and at the same as the others.
+    /// Records that a reader saw a message, and checks that all readers see it at the same single ID.
     fn seen(&mut self, number: u64, id: u64, reader: usize, is_new: bool, findings: &mut Vec<Finding>) {
         let watched = self.readers[reader].watching;
         let Some(entry) = self.messages.get_mut(&number) else { return };
@@ -273,16 +277,18 @@ impl Ledger {
         self.settle(number);
     }
 
-    /// What is answered and seen everywhere needs no memory: under another ID it would be doubled.
+    /// Stops tracking a message that has its response and was seen by all readers. If it appears again at a
+    /// new ID, it is a duplicate.
     fn settle(&mut self, number: u64) {
         if self.messages.get(&number).is_some_and(Entry::is_settled) {
             self.messages.remove(&number);
         }
     }
 
+    /// Reports messages that readers have not seen within the timeout as late, and requests their receipts.
     fn look(&mut self, now: Duration, findings: &mut Vec<Finding>) {
         for (&number, entry) in &mut self.messages {
-            // Numbers go up with time.
+            // Message numbers increase with time, so all later messages are younger.
             if now.saturating_sub(entry.at) < GIVEN_UP {
                 break;
             }
@@ -300,18 +306,19 @@ impl Ledger {
     }
 }
 
-/// What is said to be expired can be so only where nothing has come for as long as the topic keeps its messages.
+/// Returns `expired` if it is plausible, and otherwise no ranges. Messages can have expired unread only if
+/// the last one was received at least a retention period ago.
 fn credible(expired: Vec<Range<u64>>, last: Option<Duration>, now: Duration) -> Vec<Range<u64>> {
     let is_long_ago = last.is_none_or(|last| now.saturating_sub(last) >= RETENTION);
     if is_long_ago { expired } else { Vec::new() }
 }
 
-/// Whether all of `gap` is expired. What goes back is not covered by anything.
+/// Returns whether one expired range contains all of `gap`. An empty or backward gap is never covered.
 fn covers(expired: &[Range<u64>], gap: Range<u64>) -> bool {
     gap.start < gap.end && expired.iter().any(|range| range.start <= gap.start && gap.end <= range.end)
 }
 
 fn refused(number: u64) -> Finding {
-    let what = format!("message {number} was certainly not stored, and is there");
+    let what = format!("message {number} was reported as not stored, but is in the topic");
     Finding::wrong(Violation::Invented, number, what)
 }

@@ -1,16 +1,17 @@
-//! Decides whether promises are kept, from what a probe sees. Pure: no I/O, no clock, no task, no randomness; its
-//! Cargo.toml has none. Times are durations since the probe began, by the probe's own clock.
+//! Decides from a probe's observations whether the service level objectives (SLOs) and correctness guarantees
+//! are met.
 //!
-//! - [`indicator`]: what is promised, and what is measured of it.
-//! - [`schedule`]: what a probe does when.
-//! - [`mark`]: what its messages carry.
-//! - [`judge`]: takes what has happened as [`Event`]s and says what it means as [`Effect`]s; [`Judge::report`] is where
-//!   things stand.
-//! - `ledger`: what became of the messages of one topic. `pulse`: whether the probe itself was awake.
-//! - [`pace`]: how the subscriptions of others get on.
-//! - [`windows`]: good and bad events by time: error budgets over 28 days, burn rates, verdicts.
+//! This crate is pure: it has no I/O, clock, tasks or randomness. All times are durations since the probe
+//! started, by the probe's own clock. An event that could not be measured counts as neither good nor bad, and
+//! never makes an SLO appear met.
 //!
-//! What could not be measured counts neither as good nor as bad, and is never shown as kept.
+//! - [`indicator`] defines the SLOs and violations.
+//! - [`schedule`] defines the calls that a probe makes, and their times.
+//! - [`payload`] encodes and verifies the probe's payloads.
+//! - [`evaluator`] turns [`Event`]s into [`Effect`]s. [`SloEvaluator::report`] returns the current status.
+//! - [`progress`] classifies the progress of other clients' subscriptions.
+//! - [`windows`] counts events over time, for error budgets, burn rates and verdicts.
+//! - `checker` checks the contents of one topic, and `stalls` detects stalls of the probe itself.
 
 pub mod indicator;
 pub mod judge;

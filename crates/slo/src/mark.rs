@@ -1,50 +1,52 @@
-//! What a probe's messages carry, so that whoever reads one knows whose it is, and that no byte of it has changed.
+//! Self-describing payloads, from which a reader can identify a probe's message and verify its integrity.
 
 use trunkline_types::hash64;
 
 const WORD: usize = size_of::<u64>();
-/// Run, topic and number before the filling, the checksum of all of it after.
+/// The smallest payload: the run ID, topic index and message number, followed by a checksum. Filler goes
+/// before the checksum.
 const BYTES_MIN: usize = 4 * WORD;
 
-/// Makes and reads the payloads of one run of a probe.
+/// Encodes and verifies the payloads of one probe run.
 #[derive(Clone, Copy, Debug)]
 pub struct Marks {
     run: u64,
 }
 
-/// What a payload turns out to be.
+/// The classification of a payload that was read from a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// This run's message of this number.
+    /// This run's message with the given number.
     Own(u64),
-    /// Of an earlier run, of which nothing is known any more.
+    /// An intact message from another run, which cannot be checked further.
     Before,
-    /// This run's, but pushed to another topic.
+    /// A message that this run pushed to a different topic.
     Elsewhere,
-    /// Not what any probe has pushed.
+    /// A payload that is too short or does not match its checksum.
     Altered,
 }
 
 impl Content {
-    /// Of a message of this run.
+    /// Returns the message number if this run pushed the message to this topic.
     pub(crate) fn number(&self) -> Option<u64> {
         if let Self::Own(number) = self { Some(*number) } else { None }
     }
 }
 
 impl Marks {
-    /// `run` is drawn at random at each start.
+    /// Creates a codec. `run` identifies the run and must be chosen at random on each start.
     pub fn new(run: u64) -> Self {
         Self { run }
     }
 
-    /// The ID of a trace of this run (32 hexadecimal digits, as in <https://www.w3.org/TR/trace-context/>). The trace of a push has
-    /// the message's number.
+    /// Returns the trace ID for a trace number, as 32 hexadecimal digits (see
+    /// <https://www.w3.org/TR/trace-context/>). A push uses its message number as the trace number.
     pub fn trace(&self, number: u64) -> String {
         format!("{:016x}{number:016x}", self.run)
     }
 
-    /// So many bytes, or as many as are needed. They do not compress, as those of others do not.
+    /// Returns the payload for message `number` of `topic`. It is `bytes` long, but at least 32 bytes. The
+    /// filler is incompressible, like the expected production payloads.
     pub fn payload(&self, topic: usize, number: u64, bytes: usize) -> Vec<u8> {
         let bytes = bytes.max(BYTES_MIN);
         let mut payload = Vec::with_capacity(bytes + WORD);
@@ -53,7 +55,7 @@ impl Marks {
         }
         let mut filling = hash64(&payload);
         while payload.len() < bytes - WORD {
-            // Knuth's generator: cheap, and different in every byte.
+            // Knuth's linear congruential generator, which is cheap and varies every byte.
             filling = filling.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             payload.extend_from_slice(&filling.to_be_bytes());
         }
@@ -63,7 +65,7 @@ impl Marks {
         payload
     }
 
-    /// What was read from a topic.
+    /// Classifies a payload that was read from `topic`.
     pub fn read(&self, topic: usize, payload: &[u8]) -> Content {
         let Some((body, checksum)) = payload.split_last_chunk::<WORD>() else { return Content::Altered };
         if payload.len() < BYTES_MIN || hash64(body) != u64::from_be_bytes(*checksum) {

@@ -1,32 +1,37 @@
-//! How a subscription gets on, from two looks at it.
+//! Classifies the progress of a subscription from two samples of its lag.
 
 use std::time::Duration;
 
-/// Whoever is less behind is taken to be at work on it.
+/// A subscription with less lag than this counts as current.
 const BEHIND: Duration = Duration::from_secs(600);
 
-/// What a look shows.
+/// The position and lag of a subscription at one time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Look {
+    /// The ID up to which all messages are acknowledged.
     pub position: u64,
-    /// How old the first message is that is not acknowledged.
+    /// The age of the oldest unacknowledged message.
     pub lag: Duration,
 }
 
+/// The trend of a subscription's lag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pace {
+    /// The lag is less than ten minutes.
     Current,
+    /// The lag is high, but is not known to be growing.
     CatchesUp,
-    /// It is popped more slowly than messages come.
+    /// The position advances, but the lag grows.
     FallsBehind,
-    /// There are messages, and nobody acknowledges any.
+    /// The lag is high and the position has not moved.
     Stale,
 }
 
 impl Pace {
+    /// All values.
     pub const ALL: [Self; 4] = [Self::Current, Self::CatchesUp, Self::FallsBehind, Self::Stale];
 
-    /// As metrics name it.
+    /// Returns the name used in metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Current => "current",
@@ -38,7 +43,8 @@ impl Pace {
 }
 
 impl Look {
-    /// `before` is the look before this one; without it nothing bad is said.
+    /// Classifies the subscription by comparing this sample with the previous one. Without a previous sample,
+    /// the result is `Current` or `CatchingUp`.
     pub fn pace(self, before: Option<Self>) -> Pace {
         match before {
             _ if self.lag < BEHIND => Pace::Current,

@@ -1,20 +1,20 @@
-//! Whether the probe itself was awake: what it saw late because it was not is no evidence against anyone.
+//! Detects stalls of the probe process, so that delays in the probe are not blamed on the cluster.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-/// How often a probe says that it is awake.
+/// The interval at which a probe sends heartbeats to the evaluator.
 pub const PULSE: Duration = Duration::from_millis(50);
-/// Silence beyond it is sleep: of the process, or of its machine.
+/// A longer gap between heartbeats counts as a stall of the process or its machine.
 const SILENCE_MAX: Duration = Duration::from_millis(150);
-/// Nothing that is judged has taken longer.
+/// The time for which stalls are remembered. No timed operation takes longer.
 const KEPT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pulse {
     last: Duration,
-    /// The latest ones: from the last word before to the first after.
+    /// The recent stalls, each from the last heartbeat before it to the first one after it.
     sleeps: VecDeque<Range<Duration>>,
 }
 
@@ -28,13 +28,13 @@ impl Pulse {
         }
     }
 
-    /// For how long it has slept since then.
+    /// Returns the total time for which the probe was stalled between `since` and `now`.
     pub(crate) fn slept(&self, since: Duration, now: Duration) -> Duration {
         let sleeps = self.sleeps.iter().cloned().chain(self.silence(now));
         sleeps.map(|sleep| sleep.end.saturating_sub(sleep.start.max(since))).sum()
     }
 
-    /// A sleep that nothing was said after.
+    /// Returns the stall since the last heartbeat, if there is one.
     fn silence(&self, now: Duration) -> Option<Range<Duration>> {
         (now.saturating_sub(self.last) > SILENCE_MAX).then_some(self.last..now)
     }
@@ -55,13 +55,13 @@ mod tests {
             (90, 660, 500),
             (400, 660, 200),
             (600, 660, 0),
-            // It has said nothing since 650.
+            // There has been no heartbeat since 650 ms.
             (90, 900, 750),
             (700, 900, 200),
         ] {
             assert_eq!(pulse.slept(ms(since), ms(now)), ms(slept), "from {since} to {now}");
         }
         pulse.beat(ms(61_000));
-        assert_eq!(pulse.sleeps.len(), 1, "what was long ago is forgotten");
+        assert_eq!(pulse.sleeps.len(), 1, "old stalls are dropped");
     }
 }

@@ -1,5 +1,7 @@
-//! What a probe does when. Open loop: each beat has its time, whatever became of those before, and latencies count from
-//! it (Tene, "How not to measure latency").
+//! The schedule of a probe's calls.
+//!
+//! The schedule is open loop: each tick has a fixed time regardless of earlier results, and latency is
+//! measured from that time. This avoids coordinated omission (Tene, "How not to measure latency").
 
 use std::time::Duration;
 
@@ -8,70 +10,89 @@ use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
 use crate::indicator::Operation;
 
-/// Half of the messages are small, the others of the planned mean size, but for a few large ones. In bytes.
+/// Payload sizes in bytes. Apart from a few large messages, half are small and half have the planned mean
+/// size.
 const SMALL: usize = 100;
 const MEAN: usize = 5_000;
 const LARGE: usize = 1_000_000;
 const LARGE_ONE_IN: u64 = 300;
-/// Now and then a message is as large as they may be, in bytes. Of those even a few a day count.
+/// The size in bytes of the occasional large transfer, which is the largest allowed payload.
 pub const LARGEST: u64 = PAYLOAD_BYTES_MAX;
+/// The interval between large transfers. It is long because even a few per day add noticeable load.
 pub const LARGEST_EVERY: Duration = Duration::from_secs(8 * 3_600);
-/// What is called beside the pushes, in turn.
+/// The calls that accompany the pushes, in rotation.
 const CALLS: [Operation; 4] =
     [Operation::ListTopics, Operation::Subscribe, Operation::FirstPop, Operation::ReadOld];
-/// A beat that would begin later than this is not made: what is measured then is the probe.
+/// A tick that would start later than this is skipped, because it would measure the probe's own delay.
 pub const LATE_MAX: Duration = Duration::from_millis(50);
-/// Of the topics of probes.
+/// The retention age of the probe's topics.
 pub const RETENTION: Duration = Duration::from_secs(3_600);
-/// Stores have younger messages in memory.
+/// The age from which a message is read from disk. Stores keep younger messages in memory.
 pub const OLD: Duration = Duration::from_secs(600);
 
-/// A probe's plan for ever. Datacenters and topics are named by their places in its lists. Where a client may choose its
-/// datacenter, its place is the one after theirs.
+/// The endless, deterministic plan of a probe.
+///
+/// Clients and topics are identified by index. There is one pinned client per datacenter. A client that can
+/// fail over, if there is one, has the last index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
+    /// The interval between ticks.
     pub every: Duration,
-    /// Between all of them messages must be fresh.
+    /// The number of datacenters. Freshness is measured between every pair.
     pub datacenters: usize,
-    /// Clients that push in turn, and read: one bound to each datacenter, and, if this is one more, one that is not.
+    /// The number of clients, which take turns to push and all read: `datacenters`, plus one if there is a
+    /// client that can fail over.
     pub places: usize,
-    /// Where operations are timed: the others are too far for it.
+    /// The indexes of the clients whose operations are timed. The others are too far from the probe to meet
+    /// the latency target.
     pub timed: Vec<usize>,
+    /// The number of topics.
     pub topics: usize,
 }
 
-/// A push, and another call.
+/// The work of one tick of the schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Beat {
+    /// The message to push.
     pub push: Push,
+    /// The other call to make at the same time.
     pub call: Call,
 }
 
-/// A message that is meant to be pushed.
+/// A scheduled push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Push {
+    /// The number of the tick, which also identifies the message.
     pub number: u64,
-    /// When.
+    /// The scheduled start, as the time since the probe started.
     pub at: Duration,
+    /// The index of the client that pushes.
     pub datacenter: usize,
+    /// The index of the topic.
     pub topic: usize,
+    /// The push operation, which determines the ack level.
     pub operation: Operation,
+    /// The payload size in bytes.
     pub bytes: usize,
-    /// Whether it has a producer id, as messages of our clients do.
+    /// Whether the message has a producer ID, as it does by default with Trunkline's clients.
     pub is_named: bool,
 }
 
-/// Another call at the same time.
+/// A scheduled call other than a push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
+    /// The index of the client that makes the call.
     pub datacenter: usize,
+    /// The operation to call.
     pub operation: Operation,
 }
 
 impl Schedule {
-    /// In a round each place has one push, all of them to one topic; in a pass each topic has one round. With each
-    /// pass a topic's pushes go one ack level on; after all levels it is the turn of messages without producer ids, and then of those
-    /// with them again.
+    /// Returns the work for tick `number`.
+    ///
+    /// In one round, every client pushes once to the same topic. In one pass, every topic has one round. Each
+    /// pass moves a topic to the next ack level, and each full cycle of levels toggles the use of producer
+    /// IDs.
     pub fn beat(&self, number: u64) -> Beat {
         let round = number / self.places as u64;
         let (pass, topic) = (round / self.topics as u64, turn(round, self.topics));
@@ -95,11 +116,13 @@ impl Schedule {
     }
 }
 
+/// Returns the round-robin index `number % of`.
 fn turn(number: u64, of: usize) -> usize {
     usize::try_from(number % of as u64).expect("less than a usize")
 }
 
-/// Drawn from the number, so that it goes with no datacenter, topic or level.
+/// Returns a payload size from a hash of `number`, so that size is not correlated with datacenter, topic or
+/// ack level.
 fn size(number: u64) -> usize {
     match hash64(&number.to_be_bytes()) {
         draw if draw.is_multiple_of(LARGE_ONE_IN) => LARGE,

@@ -1,4 +1,4 @@
-//! What is kept of one indicator: its events, and how long the successful ones took of late.
+//! The event counts and recent latencies of one indicator.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use hdrhistogram::Histogram;
 
 use crate::windows::{Count, Windows};
 
-/// Latencies are kept in microseconds, up to a minute, to two digits.
+/// The highest recorded latency, in microseconds. Histograms keep two significant digits.
 const MICROS_MAX: u64 = 60_000_000;
-/// Latencies are those of the last turn and of the one before.
+/// The interval at which the histograms rotate. Quantiles cover the current and the previous interval.
 const TURN: Duration = Duration::from_secs(1_800);
 
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// `took`: of a success.
+    /// Records events, and the latency if the event succeeded.
     pub(crate) fn add(&mut self, now: Duration, count: Count, took: Option<Duration>) {
         self.windows.add(now, count);
         if now.saturating_sub(self.turned) >= TURN {
@@ -41,12 +41,12 @@ impl Tally {
         }
     }
 
-    /// Whether there was an event in the last 28 days.
+    /// Returns whether any event has been recorded.
     pub(crate) fn has_begun(&self) -> bool {
         !self.windows.is_empty()
     }
 
-    /// The time that this share of the latest successes took at most.
+    /// Returns the given quantiles of the recent latencies, or `None` if there are no recent latencies.
     pub(crate) fn quantiles<const N: usize>(&self, shares: [f64; N]) -> Option<[Duration; N]> {
         let mut all = self.latest.clone();
         all.add(&self.before).expect("the same bounds");

@@ -1,4 +1,5 @@
-//! Good and bad events by time: error budgets over 28 days, burn rates, verdicts (The Site Reliability Workbook, ch. 5).
+//! Counts good and bad events over time, to compute 28-day error budgets, burn rates and verdicts (The Site
+//! Reliability Workbook, chapter 5).
 
 use std::collections::VecDeque;
 use std::ops::AddAssign;
@@ -8,21 +9,23 @@ use crate::indicator::BAD_ONE_IN;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
-/// What the error budget is for.
+/// The period that the error budget covers.
 pub const BUDGET: Duration = Duration::from_secs(28 * 24 * 3_600);
-/// Windows up to this length go by minutes, longer ones by hours.
+/// Windows up to this length have a resolution of one minute; longer ones of one hour.
 const BY_MINUTES: Duration = Duration::from_secs(6 * 3_600);
-/// With fewer events nothing is said.
+/// The minimum number of measured events for an SLO to count as met.
 const EVENTS_MIN: u64 = 10;
-/// Where more than one event in so many could not be measured, the rest does not speak for all.
+/// If more than one in this many events could not be measured, the rest are not representative.
 const MISSED_ONE_IN: u64 = 10;
 
-/// Events of one indicator.
+/// The number of events of one indicator, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
+    /// Events that succeeded within the target.
     pub good: u64,
+    /// Events that failed or were late.
     pub bad: u64,
-    /// That could not be measured.
+    /// Events that could not be measured.
     pub missed: u64,
 }
 
@@ -34,17 +37,19 @@ impl AddAssign for Count {
     }
 }
 
-/// Whether a promise is kept.
+/// Whether an SLO or guarantee is met. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
+    /// The measurements show that it is met.
     Kept,
-    /// Too little was measured to say so.
+    /// There are too few measurements to decide.
     NotMeasured,
+    /// The measurements show that it is violated.
     Broken,
 }
 
 impl Verdict {
-    /// As JSON names it.
+    /// Returns the name used in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Kept => "kept",
@@ -55,18 +60,21 @@ impl Verdict {
 }
 
 impl Count {
+    /// Returns the number of good and bad events.
     pub fn measured(self) -> u64 {
         self.good + self.bad
     }
 
-    /// How fast the error budget goes: at 1 it lasts exactly as long as it is for. `None` without events.
-    #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+    /// Returns the rate at which these events use the error budget, or `None` if none was measured. At a rate
+    /// of 1, the budget lasts exactly its period.
+    #[allow(clippy::cast_precision_loss, reason = "the rate is informational")]
     pub fn burn(self) -> Option<f64> {
         let all = self.measured();
         (all > 0).then(|| self.bad as f64 * BAD_ONE_IN as f64 / all as f64)
     }
 
-    /// One bad event alone breaks nothing: of fewer than a hundred it would not show that it is more than one in a hundred.
+    /// Returns whether these events meet the SLO. A single bad event never violates it, because in a small
+    /// sample it does not prove a rate above 1%.
     pub fn verdict(self) -> Verdict {
         let all = self.measured();
         if self.bad > (all / BAD_ONE_IN).max(1) {
@@ -79,19 +87,24 @@ impl Count {
     }
 }
 
-/// Fires when the budget goes at this rate over the long window, and still does over the short one.
+/// A multiwindow burn-rate alert. It fires while the burn rate reaches the threshold in both windows.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Alert {
+    /// The long window, which shows that a significant part of the budget was used.
     pub long: Duration,
+    /// The short window, which shows that the problem is still going on.
     pub short: Duration,
+    /// The burn rate at or above which the alert fires.
     pub burn: f64,
 }
 
 impl Alert {
-    /// Of the whole budget 2 % in an hour, 5 % in 6 hours, 10 % in 3 days. deploy/alerts says the same to Prometheus.
+    /// The alerts for using 2% of the budget in an hour, 5% in 6 hours, and 10% in 3 days. The Prometheus
+    /// rules in deploy/alerts use the same values.
     pub const ALL: [Self; 3] = [Self::of(0.02, 1), Self::of(0.05, 6), Self::of(0.10, 72)];
 
-    /// The short window is a twelfth of the long one.
+    /// Returns the alert for using the fraction `budget` within `hours`. The short window is a twelfth of the
+    /// long one.
     const fn of(budget: f64, hours: u32) -> Self {
         let long = Duration::from_secs(hours as u64 * 3_600);
         Self {
@@ -102,7 +115,7 @@ impl Alert {
     }
 }
 
-/// The events of one indicator over 28 days: six hours by minutes, all of it by hours.
+/// The event counts of one indicator: per minute for the last six hours, and per hour for the last 28 days.
 #[derive(Clone, Debug)]
 pub struct Windows {
     minutes: Slots,
@@ -116,6 +129,7 @@ impl Default for Windows {
 }
 
 impl Windows {
+    /// Adds events that occurred at `now`.
     pub fn add(&mut self, now: Duration, count: Count) {
         self.minutes.add(now, count);
         self.hours.add(now, count);
@@ -125,26 +139,28 @@ impl Windows {
         self.hours.slots.is_empty()
     }
 
-    /// What happened in the last `window`, to a minute; for more than six hours, to an hour.
+    /// Returns the counts for the last `window`. Its start is rounded down to a minute, or to an hour if it
+    /// is longer than six hours.
     pub fn over(&self, now: Duration, window: Duration) -> Count {
         let slots = if window <= BY_MINUTES { &self.minutes } else { &self.hours };
         slots.over(now, window)
     }
 
-    /// The first alert that fires.
+    /// Returns the first alert of [`Alert::ALL`] that is firing.
     pub fn alert(&self, now: Duration) -> Option<Alert> {
         let burns = |window, rate| self.over(now, window).burn().is_some_and(|burn| burn >= rate);
         Alert::ALL.into_iter().find(|alert| burns(alert.long, alert.burn) && burns(alert.short, alert.burn))
     }
 
-    /// The share of the error budget that is left: what is not yet measured of the 28 days is taken to be good.
+    /// Returns the remaining fraction of the error budget. If the probe has run for less than 28 days, the
+    /// remaining time is assumed to be good.
     pub fn budget_left(&self, now: Duration) -> f64 {
         let burn = self.over(now, BUDGET).burn().unwrap_or_default();
         1.0 - burn * now.min(BUDGET).as_secs_f64() / BUDGET.as_secs_f64()
     }
 }
 
-/// The newest last. Those without events are left out.
+/// Event counts in fixed-length time slots, oldest first. Empty slots are omitted.
 #[derive(Clone, Debug)]
 struct Slots {
     each: Duration,
@@ -154,7 +170,7 @@ struct Slots {
 
 impl Slots {
     fn new(each: Duration, over: Duration) -> Self {
-        // One more, for a window begins and ends within a slot.
+        // Keep one extra slot, because a window starts and ends in the middle of a slot.
         Self { each, kept: over.as_secs() / each.as_secs() + 1, slots: VecDeque::new() }
     }
 
@@ -244,7 +260,7 @@ mod tests {
         for hour in 1..24 {
             windows.add(HOUR * hour, count(100, 0, 0));
         }
-        // One hour of 24 was bad: 100 / 24 times too much, for one day of 28.
+        // One bad hour in 24 is a burn rate of 100 / 24, for one of the 28 days.
         let left = windows.budget_left(day);
         assert!((left - (1.0 - 100.0 / 24.0 / 28.0)).abs() < 1e-9, "{left}");
         assert_eq!(windows.over(day, HOUR * 3), count(300, 0, 0));

@@ -1,15 +1,15 @@
-//! A node's data directory: who the node is, which start of it this is, and small documents.
+//! A node's data directory, which holds its identity, its incarnation counter, small documents and its database.
 //!
 //! ```text
-//! lock            held while the directory is in use
-//! identity.json   who: written once, when the directory is created
-//! boot.json       which start this is: on disk before it is used
-//! sequence.json   how much the database has written at least
+//! lock              locked while the directory is in use
+//! identity.json     the node's ID and role, written once when the directory is created
+//! boot.json         the current incarnation, fsynced before it is used
+//! sequence.json     a lower bound of what the database has fsynced
 //! fingerprint.json  shows whether the directory is a copy
-//! corrupt.json    present once the database has been found corrupt
-//! damage.json     present while the last start has failed because of damaged files
-//! documents/NAME  small documents, replaced as a whole (the cluster map)
-//! store/          the database of the node's role
+//! corrupt.json      present once the database has been found corrupt
+//! damage.json       present while the last start has failed because of damaged files
+//! documents/NAME    small documents that are replaced atomically, such as the cluster map
+//! store/            the database of the node's role
 //! ```
 
 mod document;
@@ -30,27 +30,73 @@ use crate::error::REMEDY;
 const CORRUPT_MARKER: &str = "corrupt.json";
 const DAMAGE_MARKER: &str = "damage.json";
 
-/// Each is one line for the person who started the process.
+/// An error of a data directory. Each message is a single line for the operator.
 #[derive(Debug, Error)]
 pub enum DirectoryError {
+        /// Another process holds the directory's lock.
     #[error("the data directory {} is in use by another process", path.display())]
-    InUse { path: PathBuf },
+    InUse {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// The directory was created by a node with a different role.
     #[error("the data directory {} belongs to a {found} node, not to a {wanted} node", path.display())]
-    OtherRole { path: PathBuf, found: String, wanted: Role },
+    OtherRole {
+        /// The data directory.
+        path: PathBuf,
+        /// The role recorded in the directory.
+        found: String,
+        /// The role of the node that is starting.
+        wanted: Role,
+    },
+    /// The directory was written by a version with a newer format.
     #[error("the data directory {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
-    FromTheFuture { path: PathBuf, found: u64, known: u64 },
+    FromTheFuture {
+        /// The data directory.
+        path: PathBuf,
+        /// The directory's format version.
+        found: u64,
+        /// The format version that this build supports.
+        known: u64,
+    },
+    /// The directory has an older format that this version cannot read.
     #[error("the data directory {} has format {found}, but this version reads only format {known}: start the version that wrote it, or create a new cluster with empty data directories", path.display())]
-    Outdated { path: PathBuf, found: u64, known: u64 },
-    /// Not made by us, or changed by someone else: a node never goes on under an identity that it cannot be sure of.
+    Outdated {
+        /// The data directory.
+        path: PathBuf,
+        /// The directory's format version.
+        found: u64,
+        /// The format version that this build supports.
+        known: u64,
+    },
+    /// A required file is missing or has invalid content. A node never starts with an uncertain identity.
     #[error("{} cannot be understood: {why}", path.display())]
-    Unreadable { path: PathBuf, why: String },
+    Unreadable {
+        /// The affected file or directory.
+        path: PathBuf,
+        /// A description of the problem.
+        why: String,
+    },
+    /// A file's checksum is missing or does not match its content.
     #[error("{} is corrupt: its checksum does not match. {REMEDY}", path.display())]
-    Checksum { path: PathBuf },
-    /// An earlier start found the database corrupt. `path` is the marker file, which contains the error.
+    Checksum {
+        /// The corrupt file.
+        path: PathBuf,
+    },
+    /// An earlier start found the database corrupt.
     #[error("the database is corrupt, as recorded in {}. {REMEDY}", path.display())]
-    MarkedCorrupt { path: PathBuf },
+    MarkedCorrupt {
+        /// The marker file, which contains the original error.
+        path: PathBuf,
+    },
+    /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
-    Disk { path: PathBuf, source: std::io::Error },
+    Disk {
+        /// The affected file or directory.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
 }
 
 impl DirectoryError {
@@ -60,7 +106,7 @@ impl DirectoryError {
     }
 }
 
-/// An open data directory, locked until the last handle is gone. Cheap to clone.
+/// An open data directory, which stays locked until the last clone is dropped. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Directory(Arc<Inner>);
 
@@ -70,17 +116,18 @@ struct Inner {
     node: NodeId,
     boot: Boot,
     is_copy: bool,
-    /// One document is replaced at a time.
+    /// Serializes the saving of documents.
     saving: Mutex<()>,
     _lock: File,
 }
 
 impl Directory {
-    /// Opens the directory of a node, or makes one: a new directory is a new node. Every call is a new boot, on disk
-    /// before this returns. Blocks for a few fsyncs.
+    /// Opens a node's data directory, or creates it with a new node ID. Every call starts a new incarnation,
+    /// which is durable before this returns. Blocks for a few fsyncs.
     ///
     /// # Errors
-    /// See [`DirectoryError`]; nothing was changed.
+    /// Returns a [`DirectoryError`] if the directory is locked, belongs to another role or format, is
+    /// corrupt, or cannot be accessed.
     pub fn open(path: impl AsRef<Path>, role: Role) -> Result<Self, DirectoryError> {
         let path = path.as_ref().to_owned();
         create_durably(&path.join(document::FOLDER)).map_err(DirectoryError::disk(&path))?;
@@ -118,11 +165,12 @@ impl Directory {
         let _ = fs::remove_file(self.0.path.join(DAMAGE_MARKER));
     }
 
+    /// Returns the node's ID, which was generated when the directory was created.
     pub fn node(&self) -> NodeId {
         self.0.node
     }
 
-    /// This start of the node.
+    /// Returns the incarnation that [`Directory::open`] started.
     pub fn boot(&self) -> Boot {
         self.0.boot
     }
@@ -141,39 +189,42 @@ impl Directory {
         fingerprint::renew(&self.0.path)
     }
 
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
-    /// Where the role's database belongs.
+    /// Returns the path of the node's database.
     pub fn store(&self) -> PathBuf {
         self.0.path.join("store")
     }
 
-    /// The document that was last saved under this name.
+    /// Returns the document that was last saved under `name`, or `None` if there is none.
     ///
     /// # Errors
-    /// [`DirectoryError::Checksum`] if the file is corrupt, or an I/O error.
+    /// Returns [`DirectoryError::Checksum`] if the file is corrupt, or [`DirectoryError::Disk`] for an I/O
+    /// error.
     pub fn load(&self, name: &str) -> Result<Option<Vec<u8>>, DirectoryError> {
         document::load(&document::path(&self.0.path, name))
     }
 
-    /// Replaces a document, which must be a non-empty JSON object.
+    /// Replaces a document atomically and durably. `bytes` must be a non-empty JSON object, and `name` may
+    /// contain only letters, digits and `-`.
     ///
-    /// The change is atomic and on disk when this returns. For a name that stands in the code:
-    /// letters, digits and `-`. Blocks for two fsyncs: see [`Directory::save_in_background`].
+    /// Blocks for two fsyncs. Async code should use [`Directory::save_in_background`].
     ///
     /// # Errors
-    /// Of the disk: the old document or the new one is there.
+    /// Returns [`DirectoryError::Disk`] for an I/O error. The file then holds either the old or the new
+    /// document.
     pub fn save(&self, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
         let _one_at_a_time = self.0.saving.lock().unwrap_or_else(PoisonError::into_inner);
         document::save(&document::path(&self.0.path, name), bytes)
     }
 
-    /// [`Directory::save`] off the async runtime. Its callers save one version after the other, not two at once.
+    /// Runs [`Directory::save`] on a blocking thread. Callers must await one save before they start the next.
     ///
     /// # Errors
-    /// As [`Directory::save`].
+    /// The same as for [`Directory::save`].
     pub async fn save_in_background(&self, name: &'static str, bytes: Vec<u8>) -> Result<(), DirectoryError> {
         let directory = self.clone();
         #[allow(
@@ -196,8 +247,8 @@ pub(crate) fn mark_corrupt(directory: &Path, why: &str) {
     }
 }
 
-/// Creates a folder and those above it, so that it is still there after a loss of power: what is fsynced inside of it
-/// is worth nothing without it.
+/// Creates a folder and its ancestors, and fsyncs their parents. Otherwise a power cut could lose the folder
+/// together with the fsynced files in it.
 pub(crate) fn create_durably(folder: &Path) -> std::io::Result<()> {
     let missing: Vec<_> =
         folder.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).collect();
@@ -209,7 +260,7 @@ pub(crate) fn create_durably(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Held by the open file: it goes with the process, however that ends.
+/// Locks the directory. The lock belongs to the returned file, so it is released however the process ends.
 fn lock(directory: &Path) -> Result<File, DirectoryError> {
     let path = directory.join("lock");
     let file = File::options()

@@ -1,4 +1,4 @@
-//! Why a store cannot be opened, and how RocksDB's errors read to the users of the port.
+//! The errors of opening a database, and the mapping of RocksDB's errors to those of the storage port.
 
 use std::path::{Path, PathBuf};
 
@@ -10,21 +10,51 @@ use trunkline_ports::StorageError;
 pub(crate) const REMEDY: &str = "Replace this node: start it with an empty data directory and run `trunkline nodes \
                                  replace` (docs/operations/damaged-state.md)";
 
-/// Each is one line for the person who started the process.
+/// The reason why a database cannot be opened. Each message is a single line for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum OpenError {
+        /// Another process holds the database's lock.
     #[error("the store {} is in use by another process", path.display())]
-    InUse { path: PathBuf },
+    InUse {
+        /// The database's directory.
+        path: PathBuf,
+    },
+    /// The database was written by a version with a newer format.
     #[error("the store {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
-    FromTheFuture { path: PathBuf, found: u32, known: u32 },
-    /// What is on disk was changed or lost by someone else than us. Never repaired in silence.
+    FromTheFuture {
+        /// The database's directory.
+        path: PathBuf,
+        /// The database's format version.
+        found: u32,
+        /// The newest format version that this build supports.
+        known: u32,
+    },
+    /// A file of the database is damaged or missing. It is never repaired automatically.
     #[error("the store {} is corrupt: {why}. {REMEDY}", path.display())]
-    Corrupt { path: PathBuf, why: String },
-    /// The database was deleted, truncated or replaced by an older copy. The numbers are RocksDB sequence numbers.
+    Corrupt {
+        /// The database's directory.
+        path: PathBuf,
+        /// A description of the damage.
+        why: String,
+    },
+    /// The database was deleted, truncated or replaced by an older copy.
     #[error("the store {} has lost acknowledged writes: it ends at write {found}, but had reached {expected}. {REMEDY}", path.display())]
-    LostWrites { path: PathBuf, found: u64, expected: u64 },
+    LostWrites {
+        /// The database's directory.
+        path: PathBuf,
+        /// The last RocksDB sequence number in the database, or 0 if the database is missing.
+        found: u64,
+        /// The RocksDB sequence number that is known to have been fsynced.
+        expected: u64,
+    },
+    /// Any other failure, usually an I/O error.
     #[error("the store {} cannot be opened: {why}", path.display())]
-    Disk { path: PathBuf, why: String },
+    Disk {
+        /// The database's directory.
+        path: PathBuf,
+        /// The underlying error message.
+        why: String,
+    },
 }
 
 impl OpenError {
@@ -42,7 +72,8 @@ impl OpenError {
     }
 }
 
-/// A read's error. (A write's is always [`StorageError::Failed`]: what it left behind is unknown.)
+/// Converts the error of a read. A failed write is always [`StorageError::Failed`], because its effect is
+/// unknown.
 pub(crate) fn of_read(error: &rocksdb::Error) -> StorageError {
     let why = one_line(error.as_ref());
     match error.kind() {

@@ -1,41 +1,42 @@
-//! How long a disk will do, from how much of it was used so far. It knows neither disk nor clock: who asks tells it both.
+//! Forecasts when a disk will be full from samples of its usage. The caller supplies the samples and their
+//! times.
 //!
-//! What a store uses also goes up and down: its write-ahead log is emptied again and again, a compaction deletes what it has
-//! rewritten, what is kept no more gives its room back once in a while. So of each interval only the least counts. Growth is
-//! the slope of the straight line that is nearest to those (least squares). The further they reach back, the longer the
-//! intervals are, so that there are never more than a few.
+//! Usage fluctuates, because the write-ahead log is truncated, compactions delete their inputs, and retention
+//! frees space periodically. Only the minimum of each interval is therefore kept, and growth is the
+//! least-squares slope of those minima. Intervals double in length as the history grows, which bounds their
+//! number.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Intervals that are remembered. Even, for they are joined in pairs.
+/// Maximum number of intervals. It is even because intervals are merged in pairs.
 const INTERVALS_MAX: usize = 24;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// What is older says little of today. A whole day, so that its busy and its quiet hours are in it.
+/// The time span that the history covers. A whole day includes both busy and quiet hours.
 const WINDOW: Duration = Duration::from_secs(24 * 3_600);
 const DAY_SECONDS: f64 = 86_400.0;
-/// A disk that will do for longer is not filling up.
+/// A disk that lasts longer than this counts as not filling up.
 const FORESEEN_DAYS: f64 = 365.0;
 
-/// When a disk will be full.
+/// The time until a disk is full.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Forecast {
-    /// It was not watched for long enough.
+    /// The history is too short for a forecast.
     Unknown,
-    /// Not within a year.
+    /// The disk will not be full within a year.
     Steady,
-    /// In so many days, if it goes on like this.
+    /// The disk will be full in this many days at the current growth.
     Days(f64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Interval {
     begin: Duration,
-    /// The least that was used within it.
+    /// The minimum usage within the interval.
     bytes: u64,
 }
 
-/// How much of a disk was used in the last day.
+/// A disk's usage over about the last day.
 #[derive(Debug)]
 pub(crate) struct History {
     intervals: VecDeque<Interval>,
@@ -44,12 +45,12 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// `known_after`: with less time behind it, it foresees nothing.
+    /// Creates an empty history that makes no forecast until it covers `min_history`.
     pub(crate) fn new(known_after: Duration) -> Self {
         Self { intervals: VecDeque::with_capacity(INTERVALS_MAX), length: INTERVAL_MIN, known_after }
     }
 
-    /// `at` is the time since the first look; it never goes back.
+    /// Adds a sample. `at` is the time since the first sample and must not decrease.
     pub(crate) fn see(&mut self, at: Duration, bytes: u64) {
         if let Some(last) = self.intervals.back_mut()
             && at < last.begin + self.length
@@ -76,7 +77,7 @@ impl History {
         self.length *= 2;
     }
 
-    /// Up to the interval that has not ended yet.
+    /// Returns the time covered by the completed intervals.
     fn watched(&self) -> Duration {
         match (self.intervals.front(), self.intervals.back()) {
             (Some(first), Some(last)) => last.begin - first.begin,
@@ -84,13 +85,13 @@ impl History {
         }
     }
 
-    /// Bytes by which use grows in a day; `None`: not known yet.
+    /// Returns the growth in bytes per day, or `None` if the history is too short.
     #[allow(clippy::cast_precision_loss, reason = "a forecast needs no more than 52 bits")]
     pub(crate) fn growth(&self) -> Option<f64> {
         if self.watched() < self.known_after {
             return None;
         }
-        // What the last interval comes to is open.
+        // Skip the last interval, whose minimum is not final.
         let ended = self.intervals.iter().take(self.intervals.len().saturating_sub(1));
         let points = ended.map(|interval| (interval.begin.as_secs_f64(), interval.bytes as f64));
         let count = points.len() as f64;
@@ -102,7 +103,7 @@ impl History {
         (spread > 0.0).then(|| together / spread * DAY_SECONDS)
     }
 
-    /// When `room` more bytes will be used.
+    /// Returns when `free_bytes` more bytes will have been used.
     #[allow(clippy::cast_precision_loss, reason = "a forecast needs no more than 52 bits")]
     pub(crate) fn forecast(&self, room: u64) -> Forecast {
         match self.growth() {
@@ -121,7 +122,7 @@ mod tests {
     const GB: u64 = 1_000_000_000;
     const HOUR: u64 = 3_600;
 
-    /// Looked at each second for so long.
+    /// Returns a history with one sample per second for `seconds` seconds.
     fn watched(seconds: u64, used: impl Fn(u64) -> u64) -> History {
         let mut history = History::new(Duration::from_secs(HOUR));
         (0..=seconds).for_each(|second| history.see(Duration::from_secs(second), used(second)));
@@ -134,7 +135,7 @@ mod tests {
         assert!((days / expected - 1.0).abs() <= off_by, "{days} days, not {expected}");
     }
 
-    /// 24 GB a day.
+    /// Usage that grows by 24 GB a day.
     fn even(second: u64) -> u64 {
         100 * GB + second * GB / HOUR
     }
@@ -163,12 +164,12 @@ mod tests {
         }
     }
 
-    /// As much comes as goes: room is given back every ten minutes, and the log is emptied every 25.
+    /// Space is reclaimed every 10 minutes and the log is truncated every 25, with no net growth.
     #[test]
     fn what_comes_and_goes_is_no_growth() {
         let used = |second: u64| 100 * GB + (second % 600 + second % 1_500) * GB / HOUR;
         assert_eq!(watched(24 * HOUR, used).forecast(240 * GB), Forecast::Steady);
-        // While the same goes on above an even growth, that is found.
+        // Linear growth is still detected under the same fluctuation.
         assert_days(&watched(24 * HOUR, |second| used(second) + even(second)), 240 * GB, 10.0, 0.03);
         assert_days(&watched(3 * HOUR, |second| used(second) + even(second)), 240 * GB, 10.0, 0.2);
     }

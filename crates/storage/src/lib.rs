@@ -1,15 +1,17 @@
-//! The storage port on RocksDB, and the data directory with its identity, boot and lock.
+//! The RocksDB implementation of the storage port, and the node's data directory.
 //!
-//! The only crate that names rocksdb; only the node binary links it.
+//! This is the only crate that depends on `rocksdb`. Of the deployed crates, only the node binary links it.
 //!
-//! - [`directory`]: a node's data directory: who the node is, which start of it this is, and small documents.
-//! - [`options`]: what an operator may tune.
-//! - [`memory`]: the cache and the write buffers that all stores of one process share.
-//! - `forecast`: how long a disk will do (pure).
-//! - [`rocks`]: [`trunkline_ports::Storage`] on RocksDB. The path of a write: `RocksStorage::write` puts the batch in
-//!   the `intake` in call order; the one `writer` thread takes all that waits, writes it as one WAL record, fsyncs
-//!   once and answers everyone. Chunks of large payloads are written before that, to files (`chunks`). The path of a
-//!   read: memory first, inline; then the disk, on a bounded pool of blocking threads (`reader`).
+//! - [`directory`] manages a node's identity, incarnation, lock and small documents.
+//! - [`options`] holds the operator's settings.
+//! - [`memory`] holds the block cache and write buffers that all databases of a process share.
+//! - `forecast` predicts when a disk will be full.
+//! - [`rocks`] implements [`trunkline_ports::Storage`].
+//!
+//! `RocksStorage::write` queues each batch in call order. A single writer thread takes all queued batches,
+//! writes them as one WAL record, fsyncs once and completes them all. Chunks of large payloads are first
+//! written to plain files. A read is tried inline from memory, and then from disk on a bounded pool of
+//! blocking threads.
 
 pub mod directory;
 pub mod error;

@@ -1,4 +1,5 @@
-//! The cache and the write buffers that all stores of one process share, so that many small stores cost little.
+//! The block cache and write buffer budget that all databases of one process share, which keeps many small
+//! databases cheap.
 
 use std::fmt;
 
@@ -6,7 +7,8 @@ use rocksdb::{Cache, WriteBufferManager};
 
 use crate::options::Options;
 
-/// Created once per process and given to every store that it opens. Cheap to clone.
+/// The shared RocksDB block cache and write buffer budget. Create one per process and pass it to every
+/// database. Cheap to clone.
 #[derive(Clone)]
 pub struct SharedMemory {
     pub(crate) cache: Cache,
@@ -23,11 +25,11 @@ impl fmt::Debug for SharedMemory {
 }
 
 impl SharedMemory {
-    /// Of `block-cache` and `write-buffers`.
+    /// Creates the cache and the budget with the sizes `block-cache` and `write-buffers`.
     pub fn new(options: &Options) -> Self {
         Self {
             cache: Cache::new_lru_cache(options.block_cache.as_usize()),
-            // Writers are never stalled for it: beyond the limit the store that writes goes to a table file sooner.
+            // Writers never stall on this limit. Above it, the database that is writing flushes earlier.
             write_buffers: WriteBufferManager::new_write_buffer_manager(
                 options.write_buffers.as_usize(),
                 false,

@@ -1,4 +1,4 @@
-//! What an operator may tune.
+//! The storage settings that an operator can tune.
 
 use std::time::Duration;
 
@@ -7,56 +7,65 @@ use trunkline_types::ByteSize;
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
 const WRITE_BUFFER_MIN: ByteSize = ByteSize::mib(1);
-/// With less, few readers are enough for each to wait for seconds.
+/// With a lower rate, even a few concurrent replays would each wait for seconds.
 const REPLAYED_PER_SECOND_MIN: ByteSize = ByteSize::mib(4);
-/// Of one write buffer. The stores of a process share the threads that flush, and writes wait where their buffers are full.
+/// Maximum time to flush one write buffer. The databases of a process share the flush threads, and writes
+/// stall when their buffers are full.
 const FLUSH_SECONDS_MAX: u64 = 4;
 const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
 
-/// How index spaces are compressed. Payloads never are: their owners compress better.
+/// The compression of table files. Payloads in blob files are never compressed, because clients can compress
+/// them better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Compression {
+    /// No compression.
     None,
+    /// LZ4 compression, the default.
     #[default]
     Lz4,
 }
 
-/// The section `[storage]` of a node's file.
+/// The `[storage]` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
-    /// Shared by all stores of a process: blocks read from disk, with their indexes and filters.
+    /// Size of the cache for data, index and filter blocks, shared by all databases of the process. Defaults
+    /// to 512 MiB.
     pub block_cache: ByteSize,
-    /// Shared by all stores of a process: written, and not yet in a table file.
+    /// Total size of the write buffers (memtables) of all databases of the process. Defaults to 512 MiB.
     pub write_buffers: ByteSize,
-    /// One space of one store, until it goes to a table file.
+    /// Size at which the write buffer of one column family is flushed. Defaults to 64 MiB.
     pub write_buffer: ByteSize,
-    /// One store's write-ahead log; what bounds the time of a restart.
+    /// Maximum size of one database's write-ahead log, which bounds the restart time. Defaults to 512 MiB.
     pub write_ahead_log: ByteSize,
-    /// One file of payloads.
+    /// Size of one blob file of payloads. Defaults to 256 MiB.
     pub blob_file: ByteSize,
+    /// The compression of table files. Defaults to LZ4.
     pub compression: Compression,
-    /// Free space below which new pushes are refused. By default 5 % of the disk, at most 20 GiB.
+    /// Free space below which new pushes are rejected. Defaults to 5% of the disk, at most 20 GiB.
     pub disk_reserve: Option<ByteSize>,
-    /// After its start a store waits so long before it says how many days its disk will do. Sooner, what comes and goes, such
-    /// as the write-ahead log, would look like growth.
+    /// Time after startup before the days until the disk is full are reported. Over a shorter time,
+    /// fluctuations such as those of the write-ahead log would look like growth. Defaults to 1 hour.
     #[serde(with = "humantime_serde")]
     pub forecast_after: Duration,
-    /// Table files that one store keeps open.
+    /// Maximum number of table files that one database keeps open. Defaults to 4,096.
     pub open_files_max: u32,
-    /// Reads of one store that are at the disk at a time.
+    /// Maximum number of concurrent disk reads per database. Defaults to 32.
     pub parallel_reads: u32,
-    /// Reads of many old rows of one store that are at the disk at a time, beside those.
+    /// Maximum number of concurrent replays (bulk reads of old rows) per database, in addition to
+    /// `parallel_reads`. Defaults to 8.
     pub parallel_replays: u32,
-    /// What these read in a second while somebody writes to the store, at most.
+    /// Rate limit of replays while the database is being written to. Defaults to 64 MiB per second.
     pub replayed_per_second: ByteSize,
-    /// Flushes and compactions of one store at a time.
+    /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.
     pub background_jobs: u32,
-    /// Flushes and compactions of one store write so much in a second at most, in small steps and past the system's page
-    /// cache (`O_DIRECT`): no fsync waits behind a burst. A store takes no more than that for long. By default, no limit.
+    /// Rate limit of one database's flushes and compactions. If it is set, they write in small steps with
+    /// `O_DIRECT`, so that no fsync waits behind a burst. It also caps the sustained write rate. Unlimited by
+    /// default.
     pub flushed_per_second: Option<ByteSize>,
-    /// Read past the system's page cache. For measurements: as if the data were far larger than memory.
+    /// Whether reads bypass the page cache. Benchmarks use this to emulate data that is much larger than
+    /// memory.
     pub direct_reads: bool,
 }
 
@@ -83,7 +92,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// For many stores in one process, as in `trunkline dev`.
+    /// Returns options for many databases in one process, as in `trunkline dev`.
     pub fn small() -> Self {
         Self {
             block_cache: ByteSize::mib(64),
@@ -101,8 +110,10 @@ impl Options {
         }
     }
 
+    /// Checks that the options are within their ranges.
+    ///
     /// # Errors
-    /// A sentence in the words of the file.
+    /// Returns a message that names the first invalid configuration key and its minimum.
     pub fn validate(&self) -> Result<(), String> {
         let positive = [
             ("open-files-max", self.open_files_max),

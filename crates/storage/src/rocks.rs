@@ -1,4 +1,5 @@
-//! [`Storage`] on RocksDB: one thread per store writes rows, another one chunks; a column family per space.
+//! Implements [`Storage`] on RocksDB. Each database has one thread that writes rows and, if needed, one that
+//! writes chunks.
 
 mod chunks;
 mod intake;
@@ -40,14 +41,14 @@ use crate::forecast::History;
 use crate::memory::SharedMemory;
 use crate::options::Options;
 
-/// One node's store on disk.
+/// A node's RocksDB database.
 ///
-/// - A failed write or fsync fails the process ([`Process::fail`]): what it left behind is unknown, so nothing is
-///   retried, and every later call answers [`StorageError::Failed`].
-/// - [`StorageError::Full`] is never answered: to refuse one batch in the middle and take the next would leave a hole
-///   in someone's log. [`Storage::has_room`] says in time that new pushes are to be refused.
-/// - Dropping the last handle, or [`RocksStorage::close`], writes what was queued, waits for reads under way and
-///   closes the database: its directory can be opened again at once.
+/// - A failed write or fsync fails the process ([`Process::fail`]). The state on disk is then unknown, so
+///   nothing is retried, and every later call returns [`StorageError::Failed`].
+/// - [`StorageError::Full`] is never returned, because rejecting one batch and accepting the next would leave
+///   a gap in a log. Instead, [`Storage::has_free_space`] signals early that new pushes must be rejected.
+/// - Dropping the last handle, or calling [`RocksStorage::close`], writes the queued batches, waits for reads
+///   in flight and closes the database. The directory can then be reopened immediately.
 pub struct RocksStorage {
     shared: Arc<Shared>,
     writers: Mutex<Writers>,
@@ -66,14 +67,14 @@ impl fmt::Debug for RocksStorage {
 }
 
 impl RocksStorage {
-    /// Opens or creates the store in the directory `path`. Blocks while the log is replayed: call it before the
-    /// runtime has other work, or on a blocking thread.
+    /// Opens or creates the database in the directory `path`. Blocks while the write-ahead log is replayed,
+    /// so call it before the runtime has other work, or on a blocking thread.
     ///
     /// # Errors
-    /// See [`OpenError`]; nothing was changed, except where the store was new.
+    /// Returns an [`OpenError`] if the database is locked, corrupt, of a newer format or inaccessible.
     ///
     /// # Panics
-    /// If two spaces have one name, or the name that RocksDB reserves.
+    /// Panics if two column families have the same name, or one is named `default`.
     pub fn open(
         path: &Path,
         spaces: &[Space],
@@ -84,11 +85,12 @@ impl RocksStorage {
         Self::start(path, open::open(path, spaces, options, memory)?, None, spaces, options, process)
     }
 
-    /// Opens or creates the store of a node, like [`RocksStorage::open`], with two additions:
+    /// Opens or creates the database of a node, like [`RocksStorage::open`], with two additions:
     ///
-    /// - A database that was deleted, truncated or replaced by an older copy fails with [`OpenError::LostWrites`].
-    /// - Corruption stops the process ([`Process::refuse`]) and marks the directory. The exception is a read from a
-    ///   space of payloads, because the caller repairs those from another replica.
+    /// - A database that was deleted, truncated or replaced by an older copy fails with
+    ///   [`OpenError::LostWrites`].
+    /// - Corruption stops the process and marks the directory. The exception is a read from a column family
+    ///   of payloads, because the caller repairs those from another replica.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -128,24 +130,25 @@ impl RocksStorage {
         self.shared.metrics.register(registry);
     }
 
-    /// What `trunkline status` shows of the disk, each time it is called. Who has it does not keep the store open.
+    /// Returns a function that reports the current disk stats for `trunkline status`. It does not keep the
+    /// database open.
     pub fn figures(&self) -> impl Fn() -> BTreeMap<String, f64> + Send + Sync + use<> {
         let metrics = self.shared.metrics.clone();
         move || metrics.figures()
     }
 
-    /// What reading has cost since the store was opened.
+    /// Returns the read counters since the database was opened.
     pub fn reads(&self) -> Reads {
         Reads::of(&self.shared.tuning)
     }
 
-    /// What dropping the last handle does, for when others may still hold one: their calls answer `Failed` from now
-    /// on. Blocks until what was queued is on disk. Harmless to repeat.
+    /// Closes the database even if other handles exist. Their calls return `Failed` from then on. Blocks
+    /// until the queued batches are durable. Calling it again has no effect.
     pub fn close(&self) {
         let Writers { chunks, rows } =
             std::mem::take(&mut *self.writers.lock().unwrap_or_else(PoisonError::into_inner));
         self.shared.chunks.shut();
-        ended(chunks); // It hands on rows.
+        ended(chunks); // Joined first, because it still queues rows.
         self.shared.intake.shut();
         ended(rows);
         self.shared.shut();
@@ -174,11 +177,11 @@ impl RocksStorage {
     }
 }
 
-/// Waits for the end of a writer.
+/// Waits for a writer thread to exit.
 fn ended(writer: Option<JoinHandle<()>>) {
-    // A process that is told of a failed write may close the store at once, on the writer's own thread.
+    // The handler of a failed write may close the database on the writer's own thread.
     if let Some(writer) = writer.filter(|writer| writer.thread().id() != thread::current().id()) {
-        // A panic of the writer has failed the process already.
+        // A panic of the writer has already failed the process.
         let _ = writer.join();
     }
 }

@@ -1,14 +1,13 @@
-//! Logs, metrics and traces, set up once per process.
+//! Logs, metrics and traces, which are set up once per process.
 //!
-//! - [`options`]: the section `[telemetry]` of a node's file.
-//! - [`setup`]: [`init`] installs them; the [`Guard`] flushes what is left when it goes.
-//! - [`trace`]: the W3C traceparent of the current span, and spans under one that came over the wire: [`traces`] is
-//!   the port.
-//! - [`metrics`]: a registry as the text that Prometheus reads.
-//! - [`panics`]: [`abort_on_panic`] logs a panic and ends the process.
+//! - [`options`]: the `[telemetry]` section of the configuration file.
+//! - [`setup`]: [`init`] installs logging and tracing, and its [`Guard`] flushes traces at exit.
+//! - [`trace`]: propagates W3C trace context between nodes.
+//! - [`metrics`]: encodes a metrics registry for Prometheus.
+//! - [`panics`]: [`abort_on_panic`] logs a panic and aborts the process.
 //!
-//! Everything goes to standard error, so that standard output belongs to commands. Traces are off unless an endpoint
-//! is given, and then cost nothing: no span is made, no traceparent is written.
+//! Logs go to standard error, which leaves standard output to commands. Tracing is off unless an endpoint is
+//! configured. While it is off, no spans are created and no trace context is sent.
 
 pub mod metrics;
 pub mod options;

@@ -1,14 +1,14 @@
-//! A registry as the text that Prometheus reads.
+//! Encodes metrics for Prometheus.
 
 use prometheus_client::registry::Registry;
 
-/// The `content-type` of what [`encode`] returns.
+/// The `content-type` of the text that [`encode`] returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// All metrics of a registry, in the OpenMetrics text format.
+/// Returns all metrics of `registry` in the OpenMetrics text format.
 ///
 /// # Errors
-/// Of a collector that cannot write its own values.
+/// Fails if a collector cannot encode its values.
 pub fn encode(registry: &Registry) -> Result<String, std::fmt::Error> {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry)?;

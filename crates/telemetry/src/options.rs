@@ -1,38 +1,45 @@
-//! The section `[telemetry]` of a node's file.
+//! The `[telemetry]` section of the configuration file.
 
 use serde::{Deserialize, Serialize};
 
-/// Only what is wrong. To openraft each peer that does not answer is a warning, and whatever still arrives after an
-/// orderly stop an error (`raft_inner`, `heartbeat`), and so is a change of members that another leader has overtaken
-/// (`raft::api`); to us all are ordinary. Its other errors are of the disk or its own, and end a group.
+/// A log filter that shows only warnings and errors.
+///
+/// It hides openraft messages about conditions that are normal for Trunkline: a peer that does not respond,
+/// messages that arrive after a clean stop (`raft_inner`, `heartbeat`), and a membership change that a new
+/// leader has superseded (`raft::api`). The remaining openraft errors are storage or internal failures that
+/// stop a group.
 pub const WARNINGS: &str = "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
                             openraft::core::heartbeat=off";
 
-/// What the libraries below us say at `info` is for their authors.
+/// The default log filter. It hides the `info` messages of dependencies, which are not useful to operators.
 const FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
                       openraft::core::heartbeat=off,h2=warn,hyper=warn,tower=warn,tonic=warn,opentelemetry=warn";
 
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// For people; in color where standard error is a terminal.
+    /// Human-readable lines, colored if standard error is a terminal.
     #[default]
     Text,
-    /// One object a line.
+    /// One JSON object per line.
     Json,
 }
 
+/// Logging and tracing options.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
+    /// The format of log lines. Default: `text`.
     pub log_format: LogFormat,
-    /// Directives of `tracing_subscriber::EnvFilter`, for example `info,trunkline_push=debug`. The environment
-    /// variable `RUST_LOG` goes before it.
+    /// Filter directives in the syntax of `tracing_subscriber::EnvFilter`, such as
+    /// `info,trunkline_push=debug`. The environment variable `RUST_LOG` overrides this option.
     pub log_filter: String,
-    /// Where spans go, by OTLP over gRPC: `http://HOST:4317`. None: no traces.
+    /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. Default: none, which turns
+    /// tracing off.
     pub otlp_endpoint: Option<String>,
-    /// The share of traces begun here that are recorded, from 0 to 1. A trace begun elsewhere is recorded if its
-    /// beginning was.
+    /// The fraction of traces started on this node that are sampled, from 0 to 1. Traces started elsewhere
+    /// keep their sampling decision. Default: 1.
     pub trace_share: f64,
 }
 
@@ -48,12 +55,14 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks the options.
+    ///
     /// # Errors
-    /// A sentence in the words of the file.
+    /// Returns a message that names the invalid configuration key.
     pub fn validate(&self) -> Result<(), String> {
         crate::setup::filter(&self.log_filter)?;
         if !(0.0..=1.0).contains(&self.trace_share) {
-            return Err("telemetry.trace-share must lie between 0 and 1".into());
+            return Err("telemetry.trace-share must be between 0 and 1".into());
         }
         match &self.otlp_endpoint {
             Some(endpoint) if !endpoint.starts_with("http://") => {

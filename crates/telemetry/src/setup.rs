@@ -1,4 +1,4 @@
-//! Installs logs and traces.
+//! Installs the global logging and tracing subscriber.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
@@ -21,7 +21,7 @@ use crate::trace;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Flushes what is left of the traces when it is dropped: keep it until the end of `main`.
+/// Flushes buffered traces when it is dropped. Keep it until the end of `main`.
 #[must_use = "traces are flushed when it is dropped"]
 pub struct Guard {
     traces: Option<SdkTracerProvider>,
@@ -36,21 +36,23 @@ impl fmt::Debug for Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         if let Some(traces) = &self.traces {
-            // At the end of the process nobody is left to handle it.
+            // The process is exiting, so an error cannot be handled.
             let _ = traces.shutdown_with_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
-/// Once per process. `service` is the name under which traces are found, `trunkline` or `trunkline-push`. With an
-/// endpoint for traces, call it within a tokio runtime of several threads.
+/// Installs logging and, if an endpoint is configured, tracing. Call it once per process.
+///
+/// `service` is the OpenTelemetry service name, such as `trunkline-push`. Tracing requires a multi-threaded
+/// Tokio runtime.
 ///
 /// # Errors
-/// A filter or endpoint that cannot be understood, or a second call.
+/// Fails if the log filter or the endpoint is invalid, or if it has already been called.
 pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
     let filter = match std::env::var("RUST_LOG") {
         Ok(directives) if !directives.is_empty() => {
-            EnvFilter::try_new(directives).context("RUST_LOG cannot be understood")?
+            EnvFilter::try_new(directives).context("RUST_LOG is invalid")?
         }
         _ => filter(&options.log_filter).map_err(anyhow::Error::msg)?,
     };
@@ -59,18 +61,18 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         None => None,
     };
     let subscriber = tracing_subscriber::registry().with(logs(options.log_format, filter));
-    // Not `with(None)`: such a layer takes an interest in everything, so that all spans of all libraries would be made.
+    // `with(None)` would be shorter, but an absent layer enables every span of every dependency.
     match &traces {
         Some(provider) => subscriber.with(spans(provider, service)).try_init(),
         None => subscriber.try_init(),
     }
-    .context("logs are set up already")?;
+    .context("logging is already initialized")?;
     Ok(Guard { traces })
 }
 
 pub(crate) fn filter(directives: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(directives)
-        .map_err(|error| format!("telemetry.log-filter {directives:?} cannot be understood: {error}"))
+        .map_err(|error| format!("telemetry.log-filter {directives:?} is invalid: {error}"))
 }
 
 fn provider(endpoint: &str, share: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {

@@ -1,8 +1,8 @@
-//! The W3C traceparent of the current span, and spans under one that came over the wire.
+//! Propagation of W3C trace context between nodes.
 //!
-//! A trace follows a push or a pop through the services: each puts [`current_traceparent`] into its calls
-//! (`CallOptions::trace`), and each handler works in [`span_from`] what came with the call (`CallContext::trace`).
-//! What travels in a stream with others' work has its span from [`traces`].
+//! A caller puts [`current_traceparent`] into `CallOptions::trace`. The server creates a [`server_span`] from
+//! `CallContext::trace`, and runs the handler in it. Work on a shared stream has no call of its own, and gets
+//! its spans from [`traces`].
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use trunkline_ports::Traces;
 use trunkline_ports::traces::{SpanPort, TracesPort};
 
-/// The target of spans that make traces. Logs leave them out.
+/// The `tracing` target of the spans that are exported as traces. They do not appear in logs.
 pub const TARGET: &str = "trunkline::trace";
 
-/// The current span as `traceparent` (<https://www.w3.org/TR/trace-context/>); `None` where nothing is traced.
+/// Returns the current span as a `traceparent` header (<https://www.w3.org/TR/trace-context/>), or `None` if
+/// there is no traced span.
 pub fn current_traceparent() -> Option<String> {
     traceparent_of(&Span::current())
 }
@@ -31,17 +32,18 @@ fn traceparent_of(span: &Span) -> Option<String> {
     context.is_valid().then(|| written(&context))
 }
 
-/// What to do for a call that brought no traceparent.
+/// Selects how to trace a call that arrives without a `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beginning {
-    /// It begins a trace: a client's call.
+    /// Start a new trace. Used for calls from clients.
     Here,
-    /// It is part of none: what nodes ask each other for their own sake.
+    /// Do not trace the call. Used for background calls between nodes.
     Nowhere,
 }
 
-/// A span of a node for work that a call asked for: under the caller's, none where that is not recorded. Costs nothing
-/// while traces are off.
+/// Creates the span of an incoming call on the node named `node`, as a child of the caller's span.
+///
+/// Returns a disabled span if tracing is off or the caller's trace is not sampled.
 pub fn span_from(traceparent: Option<&str>, beginning: Beginning, name: &'static str, node: &str) -> Span {
     let parent = traceparent.and_then(read);
     let is_recorded = parent.as_ref().map_or(beginning == Beginning::Here, SpanContext::is_sampled);
@@ -50,13 +52,13 @@ pub fn span_from(traceparent: Option<&str>, beginning: Beginning, name: &'static
     }
     let span = tracing::info_span!(target: TARGET, "call", otel.name = name, otel.kind = "server", node);
     if let Some(parent) = parent {
-        // Fails only where no layer records spans, and then there is nothing to record.
+        // This fails only if tracing is off.
         let _ = span.set_parent(Context::new().with_remote_span_context(parent));
     }
     span
 }
 
-/// The port through which the services of a node make spans.
+/// Returns the tracing port for the services of the node named `node`.
 pub fn traces(node: &str) -> Traces {
     Traces::new(Node { name: node.to_owned() })
 }
@@ -69,7 +71,7 @@ impl TracesPort for Node {
     fn under(&self, traceparent: &str, name: &'static str) -> Option<trunkline_ports::Span> {
         let parent = read(traceparent).filter(SpanContext::is_sampled)?;
         let span = tracing::info_span!(target: TARGET, "work", otel.name = name, node = self.name);
-        // Fails where no layer records spans.
+        // This fails if tracing is off.
         span.set_parent(Context::new().with_remote_span_context(parent)).ok()?;
         Some(Arc::new(Work(span)))
     }
@@ -99,7 +101,7 @@ fn written(context: &SpanContext) -> String {
     text
 }
 
-/// `None` for what is not a traceparent: a caller's mistake there does not fail the call.
+/// Parses a `traceparent` header. Returns `None` if it is invalid, because that must not fail the call.
 fn read(text: &str) -> Option<SpanContext> {
     let mut parts = text.trim().split('-');
     let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);

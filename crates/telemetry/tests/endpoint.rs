@@ -1,4 +1,4 @@
-//! The one test that installs a process's telemetry, in a process of its own: it can be done once.
+//! Tests `init`. This needs its own test binary, because a process can install telemetry only once.
 
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
@@ -24,7 +24,7 @@ async fn spans_go_to_the_endpoint_and_the_guard_flushes_them() {
     assert!(received.contains(NAME) && received.contains("trunkline-test"));
 }
 
-/// Span and service stand in the gRPC frames as plain text.
+/// Reads until `text` has arrived. Span and service names appear as plain text in the gRPC frames.
 fn read_until(mut connection: TcpStream, text: &str) -> String {
     let mut received = Vec::new();
     let mut buffer = [0; 4096];

@@ -1,4 +1,5 @@
-//! The public API at one datacenter, call by call: no retries, no fail-over, so that a test sees each answer.
+//! A minimal client for the public API of one datacenter. It neither retries nor fails over, so tests see
+//! every response.
 
 use std::time::Duration;
 
@@ -14,12 +15,13 @@ use trunkline_wire::v1::{
 };
 use trunkline_wire::{Message as Frame, Status, status};
 
-/// `grpc.health.v1`: a string in field 1 goes in, a number in field 1 comes out, as in the wrapper types.
+/// The `grpc.health.v1` check. Its request is a string in field 1 and its response a number in field 1, so
+/// the protobuf wrapper types can encode both.
 const HEALTH: Unary<String, u32> = Unary::new("/grpc.health.v1.Health/Check");
 const SERVING: u32 = 1;
 const CALL: Duration = Duration::from_secs(20);
 
-/// A datacenter's client address. Cheap to clone.
+/// A test client for one datacenter. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Client {
     name: String,
@@ -29,27 +31,32 @@ pub struct Client {
 }
 
 impl Client {
-    /// `push` answers PushService and TopicService, `pop` PopService: the same, or not where nothing stands before them.
+    /// Creates a client. `push` is the address of PushService and TopicService, and `pop` is the address of
+    /// PopService. The two may be equal.
     pub fn new(name: &str, network: Network, push: &str, pop: &str) -> Self {
         let (peer, pop_peer) = (Peer::new(push, Class::Calls), Peer::new(pop, Class::Calls));
         Self { name: name.to_owned(), peer, pop_peer, network }
     }
 
+    /// Returns the client's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
+    /// Returns the address of PushService and TopicService.
     pub fn address(&self) -> &str {
         &self.peer.address
     }
 
-    /// Who answers PopService.
+    /// Returns the address of PopService.
     pub fn pop_address(&self) -> &str {
         &self.pop_peer.address
     }
 
+    /// Makes a unary call with a timeout of 20 s.
+    ///
     /// # Errors
-    /// As the server says, or the way to it.
+    /// Returns the server's or the transport's error.
     pub async fn call<Q: Frame, A: Frame + Default>(
         &self,
         method: Unary<Q, A>,
@@ -58,10 +65,10 @@ impl Client {
         self.call_within(CALL, method, request).await
     }
 
-    /// As [`Client::call`], with a deadline of the caller's.
+    /// Like [`Client::call`], but with the given timeout.
     ///
     /// # Errors
-    /// As the server says, or the way to it.
+    /// Returns the server's or the transport's error.
     pub async fn call_within<Q: Frame, A: Frame + Default>(
         &self,
         within: Duration,
@@ -72,10 +79,10 @@ impl Client {
         self.network.call(peer, method, request, CallOptions::until(Instant::now() + within)).await
     }
 
-    /// Opens a stream of PopService.
+    /// Opens a PopService stream.
     ///
     /// # Errors
-    /// As the server says, or the way to it.
+    /// Returns the server's or the transport's error.
     pub async fn open<Q: Frame, A: Frame + Default>(
         &self,
         method: Streaming<Q, A>,
@@ -83,13 +90,16 @@ impl Client {
         self.network.open(&self.pop_peer, method, CallOptions::default()).await
     }
 
+    /// Returns whether the push address reports `SERVING` within 2 s.
     pub async fn is_healthy(&self) -> bool {
         let asked = self.call_within(Duration::from_secs(2), HEALTH, &String::new()).await;
         asked.is_ok_and(|status| status == SERVING)
     }
 
+    /// Pushes one message.
+    ///
     /// # Errors
-    /// As the call, or the message's own result, says.
+    /// Returns the error of the call, or the error in the message's result.
     pub async fn push(
         &self,
         topic: &str,
@@ -108,38 +118,46 @@ impl Client {
         }
     }
 
+    /// Opens a `PushStream`.
+    ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn push_stream(
         &self,
     ) -> Result<(Sender<PushStreamRequest>, Receiver<PushStreamResponse>), Status> {
         self.network.open(&self.peer, push_service::PUSH_STREAM, CallOptions::default()).await
     }
 
+    /// Looks up the state of a pushed message by its receipt.
+    ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
         self.call(push_service::GET_RECEIPT, &GetReceiptRequest { receipt: receipt.to_owned() }).await
     }
 
+    /// Creates a topic with default options.
+    ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn create_topic(&self, topic: &str) -> Result<(), Status> {
         let request = CreateTopicRequest { topic: topic.to_owned(), options: None };
         self.call(topic_service::CREATE_TOPIC, &request).await.map(drop)
     }
 
+    /// Returns the topic names from a single `ListTopics` call.
+    ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn list_topics(&self) -> Result<Vec<String>, Status> {
         let response = self.call(topic_service::LIST_TOPICS, &ListTopicsRequest::default()).await?;
         Ok(response.topics.into_iter().map(|topic| topic.name).collect())
     }
 
-    /// From the first message on.
+    /// Creates a subscription that starts at the earliest message.
     ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn subscribe(&self, topic: &str, consumer: &str) -> Result<(), Status> {
         let earliest = Start { at: Some(start::At::Earliest(trunkline_wire::v1::Earliest {})) };
         let options = SubscriptionOptions { start: Some(earliest), ..SubscriptionOptions::default() };
@@ -148,10 +166,11 @@ impl Client {
         self.call(pop_service::SUBSCRIBE, &request).await.map(drop)
     }
 
-    /// Waits up to a second for a first message; `previous` are the tokens that it acknowledges.
+    /// Acknowledges the tokens in `previous` and pops up to 1,000 messages. Waits up to 1 s for the first
+    /// one.
     ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn pop(
         &self,
         topic: &str,
@@ -171,10 +190,11 @@ impl Client {
         self.call(pop_service::POP, &request).await
     }
 
-    /// The payload of a large message; given up after a call's time.
+    /// Downloads the payload of a large message.
     ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error, `UNKNOWN` if the stream ends early, or
+    /// `DEADLINE_EXCEEDED` after 20 s.
     pub async fn fetch(&self, topic: &str, message_id: u64) -> Result<Vec<u8>, Status> {
         let fetching = async {
             let opening = self.network.open(&self.pop_peer, pop_service::FETCH, CallOptions::default());
@@ -192,11 +212,13 @@ impl Client {
             Err(Status::unknown("the payload has ended early"))
         };
         let fetched = tokio::time::timeout(CALL, fetching).await;
-        fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("no payload")))
+        fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out fetching the payload")))
     }
 
+    /// Reads messages of `topic`, starting at ID `from`.
+    ///
     /// # Errors
-    /// As the server says.
+    /// Returns the server's or the transport's error.
     pub async fn read(&self, topic: &str, from: u64) -> Result<ReadResponse, Status> {
         let request = ReadRequest { topic: topic.to_owned(), from, ..ReadRequest::default() };
         self.call(pop_service::READ, &request).await

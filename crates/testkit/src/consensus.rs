@@ -1,6 +1,7 @@
-//! The consensus port without a protocol: one log per group, applied to every member at once.
+//! An in-memory consensus port. Each group has one log, and an entry is applied to all members immediately.
 //!
-//! For tests of the services that stand on it; crates/consensus has its own, on real Raft.
+//! Use it to test services that depend on consensus. `crates/consensus` has its own tests, which use real
+//! Raft.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,9 +15,10 @@ use tokio::time::Instant;
 use trunkline_ports::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
 use trunkline_types::{ClusterMap, GroupId, NodeId};
 
-/// The logs of all groups, which all nodes share. Cheap to clone.
+/// The logs of all groups, shared by all nodes. Cheap to clone.
 ///
-/// A group has its voters, and the first-ranked of them as leader, from when that one starts it.
+/// A group gets its voters and its leader when the highest-ranked voter starts it. That voter becomes the
+/// leader.
 #[derive(Clone)]
 pub struct MemoryCluster {
     map: Arc<ClusterMap>,
@@ -45,23 +47,24 @@ struct Member {
 }
 
 impl MemoryCluster {
+    /// Creates a cluster whose voters are placed according to `map`.
     pub fn new(map: &ClusterMap) -> Self {
         Self { map: Arc::new(map.clone()), logs: Arc::default() }
     }
 
-    /// A node's side of it.
+    /// Returns the consensus port of `node`.
     pub fn consensus(&self, node: NodeId) -> MemoryConsensus {
         MemoryConsensus { cluster: self.clone(), node }
     }
 
-    /// A voter hears the group's leader no more.
+    /// Makes `node` believe that `group` has no leader. Other members are unaffected.
     pub fn deafen(&self, group: GroupId, node: NodeId) {
         if let Some(member) = self.logs().get(&group).and_then(|log| log.members.get(&node)) {
             member.leadership.send_modify(|leadership| leadership.leader = None);
         }
     }
 
-    /// A new term. Without a leader nothing is committed and proposals fail with `NoQuorum`.
+    /// Starts a new term with the given leader. With `None`, proposals fail with `NoQuorum`.
     pub fn lead(&self, group: GroupId, leader: Option<NodeId>) {
         let mut logs = self.logs();
         let log = logs.entry(group).or_default();
@@ -70,19 +73,19 @@ impl MemoryCluster {
         log.tell_leadership();
     }
 
-    /// The node is gone: its members are forgotten; started again they replay the log.
+    /// Removes `node` from all groups. If it starts a group again, it replays the log.
     pub fn stop(&self, node: NodeId) {
         for log in self.logs().values_mut() {
             log.members.remove(&node);
         }
     }
 
-    /// Commits an entry that no member has proposed.
+    /// Commits an entry directly, without a proposal.
     pub fn commit(&self, group: GroupId, entry: Bytes) {
         self.logs().entry(group).or_default().commit(entry);
     }
 
-    /// How many entries a group has committed.
+    /// Returns the number of entries that `group` has committed.
     pub fn committed(&self, group: GroupId) -> u64 {
         self.logs().get(&group).map_or(0, |log| log.entries.len() as u64)
     }
@@ -110,7 +113,8 @@ impl Log {
         }
     }
 
-    /// Applies an entry everywhere; the leader's answer, or the first member's where the leader is not here.
+    /// Applies an entry to all members. Returns the leader's result, or the first member's if the leader is
+    /// not running.
     fn commit(&mut self, entry: Bytes) -> Committed {
         self.entries.push(entry.clone());
         let index = self.entries.len() as u64;
@@ -188,7 +192,7 @@ impl MemoryGroup {
         act(self.cluster.logs().entry(self.group).or_default())
     }
 
-    /// A watch of this member; one that never changes once the member is gone.
+    /// Subscribes to one of this member's watch channels. If the member has stopped, the value never changes.
     fn watch<T: Clone + Default>(
         &self,
         of: impl FnOnce(&Member) -> watch::Receiver<T>,

@@ -1,4 +1,4 @@
-//! Cluster maps and hosts for tests.
+//! Cluster maps and simulated nodes for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,8 +10,11 @@ use trunkline_types::{Boot, ClusterId, ClusterMap, Datacenter, DatacenterName, N
 use crate::network::SimulatedNetwork;
 use crate::process::SimulatedProcess;
 
-/// Makes a map: by default `nyc`, `mci` and `sea` with the measured round trips, in each one message-id node, one
-/// subscription-position node and two stores; 16 buckets, two groups of each kind.
+/// Builds a cluster map for tests.
+///
+/// The default has the datacenters `nyc`, `mci` and `sea` with their measured round-trip times. Each has one
+/// message-id node, one subscription-position node and two stores. There are 16 buckets and two groups of
+/// each kind.
 #[derive(Clone, Debug)]
 pub struct MapBuilder {
     map: ClusterMap,
@@ -25,6 +28,7 @@ impl Default for MapBuilder {
 }
 
 impl MapBuilder {
+    /// Starts with the default datacenters `nyc`, `mci` and `sea`.
     pub fn three_datacenters() -> Self {
         Self::of(&["nyc", "mci", "sea"])
             .round_trip("nyc", "mci", 33)
@@ -32,7 +36,7 @@ impl MapBuilder {
             .round_trip("mci", "sea", 72)
     }
 
-    /// Datacenters that are 1 ms from each other.
+    /// Starts with the named datacenters and a round-trip time of 1 ms between each pair.
     pub fn of(names: &[&str]) -> Self {
         let datacenters = (0..names.len()).map(|i| Datacenter {
             name: names[i].into(),
@@ -59,6 +63,7 @@ impl MapBuilder {
         Self { map, nodes_per_role }
     }
 
+    /// Sets the round-trip time between datacenters `a` and `b`.
     #[must_use]
     pub fn round_trip(mut self, a: &str, b: &str, millis: u32) -> Self {
         for datacenter in &mut self.map.datacenters {
@@ -71,7 +76,7 @@ impl MapBuilder {
         self
     }
 
-    /// Every pair, as the exercise's pessimistic figure has it.
+    /// Sets the same round-trip time for every pair of datacenters.
     #[must_use]
     pub fn round_trips(mut self, millis: u32) -> Self {
         for trip in
@@ -82,32 +87,35 @@ impl MapBuilder {
         self
     }
 
-    /// How many nodes of a role each datacenter has.
+    /// Sets the number of nodes with `role` in each datacenter.
     #[must_use]
     pub fn nodes(mut self, role: Role, per_datacenter: u16) -> Self {
         self.nodes_per_role.insert(role, per_datacenter);
         self
     }
 
+    /// Sets the number of voters that each group has in each datacenter.
     #[must_use]
     pub fn voters(mut self, per_datacenter: u16) -> Self {
         self.map.voters_per_datacenter = per_datacenter;
         self
     }
 
+    /// Sets the number of buckets.
     #[must_use]
     pub fn buckets(mut self, buckets: u32) -> Self {
         self.map.buckets = buckets;
         self
     }
 
-    /// Ordering groups and position groups.
+    /// Sets the numbers of ordering groups and position groups.
     #[must_use]
     pub fn groups(mut self, ordering: u16, position: u16) -> Self {
         (self.map.ordering_groups, self.map.position_groups) = (ordering, position);
         self
     }
 
+    /// Creates the nodes and returns the map.
     pub fn build(mut self) -> ClusterMap {
         for datacenter in &self.map.datacenters {
             for (role, count) in &self.nodes_per_role {
@@ -120,8 +128,10 @@ impl MapBuilder {
     }
 }
 
-/// A node as tests name them: `nyc-message-store-1`, at `nyc-message-store-1:7000`, its id from its name. Also for
-/// push and pop servers, which have no place in the map.
+/// Returns a test node with a name like `nyc-message-store-1`, the address `<name>:7000`, and the hash of its
+/// name as ID.
+///
+/// It also works for push and pop servers, which are not in the cluster map.
 pub fn node(role: Role, datacenter: &DatacenterName, number: u16) -> Node {
     let name = format!("{datacenter}-{role}-{number}");
     Node {
@@ -134,18 +144,22 @@ pub fn node(role: Role, datacenter: &DatacenterName, number: u16) -> Node {
     }
 }
 
-/// One start of a node on a simulated network.
+/// One incarnation of a node on a simulated network.
 #[derive(Debug)]
 pub struct SimulatedNode {
+    /// The context to pass to the node's service.
     pub host: Host,
+    /// The process that runs the node's tasks. Use it to pause or crash the node.
     pub process: SimulatedProcess,
     network: SimulatedNetwork,
     map: watch::Sender<Arc<ClusterMap>>,
 }
 
 impl SimulatedNode {
-    /// `starts` is the boot counter: 1 at the first start, higher at each further one. A push or pop server is someone
-    /// new at each start instead.
+    /// Starts a node. `starts` is the incarnation counter: 1 for the first start, and higher for each later
+    /// one.
+    ///
+    /// Push and pop servers ignore the counter and get a new random node ID at each start.
     pub fn start(network: &SimulatedNetwork, map: &ClusterMap, node: &Node, starts: u32) -> Self {
         let process = network.process(&node.name, &node.datacenter);
         let (sender, receiver) = watch::channel(Arc::new(map.clone()));
@@ -173,29 +187,29 @@ impl SimulatedNode {
         Self { host, process, network: network.clone(), map: sender }
     }
 
-    /// Answers at the node's address from now on, until the node ends.
+    /// Serves `router` at the node's address until the node stops.
     pub fn listen(&self, router: Router) {
         self.listener().listen(router);
     }
 
-    /// For a task of the node that is to listen once its service has started.
+    /// Returns a handle that lets one of the node's tasks start listening later.
     pub fn listener(&self) -> Listener {
         let (process, address) = (self.process.clone(), self.host.identity.address.clone());
         Listener { network: self.network.clone(), process, address }
     }
 
-    /// For a task of the node that learns maps.
+    /// Returns the sender of the node's cluster map, for a task that receives map updates.
     pub fn maps(&self) -> watch::Sender<Arc<ClusterMap>> {
         self.map.clone()
     }
 
-    /// The node learns a map.
+    /// Replaces the node's cluster map.
     pub fn learn(&self, map: &ClusterMap) {
         self.map.send_replace(Arc::new(map.clone()));
     }
 }
 
-/// Where a node answers.
+/// A handle for serving requests at a node's address.
 #[derive(Debug)]
 pub struct Listener {
     network: SimulatedNetwork,
@@ -204,7 +218,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Answers from now on, until the node ends.
+    /// Serves `router` until the node stops.
     pub fn listen(&self, router: Router) {
         self.network.listen(&self.process, &self.address, router);
     }

@@ -1,4 +1,4 @@
-//! A storage that goes wrong when told to.
+//! A storage wrapper that injects failures on demand.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -9,13 +9,13 @@ use futures::future::BoxFuture;
 use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
 
-/// What goes wrong. Clones steer the same storage.
+/// Controls the failures of a [`FaultyStorage`]. Clones control the same storage.
 #[derive(Clone, Debug)]
 pub struct Faults(Arc<Switches>);
 
 #[derive(Debug)]
 struct Switches {
-    /// Writes that still succeed before one fails; negative: none fails.
+    /// Number of writes that succeed before the first failure. Negative means that no write fails.
     writes_until_failure: AtomicI64,
     full: AtomicBool,
     corrupt: AtomicBool,
@@ -33,27 +33,27 @@ impl Default for Faults {
 }
 
 impl Faults {
-    /// The write after the next `succeed` ones fails, and so do all after it: the disk is gone.
+    /// Lets the next `succeed` writes succeed and fails all later ones, like a dead disk.
     pub fn fail_writes_after(&self, succeed: u32) {
         self.0.writes_until_failure.store(succeed.into(), Ordering::Relaxed);
     }
 
-    /// Writes are refused before anything is written.
+    /// Sets whether the disk is full. A full disk rejects writes without writing anything.
     pub fn set_full(&self, full: bool) {
         self.0.full.store(full, Ordering::Relaxed);
     }
 
-    /// Every read answers that a checksum does not fit.
+    /// Sets whether every read fails with a corruption error.
     pub fn set_corrupt(&self, corrupt: bool) {
         self.0.corrupt.store(corrupt, Ordering::Relaxed);
     }
 
     fn on_write(&self) -> Result<(), StorageError> {
         if self.0.full.load(Ordering::Relaxed) {
-            return Err(StorageError::Full("no room, as the test has it".to_owned()));
+            return Err(StorageError::Full("injected fault: disk full".to_owned()));
         }
         match self.0.writes_until_failure.load(Ordering::Relaxed) {
-            0 => Err(StorageError::Failed("fsync failed, as the test has it".to_owned())),
+            0 => Err(StorageError::Failed("injected fault: fsync failed".to_owned())),
             left if left > 0 => {
                 self.0.writes_until_failure.store(left - 1, Ordering::Relaxed);
                 Ok(())
@@ -64,13 +64,13 @@ impl Faults {
 
     fn on_read(&self) -> Result<(), StorageError> {
         if self.0.corrupt.load(Ordering::Relaxed) {
-            return Err(StorageError::Corrupt("a bit has flipped, as the test has it".to_owned()));
+            return Err(StorageError::Corrupt("injected fault: checksum mismatch".to_owned()));
         }
         Ok(())
     }
 }
 
-/// Another storage with [`Faults`] in front of it.
+/// Wraps a storage and injects the failures selected through [`Faults`].
 #[derive(Clone, Debug)]
 pub struct HostileStorage<S> {
     inner: S,
@@ -78,6 +78,7 @@ pub struct HostileStorage<S> {
 }
 
 impl<S: Storage> HostileStorage<S> {
+    /// Wraps `inner` and returns the handle that controls the failures. Initially nothing fails.
     pub fn new(inner: S) -> (Self, Faults) {
         let faults = Faults::default();
         (Self { inner, faults: faults.clone() }, faults)
@@ -151,7 +152,7 @@ mod tests {
         assert!(matches!(storage.write(batch.clone()).await, Err(StorageError::Failed(_))));
         assert!(
             matches!(storage.write(batch).await, Err(StorageError::Failed(_))),
-            "never retried with success"
+            "writes must keep failing after the first failure"
         );
         faults.set_corrupt(true);
         assert!(matches!(storage.get(SPACE, Bytes::from_static(b"k")).await, Err(StorageError::Corrupt(_))));

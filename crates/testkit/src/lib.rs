@@ -1,20 +1,23 @@
-//! Test doubles of the ports: a simulated network, processes that crash and pause, clocks that jump, and a disk that
-//! loses what was not synced.
+//! Test doubles for the ports: a simulated network, processes that crash and pause, clocks that jump, and a
+//! disk that loses unsynced writes.
 //!
-//! Everything runs on one tokio runtime whose clock is paused, and draws from one seed: the same seed gives the same
-//! history. Unit tests of services use the pieces; tests/simulation makes a cluster of them.
+//! Everything runs on one Tokio runtime with a paused clock and takes its randomness from one seed, so the
+//! same seed gives the same history. Unit tests of services use individual doubles. `tests/simulation` builds
+//! a whole cluster from them.
 //!
-//! - [`random`]: all randomness, from one seed.
-//! - [`process`]: the process port; every task behind a gate that a pause closes and a crash empties.
-//! - [`network`]: the transport port: messages with latency, in order per direction; cuts, refusals, resets.
-//! - [`storage`]: the storage port in memory; a crash takes back any suffix of what was not on disk.
-//! - [`hostile`]: a storage that fails a write, is full, or answers that it is corrupt.
-//! - [`consensus`]: the consensus port without a protocol: one log per group, applied everywhere at once.
-//! - [`parts`]: what stands between a node and its ports; [`mutants`]: deliberately broken builds, through it.
-//! - [`traces`]: the spans that nodes begin.
-//! - [`fixture`]: cluster maps and hosts.
-//! - [`client`]: the public API, call by call; [`load`]: publishers and consumers that remember what they were told.
-//! - [`wait`]: waiting for a value, with a deadline.
+//! - [`random`]: the seeded random number generator.
+//! - [`process`]: the process port, with pauses and crashes.
+//! - [`network`]: the transport port, with latency, partitions, refused connections and resets.
+//! - [`storage`]: an in-memory storage port. A crash loses a random suffix of the unsynced writes.
+//! - [`faulty_storage`]: a storage wrapper that fails writes, is full, or reports corruption.
+//! - [`consensus`]: an in-memory consensus port that applies entries to all members immediately.
+//! - [`hooks`]: hooks that wrap a node's ports.
+//! - [`mutants`]: deliberately injected bugs, built on those hooks.
+//! - [`traces`]: records the spans that nodes start.
+//! - [`fixture`]: cluster maps and simulated nodes.
+//! - [`client`]: a minimal client for the public API.
+//! - [`load`]: publishers and consumers that record and verify their results.
+//! - [`wait`]: polling with a timeout.
 
 pub mod client;
 pub mod consensus;

@@ -1,4 +1,4 @@
-//! Publishers and consumers that remember what they were told.
+//! A background workload of publishers and consumers that records its results and verifies them at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,25 +14,26 @@ use trunkline_wire::v1::{AckLevel, ReceiptState};
 use crate::client::Client;
 use crate::wait::eventually;
 
-/// A push's own deadline.
+/// Timeout of one push.
 const PUSH: Duration = Duration::from_secs(5);
 const AFTER_ERROR: Duration = Duration::from_millis(100);
-/// Until everything acknowledged is ordered and popped once all is well again.
+/// Maximum time to wait for progress, such as all acknowledged messages being ordered and popped.
 const SETTLE_MAX: Duration = Duration::from_secs(120);
 
+/// The results that publishers and consumers have received.
 #[derive(Debug, Default)]
 struct Told {
-    /// Acknowledged payloads with their receipts.
+    /// Maps each acknowledged payload to its receipt.
     acked: BTreeMap<String, String>,
-    /// May have been stored.
+    /// Payloads whose push failed but may have been stored.
     unknown: BTreeSet<String>,
-    /// Certainly not stored.
+    /// Payloads whose push was rejected as definitely not stored.
     refused: BTreeSet<String>,
-    /// Per consumer, what each message ID was.
+    /// Maps each consumer to the payloads that it received, by message ID.
     popped: BTreeMap<String, BTreeMap<u64, String>>,
 }
 
-/// One publisher and one consumer per datacenter, on one topic, until it is dropped.
+/// A workload with one publisher and one consumer per datacenter, all on one topic. It stops when dropped.
 #[derive(Debug)]
 pub struct Load {
     clients: Vec<Client>,
@@ -41,10 +42,10 @@ pub struct Load {
     tasks: Vec<TaskGuard>,
 }
 
-/// Who hears what happens, line by line.
+/// A callback that receives one line of text for each event.
 pub type Tell = Arc<dyn Fn(String) + Send + Sync>;
 
-/// What one publisher or consumer has.
+/// The state of one publisher or consumer task.
 struct Side {
     client: Client,
     topic: String,
@@ -53,11 +54,11 @@ struct Side {
 }
 
 impl Load {
-    /// Creates the topic and a subscription for each client, named as the client is, and begins. Each publisher pauses
-    /// for `pace` after a push.
+    /// Creates the topic and one subscription per client, named after the client, and starts the workload.
+    /// Each publisher sleeps for `interval` after a successful push.
     ///
     /// # Panics
-    /// If the topic or a subscription cannot be created.
+    /// Panics if the topic or a subscription cannot be created.
     pub async fn start(
         process: &Process,
         topic: &str,
@@ -94,30 +95,31 @@ impl Load {
         load
     }
 
-    /// How many pushes were acknowledged so far.
+    /// Returns the number of pushes acknowledged so far.
     pub fn acked(&self) -> usize {
         lock(&self.told).acked.len()
     }
 
-    /// Waits until so many more pushes are acknowledged.
+    /// Waits until `more` additional pushes are acknowledged.
     pub async fn wait_for_acks(&self, more: usize) {
         let target = self.acked() + more;
         eventually(SETTLE_MAX, "pushes to be acknowledged", async || (self.acked() >= target).then_some(()))
             .await;
     }
 
-    /// Waits until consumers have got `more` further messages between them.
+    /// Waits until the consumers have received `more` additional messages in total.
     pub async fn wait_for_pops(&self, more: usize) {
         let popped = || lock(&self.told).popped.values().map(BTreeMap::len).sum::<usize>();
         let target = popped() + more;
         eventually(SETTLE_MAX, "messages to be popped", async || (popped() >= target).then_some(())).await;
     }
 
-    /// Ends the pushing, waits until all that was acknowledged has its ID and was popped everywhere, and checks
-    /// that nothing is missing, nothing came under two IDs and all consumers have seen one sequence.
+    /// Stops pushing, waits until every acknowledged message has an ID and has reached every consumer, and
+    /// verifies the results.
     ///
     /// # Panics
-    /// If any of that does not hold.
+    /// Panics if a message is missing or has two IDs, if a rejected message was delivered, or if consumers
+    /// saw different sequences.
     pub async fn settle(self) {
         self.pushing.store(false, Ordering::Relaxed);
         let acked = lock(&self.told).acked.clone();
@@ -133,7 +135,7 @@ impl Load {
         check(&lock(&self.told), &acked, &self.clients, highest);
     }
 
-    /// The highest ID of an acknowledged message.
+    /// Waits until all acknowledged messages are ordered and returns their highest ID.
     async fn highest_id(&self, acked: &BTreeMap<String, String>) -> u64 {
         let mut highest = 0;
         for (payload, receipt) in acked {

@@ -1,11 +1,15 @@
-//! Deliberately broken builds: the production services on ports of which one misbehaves as a tempting shortcut would.
+//! Mutants: the production services with one deliberately injected bug each.
 //!
-//! Each stands for a line of the list of wrong builds that look right; the simulator must catch every one of them, or
-//! it would not notice the mistake if we made it. Nothing here is ever part of the shipped binary.
+//! A mutant wraps a port so that the services behave as if they had taken a plausible but incorrect shortcut.
+//! The simulator must catch every mutant, which shows that it would also catch the real mistake. None of this
+//! code is in the shipped binary.
 //!
-//! - [`tamper`]: the workbench: messages changed at a node's door.
-//! - [`lying_disk`], [`full_disk`], [`sessions`] and [`destroyed_disks`], [`entries`] and [`duplicates`], [`streams`],
-//!   [`delivery`]: what is broken, by port.
+//! - [`tamper`]: intercepts and modifies a node's requests and responses.
+//! - [`lying_disk`], [`full_disk`]: storage bugs.
+//! - [`sessions`], [`destroyed_disks`]: bugs in handling the stores' reports.
+//! - [`entries`], [`duplicates`]: bugs in proposing and applying Raft entries.
+//! - [`streams`]: bugs in appending, replicating and forwarding.
+//! - [`delivery`]: bugs in delivery and acknowledgement.
 
 mod delivery;
 mod destroyed_disks;
@@ -35,48 +39,80 @@ use entries::{Breaks, BrokenConsensus};
 use lying_disk::LyingDisk;
 use tamper::{Tamper, lock};
 
-/// How late a lying disk writes.
+/// How long a [`LyingDisk`] delays its writes.
 const WRITES_LATE: Duration = Duration::from_millis(300);
-/// So late that a lying disk has written what it is about.
+/// Delay for reports or responses, chosen to be longer than the write delay of a [`LyingDisk`].
 const LATE: Duration = Duration::from_millis(600);
 
-/// What is broken.
+/// A bug that can be injected into a simulated cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutant {
+    /// Stores acknowledge a push before it is on disk.
     AckBeforeFsync,
+    /// Stores report records to voters before they are on disk.
     ReportBeforeFsync,
+    /// Records are ordered when two stores of the same datacenter have them.
     OrderAtOneDatacenter,
+    /// After a store restarts, reports about the logs of its earlier incarnations are ignored.
     ForgetAStraggler,
+    /// A store serves only its own logs to followers.
     FollowOnlyFromTheOrigin,
+    /// Voters never forward reports on behalf of another voter.
     OneFixedRouteForReports,
+    /// A new leader proposes old entries again, and records that are already ordered are not skipped.
     EntryAppliedAsWritten,
+    /// Order events are dropped before two datacenters have stored them.
     FactsDroppedTooEarly,
+    /// A new leader orders a closed log a second time.
     ClosedLogOrderedAgain,
+    /// Voters treat an unreachable store as if it had stored everything.
     SilenceTakenForHeld,
+    /// After a takeover, messages that were only delivered count as acknowledged.
     TakeOverCountsHandedOut,
+    /// Acknowledging an ID also acknowledges all lower IDs.
     PositionAsHighWaterMark,
+    /// A pop acknowledges the previous response, even if the client never received it.
     PopAcknowledgesLastAnswer,
+    /// Any sequence number up to the producer's highest counts as a duplicate.
     DedupeByHighWaterMark,
+    /// Duplicates are detected only if they went through the same coordinator.
     DedupeByCoordinator,
+    /// Deduplication state is dropped while a retry may still be unordered.
     ProducerForgottenTooEarly,
+    /// A LOCAL push is acknowledged only after it has been ordered.
     LocalWaitsForOrder,
+    /// A coordinator appends the records of a request in reverse order.
     AppendsOutOfOrder,
+    /// Every failed push is reported as definitely not stored.
     FailuresCalledCertain,
+    /// Retention uses the leader's wall clock.
     AgeByTheLeadersClock,
+    /// Records of a topic that their store does not know yet are treated as belonging to a deleted topic.
     UnknownTopicTakenForDeleted,
+    /// Position commits are accepted regardless of their fencing token.
     FencingTokenIgnored,
+    /// Ack tokens from before a seek are still accepted after it.
     TokensWithoutGeneration,
+    /// A store with a full disk accepts a push and then reports it as definitely not stored.
     DiskFullAnsweredAsCertain,
+    /// Reports of a store whose disk was destroyed count for its replacement.
     DestroyedDiskBelieved,
+    /// A store that is restored from a backup reuses an incarnation and appends to its old logs.
     OldLogContinued,
+    /// A metadata change returns before the other servers have seen it.
     ChangeVisibleAtOnce,
+    /// Voters do not exchange the progress that they recorded for each other, so a rollback goes unnoticed.
     PeerProgressIgnored,
+    /// Unread stream responses do not count against the client's memory budget.
     UnreadResponsesUncounted,
+    /// Retention uses the wall-clock time that the voters agree on.
     AgeByTheAgreedClock,
+    /// Commit time stays ahead after a forward clock jump has been corrected.
     OrderTimeNeverGoesBack,
 }
 
 impl Mutant {
+    /// All mutants.
     pub const ALL: [Self; 31] = [
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
@@ -111,7 +147,7 @@ impl Mutant {
         Self::OrderTimeNeverGoesBack,
     ];
 
-    /// In words.
+    /// Returns the human-readable name that `docs/mutants.md` uses.
     pub fn name(self) -> &'static str {
         match self {
             Self::AckBeforeFsync => "ack before fsync",
@@ -155,7 +191,9 @@ impl fmt::Display for Mutant {
     }
 }
 
-/// One cluster of broken nodes: they share what the mutant has to remember. A new one for each run.
+/// The port hooks that inject a [`Mutant`] into one cluster.
+///
+/// All nodes share the mutant's state, so create a new value for each run.
 pub struct BrokenBuild {
     mutant: Mutant,
     hosts: Mutex<BTreeMap<NodeId, Host>>,
@@ -167,11 +205,12 @@ pub struct BrokenBuild {
 
 impl fmt::Debug for BrokenBuild {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("BrokenBuild").field(&self.mutant).finish()
+        f.debug_tuple("MutantHooks").field(&self.mutant).finish()
     }
 }
 
 impl BrokenBuild {
+    /// Creates the hooks for `mutant`.
     pub fn new(mutant: Mutant) -> Self {
         let silence = sessions::TakesSilenceForHeld::default();
         let destroyed = BelievesDestroyedDisks::default();
@@ -196,7 +235,7 @@ impl BrokenBuild {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
-            // Each node has one of its own, or another port is broken.
+            // These mutants either need one interceptor per node or change a different port.
             Mutant::FollowOnlyFromTheOrigin
             | Mutant::OneFixedRouteForReports
             | Mutant::DiskFullAnsweredAsCertain
@@ -299,16 +338,16 @@ fn without_response_meter(router: Router) -> Router {
     })
 }
 
-/// A store whose boots have a counter and no random part: a directory that was put back begins a boot that there was
-/// already, and goes on in its logs.
+/// Removes the random part of a store's incarnation. A store that is restored from a backup then reuses an
+/// earlier incarnation and appends to its logs.
 fn by_counter_alone(mut host: Host) -> Host {
     let boot = Boot { random: 0, ..host.identity.boot };
     host.identity = Arc::new(Identity { boot, ..(*host.identity).clone() });
     host
 }
 
-/// A voter that takes two stores of one datacenter for stores of two: each datacenter's second store stands, on its
-/// map, in the next one.
+/// Makes a voter count two stores of one datacenter as two datacenters, by moving all but the first store of
+/// each datacenter to the next datacenter in the voter's cluster map.
 fn beside_each_other(mut host: Host) -> Host {
     let (sender, moved) = watch::channel(Arc::new(with_stores_moved(&host.map.borrow())));
     let mut whole = host.map.clone();

@@ -1,10 +1,12 @@
-//! The transport port as messages with latency: in order per direction, cut on request, deterministic.
+//! A deterministic simulated transport. Messages have latency and stay in order per direction, and links can
+//! be cut.
 //!
-//! One task, outside every process, carries all messages (`fabric`). What a process sends or answers runs in tasks of
-//! that process, so a crash or pause takes it along (`outgoing`, `incoming`).
+//! A single task that belongs to no process delivers all messages (`fabric`). Sending and handling run in
+//! tasks of the process concerned (`outgoing`, `incoming`), so they stop when it crashes or pauses.
 //!
-//! Like TCP: a cut stalls a link and loses nothing that a heal within the timeout cannot deliver; after the timeout
-//! its calls and streams are reset on both sides. A process that is gone refuses; its streams are reset.
+//! Failures resemble TCP. A cut stalls a link, and nothing is lost if it heals before the timeout. After the
+//! timeout, the link's calls and streams are reset on both sides. A dead process refuses connections, and its
+//! streams are reset.
 
 mod cuts;
 mod exchange;
@@ -31,12 +33,12 @@ use crate::random::Random;
 use fabric::Fabric;
 use outgoing::Outgoing;
 
-/// Frames that a stream has under way in one direction before its sender waits.
+/// Maximum number of frames in flight in one direction of a stream before the sender blocks.
 const STREAM_FRAMES_MAX: usize = 1_024;
-/// A cut link resets what runs over it after this long, as keepalive does in production.
+/// Calls and streams on a cut link are reset after this time, as keepalive does in production.
 const RESET_AFTER: Duration = Duration::from_secs(2);
 
-/// All datacenters and everything between them. Cheap to clone.
+/// The simulated network within and between all datacenters. Cheap to clone.
 #[derive(Clone)]
 pub struct SimulatedNetwork {
     fabric: Arc<Fabric>,
@@ -49,12 +51,13 @@ impl fmt::Debug for SimulatedNetwork {
 }
 
 impl SimulatedNetwork {
-    /// Must be called on the runtime that the simulation runs on. Latency is zero until it is set.
+    /// Creates a network with zero latency. Must be called on the simulation's runtime.
     pub fn new(random: &Random) -> Self {
         Self { fabric: Fabric::start(random.fork("network")) }
     }
 
-    /// Takes round trips and addresses from a map. Half a round trip is the latency of each way.
+    /// Takes node addresses and latencies from `map`. The latency of each direction is half the round-trip
+    /// time.
     pub fn follow(&self, map: &ClusterMap) {
         for a in &map.datacenters {
             for b in &map.datacenters {
@@ -66,17 +69,18 @@ impl SimulatedNetwork {
         }
     }
 
-    /// One way, `from` to `to`; both may be the same datacenter.
+    /// Sets the one-way latency from `from` to `to`, which may be the same datacenter.
     pub fn set_latency(&self, from: &DatacenterName, to: &DatacenterName, latency: Duration) {
         self.fabric.with(|state| state.set_latency(from, to, latency));
     }
 
-    /// Each message takes up to so much longer, at random; order per direction is kept.
+    /// Adds a random delay of up to `jitter` to each message. Messages stay in order per direction.
     pub fn set_jitter(&self, jitter: Duration) {
         self.fabric.with(|state| state.jitter = jitter);
     }
 
-    /// A start of a node. `name` is its name in the map, the same at each start; crashes are seen by the network.
+    /// Creates the process for one incarnation of a node. `name` is the node's name in the cluster map and is
+    /// the same for all incarnations. The network resets the process's connections when it stops.
     pub fn process(&self, name: &str, datacenter: &DatacenterName) -> SimulatedProcess {
         let (number, random) = self.fabric.arrive(name, datacenter);
         let process = SimulatedProcess::new(name, random, self.fabric.origin());
@@ -90,70 +94,73 @@ impl SimulatedNetwork {
         process
     }
 
-    /// What a process calls others through.
+    /// Returns the transport that `process` uses for outgoing calls.
     pub fn network(&self, process: &SimulatedProcess) -> Network {
         Network::new(Outgoing::new(self.fabric.clone(), process.clone()))
     }
 
-    /// From now on `address` is answered by `process`, until that ends.
+    /// Serves `router` at `address` until `process` stops.
     pub fn listen(&self, process: &SimulatedProcess, address: &str, router: Router) {
         self.fabric.listen(process, address, router);
     }
 
-    /// Nothing goes from `from` to `to` any more. What is under way waits; after a while it is reset.
+    /// Blocks traffic from `from` to `to`. Messages in flight wait, and their calls and streams are reset if
+    /// the cut lasts 2 s.
     pub fn cut_one_way(&self, from: &Side, to: &Side) {
         self.fabric.cut(from, to);
     }
 
-    /// Nothing goes between the two any more, either way.
+    /// Blocks traffic between `a` and `b` in both directions.
     pub fn cut(&self, a: &Side, b: &Side) {
         self.fabric.cut(a, b);
         self.fabric.cut(b, a);
     }
 
-    /// From now on a message from `from` to `to` takes so much longer.
+    /// Adds `extra` latency to messages from `from` to `to`.
     pub fn slow_one_way(&self, from: &Side, to: &Side, extra: Duration) {
         self.fabric.with(|state| state.trouble.slow(from, to, extra));
     }
 
-    /// From now on one message in `one_in` from `from` to `to` is lost. Its call or stream is reset on both sides, as
-    /// TCP loses a message only with its connection.
+    /// Drops each message from `from` to `to` with probability 1/`one_in`. The message's call or stream is
+    /// reset on both sides, because TCP loses data only together with the connection.
     pub fn lose_one_way(&self, from: &Side, to: &Side, one_in: u64) {
         self.fabric.with(|state| state.trouble.lose(from, to, one_in));
     }
 
-    /// Undoes all of the above between the same two, such as [`SimulatedNetwork::cut`] and [`SimulatedNetwork::cut_one_way`] of the same two.
+    /// Removes the cuts, delays and losses that were set between exactly `a` and `b`, in both directions.
     pub fn heal(&self, a: &Side, b: &Side) {
         self.fabric.heal(|from, to| (from == a && to == b) || (from == b && to == a));
     }
 
+    /// Removes all cuts, delays and losses.
     pub fn heal_all(&self) {
         self.fabric.heal(|_, _| true);
     }
 
-    /// The simulation is over: ends all processes and forgets what they serve, which would hold this network for ever.
+    /// Ends the simulation by crashing all processes. This drops their handlers, which would otherwise keep
+    /// the network alive through a reference cycle.
     pub fn end(&self) {
         let processes: Vec<_> = self.fabric.with(|state| state.processes.values().cloned().collect());
         processes.iter().for_each(SimulatedProcess::crash);
     }
 
-    /// Time since the simulation began.
+    /// Returns the time since the simulation started.
     pub fn elapsed(&self) -> Duration {
         Instant::now().saturating_duration_since(self.fabric.origin())
     }
 
-    /// A hash of every message that was delivered so far: when, between whom, what. Two runs that agree on it have
-    /// had the same history.
+    /// Returns a hash over the time, endpoints and content of every message delivered so far. Runs with equal
+    /// fingerprints had the same history.
     pub fn fingerprint(&self) -> u64 {
         self.fabric.with(|state| state.fingerprint)
     }
 
-    /// How many messages were delivered so far.
+    /// Returns the number of messages delivered so far.
     pub fn deliveries(&self) -> u64 {
         self.fabric.with(|state| state.tally.values().sum())
     }
 
-    /// The same by method, and whether they went to the callee.
+    /// Returns the number of delivered messages by method path and direction (`true` means to the callee).
     pub fn tally(&self) -> BTreeMap<(&'static str, bool), u64> {
         self.fabric.with(|state| state.tally.clone())
     }

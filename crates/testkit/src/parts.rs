@@ -1,32 +1,36 @@
-//! What stands between a node and its ports.
+//! Hooks that wrap or replace the ports of a simulated node.
 
 use std::sync::Arc;
 
 use trunkline_ports::{Consensus, Host, Identity, Router, Storage};
 
-/// Takes the ports of each node that starts and gives them back. Everything is passed on as it is, unless it is
-/// overridden: so a deliberately broken build ([`crate::mutants`]) replaces one port of the production services.
+/// Hooks that are called with the ports of each node when it starts.
+///
+/// By default every method returns its argument unchanged. A mutant (see [`crate::mutants`]) overrides a
+/// method to make one port of the production services misbehave.
 pub trait Parts: Send + Sync {
-    /// What a node is given: identity, process, network, map.
+    /// Wraps the node's context: its identity, process, network and cluster map.
     fn host(&self, host: Host) -> Host {
         host
     }
 
+    /// Wraps the node's storage port.
     fn storage(&self, _of: &Identity, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
         storage
     }
 
+    /// Wraps the node's consensus port.
     fn consensus(&self, _of: &Identity, consensus: Arc<dyn Consensus>) -> Arc<dyn Consensus> {
         consensus
     }
 
-    /// What a node answers.
+    /// Wraps the node's request handlers.
     fn router(&self, _of: &Identity, router: Router) -> Router {
         router
     }
 }
 
-/// The production services as they are.
+/// Hooks that change nothing, so the production services run unmodified.
 #[derive(Clone, Copy, Debug)]
 pub struct AsTheyAre;
 

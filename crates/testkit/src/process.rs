@@ -1,4 +1,4 @@
-//! A simulated process: tasks behind a gate, a wall clock that jumps, randomness from a seed, and an end.
+//! A simulated process that can pause and crash. It has an adjustable wall clock and seeded randomness.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -20,29 +20,31 @@ use trunkline_ports::{Process, ProcessPort};
 
 use crate::random::Random;
 
-/// Where all simulated wall clocks begin: 2027-01-15T08:00:00Z.
+/// The initial value of all simulated wall clocks: 2027-01-15T08:00:00Z, in Unix milliseconds.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
 
 thread_local! {
-    /// The process whose task is polled now.
+    /// The process whose task is currently being polled.
     static POLLED: RefCell<Option<Arc<Inner>>> = const { RefCell::new(None) };
-    /// Tasks of this thread's processes that have panicked.
+    /// Panic messages from this thread's simulated processes.
     static PANICKED: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Which tasks of this thread's processes have panicked since the last call, and why. tokio could end the runtime by
-/// itself, but drops all tasks at a point where theirs may not wake others; so whoever drives the simulation asks.
+/// Returns and clears the panic messages of this thread's simulated processes.
+///
+/// The simulation driver polls this. Tokio could shut the runtime down on a panic, but it would drop all
+/// tasks at a point where they may not wake other tasks.
 pub fn panicked() -> Vec<String> {
     PANICKED.with(RefCell::take)
 }
 
-/// The name of the process whose task runs now; `None` outside of every process. For whoever listens to what services
-/// log.
+/// Returns the name of the process whose task is currently running, or `None` outside any process. Used to
+/// attribute log lines to nodes.
 pub fn running() -> Option<String> {
     POLLED.with(|polled| polled.borrow().as_ref().map(|process| process.name.clone()))
 }
 
-/// One start of one node. A crash ends it for good; the node's next start is another `SimulatedProcess`.
+/// The process of one incarnation of a node. A crash is final: a restart creates a new `SimulatedProcess`.
 #[derive(Clone)]
 pub struct SimulatedProcess(Arc<Inner>);
 
@@ -50,7 +52,7 @@ struct Inner {
     name: String,
     random: Random,
     origin: Instant,
-    /// These two are looked at whenever a task is polled; they change under the lock of `state`.
+    /// `alive` and `paused` are read on every poll. They are changed only while `state` is locked.
     alive: AtomicBool,
     paused: AtomicBool,
     state: Mutex<State>,
@@ -77,7 +79,7 @@ struct Slot {
 }
 
 impl SimulatedProcess {
-    /// A process whose wall clock has stood at [`EPOCH_MS`] at `origin`.
+    /// Creates a process whose wall clock shows [`EPOCH_MS`] at the instant `origin`.
     pub fn new(name: impl Into<String>, random: Random, origin: Instant) -> Self {
         let state = State {
             clock_offset_ms: 0,
@@ -98,31 +100,33 @@ impl SimulatedProcess {
         }))
     }
 
-    /// For a test of one service: no network, and a clock that begins now.
+    /// Creates a process without a network, for testing a single service. Its clock starts now.
     pub fn alone(seed: u64) -> Self {
         Self::new("alone", Random::new(seed), Instant::now())
     }
 
-    /// The handle that services take.
+    /// Returns the process handle to pass to services.
     pub fn process(&self) -> Process {
         Process::new(self.clone())
     }
 
+    /// Returns the name of the process.
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    /// Whether both are the same start of the same node.
+    /// Returns whether both handles refer to the same process.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Tasks stand still, as under SIGSTOP; what arrives waits for them.
+    /// Suspends all tasks, like SIGSTOP. Incoming messages wait until the process resumes.
     pub fn pause(&self) {
         let _state = self.0.state();
         self.0.paused.store(true, Ordering::Relaxed);
     }
 
+    /// Resumes the tasks after [`SimulatedProcess::pause`].
     pub fn resume(&self) {
         let waiting = {
             let mut state = self.0.state();
@@ -132,21 +136,22 @@ impl SimulatedProcess {
         waiting.into_values().for_each(Waker::wake);
     }
 
-    /// Ends the process as kill -9 does: its tasks are dropped where they stand, oldest first.
+    /// Kills the process, like SIGKILL. Its tasks are dropped immediately, oldest first.
     pub fn crash(&self) {
         self.0.end("crashed");
     }
 
+    /// Returns whether the process has neither crashed nor failed. A paused process is alive.
     pub fn is_alive(&self) -> bool {
         self.0.is_alive()
     }
 
-    /// Why the process ended; `None` while it lives.
+    /// Returns the reason why the process stopped, or `None` while it is alive.
     pub fn why_ended(&self) -> Option<String> {
         self.0.ended.borrow().clone()
     }
 
-    /// Resolves with the reason when the process has ended.
+    /// Waits until the process stops and returns the reason.
     pub async fn ended(&self) -> String {
         let mut ended = self.0.ended.subscribe();
         match ended.wait_for(Option::is_some).await {
@@ -155,18 +160,18 @@ impl SimulatedProcess {
         }
     }
 
-    /// Run at the moment of the end, before its tasks are dropped: what belongs to the process and is not a task of
-    /// it (a disk's cache, connections).
+    /// Registers a hook that runs when the process stops, before its tasks are dropped. Use it for resources
+    /// that are not tasks, such as a disk cache or connections.
     pub fn on_end(&self, hook: impl FnOnce() + Send + 'static) {
         self.0.state().on_end.push(Box::new(hook));
     }
 
-    /// From now on the wall clock is off by so much.
+    /// Sets the offset of the wall clock from simulated time, in milliseconds.
     pub fn set_clock_offset_ms(&self, offset_ms: i64) {
         self.0.state().clock_offset_ms = offset_ms;
     }
 
-    /// Names of the tasks that run, oldest first.
+    /// Returns the names of the running tasks, oldest first.
     pub fn task_names(&self) -> Vec<&'static str> {
         self.0.state().tasks.values().map(|task| task.slot.name).collect()
     }
@@ -198,7 +203,8 @@ impl Inner {
         };
         hooks.into_iter().for_each(|hook| hook());
         for task in tasks.into_values() {
-            // The task that runs now (and perhaps is what ends the process) drops itself when its poll returns.
+            // The task that is being polled, which may be the one stopping the process, drops itself when its
+            // poll returns.
             let future = task.slot.future.try_lock().ok().and_then(|mut slot| slot.take());
             drop(future);
             if let Some(abort) = task.abort {
@@ -256,12 +262,12 @@ impl ProcessPort for SimulatedProcess {
     }
 }
 
-/// Milliseconds of a duration.
+/// Converts a duration to milliseconds, saturating at `u64::MAX`.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What the runtime polls: the task, unless the process is paused or dead.
+/// Wraps a task and polls it only while the process is alive and not paused.
 struct Gate {
     process: Arc<Inner>,
     number: u64,
@@ -285,7 +291,7 @@ impl Future for Gate {
         let _polled = Polled::enter(&self.process);
         let mut slot = self.slot.future.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(future) = slot.as_mut() else { return Poll::Ready(()) };
-        // A panic is a broken invariant: it ends the process.
+        // A panic means that an invariant is broken, so it stops the process.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context).is_ready()));
         let ended = polled.unwrap_or_else(|panic| {
             self.process.panicked(self.slot.name, panic.as_ref());
@@ -313,7 +319,7 @@ impl Drop for Gate {
     }
 }
 
-/// While it lives, [`running`] names this process.
+/// A guard that makes [`current_process_name`] return this process.
 struct Polled {
     before: Option<Arc<Inner>>,
 }

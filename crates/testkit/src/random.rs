@@ -1,4 +1,4 @@
-//! All randomness of a simulation, from one seed.
+//! The seeded random number generator that supplies all randomness of a simulation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,8 @@ use trunkline_types::hash64;
 
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// SplitMix64 (Steele, Lea and Flood, 2014). Clones draw from the same sequence; [`Random::fork`] begins another.
+/// A SplitMix64 generator (Steele, Lea and Flood, 2014). Clones share one sequence, and [`Random::fork`]
+/// starts an independent one.
 #[derive(Clone, Debug)]
 pub struct Random {
     seed: u64,
@@ -15,17 +16,19 @@ pub struct Random {
 }
 
 impl Random {
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self { seed, state: Arc::new(AtomicU64::new(seed)) }
     }
 
-    /// A sequence of its own, decided by this one's seed and `name` and by nothing that was drawn before.
+    /// Returns an independent generator that depends only on this generator's seed and `name`, not on earlier
+    /// draws.
     #[must_use]
     pub fn fork(&self, name: &str) -> Self {
         Self::new(self.seed ^ hash64(name.as_bytes()))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&self) -> u64 {
         let mut z = self.state.fetch_add(STEP, Ordering::Relaxed).wrapping_add(STEP);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -33,17 +36,17 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// From 0 up to, not including, `end`; 0 where `end` is 0.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&self, end: u64) -> u64 {
         if end == 0 { 0 } else { self.bits() % end }
     }
 
-    /// True once in `n` times.
+    /// Returns `true` with probability 1/`n`.
     pub fn one_in(&self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// Any of them; `None` of none.
+    /// Returns a random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&self, from: &'a [T]) -> Option<&'a T> {
         let index = usize::try_from(self.below(from.len() as u64)).unwrap_or(0);
         from.get(index)

@@ -1,4 +1,4 @@
-//! The storage port in memory, with the one failure that memory does not have: what was not synced is lost.
+//! An in-memory storage port that simulates fsync latency and loses unsynced writes in a crash.
 
 mod rows;
 #[cfg(test)]
@@ -20,50 +20,53 @@ use crate::process::SimulatedProcess;
 use crate::random::Random;
 use rows::{Rows, Undo, apply, between, flipped, take, take_back};
 
-/// When a read sees a batch: both are allowed by the port's contract.
+/// When a written batch becomes visible to reads. The port's contract allows both options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Visibility {
-    /// As soon as `write` was called.
+    /// As soon as `write` is called.
     #[default]
     AtOnce,
-    /// Once it is on disk.
+    /// Once the batch is durable.
     AtSync,
 }
 
-/// What becomes of a row that a disk spoils.
+/// The kind of corruption to inject into a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// The last bit of its value has flipped, and nobody below the service notices.
+    /// The last bit of the value is flipped, and the storage layer does not detect it.
     Flipped,
-    /// It is there, and reads that meet it fail.
+    /// Reads that include the row fail with a corruption error.
     Unreadable,
+    /// The row disappears.
     Lost,
 }
 
-/// Hears of each change at the moment it is on disk.
+/// A callback for each change that becomes durable.
 type Watcher = Arc<dyn Fn(&Change) + Send + Sync>;
 
-/// A handle on a disk, for one start of its process. Cheap to clone; after [`MemoryStorage::crash`] this handle and
-/// its clones fail, and [`MemoryStorage::reopen`] gives one that works.
+/// A handle to a simulated disk, valid for one incarnation of its process. Cheap to clone.
+///
+/// After [`MemoryStorage::crash`], this handle and its clones fail. [`MemoryStorage::reopen`] returns a
+/// working one.
 #[derive(Clone, Debug)]
 pub struct MemoryStorage {
     disk: Arc<Mutex<Disk>>,
     opened: u64,
 }
 
-/// A batch on its way to the disk.
+/// A batch that is written but not yet durable.
 struct Pending {
     on_disk_at: Instant,
     batch: Batch,
-    /// What takes it back, where reads see it already.
+    /// Reverts the batch if it is already visible to reads.
     undo: Vec<Undo>,
 }
 
 struct Disk {
-    /// What reads see: where that is at once, what is pending, too.
+    /// The rows visible to reads. With [`Visibility::AtOnce`], they include pending batches.
     rows: Rows,
     unreadable: BTreeSet<(&'static str, Bytes)>,
-    /// Written and not yet on disk, in call order.
+    /// Batches that are not yet durable, in write order.
     pending: VecDeque<Pending>,
     visibility: Visibility,
     sync_latency: Duration,
@@ -91,7 +94,7 @@ impl Default for MemoryStorage {
 }
 
 impl MemoryStorage {
-    /// An empty disk that syncs at once.
+    /// Creates an empty disk with no fsync latency.
     pub fn new() -> Self {
         let disk = Disk {
             rows: Rows::default(),
@@ -109,42 +112,45 @@ impl MemoryStorage {
         Self { disk: Arc::new(Mutex::new(disk)), opened: 0 }
     }
 
-    /// From now on an fsync takes so long; what waits meanwhile shares the next one. tokio's clock has steps of 1 ms.
+    /// Sets the duration of an fsync. Writes that arrive during one fsync share the next. Tokio's clock has a
+    /// resolution of 1 ms.
     #[must_use]
     pub fn with_sync_latency(self, latency: Duration) -> Self {
         self.disk().sync_latency = latency;
         self
     }
 
+    /// Sets when written batches become visible to reads.
     #[must_use]
     pub fn with_visibility(self, visibility: Visibility) -> Self {
         self.disk().visibility = visibility;
         self
     }
 
-    /// From now on `watcher` hears of each change that is on disk, no later than the next [`MemoryStorage::settle`]
-    /// after it is. It must not touch this storage.
+    /// Calls `watcher` for each change that becomes durable, at the latest during the next
+    /// [`MemoryStorage::settle`]. The callback must not access this storage.
     pub fn watch_disk(&self, watcher: impl Fn(&Change) + Send + Sync + 'static) {
         self.disk().watcher = Some(Arc::new(watcher));
     }
 
-    /// What has been synced by now counts as on disk.
+    /// Marks the batches whose fsync has completed by now as durable.
     pub fn settle(&self) {
         self.disk().settle(Instant::now());
     }
 
+    /// Sets whether the disk reports free space. Writes succeed either way.
     pub fn set_has_room(&self, has_room: bool) {
         self.disk().has_room = has_room;
     }
 
-    /// Crashes with `process`, at the same moment.
+    /// Makes the storage crash when `process` stops.
     pub fn belongs_to(&self, process: &SimulatedProcess, random: Random) {
         let storage = self.clone();
         process.on_end(move || storage.crash(&random));
     }
 
-    /// Keeps what is on disk and any prefix of what was still on its way there. Of that, chunks may come later than the
-    /// rest.
+    /// Simulates a crash. Keeps all durable batches and a random prefix of the pending ones. Within that
+    /// prefix, batches with payload chunks may still be lost, because chunks are synced separately.
     pub fn crash(&self, random: &Random) {
         let mut disk = self.disk();
         if disk.opened != self.opened {
@@ -171,14 +177,14 @@ impl MemoryStorage {
         disk.opened += 1;
     }
 
-    /// A handle for the next start of the process, on what is there.
+    /// Returns a handle to the surviving data, for the next incarnation of the process.
     #[must_use]
     pub fn reopen(&self) -> Self {
         let opened = self.disk().opened;
         Self { disk: self.disk.clone(), opened }
     }
 
-    /// A disk of its own with what this one has on it now: a clone, a backup.
+    /// Returns an independent disk with a copy of the currently durable data, like a backup.
     #[must_use]
     pub fn duplicate(&self) -> Self {
         let mut disk = self.disk();
@@ -192,14 +198,15 @@ impl MemoryStorage {
         other
     }
 
-    /// Loses everything: a disk that was replaced.
+    /// Deletes all data, as if the disk had been replaced.
     pub fn wipe(&self) {
         let mut disk = self.disk();
         disk.pending.clear();
         disk.rows.clear();
     }
 
-    /// Spoils the rows of a space with `part` in their values, until they are written again. How many they are.
+    /// Corrupts the rows of `family` whose values contain `part`, until they are rewritten. Returns the
+    /// number of affected rows.
     pub fn damage(&self, space: Space, part: &[u8], damage: Damage) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
@@ -218,18 +225,19 @@ impl MemoryStorage {
         keys.len()
     }
 
-    /// How many fsyncs were begun.
+    /// Returns the number of fsyncs started so far.
     pub fn syncs(&self) -> u64 {
         self.disk().syncs
     }
 
-    /// Rows that reads see in a space now.
+    /// Returns the number of rows in `family` that are visible to reads.
     pub fn len(&self, space: Space) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
         disk.rows.get(space.name).map_or(0, BTreeMap::len)
     }
 
+    /// Returns whether `family` has no rows that are visible to reads.
     pub fn is_empty(&self, space: Space) -> bool {
         self.len(space) == 0
     }
@@ -238,7 +246,7 @@ impl MemoryStorage {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a read came to, unless it met a row that cannot be read.
+    /// Returns `rows`, or a corruption error if one of them is unreadable.
     fn met(&self, space: Space, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
         let unreadable = &self.disk().unreadable;
         if unreadable.is_empty() {
@@ -261,7 +269,8 @@ impl MemoryStorage {
 }
 
 impl Disk {
-    /// When a batch that is written now will be on disk: with the first fsync that has not begun.
+    /// Returns when a batch written now becomes durable: at the end of the first fsync that has not started
+    /// yet.
     fn on_disk_at(&mut self, now: Instant) -> Instant {
         match (self.sync_starts, self.sync_ends) {
             (Some(starts), Some(ends)) if starts >= now && self.syncs > 0 => ends,

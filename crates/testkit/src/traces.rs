@@ -1,31 +1,38 @@
-//! The spans that nodes begin, kept for a test to look at.
+//! Records the spans that nodes start, so tests can inspect them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use trunkline_ports::Traces;
 use trunkline_ports::traces::{Span, SpanPort, TracesPort};
 
-/// Cheap to clone.
+/// An in-memory collector of spans from any number of nodes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct RecordedTraces(Arc<Mutex<Vec<RecordedSpan>>>);
 
+/// A span that a node has started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordedSpan {
+    /// Name of the node that started the span.
     pub node: String,
+    /// Name of the span.
     pub name: &'static str,
+    /// W3C `traceparent` of the parent span.
     pub parent: String,
+    /// W3C `traceparent` of this span.
     pub traceparent: String,
+    /// Names of the span's events, in order.
     pub events: Vec<&'static str>,
+    /// Whether the span has been dropped.
     pub ended: bool,
 }
 
 impl RecordedTraces {
-    /// What a host of this name is given.
+    /// Returns the tracing port for the named node.
     pub fn at(&self, node: &str) -> Traces {
         Traces::new(Node { all: self.clone(), name: node.to_owned() })
     }
 
-    /// In the order in which they began.
+    /// Returns all spans in the order in which they started.
     pub fn spans(&self) -> Vec<RecordedSpan> {
         self.lock().clone()
     }

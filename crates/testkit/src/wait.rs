@@ -1,4 +1,4 @@
-//! Waiting for a value, with a deadline.
+//! Polling with a timeout.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 const POLL: Duration = Duration::from_millis(50);
 
-/// Asks until there is a value.
+/// Calls `poll` every 50 ms until it returns a value.
 ///
 /// # Panics
-/// Once `within` has passed, naming `what`.
+/// Panics after `timeout`, with `description` in the message.
 pub async fn eventually<T>(within: Duration, what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + within;
     let mut ticks = tokio::time::interval(POLL);
@@ -19,6 +19,6 @@ pub async fn eventually<T>(within: Duration, what: &str, mut ask: impl AsyncFnMu
         if let Some(value) = ask().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited {} s in vain for {what}", within.as_secs());
+        assert!(Instant::now() < deadline, "timed out after {} s waiting for {what}", within.as_secs());
     }
 }

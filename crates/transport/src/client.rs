@@ -1,4 +1,4 @@
-//! Calls and streams to other nodes.
+//! The gRPC client for calls and streams to other nodes.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -30,7 +30,8 @@ use crate::link::Link;
 use crate::socket::Dial;
 use crate::wan::Wan;
 
-/// One node's way to all others: a connection per (address, class), made when first needed.
+/// A node's [`Transport`] over gRPC. It keeps one connection per address and traffic class, opened on first
+/// use.
 #[derive(Clone, Debug)]
 pub struct GrpcTransport {
     dialer: Dialer,
@@ -38,13 +39,14 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// `wan` is what lies between `datacenter` and the others, where that is not the real thing.
+    /// Creates a transport over TCP for a node in `datacenter`. If `wan` is set, connections to other
+    /// datacenters pass through its emulated delay.
     pub fn new(process: Process, datacenter: DatacenterName, wan: Option<Arc<Wan>>) -> Self {
         let tcp = Tcp { process: process.clone(), datacenter, wan };
         Self::over(process, Arc::new(tcp))
     }
 
-    /// Over connections that `dial` makes; their tasks belong to `process`.
+    /// Creates a transport whose connections are opened by `dial`. Their tasks belong to `process`.
     pub fn over(process: Process, dial: Arc<dyn Dial>) -> Self {
         Self { dialer: Dialer { process, dial }, links: Arc::default() }
     }
@@ -71,7 +73,7 @@ impl Transport for GrpcTransport {
         let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
         let options = CallOptions { deadline: Some(deadline), ..options };
         Box::pin(async move {
-            // Without a connection nothing was sent: the one failure of the way that is certain.
+            // Without a connection nothing was sent, so the error can be marked "not stored".
             let connection = timeout_at(deadline, link.connection()).await;
             let connection =
                 connection.unwrap_or_else(|_| Err(link.too_late())).map_err(|why| not_stored(&why))?;
@@ -104,13 +106,13 @@ impl Transport for GrpcTransport {
 
 type Answer = BoxFuture<'static, Result<Response<Streaming<Bytes>>, Status>>;
 
-/// Returns as soon as the request is on its way: the answer's head comes with its first message.
+/// Opens a stream. Does not wait for the response headers, which may arrive only with the first message.
 async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Result<RawStream, Status> {
     let connection = link.connection().await?;
     let slot = link.slot()?;
     let (sender, frames) = mpsc::channel(STREAM_QUEUE_MAX);
     let (ended, end) = oneshot::channel();
-    // Once the peer has ended the stream, what is sent goes nowhere: the sender learns it.
+    // Stop reading the queue once the peer has ended the stream, so that the sender sees it as closed.
     let frames = ReceiverStream::new(frames).take_until(only_if_said(end));
     let request = with_options(Request::new(frames), options)?;
     let mut grpc = client(connection, &link);
@@ -129,13 +131,14 @@ async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Res
     Ok(RawStream { sender, receiver: frames.boxed() })
 }
 
+/// Resolves when the end is signaled. Never resolves if the sender is dropped without a signal.
 async fn only_if_said(end: oneshot::Receiver<()>) {
     if end.await.is_err() {
         futures::future::pending::<()>().await;
     }
 }
 
-/// What a peer sends, up to the stream's end, its first error or the deadline.
+/// The messages that a peer sends, up to the end of the stream, its first error or the deadline.
 struct Frames {
     frames: BoxStream<'static, Result<Bytes, Status>>,
     deadline: Option<Pin<Box<Sleep>>>,

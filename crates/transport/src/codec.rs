@@ -1,15 +1,15 @@
-//! Frames as they are: what goes in and out of a message is the business of the layer above.
+//! A tonic codec that passes raw bytes through. The layer above encodes and decodes the messages.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Messages that wait are sent together up to so many bytes.
+/// Queued messages are sent together up to this size.
 const BATCH_BYTES: usize = 64 * 1024;
-/// What a call's buffer begins with: most messages of a call fit.
+/// Initial size of a call's buffer, which is enough for most messages.
 const BUFFER_BYTES: usize = 1024;
 
-/// The codec of everything. A received frame is a slice of the buffer it came in, not a copy.
+/// The pass-through codec. A received frame is a slice of the receive buffer, not a copy.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RawCodec;
 

@@ -1,4 +1,4 @@
-//! One HTTP/2 connection to a peer, as tonic's client wants it.
+//! One HTTP/2 connection to a peer, as a service for tonic's client.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -25,10 +25,12 @@ use crate::executor::CallerExecutor;
 use crate::socket::Socket;
 use crate::turns::gather;
 
-/// Larger frames than HTTP/2's 16 KiB, since most of what moves between stores is larger.
+/// The maximum HTTP/2 frame size. It exceeds the default of 16 KiB because most messages between stores are
+/// larger.
 pub(crate) const FRAME_SIZE: u32 = 64 * 1024;
 
-/// A cheap handle; the connection ends when the peer goes, or the last handle does.
+/// A cheap handle to a connection. The connection ends when the peer disconnects or the last handle is
+/// dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     requests: SendRequest<Body>,
@@ -43,7 +45,7 @@ pub(crate) fn unreachable(address: &str, why: impl std::fmt::Display) -> Status 
 }
 
 impl Connection {
-    /// Speaks HTTP/2 over `socket`; the connection's tasks belong to `process`.
+    /// Performs the HTTP/2 handshake on `socket`. The connection's tasks belong to `process`.
     pub(crate) async fn over(
         socket: Box<dyn Socket>,
         address: Arc<str>,
@@ -76,7 +78,7 @@ impl Connection {
             if let Err(error) = connection.as_mut().await {
                 tracing::debug!(%to, %error, "connection lost");
             }
-            // hyper can report a keepalive timeout as a clean end, so the result does not tell.
+            // hyper can report a keepalive timeout as a clean end, so the result does not reveal a timeout.
             if last_read.borrow().unwrap_or(opened).elapsed() >= keepalive_timeout {
                 timed_out_at.get_or_init(Instant::now);
             }
@@ -89,7 +91,7 @@ impl Connection {
         self.last_read.clone().wait_for(Option::is_some).await.is_ok()
     }
 
-    /// When the connection was closed because the peer was silent, if it was.
+    /// Returns the time at which the connection was closed by a keepalive timeout, if it was.
     pub(crate) fn timed_out_at(&self) -> Option<Instant> {
         self.timed_out_at.get().copied()
     }
@@ -115,7 +117,7 @@ impl GrpcService<Body> for Connection {
             let response = response.await.map_err(|mut error| {
                 let unsent = error.take_message().is_some();
                 let why = unreachable(&address, error.into_error());
-                // The connection has ended under the request: a peer that drains, or is gone.
+                // The connection ended before the request was sent, because the peer is draining or down.
                 if unsent { status::not_stored(&why) } else { why }
             })?;
             Ok(response.map(|body| named(body, address)))
@@ -123,7 +125,7 @@ impl GrpcService<Body> for Connection {
     }
 }
 
-/// A body whose errors say whose connection it was.
+/// Wraps a body so that its errors name the peer's address.
 fn named(body: Incoming, address: Arc<str>) -> Body {
     Body::new(body.map_err(move |error| unreachable(&address, error)))
 }
@@ -149,7 +151,7 @@ mod tests {
         request.into_body().collect().await.map(|_| http::Response::default())
     }
 
-    /// As tonic's: its end is known only after its last bytes.
+    /// Returns a request whose end, as with tonic, is known only after its last bytes.
     fn request() -> http::Request<Body> {
         let frames = futures::stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from(vec![7; 5_000])))]);
         http::Request::post("http://peer/").body(Body::new(StreamBody::new(frames))).unwrap()
@@ -165,7 +167,7 @@ mod tests {
         let counted = pieces.clone();
         let near = InspectWriter::new(near, move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
         let mut connection = Connection::over(Box::new(near), "peer".into(), &process).await.unwrap();
-        // Settings go back and forth beside the first.
+        // The first call also exchanges settings, so it is not counted.
         connection.call(request()).await.unwrap();
         pieces.store(0, Ordering::Relaxed);
         for _ in 0..10 {

@@ -1,8 +1,9 @@
-//! A WAN below HTTP/2: bytes in order, each chunk delayed by half of the round trip, each direction by itself.
+//! Emulates WAN latency below HTTP/2 by delaying each chunk of bytes by half the round trip.
 //!
-//! Two tasks stand between the connection and its socket, one per direction. Each stamps what it reads with the time
-//! when it is due, and writes it then. A cut lets nothing through, not even what is due; after it all goes on in
-//! order. Both are bounded: a reader that is slow in the end slows the writer down, as TCP does.
+//! One task per direction sits between the connection and its socket. It stamps each chunk with its due time
+//! and writes it then. A partition holds back all chunks, even those that are due, and delivery resumes in
+//! order when it heals. The buffers are bounded, so a slow reader eventually slows the writer down, as in
+//! TCP.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,14 +16,15 @@ use trunkline_types::limits::DELAY_LINE_BYTES_MAX;
 
 use crate::wan::Way;
 
-/// What is read at once, and what waits at either end beside the line itself.
+/// Size of the read buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// Size of the buffer between the connection and the delay line.
 const ENDS_BYTES: usize = 256 * 1024;
 
 pub(crate) struct DelayLine;
 
 impl DelayLine {
-    /// The near end of a line whose far end is (`reader`, `writer`).
+    /// Puts a delay line in front of the socket halves `reader` and `writer`, and returns its near end.
     pub(crate) fn over<R, W>(
         reader: R,
         writer: W,
@@ -42,7 +44,7 @@ impl DelayLine {
     }
 }
 
-/// What is on its way; an empty chunk is the end.
+/// The chunks in flight in one direction. An empty chunk marks the end of the stream.
 struct Direction {
     way: Arc<Way>,
     chunks: VecDeque<(Instant, Bytes)>,
@@ -89,7 +91,7 @@ impl Direction {
         self.chunks.push_back((self.last_due, chunk));
     }
 
-    /// Writes all that is due; false once the end has arrived, or nobody reads any more.
+    /// Writes all chunks that are due. Returns false at the end of the stream or if the reader has gone.
     async fn deliver(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> bool {
         while let Some((due, _)) = self.chunks.front()
             && *due <= Instant::now()
@@ -109,7 +111,7 @@ impl Direction {
     }
 }
 
-/// Resolves when what is due at `due` may arrive: never where nothing is on its way.
+/// Resolves at `due`, or later if the link is partitioned. Never resolves if `due` is `None`.
 async fn arrival(way: &Way, due: Option<Instant>) {
     match due {
         None => futures::future::pending().await,

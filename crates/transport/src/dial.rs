@@ -1,4 +1,4 @@
-//! Makes a connection to an address: DNS, TCP, the WAN in between, HTTP/2.
+//! Opens a connection to an address: DNS, TCP, the optional WAN emulation, and the HTTP/2 handshake.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::delay_line::DelayLine;
 use crate::socket::{Dial, Socket};
 use crate::wan::{Wan, Ways};
 
-/// Whose connections they are, and how their bytes come and go.
+/// Opens HTTP/2 connections on sockets from `dial`. Their tasks belong to `process`.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     pub(crate) process: Process,
@@ -51,7 +51,7 @@ pub(crate) enum DialError {
     Failed(Status),
 }
 
-/// Real sockets, and where a node stands in `wan`, which lies between it and the others in `dev`.
+/// Dials TCP sockets from `datacenter`, through the emulated `wan` of `trunkline dev` if there is one.
 #[derive(Debug)]
 pub(crate) struct Tcp {
     pub(crate) process: Process,

@@ -1,4 +1,4 @@
-//! Handlers as tasks of another process than their caller's.
+//! Runs handlers as tasks of the serving node's process instead of the caller's.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,8 @@ use trunkline_ports::{Handler, Process};
 use trunkline_wire::Status;
 use trunkline_wire::status::{self, reason};
 
-/// Runs a handler as a task of its own node, which may end before the listener does.
+/// Wraps `handler` so that each call runs as a task of `process`. Calls fail with `UNAVAILABLE` once that
+/// process has stopped, even if the listener is still running.
 pub fn in_process(handler: Handler, process: Process) -> Handler {
     match handler {
         Handler::Unary(handler) => Handler::Unary(Arc::new(move |context, request| {
@@ -21,7 +22,7 @@ pub fn in_process(handler: Handler, process: Process) -> Handler {
     }
 }
 
-/// Dropping the future that is returned drops the one that was given.
+/// Runs `work` as a task of `process`. Dropping the returned future aborts the task.
 pub(crate) fn elsewhere<T: Send + 'static>(
     work: BoxFuture<'static, Result<T, Status>>,
     process: Process,
@@ -39,7 +40,7 @@ pub(crate) fn elsewhere<T: Send + 'static>(
     })
 }
 
-/// What was never begun has certainly not been done.
+/// Returns the error for a stopped node. It is marked "not stored" if the handler never started.
 fn stopped(begun: bool) -> Status {
     let stopped = status::unavailable(reason::UNREACHABLE, "the node was stopped");
     if begun { stopped } else { status::not_stored(&stopped) }

@@ -1,4 +1,4 @@
-//! hyper's tasks are the node's tasks: they end with its process.
+//! Executors that spawn hyper's tasks in the node's process, so that they end with it.
 
 use std::future::Future;
 use std::pin::pin;
@@ -27,8 +27,10 @@ where
     }
 }
 
-/// The same for a connection to a peer, which is driven in [`Turns`]. hyper does not hand that connection out: it is the task
-/// that the handshake begins. All later ones are of requests.
+/// The executor of a client connection, which also drives the connection through its write coalescer.
+///
+/// hyper does not expose the connection's future. It is the first task that the handshake spawns, and all
+/// later tasks belong to requests.
 #[derive(Clone)]
 pub(crate) struct CallerExecutor {
     tasks: ProcessExecutor,
@@ -53,7 +55,7 @@ where
             return self.tasks.execute(task);
         };
         let has_new_request = self.has_new_request.clone();
-        // A request's body is given to the connection only after the turn in which its head was written.
+        // hyper passes a request's body to the connection only after the poll that wrote its headers.
         let more_comes = move || has_new_request.swap(false, Ordering::Relaxed);
         self.tasks.execute(async move { turns.run_expecting(pin!(task), more_comes).await });
     }

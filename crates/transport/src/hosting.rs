@@ -1,4 +1,4 @@
-//! From an HTTP/2 request to a handler and back.
+//! Dispatches an HTTP/2 request to its handler and turns the result into a response.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -28,32 +28,34 @@ const CLIENT_STREAM_QUEUE_MAX: usize = 1;
 /// A longer `traceparent` header is ignored, because a call keeps it in memory. A valid one has 55 bytes.
 const TRACEPARENT_BYTES_MAX: usize = 128;
 
-/// A stream without a deadline has one all the same, which nobody lives to see.
+/// The timeout of a stream that has no deadline. It is long enough to never matter.
 pub(crate) const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// What a listener answers now: the services behind it come and go while it listens.
+/// The methods that a listener currently serves. They can be replaced while it runs, and clones share the
+/// table.
 #[derive(Clone, Debug, Default)]
 pub struct Routes(Arc<RwLock<Known>>);
 
 #[derive(Debug, Default)]
 struct Known {
     router: Arc<Router>,
-    /// Whether that is all there will be; before, what is not known is only not there yet.
+    /// Whether all services have started. Until then, an unknown method is `UNAVAILABLE` instead of
+    /// `UNIMPLEMENTED`.
     complete: bool,
 }
 
 impl Routes {
-    /// Answers these methods, and says of all others that they are not there yet.
+    /// Creates routes for a node that is still starting. Methods outside `router` fail with `UNAVAILABLE`.
     pub fn starting(router: Router) -> Self {
         Self(Arc::new(RwLock::new(Known { router: Arc::new(router), complete: false })))
     }
 
-    /// Answers these methods and no others.
+    /// Installs the final set of methods. All others fail with `UNIMPLEMENTED`.
     pub fn replace(&self, router: Router) {
         self.set(Known { router: Arc::new(router), complete: true });
     }
 
-    /// Answers these methods, with more to come.
+    /// Installs an incomplete set of methods. All others fail with `UNAVAILABLE`.
     pub fn replace_part(&self, router: Router) {
         self.set(Known { router: Arc::new(router), complete: false });
     }
@@ -74,14 +76,14 @@ impl Routes {
         }
     }
 
-    /// Whether any method of `service` is answered here.
+    /// Returns whether any method of `service` is served.
     pub(crate) fn has_service(&self, service: &str) -> bool {
         let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
         known.router.paths().any(|path| path.split('/').nth(1) == Some(service))
     }
 }
 
-/// Answers one request. Dropping the future drops the handler with it: its caller is gone.
+/// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
 pub(crate) async fn answer(
     routes: &Routes,
     in_flight: InFlight,
@@ -128,7 +130,8 @@ pub(crate) fn too_late() -> Status {
     Status::deadline_exceeded("no answer before the deadline")
 }
 
-/// What a handler sends, then what it returned. Dropped with the caller, and the handler with it.
+/// The output of a streaming handler: its messages, then its error if it returns one. Dropping it aborts the
+/// handler.
 pub(crate) struct Responses {
     frames: mpsc::Receiver<Bytes>,
     end: Option<oneshot::Receiver<Result<(), Status>>>,
@@ -137,7 +140,8 @@ pub(crate) struct Responses {
 }
 
 impl Responses {
-    /// The handler is a task of its own, so that it reads on while nobody takes its answers.
+    /// Spawns the handler as its own task, so that it keeps reading requests while its responses are not
+    /// consumed.
     pub(crate) fn of(
         handled: impl FnOnce(mpsc::Sender<Bytes>) -> BoxFuture<'static, Result<(), Status>>,
         deadline: Option<Instant>,
@@ -157,7 +161,7 @@ impl Responses {
         Self { frames, end: Some(end), outcome: None, _task: task.abort_on_drop() }
     }
 
-    /// Whether the handler has returned.
+    /// Returns whether the handler has returned.
     fn has_ended(&mut self, context: &mut Context<'_>) -> bool {
         let Some(end) = &mut self.end else { return true };
         let Poll::Ready(outcome) = Pin::new(end).poll(context) else { return false };
@@ -166,7 +170,7 @@ impl Responses {
             Err(_) => Some(status::unavailable(reason::UNREACHABLE, "the node was stopped")),
         };
         self.end = None;
-        // What was sent before the return is still delivered; nothing sent after it is.
+        // Messages sent before the handler returned are still delivered, but later ones are not.
         self.frames.close();
         true
     }

@@ -1,16 +1,19 @@
-//! The transport port on gRPC: messages go in and out as raw frames, typed by the ports above.
+//! The gRPC implementation of the transport port. It moves raw frames, which the `ports` layer encodes and
+//! decodes.
 //!
-//! - [`GrpcTransport`]: calls and streams to other nodes, one connection per (address, class), redialed with backoff.
-//! - [`Listener`]: hosts a [`trunkline_ports::Router`] as gRPC, with health, and for clients with reflection, limits
-//!   and load shedding; for operators with pages over plain HTTP.
-//! - [`Neighbors`]: nodes of one datacenter in one process, which need no gRPC between them.
-//! - [`Dial`], [`Accept`]: where connections come from: TCP, unless a simulation brings its own.
-//! - [`Wan`]: in `dev`, the distances between datacenters, as a delay line below HTTP/2.
+//! - [`GrpcTransport`] makes calls and opens streams to other nodes. It keeps one connection per address and
+//!   traffic class, and reconnects with backoff.
+//! - [`Listener`] serves a [`trunkline_ports::Router`] over gRPC, with health checks. A listener for clients
+//!   adds reflection, limits and load shedding, and one for operators adds HTTP pages.
+//! - [`InProcessTransport`] bypasses gRPC between nodes of one datacenter that share an OS process.
+//! - [`Dial`] and [`Accept`] provide connections: TCP, unless a simulation supplies its own.
+//! - [`Wan`] emulates the latency between datacenters in `trunkline dev`, with a delay line below HTTP/2.
 //!
-//! The path of a call: `client.rs` → `link.rs` (a connection that is up) → `dial.rs` (makes one) → the network →
-//! `listener.rs` → `framing.rs` (reads the request) → `hosting.rs` (finds the handler) → the handler, as a task of the node's process.
+//! A call passes through `client.rs`, `link.rs` (provides a live connection), `dial.rs` (opens one), the
+//! network, `listener.rs`, `framing.rs` (reads the request) and `hosting.rs` (finds the handler). The handler
+//! runs as a task of the node's process.
 //!
-//! No retries happen here: whether a call may be repeated is known only above.
+//! This crate never retries a call, because only the caller knows whether that is safe.
 
 mod client;
 mod codec;

@@ -1,10 +1,10 @@
-//! The way to one peer for one class of traffic: a connection that is up, or one attempt at a time to have one.
+//! Manages the connection to one peer for one traffic class, with at most one connection attempt at a time.
 //!
-//! While an attempt runs, calls wait for it; after it has failed, calls fail at once until the next may begin: a
-//! circuit breaker. The first attempt after a loss begins at once.
+//! Calls wait while an attempt is running. After a failed attempt the link acts as a circuit breaker: calls
+//! fail at once until the backoff has passed. The first attempt after a lost connection starts immediately.
 //!
-//! A peer that has timed out is different, because every attempt would cost its callers another timeout. Calls to it
-//! fail at once, while attempts continue in the background.
+//! A peer that has timed out is different, because every attempt would cost its callers another timeout.
+//! Calls to it fail at once, while attempts continue in the background.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,6 +23,7 @@ use crate::dial::{DialError, Dialer};
 /// A timeout is remembered for this long after the last call to the peer.
 const TIMEOUT_REMEMBERED_FOR: Duration = Duration::from_secs(10);
 
+/// The result of a connection attempt, or `None` while it is running.
 type Outcome = Option<Result<Connection, Status>>;
 
 #[derive(Debug)]
@@ -41,13 +42,14 @@ enum State {
     Up(Connection),
 }
 
-/// What a caller finds.
+/// The state of the link from a caller's point of view.
 enum Found {
     Up(Connection),
     Dialing(watch::Receiver<Outcome>),
     Down(Status),
 }
 
+/// The connection to one peer for one traffic class, with its reconnection state.
 #[derive(Debug)]
 pub(crate) struct Link {
     address: Arc<str>,
@@ -67,19 +69,19 @@ impl Link {
         Self { address, origin, dialer, state: Mutex::new(state), slots }
     }
 
-    /// `http://HOST:PORT/`, as HTTP/2 names whom it speaks to.
+    /// Returns `http://HOST:PORT/`, the origin of requests to the peer.
     pub(crate) fn origin(&self) -> Uri {
         self.origin.clone()
     }
 
-    /// One of the streams that may be open at a time.
+    /// Takes one of the connection's stream slots, or fails with `OVERLOADED`.
     pub(crate) fn slot(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.slots.clone().try_acquire_owned().map_err(|_| {
-            status::overloaded(format!("too many calls to {} are under way", self.address), OVERLOAD_RETRY)
+            status::overloaded(format!("too many calls to {} are in flight", self.address), OVERLOAD_RETRY)
         })
     }
 
-    /// A connection that is up as far as anyone knows.
+    /// Returns a connection that is not known to be closed, dialing if necessary.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, Status> {
         let mut dialing = match self.find() {
             Found::Up(connection) => return Ok(connection),
@@ -87,10 +89,10 @@ impl Link {
             Found::Dialing(dialing) => dialing,
         };
         let outcome = dialing.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
-        outcome.unwrap_or_else(|| Err(unreachable(&self.address, "the process ends")))
+        outcome.unwrap_or_else(|| Err(unreachable(&self.address, "the process is shutting down")))
     }
 
-    /// There was no connection before somebody's deadline.
+    /// Returns the error for a call whose deadline passed before there was a connection.
     pub(crate) fn too_late(&self) -> Status {
         unreachable(&self.address, "no connection before the deadline")
     }
@@ -107,7 +109,7 @@ impl Link {
                 *state = self.probe();
                 return Found::Down(self.unresponsive());
             }
-            // Nobody dials any more where the process that did has ended.
+            // A closed channel means that the dialing task has ended together with its process.
             State::Dialing(dialing) if dialing.has_changed().is_ok() => {
                 return Found::Dialing(dialing.clone());
             }
@@ -176,7 +178,7 @@ impl Link {
         unreachable(&self.address, "it does not respond")
     }
 
-    /// Exponential, with full jitter above the half.
+    /// Returns an exponential backoff delay whose upper half is random.
     fn pause(&self, failures: u32) -> Duration {
         let half = REDIAL_FIRST.saturating_mul(1 << failures.min(10)).min(REDIAL_MAX) / 2;
         let jitter =

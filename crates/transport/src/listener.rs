@@ -1,4 +1,4 @@
-//! A listening socket with gRPC behind it.
+//! Accepts connections on a socket and serves gRPC on them.
 
 use std::fmt;
 use std::io;
@@ -30,35 +30,39 @@ mod serving;
 
 pub use limits::{ClientLimits, ClientOptions};
 
-/// After an accept that failed for want of file descriptors.
+/// Pause after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Who comes in.
+/// The kind of traffic that a listener accepts. Selects reflection, the limits and the HTTP pages.
 #[derive(Clone, Debug)]
 pub enum Door {
-    /// Other nodes.
+    /// Calls from other nodes.
     Internal,
-    /// Clients: server reflection, and limits on calls and memory.
+    /// Calls from clients, with server reflection and limits on calls and memory.
     Clients(ClientLimits),
-    /// Operators: pages over plain HTTP beside gRPC.
+    /// Calls from operators, with pages over plain HTTP in addition to gRPC.
     Admin(Pages),
 }
 
-/// Something to read with a browser or a scraper.
+/// A response to a plain HTTP GET from a browser or a metrics scraper.
 #[derive(Clone, Debug)]
 pub struct Page {
+    /// The HTTP status code.
     pub status: u16,
+    /// The value of the `Content-Type` header.
     pub content_type: &'static str,
+    /// The response body.
     pub body: Bytes,
 }
 
 type FindPage = Arc<dyn Fn(&str) -> Option<Page> + Send + Sync>;
 
-/// Finds the page for a path.
+/// The HTTP pages of an admin listener, as a function from path to page.
 #[derive(Clone)]
 pub struct Pages(FindPage);
 
 impl Pages {
+    /// Wraps `find`, which returns the page for a path, or `None` for a 404.
     pub fn new(find: impl Fn(&str) -> Option<Page> + Send + Sync + 'static) -> Self {
         Self(Arc::new(find))
     }
@@ -70,15 +74,17 @@ impl fmt::Debug for Pages {
     }
 }
 
-/// The address cannot be listened on.
+/// The error returned when binding a listening socket fails.
 #[derive(Debug, Error)]
 #[error("{address} cannot be listened on: {source}")]
 pub struct BindError {
+    /// The address as it was passed in.
     pub address: String,
+    /// The error of the operating system.
     pub source: io::Error,
 }
 
-/// Listens until it is dropped or drained.
+/// A running gRPC server. It accepts connections until it is dropped or drained.
 #[derive(Debug)]
 pub struct Listener {
     draining: watch::Sender<bool>,
@@ -86,19 +92,24 @@ pub struct Listener {
     accepting: Option<TaskGuard>,
 }
 
-/// A socket that is bound and not yet served: whoever connects waits.
+/// A TCP socket that is bound but not served yet. Incoming connections wait in its backlog.
 #[derive(Debug)]
 pub struct Bound(TcpListener);
 
 impl Bound {
+    /// Binds `address`, given as `HOST:PORT`. Port 0 selects a free port.
+    ///
     /// # Errors
-    /// [`BindError`], for example where the port is taken.
+    /// Returns [`BindError`] if binding fails, for example because the port is in use.
     pub async fn to(address: &str) -> Result<Self, BindError> {
         let bound = TcpListener::bind(address).await;
         bound.map(Self).map_err(|source| BindError { address: address.to_owned(), source })
     }
 
-    /// Where it listens: the port, where 0 was asked for.
+    /// Returns the local address, including the port that was selected for port 0.
+    ///
+    /// # Errors
+    /// Returns the error of the system call.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }
@@ -129,7 +140,8 @@ pub fn raise_open_files_limit() -> io::Result<u64> {
 }
 
 impl Listener {
-    /// Serves `routes`. `healthy` is what grpc.health.v1 says; connections and handlers are tasks of `process`.
+    /// Starts serving `routes`. `healthy` provides the status for grpc.health.v1. Connections and handlers
+    /// run as tasks of `process`.
     pub fn serve(
         bound: impl Accept,
         door: Door,
@@ -148,7 +160,8 @@ impl Listener {
         Self { draining, connections, accepting }
     }
 
-    /// Takes no more connections, tells those there are to go, and waits for them until `deadline`.
+    /// Stops accepting, shuts the open connections down gracefully, and waits for them to close until
+    /// `deadline`.
     pub async fn drain(mut self, deadline: Instant) {
         self.accepting = None;
         self.draining.send_replace(true);

@@ -1,8 +1,8 @@
-//! Nodes of one datacenter in one operating system process: what they say to one another goes from memory to memory, past
-//! HTTP/2 and the loopback.
+//! In-memory calls between nodes of one datacenter that share an OS process, bypassing HTTP/2 and the
+//! loopback interface.
 //!
-//! Callers notice nothing of it. A handler runs in its own node's process, as it does behind a listener, and ends with its caller
-//! or its node; a node that cannot be asked is `UNAVAILABLE`.
+//! Callers see the same behavior as over gRPC. A handler runs in its own node's process and ends when its
+//! caller or its node does. A node that has stopped is `UNAVAILABLE`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -28,7 +28,8 @@ const SLOTS: u32 = STREAMS_PER_CONNECTION_MAX;
 
 type Known = Arc<RwLock<BTreeMap<Arc<str>, Neighbor>>>;
 
-/// The nodes of an operating system process, by the addresses of their internal listeners.
+/// The nodes of this OS process that can be called in memory, by the address of their internal listener.
+/// Clones share the registry.
 #[derive(Clone, Debug, Default)]
 pub struct Neighbors(Known);
 
@@ -37,11 +38,11 @@ struct Neighbor {
     datacenter: DatacenterName,
     routes: Routes,
     process: Process,
-    /// One for each call and stream that may be under way.
+    /// One permit for each call or stream that may be in flight.
     slots: Arc<Semaphore>,
 }
 
-/// A node that its neighbors reach for as long as this is there.
+/// Keeps a node reachable through [`InProcessTransport`] until it is dropped.
 #[derive(Debug)]
 pub struct Joined {
     known: Known,
@@ -50,7 +51,7 @@ pub struct Joined {
 }
 
 impl Neighbors {
-    /// `routes` are answered by tasks of `process`.
+    /// Registers a node under `address`. Calls to `routes` run as tasks of `process`.
     pub fn join(
         &self,
         datacenter: DatacenterName,
@@ -64,7 +65,8 @@ impl Neighbors {
         Joined { known: self.0.clone(), address, slots }
     }
 
-    /// A node's way to all others: `far` to those that are no neighbors in its datacenter.
+    /// Returns the transport for a node in `datacenter`. It calls the registered nodes of that datacenter in
+    /// memory, and uses `fallback` for all others.
     pub fn transport(&self, datacenter: DatacenterName, far: impl Transport) -> impl Transport {
         Near { neighbors: self.clone(), datacenter, far }
     }
@@ -76,7 +78,7 @@ impl Neighbors {
 }
 
 impl Joined {
-    /// Takes no more calls, and waits for those under way until `deadline`.
+    /// Stops accepting calls, and waits until `deadline` for those in flight.
     pub async fn leave(self, deadline: Instant) {
         let slots = self.slots.clone();
         drop(self);
@@ -87,7 +89,7 @@ impl Joined {
 impl Drop for Joined {
     fn drop(&mut self) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        // Another node may have its address by now.
+        // Another node may have registered the same address in the meantime.
         if known.get(&self.address).is_some_and(|there| Arc::ptr_eq(&there.slots, &self.slots)) {
             known.remove(&self.address);
         }
@@ -130,7 +132,7 @@ impl<T: Transport> Transport for Near<T> {
 impl Neighbor {
     fn slot(&self) -> Result<OwnedSemaphorePermit, Status> {
         let slot = self.slots.clone().try_acquire_owned();
-        slot.map_err(|_| status::overloaded("too many calls to this node are under way", OVERLOAD_RETRY))
+        slot.map_err(|_| status::overloaded("too many calls to this node are in flight", OVERLOAD_RETRY))
     }
 
     async fn call(self, path: &'static str, request: Bytes, options: CallOptions) -> Result<Bytes, Status> {
@@ -165,11 +167,11 @@ impl Neighbor {
     }
 }
 
-/// What is too large for gRPC is too large here.
+/// Enforces the same size limit as gRPC.
 fn fitting(frame: Bytes) -> Result<Bytes, Status> {
     if frame.len() <= FRAME_BYTES_MAX { Ok(frame) } else { Err(Status::out_of_range(too_large())) }
 }
 
 fn of_another_kind(path: &str) -> Status {
-    Status::internal(format!("{path} is called as what it is not"))
+    Status::internal(format!("{path} is a unary method called as a stream, or the reverse"))
 }

@@ -29,7 +29,7 @@ pub(crate) fn start(
     mut body: Incoming,
     finished: oneshot::Receiver<()>,
 ) -> mpsc::Receiver<Result<Bytes, Status>> {
-    // The limit in bytes is reached first, so sending never waits. One more place is for the error.
+    // The limit in bytes is reached first, so sending never waits. One more slot is for the error.
     let (frames, receiver) = mpsc::channel((QUEUE_BYTES / FRAME_OVERHEAD_BYTES) as usize + 1);
     let (process, call) = (call.process(), call.clone());
     process.spawn("read ahead", async move {

@@ -1,4 +1,4 @@
-//! What carries a connection's bytes: TCP sockets, or what a simulation puts in their place.
+//! The byte streams below HTTP/2: TCP sockets, or their replacement in a simulation.
 
 use std::fmt;
 use std::io;
@@ -6,18 +6,26 @@ use std::io;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// One connection's bytes, in order, both ways.
+/// An ordered, bidirectional byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Socket for S {}
 
-/// Makes connections. May take for ever: whoever asks has a deadline.
+/// Opens outgoing connections.
 pub trait Dial: fmt::Debug + Send + Sync + 'static {
+    /// Connects to `address`. The future may never resolve, so the caller must apply a timeout.
+    ///
+    /// # Errors
+    /// Returns the I/O error of a failed attempt.
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>>;
 }
 
-/// Takes connections.
+/// Accepts incoming connections.
 pub trait Accept: Send + 'static {
+    /// Waits for the next connection.
+    ///
+    /// # Errors
+    /// Returns the I/O error of a failed accept. The listener pauses and tries again.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>>;
 
     /// Returns how many accepted connections the whole process may keep open; `None` if they need no file descriptors.

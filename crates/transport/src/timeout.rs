@@ -1,8 +1,8 @@
-//! The grpc-timeout header: at most eight digits and a unit.
+//! Parses the `grpc-timeout` header, which has at most eight digits and a unit.
 
 use std::time::Duration;
 
-/// `None` for what is not a timeout.
+/// Returns `None` if the header is malformed.
 pub(crate) fn parse(header: &str) -> Option<Duration> {
     let (digits, unit) = header.split_at_checked(header.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {

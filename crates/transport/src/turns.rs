@@ -1,8 +1,8 @@
-//! What a connection writes in one turn leaves as one piece.
+//! Coalesces everything that a connection writes during one poll into one socket write.
 //!
-//! h2 flushes after every DATA frame above 256 bytes. The trailers of an answer, or the end of a request, would follow as a
-//! segment of their own: a system call more here, and a wake-up more at the other end. So a flush only notes what is
-//! written, and the end of the turn sends it.
+//! h2 flushes after every DATA frame above 256 bytes. The trailers of a response, or the end of a request,
+//! would then be a separate TCP segment, which costs another system call here and another wake-up at the
+//! peer. A flush therefore does nothing, and the buffered bytes are sent at the end of the poll.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -15,23 +15,25 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::socket::Socket;
 
-/// What is larger is not copied: it goes at once, behind what was gathered.
+/// Maximum size of the buffer. A larger write is not copied, but sent directly after the buffered bytes.
 const GATHERED_BYTES_MAX: usize = 16 * 1024;
 
-/// The socket that a connection is given. Its lock is never contended: only the connection's task uses it.
+/// The buffering socket that the connection writes to. Its lock is never contended, because only the
+/// connection's task uses it.
 pub(crate) struct Gathering<S>(Arc<Mutex<Gathered<S>>>);
 
-/// What ends the turns of that connection.
+/// Drives a connection and sends its buffered writes after each poll.
 pub(crate) struct Turns<S>(Arc<Mutex<Gathered<S>>>);
 
 struct Gathered<S> {
     socket: S,
-    /// What is to be sent. Empty between turns, without memory of its own, unless the reader is slow.
+    /// The unsent bytes. The buffer is empty and unallocated between polls, unless the peer reads slowly.
     bytes: BytesMut,
-    /// Sending has failed between two turns: the connection is told in the next.
+    /// An error from sending after a poll. The connection's next read or write returns it.
     failed: Option<io::Error>,
 }
 
+/// Wraps `socket`. The connection uses the first half and must be driven by the second.
 pub(crate) fn gather<S: Socket>(socket: S) -> (Gathering<S>, Turns<S>) {
     let gathered = Gathered { socket, bytes: BytesMut::new(), failed: None };
     let gathered = Arc::new(Mutex::new(gathered));
@@ -39,17 +41,17 @@ pub(crate) fn gather<S: Socket>(socket: S) -> (Gathering<S>, Turns<S>) {
 }
 
 fn lock<S>(gathered: &Mutex<Gathered<S>>) -> MutexGuard<'_, Gathered<S>> {
-    gathered.lock().expect("nobody panics while holding it")
+    gathered.lock().expect("the lock is not poisoned")
 }
 
 impl<S: Socket> Turns<S> {
-    /// Drives the connection, turn by turn.
+    /// Drives `connection` to completion.
     pub(crate) async fn run<F: Future>(&self, connection: Pin<&mut F>) -> F::Output {
         self.run_expecting(connection, || false).await
     }
 
-    /// The same, but what a turn has written waits for the next where `more_comes`: once, and only behind the tasks that
-    /// are ready.
+    /// Like [`Self::run`], but if `expects_more` returns true, yields to other ready tasks and polls once
+    /// more before sending.
     pub(crate) async fn run_expecting<F: Future>(
         &self,
         mut connection: Pin<&mut F>,
@@ -75,7 +77,7 @@ impl<S: Socket> Turns<S> {
 }
 
 impl<S: Socket> Gathered<S> {
-    /// What it cannot send it forgets: the connection is at its end.
+    /// Sends the buffer. On an error the unsent bytes are dropped, because the connection is broken.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.bytes.is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(context, &self.bytes)) {
@@ -137,7 +139,7 @@ impl<S: Socket> AsyncWrite for Gathering<S> {
         true
     }
 
-    /// The turn's end does it.
+    /// Does nothing, because the buffer is sent at the end of the poll.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -206,10 +208,10 @@ mod tests {
         let sent = parts.concat();
         let connection = pin!(async move {
             for part in parts {
-                socket.write_all(&part).await.expect("somebody reads");
-                socket.flush().await.expect("somebody reads");
+                                socket.write_all(&part).await.expect("the peer reads");
+                socket.flush().await.expect("the peer reads");
             }
-            socket.shutdown().await.expect("somebody reads");
+            socket.shutdown().await.expect("the peer reads");
         });
         let mut got = Vec::new();
         let ((), read) = tokio::join!(turns.run(connection), far.read_to_end(&mut got));
@@ -222,7 +224,7 @@ mod tests {
         drop(closed);
         let (mut socket, turns) = gather(join(reader, writer));
         let connection = pin!(async move {
-            socket.write_all(b"lost").await.expect("it is only noted");
+            socket.write_all(b"lost").await.expect("the write is only buffered");
             socket.read_u8().await.map_err(|error| error.kind())
         });
         assert_eq!(turns.run(connection).await, Err(io::ErrorKind::BrokenPipe));

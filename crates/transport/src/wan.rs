@@ -1,4 +1,5 @@
-//! The distances between the datacenters of `dev`: one for all nodes of the process.
+//! The emulated WAN of `trunkline dev`: latency, bandwidth and partitions between datacenters. All nodes of
+//! the process share it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +10,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use trunkline_types::DatacenterName;
 
-/// One direction between two datacenters.
+/// One direction of the link between two datacenters.
 #[derive(Debug)]
 pub(crate) struct Way {
     /// Half of the round trip.
     delay: Duration,
-    /// Bytes per second that one connection gets through; `None` is as many as come.
+    /// The bandwidth of each connection in bytes per second, or `None` for unlimited.
     rate: Option<u64>,
     cut: watch::Sender<bool>,
     bytes: AtomicU64,
@@ -25,7 +26,7 @@ impl Way {
         Self { delay, rate, cut: watch::Sender::new(false), bytes: AtomicU64::new(0) }
     }
 
-    /// When bytes that are sent `now` arrive, after others that are due at `after`.
+    /// Returns the arrival time of `bytes` bytes sent at `now`, behind earlier bytes that are due at `after`.
     pub(crate) fn due(&self, now: Instant, after: Instant, bytes: usize) -> Instant {
         let Some(rate) = self.rate else {
             return (now + self.delay).max(after);
@@ -34,10 +35,10 @@ impl Way {
         (now + self.delay).max(after) + Duration::from_nanos(nanos)
     }
 
-    /// Resolves once bytes get through.
+    /// Resolves once the link is not partitioned.
     pub(crate) async fn whole(&self) {
         let mut cut = self.cut.subscribe();
-        // The sender lives in self: it cannot be gone.
+        // This cannot fail, because `self` owns the sender.
         let _ = cut.wait_for(|cut| !cut).await;
     }
 
@@ -49,7 +50,7 @@ impl Way {
         self.cut.send_if_modified(|was| std::mem::replace(was, cut) != cut);
     }
 
-    /// The time that a TCP handshake takes: for ever while either direction is cut.
+    /// Waits for one round trip, like a TCP handshake. Stalls while either direction is partitioned.
     pub(crate) async fn handshake(&self, back: &Self) {
         self.whole().await;
         sleep(self.delay).await;
@@ -58,20 +59,23 @@ impl Way {
     }
 }
 
-/// There and back.
+/// The outbound and the inbound direction.
 pub(crate) type Ways = (Arc<Way>, Arc<Way>);
 
-/// What went from one datacenter to another since the start.
+/// The traffic from one datacenter to another since the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WanBytes {
+    /// The sending datacenter.
     pub from: DatacenterName,
+    /// The receiving datacenter.
     pub to: DatacenterName,
+    /// The number of bytes delivered.
     pub bytes: u64,
-    /// One way.
+    /// The one-way delay.
     pub delay: Duration,
 }
 
-/// Datacenters, the ways between them, and which address is in which.
+/// An emulated WAN: the links between datacenters, and the datacenter of each address.
 #[derive(Debug)]
 pub struct Wan {
     ways: BTreeMap<(DatacenterName, DatacenterName), Arc<Way>>,
@@ -80,7 +84,8 @@ pub struct Wan {
 }
 
 impl Wan {
-    /// `round_trips` names each pair of datacenters once. `bytes_per_second` limits each direction of a connection.
+    /// Creates a WAN. `round_trips` lists each pair of datacenters once. `bytes_per_second` limits each
+    /// direction of each connection.
     pub fn new(
         round_trips: impl IntoIterator<Item = (DatacenterName, DatacenterName, Duration)>,
         bytes_per_second: Option<u64>,
@@ -94,12 +99,12 @@ impl Wan {
         Self { ways, places: RwLock::default(), cut: Mutex::default() }
     }
 
-    /// Says in which datacenter an address is.
+    /// Records that `address` is in `datacenter`.
     pub fn place(&self, address: impl Into<String>, datacenter: DatacenterName) {
         self.places.write().unwrap_or_else(PoisonError::into_inner).insert(address.into(), datacenter);
     }
 
-    /// The ways to an address and back; `None` within a datacenter.
+    /// Returns the links to and from `address`, or `None` if it is in the same datacenter or unknown.
     pub(crate) fn ways(&self, from: &DatacenterName, address: &str) -> Option<Ways> {
         let to = self.places.read().unwrap_or_else(PoisonError::into_inner).get(address)?.clone();
         let there = self.ways.get(&(from.clone(), to.clone()))?;
@@ -107,14 +112,16 @@ impl Wan {
         Some((there.clone(), back.clone()))
     }
 
-    /// Cuts a datacenter off from the others: bytes stall, also those under way. `false`: there is no such datacenter.
+    /// Partitions a datacenter from all others, which also stalls the bytes in flight. Returns false if the
+    /// datacenter is unknown.
     pub fn cut(&self, datacenter: &DatacenterName) -> bool {
         self.change(datacenter, |cut| {
             cut.insert(datacenter.clone());
         })
     }
 
-    /// Makes its links whole again, but for those to others that are cut off. `false`: there is no such datacenter.
+    /// Ends a datacenter's partition. Its links to other partitioned datacenters stay down. Returns false if
+    /// the datacenter is unknown.
     pub fn heal(&self, datacenter: &DatacenterName) -> bool {
         self.change(datacenter, |cut| {
             cut.remove(datacenter);
@@ -137,12 +144,12 @@ impl Wan {
         true
     }
 
-    /// Which datacenters are cut off.
+    /// Returns the partitioned datacenters.
     pub fn cut_off(&self) -> BTreeSet<DatacenterName> {
         self.cut.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// By pair, in order of name.
+    /// Returns the traffic of each direction, sorted by sending and receiving datacenter.
     pub fn bytes(&self) -> Vec<WanBytes> {
         let row = |((from, to), way): (&(DatacenterName, DatacenterName), &Arc<Way>)| WanBytes {
             from: from.clone(),

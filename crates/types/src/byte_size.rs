@@ -1,4 +1,4 @@
-//! Sizes as people write them in configuration: `64MiB`, `1GiB`, `5000`.
+//! Human-readable byte sizes for configuration, such as `64MiB`, `1GiB` or `5000`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,21 +15,23 @@ const UNITS: [(&str, u64); 7] = [
     ("GB", 1_000_000_000),
 ];
 
-/// A number of bytes. Read from an integer or from text with a unit; written as text with the largest binary unit
-/// that divides it.
+/// A number of bytes. It is parsed from an integer or from text with a unit, and formatted with the largest
+/// binary unit that divides it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
+    /// Returns the size of `mebibytes` MiB.
     pub const fn mib(mebibytes: u64) -> Self {
         Self(mebibytes << 20)
     }
 
+    /// Returns the size in bytes.
     pub const fn bytes(self) -> u64 {
         self.0
     }
 
-    /// For sizes of what is held in memory.
+    /// Returns the size in bytes, saturating at `usize::MAX`.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -83,7 +85,7 @@ impl<'de> Deserialize<'de> for ByteSize {
             }
 
             fn visit_i64<E: de::Error>(self, bytes: i64) -> Result<ByteSize, E> {
-                u64::try_from(bytes).map(ByteSize).map_err(|_| E::custom("a size is not negative"))
+                u64::try_from(bytes).map(ByteSize).map_err(|_| E::custom("a size must not be negative"))
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<ByteSize, E> {

@@ -1,4 +1,4 @@
-//! What identifies a node, a topic, a log, a message, a group.
+//! Identifiers of nodes, topics, logs, messages, producers and Raft groups.
 
 use std::fmt;
 
@@ -26,31 +26,34 @@ macro_rules! number {
 }
 
 number! {
-    /// A bucket: `hash64(topic name) mod B`.
+    /// The unit of placement and replication. A topic belongs to bucket `hash64(topic name) %
+    /// ClusterMap::buckets`.
     Bucket(u16)
 }
 number! {
-    /// A lane of a node's origin logs: 0 small records, 1 the records of large payloads.
+    /// Separates origin logs by payload size: lane 0 holds small records, and lane 1 the records of large
+    /// payloads.
     Lane(u8)
 }
 number! {
-    /// Which of a boot's origin logs of one (bucket, lane) this is: 1, 2, 3, …
+    /// Numbers the successive origin logs that one incarnation writes for a bucket and lane, starting at 1.
     Ordinal(u32)
 }
 number! {
-    /// A place in an origin log: 1, 2, 3, …, dense. Ranges are half-open; "next" is the first one not included.
+    /// A record's position in an origin log. Sequences start at 1 and have no gaps. Ranges of them are
+    /// half-open.
     Sequence(u64)
 }
 number! {
-    /// A message's place in its topic: 1, 2, 3, …, dense, never reused.
+    /// A message's position in its topic. IDs start at 1, have no gaps and are never reused.
     MessageId(u64)
 }
 number! {
-    /// Counts a subscription's dispatchers; a commit under an old one is refused.
+    /// Increases whenever a subscription gets a new dispatcher. A commit with an older token is rejected.
     FencingToken(u64)
 }
 number! {
-    /// Counts a subscription's seeks; a delivery token of an old one is refused.
+    /// Increases with each seek of a subscription. Delivery tokens of an older generation are rejected.
     Generation(u64)
 }
 
@@ -90,19 +93,22 @@ macro_rules! hexadecimal {
 }
 
 hexadecimal! {
-    /// One cluster; drawn at `cluster init`. 0 means "none yet".
+    /// Identifies a cluster. It is generated at random by `cluster init`. 0 means that there is no cluster
+    /// yet.
     ClusterId
 }
 hexadecimal! {
-    /// One node: drawn when its data directory is created, or at each start where it has none. Never 0.
+    /// Identifies a node. It is generated at random when the data directory is created, or at each start of a
+    /// stateless node. Never 0.
     NodeId
 }
 
-/// One start of a node. The counter, fsynced before use, says which of two is newer; the random part exposes
-/// clones and directories that were rolled back.
+/// Identifies one start of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Boot {
+    /// Increases with each start and is fsynced before use, so it shows which of two incarnations is newer.
     pub counter: u32,
+    /// A random value that exposes a copied or rolled-back data directory, which would repeat a counter.
     pub random: u64,
 }
 
@@ -112,20 +118,24 @@ impl fmt::Display for Boot {
     }
 }
 
-/// A topic: its group's counter in the upper 48 bits, its bucket in the lower 16. Never reused. 0 is none.
+/// Identifies a topic. The upper 48 bits hold a per-group counter and the lower 16 the bucket. IDs are never
+/// reused, and 0 means no topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicId(pub u64);
 
 impl TopicId {
+    /// Combines the ordering group's topic counter and the topic's bucket into an ID.
     pub fn new(counter: u64, bucket: Bucket) -> Self {
         Self((counter << 16) | u64::from(bucket.0))
     }
 
+    /// Returns the value of the ordering group's topic counter for this topic.
     pub fn counter(self) -> u64 {
         self.0 >> 16
     }
 
+    /// Returns the bucket that the topic belongs to.
     #[allow(clippy::cast_possible_truncation, reason = "the bucket is the lower 16 bits")]
     pub fn bucket(self) -> Bucket {
         Bucket(self.0 as u16)
@@ -139,19 +149,26 @@ impl fmt::Display for TopicId {
 }
 
 impl Lane {
-    /// Of records that have their payload with them.
+    /// The lane of records whose payload is inline.
     pub const SMALL: Self = Self(0);
-    /// Of records whose payload is kept in chunks beside the log.
+    /// The lane of records whose payload is stored in chunks outside the log.
     pub const LARGE: Self = Self(1);
 }
 
-/// An origin log. Written by one process only, and never again once that process has ended or `ordinal + 1` has begun.
+/// Identifies an origin log: the records that one incarnation of a store accepted for one bucket and lane.
+///
+/// The log has a single writer. It never grows after that process has ended or has started the next ordinal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogName {
+    /// The bucket of all records in the log.
     pub bucket: Bucket,
+    /// The store that writes the log.
     pub node: NodeId,
+    /// The incarnation of that store.
     pub boot: Boot,
+    /// Whether the log holds small records or the records of large payloads.
     pub lane: Lane,
+    /// The log's position among this incarnation's logs for the bucket and lane.
     pub ordinal: Ordinal,
 }
 
@@ -161,37 +178,43 @@ impl fmt::Display for LogName {
     }
 }
 
-/// What a Raft group decides.
+/// The kind of state that a Raft group replicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupKind {
-    /// Group 0: the cluster map. Run by the message-id nodes.
+    /// The cluster map. This is group 0, which runs on the message-id nodes.
     Map,
-    /// Orders the messages of `bucket mod G`. Run by the message-id nodes.
+    /// The message order of the buckets that map to this group. Runs on the message-id nodes.
     Ordering,
-    /// Positions of subscriptions. Run by the subscription-position nodes.
+    /// The positions of subscriptions. Runs on the subscription-position nodes.
     Position,
 }
 
-/// One Raft group.
+/// Identifies a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId {
+    /// The kind of state that the group replicates.
     pub kind: GroupKind,
+    /// The group's index among the groups of its kind, starting at 0.
     pub number: u16,
 }
 
 impl GroupId {
+    /// The group that replicates the cluster map, also called group 0.
     pub const MAP: Self = Self { kind: GroupKind::Map, number: 0 };
 
+    /// Returns the ID of the ordering group with this number.
     pub const fn ordering(number: u16) -> Self {
         Self { kind: GroupKind::Ordering, number }
     }
 
+    /// Returns the ID of the position group with this number.
     pub const fn position(number: u16) -> Self {
         Self { kind: GroupKind::Position, number }
     }
 
-    /// Packs into 32 bits for keys and messages: kind in the upper half, number in the lower.
+    /// Packs the ID for use in keys and messages. The upper 16 bits hold the kind and the lower 16 the
+    /// number.
     pub fn to_u32(self) -> u32 {
         let kind: u32 = match self.kind {
             GroupKind::Map => 0,
@@ -201,7 +224,7 @@ impl GroupId {
         (kind << 16) | u32::from(self.number)
     }
 
-    /// The reverse of [`GroupId::to_u32`]; `None` for a kind of a later version.
+    /// Unpacks the result of [`GroupId::to_u32`]. Returns `None` if the kind is unknown to this version.
     #[allow(clippy::cast_possible_truncation, reason = "the number is the lower 16 bits")]
     pub fn from_u32(packed: u32) -> Option<Self> {
         let kind = match packed >> 16 {
@@ -224,21 +247,22 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// One process of a consumer, as it names itself; empty is the bare form of Pop.
+/// The name that a consumer process chooses for itself. It is empty for an anonymous pop.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClientId(pub String);
 
-/// A producer, 128 bits that it has chosen itself.
+/// A 128-bit ID that a producer chooses for itself. Together with a sequence number, it deduplicates pushes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ProducerId(pub [u8; 16]);
 
 impl ProducerId {
-    /// What ids begin with that clients draw for themselves.
+    /// The prefix of the IDs that client libraries generate automatically.
     pub const DRAWN: [u8; 4] = [0xff; 4];
 
-    /// Whether a client drew it for itself, to push again what got no answer: it is known for a shorter time.
+    /// Returns `true` if a client library generated this ID to make its retries idempotent. Such producers
+    /// expire sooner.
     pub fn is_drawn(&self) -> bool {
         self.0.starts_with(&Self::DRAWN)
     }
@@ -256,17 +280,18 @@ impl fmt::Debug for ProducerId {
     }
 }
 
-/// What a producer calls one of its messages in a topic; of consecutive ones, the first. Another message under the
-/// same name is a duplicate.
+/// A message's deduplication key: a producer ID and a sequence number. A later message with the same key in
+/// the same topic is a duplicate. For a run of messages, this is the key of the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Produced {
+    /// The producer that pushed the message.
     pub producer: ProducerId,
-    /// From 1, at most `limits::PRODUCER_SEQUENCE_MAX`.
+    /// The producer's sequence number, from 1 to `limits::PRODUCER_SEQUENCE_MAX`.
     pub sequence: u64,
 }
 
 impl Produced {
-    /// The one so many after it.
+    /// Returns the key that is `count` sequence numbers later.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self { sequence: self.sequence + count, ..self }

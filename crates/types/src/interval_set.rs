@@ -9,44 +9,48 @@ use serde::{Deserialize, Deserializer, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct IntervalSet {
-    /// start → end, disjoint and not adjacent.
+    /// Maps each range's start to its exclusive end. Ranges neither overlap nor touch.
     ranges: BTreeMap<u64, u64>,
 }
 
 impl IntervalSet {
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Returns `true` if the set contains no integers.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// How many ranges it takes to say the set.
+    /// Returns the number of disjoint ranges in the set.
     pub fn range_count(&self) -> usize {
         self.ranges.len()
     }
 
-    /// How many integers are in the set.
+    /// Returns the number of integers in the set.
     pub fn len(&self) -> u64 {
         self.iter().map(|range| range.end - range.start).sum()
     }
 
+    /// Returns the ranges in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Range<u64>> + '_ {
         self.ranges.iter().map(|(&start, &end)| start..end)
     }
 
+    /// Returns `true` if `value` is in the set.
     pub fn contains(&self, value: u64) -> bool {
         self.ranges.range(..=value).next_back().is_some_and(|(_, &end)| value < end)
     }
 
-    /// Whether every integer of `range` is in the set; true for an empty range.
+    /// Returns `true` if every integer of `range` is in the set, or if `range` is empty.
     pub fn contains_range(&self, range: Range<u64>) -> bool {
         range.is_empty()
             || self.ranges.range(..=range.start).next_back().is_some_and(|(_, &end)| range.end <= end)
     }
 
-    /// The first integer at or above `from` that is not in the set.
+    /// Returns the first integer at or above `from` that is not in the set.
     pub fn first_missing(&self, from: u64) -> u64 {
         match self.ranges.range(..=from).next_back() {
             Some((_, &end)) if from < end => end,
@@ -54,12 +58,12 @@ impl IntervalSet {
         }
     }
 
-    /// The largest integer in the set.
+    /// Returns the largest integer in the set.
     pub fn last(&self) -> Option<u64> {
         self.ranges.iter().next_back().map(|(_, &end)| end - 1)
     }
 
-    /// Adds `range`; returns how many integers of it are new.
+    /// Adds `range` and returns the number of integers that were not yet in the set.
     pub fn insert(&mut self, range: Range<u64>) -> u64 {
         if range.is_empty() {
             return 0;
@@ -81,7 +85,7 @@ impl IntervalSet {
         (range.end - range.start) - known
     }
 
-    /// Takes every integer below `bound` out of the set.
+    /// Removes every integer below `bound`.
     pub fn remove_below(&mut self, bound: u64) {
         while let Some((&start, &end)) = self.ranges.iter().next() {
             if start >= bound {
@@ -95,7 +99,7 @@ impl IntervalSet {
         }
     }
 
-    /// Takes every integer of `range` out of the set.
+    /// Removes every integer of `range`.
     pub fn remove(&mut self, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -115,7 +119,7 @@ impl IntervalSet {
         }
     }
 
-    /// The parts of `range` that are not in the set, in order.
+    /// Returns the parts of `range` that are not in the set, in ascending order.
     pub fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let mut gaps = Vec::new();
         let mut at = range.start;
@@ -161,7 +165,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_a_plain_set(
+        fn matches_btree_set_model(
             ranges in prop::collection::vec((0u64..60, 0u64..12), 0..30), bound in 0u64..80, probe in 0u64..80,
             removed in (0u64..70, 0u64..20),
         ) {

@@ -1,14 +1,17 @@
-//! What must be true whatever fails. Each has a name here; ARCHITECTURE.md tells how it is kept, and the checks of
-//! the simulator carry these names.
+//! The guarantees that must hold under any failure. ARCHITECTURE.md explains how each is enforced, and the
+//! simulator has a check for each.
 
 use std::fmt;
 
-/// One promise.
+/// A guarantee that must hold under any failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invariant {
+    /// The label used in documents and comments, such as `I1`.
     pub id: &'static str,
+    /// The short name used in ARCHITECTURE.md.
     pub name: &'static str,
-    pub says: &'static str,
+    /// The guarantee as one sentence.
+    pub description: &'static str,
 }
 
 impl fmt::Display for Invariant {
@@ -19,35 +22,35 @@ impl fmt::Display for Invariant {
 
 macro_rules! invariants {
     ($($constant:ident = $id:literal, $name:literal, $says:literal;)*) => {
-        $(#[doc = $says] pub const $constant: Invariant = Invariant { id: $id, name: $name, says: $says };)*
-        /// All of them, in order.
+        $(#[doc = $says] pub const $constant: Invariant = Invariant { id: $id, name: $name, description: $says };)*
+        /// All invariants, in the order of their IDs.
         pub const ALL: &[Invariant] = &[$($constant),*];
     };
 }
 
 invariants! {
     ACKED_IS_DURABLE = "I1", "acked is durable",
-        "A push acknowledged at LOCAL or above is on disk (fsync) on two stores; on one where a deployment has one.";
+        "A push acknowledged at LOCAL or above is fsynced on two stores, or on one if the deployment has only one.";
     ORDERED_SURVIVES_A_DATACENTER = "I2", "ordered survives a datacenter",
-        "A message with an ID is on disk in two datacenters: losing any one neither loses, moves nor renumbers it.";
+        "A message with an ID is durable in two datacenters, so losing either neither loses nor renumbers it.";
     ONE_ORDER = "I3", "one order",
-        "(topic, ID) names the same bytes in every datacenter for ever; IDs are dense and never reused.";
+        "A (topic, ID) pair always refers to the same bytes in every datacenter. IDs have no gaps and are never reused.";
     ACKED_IS_ORDERED = "I4", "acked is eventually ordered",
-        "Every acknowledged push gets an ID, exactly once, when two datacenters have it on disk and a quorum can talk.";
+        "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable.";
     NOTHING_HIDES = "I5", "nothing hides behind a position",
-        "A position never passes an ID that was not delivered, skipped by its owner, or expired and said so.";
+        "A position advances only past IDs that were delivered, skipped by the subscriber, or reported as expired.";
     ONCE_PER_SEQUENCE = "I6", "once per producer sequence",
-        "Of all pushes of one (topic, producer, sequence) exactly one gets an ID, wherever they were made.";
+        "Exactly one of all pushes with the same (topic, producer, sequence) gets an ID, in whichever datacenter they arrive.";
     PUSH_IS_LOCAL = "I7", "push is local",
-        "LOCAL pushes to an existing topic succeed while two stores of its bucket, one of them local, can talk.";
+        "LOCAL pushes to an existing topic succeed while two replicas of its bucket, one of them local, are connected.";
     PRODUCER_ORDER = "I8", "producer order",
-        "What one PushStream sends is ordered as sent while its coordinator lives and its datacenter is not cut off.";
+        "A PushStream's messages are ordered as sent, unless its coordinator fails or its datacenter is partitioned.";
     REAL_TIME = "I8b", "real time",
-        "m1 acknowledged at ORDERED before m2's push began, anywhere: ID(m1) < ID(m2).";
+        "If m1 was acknowledged at ORDERED before the push of m2 began in any datacenter, then ID(m1) < ID(m2).";
     HONEST_ERRORS = "I9", "honest errors",
-        "Every error says whether the push was certainly not stored; a push that failed for certain is never delivered.";
+        "Every error states whether the push was definitely not stored. Such a push is never delivered.";
     NO_DELETION_ON_ABSENCE = "I10", "nothing is deleted on absence",
-        "Data goes only by committed trim or committed deletion, never because metadata for it is missing.";
+        "Data is deleted only by a committed trim or deletion, never because its metadata is missing.";
 }
 
 #[cfg(test)]

@@ -1,15 +1,14 @@
-//! The names of the field: identifiers, interval sets, the cluster map and every limit.
+//! The basic types that all other crates share. This is the lowest layer: it has only plain values and does
+//! no I/O.
 //!
-//! Floor 0: plain values, no I/O, no clock. Everything else speaks in these words (ARCHITECTURE.md, "Words").
-//!
-//! - [`byte_size`]: sizes as people write them in configuration.
-//! - [`ids`]: what identifies a node, a topic, a log, a message, a group.
-//! - [`names`]: topic and consumer names as clients may choose them.
-//! - [`interval_set`]: exact sets of integers, the only form in which "which ones" is ever remembered.
-//! - [`receipt`]: the opaque word a push is answered with.
+//! - [`byte_size`]: human-readable byte sizes for configuration.
+//! - [`ids`]: identifiers of nodes, topics, logs, messages, producers and Raft groups.
+//! - [`names`]: validated topic and consumer names.
+//! - [`interval_set`]: exact sets of integers, stored as ranges.
+//! - [`receipt`]: the opaque token that a push returns.
 //! - [`map`]: the cluster map.
-//! - [`invariants`]: what must be true whatever fails.
-//! - [`limits`]: every bound of the system.
+//! - [`invariants`]: the guarantees that must hold under any failure.
+//! - [`limits`]: all size limits, count limits and timeouts.
 
 pub mod byte_size;
 pub mod ids;
@@ -32,12 +31,13 @@ pub use map::{
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;
 
-/// The hash that the cluster agrees on: XXH3-64. Used for buckets, position groups, ranks and checksums.
+/// Returns the XXH3-64 hash of `bytes`. Placement and checksums depend on it, so the algorithm must never
+/// change.
 pub fn hash64(bytes: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
-/// The same of bytes that come piece by piece.
+/// Computes [`hash64`] incrementally.
 #[derive(Clone, Default)]
 pub struct Checksum(xxhash_rust::xxh3::Xxh3Default);
 
@@ -48,16 +48,19 @@ impl std::fmt::Debug for Checksum {
 }
 
 impl Checksum {
+    /// Appends `bytes` to the hashed input.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
+    /// Returns the hash of the input so far.
     pub fn get(&self) -> u64 {
         self.0.digest()
     }
 }
 
-/// XXH3-64 of a record's body, computed by the push server and checked by everyone up to the pop server.
+/// Returns the checksum of a record's body. The push server computes it, and every later hop up to the pop
+/// server verifies it.
 pub fn checksum(body: &[u8]) -> u64 {
     hash64(body)
 }

@@ -1,6 +1,8 @@
-//! The cluster map: one versioned document, committed in group 0, that says who is there and what is where.
+//! The cluster map: a versioned document, committed in group 0, that lists the datacenters and the stateful
+//! nodes.
 //!
-//! - [`replacement`]: how one node takes another's place, step by step. [`growth`]: how further datacenters join.
+//! - [`replacement`]: the map changes that replace a node.
+//! - [`growth`]: the map changes that add datacenters.
 
 pub mod growth;
 pub mod replacement;
@@ -35,23 +37,30 @@ impl From<&str> for DatacenterName {
     }
 }
 
-/// What a node does. One node has one role; one process may run several nodes.
+/// The service that a node runs. A node has one role, and a process may run several nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
+    /// Accepts messages and topic calls from clients.
     Push,
+    /// Delivers subscriptions and serves reads to clients.
     Pop,
+    /// Runs the Raft groups that assign message IDs and hold the cluster map.
     MessageId,
+    /// Runs the Raft groups that store the acknowledgements of subscriptions.
     SubscriptionPosition,
+    /// Stores, replicates and indexes records.
     MessageStore,
-    /// Looks from outside whether every promise is kept.
+    /// Monitors the SLOs through the public API.
     Probe,
 }
 
 impl Role {
+    /// All roles.
     pub const ALL: [Self; 6] =
         [Self::Push, Self::Pop, Self::MessageId, Self::SubscriptionPosition, Self::MessageStore, Self::Probe];
 
+    /// Returns the role's name as used in configuration and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Push => "push",
@@ -63,13 +72,13 @@ impl Role {
         }
     }
 
-    /// Whether the role has a data directory and so a lasting identity. The others have a fresh one per start
-    /// and do not stand in the map.
+    /// Returns `true` if the role has a data directory and thus a permanent node ID. Other nodes get a new ID
+    /// at each start and are not listed in the map.
     pub fn is_stateful(self) -> bool {
         matches!(self, Self::MessageId | Self::SubscriptionPosition | Self::MessageStore)
     }
 
-    /// Whether it has methods for clients.
+    /// Returns `true` if the role serves the public API.
     pub fn serves_clients(self) -> bool {
         matches!(self, Self::Push | Self::Pop)
     }
@@ -92,101 +101,123 @@ impl std::str::FromStr for Role {
     }
 }
 
-/// A datacenter as the map knows it.
+/// A datacenter's entry in the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Datacenter {
+    /// The datacenter's name, unique in the map.
     pub name: DatacenterName,
-    /// Round trips to other datacenters in milliseconds. Said once per pair, by either side.
+    /// Round-trip times to other datacenters, in milliseconds. Each pair needs an entry on only one side.
     #[serde(default)]
     pub round_trip_ms: BTreeMap<DatacenterName, u32>,
-    /// An operator has declared it lost: what may go does not wait until it has it.
+    /// Whether an operator has declared the datacenter lost. Trims do not wait for a lost datacenter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// `None`: it was there from the beginning.
+    /// The datacenter's progress in joining the cluster, or `None` if it was part of the initial map.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<Arrival>,
 }
 
-/// A stateful node as the map knows it.
+/// A stateful node's entry in the cluster map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Node {
+    /// The node's permanent ID.
     pub id: NodeId,
+    /// The service that the node runs.
     pub role: Role,
+    /// The datacenter in which the node runs.
     pub datacenter: DatacenterName,
     /// `HOST:PORT` of its internal listener; the host may be a DNS name, resolved again at each connection.
     pub address: String,
-    /// A name for people, for example `nyc-store-1`. Unique in the map.
+    /// A human-readable name, unique in the map, such as `nyc-store-1`.
     pub name: String,
-    /// Whose place it has taken, where that is not its own: the node that was there first.
+    /// The placement slot inherited from a replaced node, which is the ID of the slot's first owner. `None`
+    /// if the node did not replace another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<NodeId>,
 }
 
 impl Node {
-    /// What placement ranks it by. A node that replaces another inherits it, and so holds exactly what that one held.
+    /// Returns the ID by which placement ranks this node. A replacement inherits it, and so gets exactly the
+    /// old node's buckets and groups.
     pub fn place(&self) -> NodeId {
         self.place.unwrap_or(self.id)
     }
 }
 
-/// The cluster map. Version 0 is "none yet".
+/// The cluster's datacenters, stateful nodes and placement parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct ClusterMap {
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The cluster's name for people; a node whose own file names another does not join.
+    /// The cluster's human-readable name. A node that is configured with another name does not join.
     pub name: String,
+    /// Increases with each change. 0 means that the cluster has not been initialized.
     pub version: u64,
+    /// All datacenters, including those that are still joining.
     pub datacenters: Vec<Datacenter>,
+    /// All stateful nodes, except the new node of an unfinished replacement.
     pub nodes: Vec<Node>,
-    /// R: stores per datacenter that hold a bucket.
+    /// The number of stores per datacenter that replicate each bucket.
     pub replicas_per_datacenter: u16,
-    /// V: voters per datacenter of a group.
+    /// The number of voters per datacenter in each Raft group.
     pub voters_per_datacenter: u16,
-    /// B: a power of two, fixed at `cluster init`.
+    /// The number of buckets. It is a power of two, fixed by `cluster init`.
     pub buckets: u32,
-    /// G: ordering groups.
+    /// The number of Raft groups that order messages.
     pub ordering_groups: u16,
-    /// G': position groups.
+    /// The number of Raft groups that store subscription positions.
     pub position_groups: u16,
-    /// One at a time.
+    /// The node replacement in progress. There is at most one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replacing: Option<Replacement>,
-    /// Nodes that are no more, for ever: none of them is taken back.
+    /// All nodes that have been replaced. They can never rejoin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Replaced>,
 }
 
-/// Why a map cannot be used, in the words of the file.
+/// The reason why a cluster map is invalid. Messages start with the key in the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidMap {
+    /// The map has no datacenter.
     #[error("datacenters: at least one is needed")]
     NoDatacenter,
+    /// Two datacenters have this name.
     #[error("datacenters: {0:?} is named twice")]
     DatacenterTwice(String),
+    /// The round-trip time between these two datacenters is missing.
     #[error("datacenters: no round-trip-ms between {0:?} and {1:?}")]
     NoRoundTrip(String, String),
+    /// This node has the same name, ID or slot as another.
     #[error("nodes: {0:?} is named twice")]
     NodeTwice(String),
+    /// The node (first field) is in a datacenter (second field) that the map does not list.
     #[error("nodes: {0:?} is in {1:?}, which is not a datacenter of this map")]
     UnknownDatacenter(String, String),
-    #[error("nodes: {0:?} has role {1}, which has no place in the map")]
+    /// The node has a stateless role.
+    #[error("nodes: {0:?} has role {1}, which is stateless and must not be listed in the map")]
     Stateless(String, Role),
+    /// The datacenter has no node with this stateful role.
     #[error("nodes: {0:?} has no {1}")]
     RoleMissing(String, Role),
+    /// The node is listed as both a member and replaced.
     #[error("nodes: {0:?} was replaced")]
     Replaced(String),
-    #[error("replacing: {0:?} cannot take the place that it is given")]
+    /// The replacement in progress by this node is inconsistent with the rest of the map.
+    #[error("replacing: {0:?} is not a valid replacement for the old node")]
     Replacement(String),
+    /// A numeric setting is out of range. The fields are its key, its value and the rule that it violates.
     #[error("{0}: {1} is not {2}")]
     Number(&'static str, u64, &'static str),
 }
 
 impl ClusterMap {
+    /// Checks that the map is complete and consistent.
+    ///
     /// # Errors
-    /// [`InvalidMap`], for the first thing that is wrong.
+    /// Returns an [`InvalidMap`] for the first problem found.
     pub fn validate(&self) -> Result<(), InvalidMap> {
         if self.datacenters.is_empty() {
             return Err(InvalidMap::NoDatacenter);
@@ -247,19 +278,23 @@ impl ClusterMap {
         Ok(())
     }
 
+    /// Returns the node with this ID, if it is a full member.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns the nodes that have `role`.
     pub fn nodes_of(&self, role: Role) -> impl Iterator<Item = &Node> + '_ {
         self.nodes.iter().filter(move |node| node.role == role)
     }
 
+    /// Returns the datacenter with this name.
     pub fn datacenter(&self, name: &DatacenterName) -> Option<&Datacenter> {
         self.datacenters.iter().find(|datacenter| datacenter.name == *name)
     }
 
-    /// The round trip between two datacenters; zero within one, and between ones the map does not know.
+    /// Returns the round-trip time between two datacenters. It is zero if they are the same or if either is
+    /// unknown.
     pub fn round_trip(&self, a: &DatacenterName, b: &DatacenterName) -> Duration {
         let said = if a == b { None } else { self.round_trip_said(a, b) };
         Duration::from_millis(said.unwrap_or(0).into())
@@ -270,18 +305,19 @@ impl ClusterMap {
         said(a, b).or_else(|| said(b, a))
     }
 
-    /// The worst round trip between any two datacenters: what all Raft timing follows.
+    /// Returns the longest round-trip time between any two datacenters. All Raft timeouts are derived from
+    /// it.
     pub fn round_trip_worst(&self) -> Duration {
         let pairs = self.datacenters.iter().flat_map(|a| self.datacenters.iter().map(move |b| (a, b)));
         pairs.map(|(a, b)| self.round_trip(&a.name, &b.name)).max().unwrap_or_default()
     }
 
-    /// The group that orders the messages of `bucket`.
+    /// Returns the group that orders the messages of `bucket`.
     pub fn ordering_group(&self, bucket: Bucket) -> GroupId {
         GroupId::ordering(bucket.0 % self.ordering_groups)
     }
 
-    /// The group that keeps the position of (topic, consumer).
+    /// Returns the group that stores the position of the subscription (`topic`, `consumer`).
     #[allow(clippy::cast_possible_truncation, reason = "below position_groups, a u16")]
     pub fn position_group(&self, topic: crate::TopicId, consumer: &str) -> GroupId {
         let mut key = topic.0.to_be_bytes().to_vec();
@@ -289,12 +325,14 @@ impl ClusterMap {
         GroupId::position((crate::hash64(&key) % u64::from(self.position_groups)) as u16)
     }
 
-    /// In how many datacenters, and on how many stores, a record must be on disk before it gets an ID.
+    /// Returns the number of datacenters in which a record must be durable before it gets an ID: two, or one
+    /// if only one is active.
     pub fn datacenters_needed(&self) -> usize {
         self.counting().count().min(2)
     }
 
-    /// See [`ClusterMap::datacenters_needed`]: min(2, replicas of the bucket).
+    /// Returns the number of stores on which a record must be durable before it gets an ID, given its
+    /// bucket's number of `replicas`.
     pub fn stores_needed(&self, replicas: usize) -> usize {
         replicas.min(2)
     }
@@ -308,6 +346,7 @@ fn number(field: &'static str, value: u64, holds: bool, rule: &'static str) -> R
 mod tests {
     use super::*;
 
+    /// Returns a valid map with three datacenters.
     pub(crate) fn three() -> ClusterMap {
         let datacenter = |name: &str, trips: &[(&str, u32)]| Datacenter {
             name: name.into(),

@@ -1,4 +1,4 @@
-//! Topic and consumer names as clients may choose them.
+//! Validated topic and consumer names.
 
 use std::fmt;
 
@@ -8,13 +8,17 @@ use thiserror::Error;
 use crate::ids::Bucket;
 use crate::limits::NAME_BYTES_MAX;
 
-/// A name that is not `[A-Za-z0-9._-]{1,255}`. Says what is wrong in words for the caller.
+/// The reason why a name does not match `[A-Za-z0-9._-]{1,255}`. The message is meant to follow the field's
+/// name.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidName {
+    /// The name is empty.
     #[error("must not be empty")]
     Empty,
+    /// The name has this many bytes, which exceeds the limit.
     #[error("is {0} bytes long, at most {NAME_BYTES_MAX} are allowed")]
     TooLong(usize),
+    /// The name contains this invalid character.
     #[error("contains {0:?}, allowed are A-Z a-z 0-9 . _ -")]
     Character(char),
 }
@@ -40,13 +44,16 @@ macro_rules! name {
         pub struct $name(String);
 
         impl $name {
+            /// Validates `name`.
+            ///
             /// # Errors
-            /// [`InvalidName`] unless `name` is `[A-Za-z0-9._-]{1,255}`.
+            /// Returns [`InvalidName`] unless `name` matches `[A-Za-z0-9._-]{1,255}`.
             pub fn new(name: impl Into<String>) -> Result<Self, InvalidName> {
                 let name = name.into();
                 check(&name).map(|()| Self(name))
             }
 
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -79,12 +86,12 @@ name! {
     TopicName
 }
 name! {
-    /// A consumer's name; (topic, consumer) names a subscription.
+    /// A consumer's name. A topic and a consumer name together identify a subscription.
     ConsumerName
 }
 
 impl TopicName {
-    /// The bucket this topic hashes into. `buckets` is a power of two, fixed when the cluster was initialized.
+    /// Returns the topic's bucket. `buckets` is the cluster's number of buckets, which never changes.
     #[allow(clippy::cast_possible_truncation, reason = "a bucket number is below 2^16")]
     pub fn bucket(&self, buckets: u32) -> Bucket {
         Bucket((crate::hash64(self.0.as_bytes()) % u64::from(buckets)) as u16)
@@ -110,7 +117,7 @@ mod tests {
         assert_eq!(
             crate::hash64(b"orders"),
             12_145_308_562_482_623_739,
-            "XXH3-64 places data: it never changes"
+            "the hash determines placement and must never change"
         );
     }
 }

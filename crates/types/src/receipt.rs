@@ -1,4 +1,5 @@
-//! The opaque word a push is answered with: where the record was stored, and the checksum of its body.
+//! The opaque token that a push returns. It encodes the record's position in its origin log and the checksum
+//! of its body.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,24 +10,29 @@ use crate::ids::{Boot, ClusterId, Lane, LogName, NodeId, Ordinal, Sequence, Topi
 const FORMAT: u8 = 1;
 const BYTES: usize = 1 + 8 + 8 + 8 + 4 + 8 + 1 + 4 + 8 + 8;
 
-/// Names one stored record. Resolves, through any datacenter, to what became of it.
+/// Identifies a stored record before it has a message ID. A client can resolve it to the record's status in
+/// any datacenter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Receipt {
+    /// The cluster that stored the record.
     pub cluster: ClusterId,
+    /// The topic to which the record was pushed.
     pub topic: TopicId,
-    /// Its bucket is the topic's.
+    /// The origin log that holds the record. Its bucket is the topic's bucket.
     pub log: LogName,
+    /// The record's position in the log.
     pub sequence: Sequence,
+    /// The checksum of the record's body.
     pub checksum: u64,
 }
 
-/// The text is not a receipt of this version.
+/// The text is not a receipt in a format that this version supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("is not a receipt")]
 pub struct InvalidReceipt;
 
 impl Receipt {
-    /// URL-safe base64 without padding, 78 characters.
+    /// Encodes the receipt as 78 characters of URL-safe base64 without padding.
     pub fn to_text(&self) -> String {
         let mut bytes = Vec::with_capacity(BYTES);
         bytes.push(FORMAT);
@@ -42,8 +48,10 @@ impl Receipt {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
+    /// Decodes the result of [`Receipt::to_text`].
+    ///
     /// # Errors
-    /// [`InvalidReceipt`] for any text that [`Receipt::to_text`] did not make.
+    /// Returns [`InvalidReceipt`] if the encoding, length or format version is wrong.
     pub fn from_text(text: &str) -> Result<Self, InvalidReceipt> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| InvalidReceipt)?;
         let mut fields = Fields(&bytes);
@@ -60,6 +68,7 @@ impl Receipt {
     }
 }
 
+/// Reads big-endian fields from the front of a byte slice.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -90,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_receipt_survives_its_text(
+        fn text_round_trips(
             words in prop::array::uniform6(any::<u64>()), counter: u32, lane: u8, ordinal: u32,
         ) {
             let topic = TopicId(words[1]);
@@ -105,7 +114,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_else_is_a_receipt(text in ".{0,100}") {
+        fn arbitrary_text_does_not_panic(text in ".{0,100}") {
             let _ = Receipt::from_text(&text);
         }
     }

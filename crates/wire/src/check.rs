@@ -1,5 +1,5 @@
-//! What a client may push, in the same words for whoever refuses it: a client before it sends, a server before it
-//! stores. Every refusal names the field and its limit, and nothing was stored.
+//! Validation of pushed messages and topic options. Clients and servers share it, so both report the same
+//! errors. Every error names the field and its limit, and has `stored = "no"`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::convert::duration::to_std;
 use crate::status::invalid;
 use crate::v1::{AckLevel, LargeMessage, Message, TopicOptions};
 
-/// How many messages, and how much, one request may carry.
+/// Checks the number and the total size of the messages in one request.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn batch(messages: &[Message]) -> Result<(), Status> {
     if messages.len() > BATCH_MESSAGES_MAX {
         let problem = format!("has {} messages, at most {BATCH_MESSAGES_MAX} are allowed", messages.len());
@@ -27,17 +27,18 @@ pub fn batch(messages: &[Message]) -> Result<(), Status> {
     }
     let bytes: usize = messages.iter().map(size).sum();
     if bytes > BATCH_BYTES_MAX {
-        // One that is too large by itself is the reason, whatever the others are.
+        // If a single message is too large, report that message instead of the total.
         messages.iter().enumerate().try_for_each(|(index, one)| inline(index, one))?;
         return Err(invalid("messages", format!("has {bytes} bytes, at most {BATCH_BYTES_MAX} are allowed")));
     }
     Ok(())
 }
 
-/// The messages of a unary Push: at least one, each within its limits.
+/// Checks the messages of a unary Push: there must be at least one, and the batch and each message must be
+/// within their limits.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn messages(messages: &[Message]) -> Result<(), Status> {
     if messages.is_empty() {
         return Err(invalid("messages", "must not be empty"));
@@ -46,16 +47,16 @@ pub fn messages(messages: &[Message]) -> Result<(), Status> {
     messages.iter().enumerate().try_for_each(|(index, one)| message(index, one))
 }
 
-/// One message; `index` is its place in the request.
+/// Checks one message. `index` is its position in the request, for the error message.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn message(index: usize, message: &Message) -> Result<(), Status> {
     inline(index, message)?;
     fields(message, format_args!("messages[{index}]"))
 }
 
-/// All but the payload.
+/// Checks all fields except the payload. `path` names the message in errors.
 fn fields(message: &Message, of: impl std::fmt::Display) -> Result<(), Status> {
     let key = message.key.len();
     if key > KEY_BYTES_MAX {
@@ -83,10 +84,11 @@ fn producer(message: &Message, of: impl std::fmt::Display) -> Result<(), Status>
     }
 }
 
-/// A message whose payload follows in chunks, because it has more than `inline` bytes.
+/// Checks the header of a large message, whose payload follows in chunks. The payload must be larger than
+/// `inline_max` bytes.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn large(large: &LargeMessage, inline: u64) -> Result<(), Status> {
     payload_bytes(large.payload_bytes, PAYLOAD_BYTES_MAX, "are allowed")?;
     if large.payload_bytes <= inline {
@@ -100,10 +102,11 @@ pub fn large(large: &LargeMessage, inline: u64) -> Result<(), Status> {
     fields(message, "large.message")
 }
 
-/// The length of a payload that is announced; `allowed` ends the sentence.
+/// Checks that the announced size of a large payload is at most `max`. `suffix` completes the error message
+/// "at most N ...".
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn payload_bytes(bytes: u64, max: u64, allowed: &str) -> Result<(), Status> {
     if bytes > max {
         return Err(invalid("large.payload_bytes", format!("is {bytes}, at most {max} {allowed}")));
@@ -115,10 +118,11 @@ fn inline(index: usize, message: &Message) -> Result<(), Status> {
     payload(index, message, PAYLOAD_INLINE_BYTES_MAX as u64, "are allowed")
 }
 
-/// A payload of at most `max` bytes; `allowed` ends the sentence.
+/// Checks that the payload of the message at `index` has at most `max` bytes. `suffix` completes the error
+/// message "at most N ...".
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn payload(index: usize, message: &Message, max: u64, allowed: &str) -> Result<(), Status> {
     let bytes = message.payload.len();
     if bytes as u64 > max {
@@ -128,15 +132,16 @@ pub fn payload(index: usize, message: &Message, max: u64, allowed: &str) -> Resu
     Ok(())
 }
 
-/// Payload, key and attributes together.
+/// Returns the size in bytes of a message's payload, key and attributes.
 pub fn size(message: &Message) -> usize {
     message.payload.len() + message.key.len() + pairs_bytes(&message.attributes)
 }
 
-/// Names with values: so many, and so many bytes together.
+/// Checks the number of entries in a string map, and the total size of its keys and values. `field` names the
+/// map in errors.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn pairs(
     field: impl Fn() -> String,
     pairs: &BTreeMap<String, String>,
@@ -156,10 +161,10 @@ pub fn pairs(
     Ok(())
 }
 
-/// The options of a topic.
+/// Checks the options of a topic.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT`, naming field and limit.
+/// `INVALID_ARGUMENT` with the field and the limit.
 pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
     let level = options.default_ack_level;
     if AckLevel::try_from(level).is_err() {

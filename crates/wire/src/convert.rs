@@ -1,5 +1,7 @@
-//! Between messages and the types of floor 0, one file per message. A field that is missing or out of range is
-//! [`Malformed`]: it comes from a peer, so it ends the stream or call it came in, never the process.
+//! Conversions between protobuf messages and the types of `trunkline_types`.
+//!
+//! A field that is missing or out of range yields [`Malformed`]. Because the message comes from a peer, that
+//! error ends the call or stream, and never the process.
 
 pub mod chunked_payload;
 pub mod duration;
@@ -14,7 +16,7 @@ pub use produced::{from_produced, produced, produced_run, producer};
 use thiserror::Error;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
-/// A message of a peer that does not hold what it must.
+/// The error for a peer's message with a missing or invalid field. Contains the name of the field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("malformed message: {0}")]
 pub struct Malformed(pub &'static str);
@@ -25,10 +27,10 @@ impl From<Malformed> for tonic::Status {
     }
 }
 
-/// A peer's number with which we go on counting.
+/// Checks a counter received from a peer, so that later arithmetic on it cannot overflow.
 ///
 /// # Errors
-/// [`Malformed`], naming `what`, beyond [`PEER_NUMBER_MAX`].
+/// [`Malformed`] with the name `field` if the number exceeds [`PEER_NUMBER_MAX`].
 pub fn number(number: u64, what: &'static str) -> Result<u64, Malformed> {
     if number <= PEER_NUMBER_MAX { Ok(number) } else { Err(Malformed(what)) }
 }

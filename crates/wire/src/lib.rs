@@ -1,13 +1,13 @@
-//! What nodes and clients say to each other: the generated messages, the method names and the one status vocabulary.
+//! The wire protocol: generated protobuf messages, typed method names and gRPC errors.
 //!
-//! - [`v1`]: the public API, as generated from `proto/trunkline/v1`.
-//! - [`internal`]: between nodes, from `proto/trunkline/internal/v1`.
-//! - [`method`]: a method's path with the types that go in and out; each has a constant, `v1::push_service::PUSH`.
-//! - [`check`]: what a client may push.
+//! - [`v1`]: the public API, generated from `proto/trunkline/v1`.
+//! - [`internal`]: the protocol between nodes, generated from `proto/trunkline/internal/v1`.
+//! - [`method`]: the type of method constants such as `v1::push_service::PUSH`.
+//! - [`check`]: validation of pushed messages and topic options.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
-//! - [`status`]: errors as gRPC says them, with google.rpc details.
-//! - [`convert`]: between messages and the types of floor 0, one file per message.
-//! - [`short`]: numbers for the names that a stream repeats.
+//! - [`status`]: gRPC errors with `google.rpc` details.
+//! - [`convert`]: conversions between messages and the types of `trunkline_types`.
+//! - [`alias`]: short aliases for the log IDs that a stream repeats.
 
 pub mod check;
 pub mod convert;
@@ -19,7 +19,8 @@ pub mod status;
 pub use prost::Message;
 pub use tonic::{Code, Status};
 
-/// As generated: nested like the packages, since generated code refers to its own types by `super`.
+/// The generated code. Its modules mirror the protobuf packages, because it refers to other packages through
+/// `super`.
 #[allow(missing_debug_implementations, unused_qualifications, unreachable_pub, reason = "generated")]
 #[allow(clippy::all, clippy::disallowed_types, clippy::allow_attributes_without_reason, reason = "generated")]
 mod trunkline {
@@ -36,7 +37,7 @@ mod trunkline {
     }
 }
 
-/// Between nodes.
+/// The protocol between nodes.
 pub use trunkline::internal::v1 as internal;
 /// The public API.
 pub use trunkline::v1;

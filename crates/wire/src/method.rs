@@ -1,4 +1,5 @@
-//! A method's path together with what goes in and out, so that a caller and a handler cannot disagree.
+//! Typed gRPC method names. Each combines a path with its request type `Q` and response type `A`, so that the
+//! compiler checks that callers and handlers agree.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -12,11 +13,12 @@ macro_rules! method {
         }
 
         impl<Q, A> $name<Q, A> {
+            /// Creates the name of the method at `path`. The generated code calls this.
             pub const fn new(path: &'static str) -> Self {
                 Self { path, types: PhantomData }
             }
 
-            /// `/package.Service/Method`, as in the HTTP/2 request.
+            /// Returns the HTTP/2 path, in the form `/package.Service/Method`.
             pub const fn path(&self) -> &'static str {
                 self.path
             }
@@ -39,10 +41,11 @@ macro_rules! method {
 }
 
 method! {
-    /// One request, one response.
+    /// A method with one request and one response.
     Unary
 }
 method! {
-    /// A stream in at least one direction. Where only one side streams, the other sends one message and ends.
+    /// A method that streams in at least one direction. A side that does not stream sends one message and
+    /// closes its half.
     Streaming
 }

@@ -1,10 +1,12 @@
-//! Short numbers for what a stream names again and again: a log's name takes 30 bytes, and each message to be ordered
-//! is named a dozen times on its way. The sender gives a name its number where it first says it; from then on the number
-//! stands alone.
+//! Aliases for the log IDs and store IDs that a stream repeats.
 //!
-//! A number means something in that direction of that stream and nowhere else. Whoever passes a name on, says it whole
-//! or under a number of its own; a stream that begins anew begins with none; and a number that was not given ends the
-//! stream. So no number is ever older than the stream that it is in. (gRPC brings the messages of a stream in order.)
+//! A log ID takes 30 bytes and is sent about a dozen times while a message is being ordered. The sender
+//! therefore assigns it a small number, the alias, when it first sends the ID, and afterwards sends only the
+//! alias.
+//!
+//! An alias is valid only in one direction of one stream. A node that forwards a message sends the full ID or
+//! an alias of its own. A new stream starts without aliases, and an unknown alias ends the stream. The scheme
+//! relies on gRPC delivering the messages of a stream in order.
 
 mod names;
 
@@ -17,11 +19,11 @@ use crate::convert::Malformed;
 use crate::internal::{self, RelayedFrame};
 pub use names::NamesLogs;
 
-/// Names that have a number, on the side that gives them.
+/// The aliases that a sender has assigned. After `max` assignments, the oldest alias is reused.
 #[derive(Debug)]
 struct Given<K> {
     numbers: BTreeMap<K, u32>,
-    /// By number, from 1.
+    /// The ID of alias `n` is at index `n - 1`.
     names: Vec<K>,
     max: u32,
     last: u32,
@@ -32,7 +34,7 @@ impl<K: Ord + Copy> Given<K> {
         Self { numbers: BTreeMap::new(), names: Vec::new(), max, last: 0 }
     }
 
-    /// The number of a name, and whether it is given only now.
+    /// Returns the alias of `id`, and whether this call assigned it.
     fn number(&mut self, name: K) -> (u32, bool) {
         if let Some(&number) = self.numbers.get(&name) {
             return (number, false);
@@ -47,7 +49,7 @@ impl<K: Ord + Copy> Given<K> {
     }
 }
 
-/// The other side.
+/// The aliases that a receiver has learned.
 #[derive(Debug)]
 struct Heard<K>(BTreeMap<u32, K>);
 
@@ -65,10 +67,10 @@ impl<K: Copy> Heard<K> {
     }
 }
 
-/// A store in one of its boots.
+/// One incarnation of a store.
 type Source = (NodeId, Boot);
 
-/// Of one direction of one stream, where it is sent.
+/// Replaces repeated IDs with aliases, on the sending side of one stream.
 #[derive(Debug)]
 pub struct Shortening {
     logs: Given<LogName>,
@@ -86,7 +88,8 @@ impl Shortening {
         Self { logs: Given::new(max), sources: Given::new(max) }
     }
 
-    /// To be called with each message of the stream, in the order in which they are sent.
+    /// Replaces the log IDs in `message` with aliases. Call it for every message of the stream, in sending
+    /// order.
     pub fn shorten(&mut self, message: &mut impl NamesLogs) {
         let shorten = |log: &mut internal::LogName| {
             if let Ok(name) = LogName::try_from(*log) {
@@ -96,11 +99,11 @@ impl Shortening {
             }
             Ok(())
         };
-        // Only what is heard can be malformed.
+        // The visitor above never fails.
         let _ = message.each_log(shorten);
     }
 
-    /// The same for a frame of a Relay stream.
+    /// Like [`AliasEncoder::encode`], and also replaces the store and incarnation of a forwarded report.
     pub fn shorten_frame(&mut self, frame: &mut RelayedFrame) {
         if let Some(boot) = frame.boot {
             let (number, is_new) = self.sources.number((NodeId(frame.store), boot.into()));
@@ -113,7 +116,7 @@ impl Shortening {
     }
 }
 
-/// Of one direction of one stream, where it is received.
+/// Resolves aliases on the receiving side of one stream.
 #[derive(Debug)]
 pub struct Restoring {
     logs: Heard<LogName>,
@@ -127,10 +130,11 @@ impl Default for Restoring {
 }
 
 impl Restoring {
-    /// Every name whole again, without a number. To be called with each message of the stream, in order.
+    /// Replaces the aliases in `message` with full log IDs. Call it for every message of the stream, in
+    /// order.
     ///
     /// # Errors
-    /// [`Malformed`]: a number that was not given, or a name that is none. The stream must end.
+    /// [`Malformed`] for an unknown alias or an invalid log ID. The caller must end the stream.
     pub fn restore(&mut self, message: &mut impl NamesLogs) -> Result<(), Malformed> {
         message.each_log(|log| {
             let number = std::mem::take(&mut log.number);
@@ -143,10 +147,10 @@ impl Restoring {
         })
     }
 
-    /// The same for a frame of a Relay stream.
+    /// Like [`AliasDecoder::decode`], and also restores the store and incarnation of a forwarded report.
     ///
     /// # Errors
-    /// As for [`Restoring::restore`].
+    /// The same as [`AliasDecoder::decode`].
     pub fn restore_frame(&mut self, frame: &mut RelayedFrame) -> Result<(), Malformed> {
         let number = std::mem::take(&mut frame.number);
         match frame.boot {

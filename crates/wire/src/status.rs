@@ -1,8 +1,9 @@
-//! Errors as gRPC says them: a code, a sentence for people, and google.rpc details for programs.
+//! Builds and inspects gRPC errors. Each has a code, a human-readable message, and `google.rpc` details for
+//! programs.
 //!
-//! A refusal is not an unknown: [`not_stored`] adds `stored = "no"` to an error's `ErrorInfo`, and only a push path
-//! that is certain of it may do so. Without that word, and for `DEADLINE_EXCEEDED`, `CANCELLED`, `UNKNOWN` and
-//! `INTERNAL` whatever they carry, the message may have been stored.
+//! [`not_stored`] adds `stored = "no"` to an error's `ErrorInfo`. Use it only if the message has certainly
+//! not been stored (I9). Without that entry the message may have been stored. The same holds for
+//! `DEADLINE_EXCEEDED`, `CANCELLED`, `UNKNOWN` and `INTERNAL`, regardless of their details.
 
 use std::time::Duration;
 
@@ -13,26 +14,38 @@ use trunkline_types::limits::{DISK_FULL_RETRY, STATUS_BYTES_MAX};
 /// The domain of every `ErrorInfo`.
 pub const DOMAIN: &str = "trunkline";
 
-/// Reasons in `ErrorInfo` that clients act upon. All are listed in docs/errors.md.
+/// Values of `ErrorInfo.reason` that clients act on. docs/errors.md describes all of them.
 pub mod reason {
+    /// The subscription does not exist.
     pub const NOT_SUBSCRIBED: &str = "NOT_SUBSCRIBED";
+    /// A delivery token is no longer valid, for example because the message was redelivered to another
+    /// client.
     pub const DELIVERY_EXPIRED: &str = "DELIVERY_EXPIRED";
-    /// The same client id has begun another Pop.
+    /// A newer Pop with the same client ID has replaced this one.
     pub const REPLACED: &str = "REPLACED";
+    /// The topic or subscription already exists with different options.
     pub const OPTIONS_DIFFER: &str = "OPTIONS_DIFFER";
+    /// A queue or memory budget is full. Retry after the delay in `RetryInfo`.
     pub const OVERLOADED: &str = "OVERLOADED";
+    /// A store's free disk space is below its reserve.
     pub const DISK_FULL: &str = "DISK_FULL";
-    /// A producer has too many gaps, or a topic too many producers.
+    /// A producer has too many gaps in its sequence numbers, or a topic has too many producers.
     pub const PRODUCER_LIMIT: &str = "PRODUCER_LIMIT";
+    /// A node that the call needs cannot be reached.
     pub const UNREACHABLE: &str = "UNREACHABLE";
+    /// A Raft group has no reachable quorum.
     pub const NO_QUORUM: &str = "NO_QUORUM";
+    /// A push did not reach the requested ack level in time.
     pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";
+    /// A push stream has ended because the order of its messages could no longer be guaranteed.
     pub const ORDER_NOT_KEPT: &str = "ORDER_NOT_KEPT";
+    /// One side of a call between nodes has outdated or inconsistent state, such as an older cluster map.
     pub const STALE: &str = "STALE";
+    /// The server is shutting down. Retry on another one.
     pub const DRAINING: &str = "DRAINING";
-    /// Fetch of a message whose payload came with it.
+    /// Fetch was called for a message that has no large payload.
     pub const NOT_LARGE: &str = "NOT_LARGE";
-    /// Another node has the caller's place in the cluster map. Between nodes only.
+    /// The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
 }
 
@@ -41,7 +54,8 @@ fn with_info(code: Code, message: impl Into<String>, reason: &str) -> Status {
     Status::with_error_details(code, message, details)
 }
 
-/// `INVALID_ARGUMENT`, naming the field and what is wrong with it: nothing was done.
+/// Returns `INVALID_ARGUMENT` with the message "`field` `problem`", a `BadRequest` detail and `stored =
+/// "no"`.
 pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Status {
     let (field, problem) = (field.into(), problem.into());
     let message = format!("{field} {problem}");
@@ -50,11 +64,12 @@ pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Status {
     Status::with_error_details(Code::InvalidArgument, message, details)
 }
 
+/// Returns `FAILED_PRECONDITION` with one of the constants in [`reason`].
 pub fn failed_precondition(reason: &str, message: impl Into<String>) -> Status {
     with_info(Code::FailedPrecondition, message, reason)
 }
 
-/// `UNAVAILABLE`, after which the call may have had its effect.
+/// Returns `UNAVAILABLE` with one of the constants in [`reason`]. The call may have taken effect.
 pub fn unavailable(reason: &str, message: impl Into<String>) -> Status {
     with_info(Code::Unavailable, message, reason)
 }
@@ -64,35 +79,38 @@ pub fn diverged(group: trunkline_types::GroupId) -> Status {
     not_stored(&unavailable(reason::STALE, format!("{group} has diverged on this node; use another node")))
 }
 
-/// `ALREADY_EXISTS`: there is one, with other options than those given.
+/// Returns `ALREADY_EXISTS` with reason `OPTIONS_DIFFER`.
 pub fn already_exists(message: impl Into<String>) -> Status {
     with_info(Code::AlreadyExists, message, reason::OPTIONS_DIFFER)
 }
 
+/// Returns `NOT_FOUND`.
 pub fn not_found(message: impl Into<String>) -> Status {
     with_info(Code::NotFound, message, "NOT_FOUND")
 }
 
-/// `RESOURCE_EXHAUSTED` with a delay after which to try again. Refused at the door: nothing was done.
+/// Returns `RESOURCE_EXHAUSTED` with reason `OVERLOADED`, a retry delay and `stored = "no"`, for a request
+/// that admission control has rejected.
 pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Status {
     let mut details = ErrorDetails::with_retry_info(Some(retry_after));
     details.set_error_info(reason::OVERLOADED, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
     Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
-/// `RESOURCE_EXHAUSTED`, reason `DISK_FULL`, with a delay: refused before anything was written.
+/// Returns `RESOURCE_EXHAUSTED` with reason `DISK_FULL` and a retry delay.
 pub fn disk_full(message: impl Into<String>) -> Status {
     let mut details = ErrorDetails::with_retry_info(Some(DISK_FULL_RETRY));
     details.set_error_info(reason::DISK_FULL, DOMAIN, []);
     Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
-/// `RESOURCE_EXHAUSTED`, reason `PRODUCER_LIMIT`: what waiting does not cure, refused before anything was written.
+/// Returns `RESOURCE_EXHAUSTED` with reason `PRODUCER_LIMIT`. It has no retry delay, because waiting does not
+/// help.
 pub fn producer_limit(message: impl Into<String>) -> Status {
     with_info(Code::ResourceExhausted, message, reason::PRODUCER_LIMIT)
 }
 
-/// The same error with the certainty that nothing was stored.
+/// Returns a copy of the error with `stored = "no"`. An error without a reason gets the reason `REFUSED`.
 pub fn not_stored(status: &Status) -> Status {
     let mut details = status.get_error_details();
     let mut metadata = details.error_info().map(|info| info.metadata.clone()).unwrap_or_default();
@@ -145,7 +163,7 @@ pub fn detail_descriptors() -> prost_types::FileDescriptorSet {
     set
 }
 
-/// Whether it is certain that nothing was stored.
+/// Returns whether the error guarantees that nothing was stored.
 pub fn is_not_stored(status: &Status) -> bool {
     let certain = !matches!(
         status.code(),
@@ -157,12 +175,12 @@ pub fn is_not_stored(status: &Status) -> bool {
             .is_some_and(|info| info.metadata.get("stored").is_some_and(|stored| stored == "no"))
 }
 
-/// The reason in the error's `ErrorInfo`, if there is one.
+/// Returns the reason in the error's `ErrorInfo`, if it has one.
 pub fn reason_of(status: &Status) -> Option<String> {
     status.get_details_error_info().map(|info| info.reason)
 }
 
-/// The same error with one more entry in its `ErrorInfo`.
+/// Returns a copy of the error with an additional entry in `ErrorInfo.metadata`.
 pub fn with_metadata(status: &Status, key: &str, value: impl Into<String>) -> Status {
     let mut details = status.get_error_details();
     let info = details.error_info();
@@ -173,17 +191,17 @@ pub fn with_metadata(status: &Status, key: &str, value: impl Into<String>) -> St
     Status::with_error_details(status.code(), status.message(), details)
 }
 
-/// One entry of the error's `ErrorInfo`, if it is there.
+/// Returns the value of `key` in the error's `ErrorInfo.metadata`.
 pub fn metadata_of(status: &Status, key: &str) -> Option<String> {
     status.get_details_error_info().and_then(|info| info.metadata.get(key).cloned())
 }
 
-/// The delay that a refusal asks for.
+/// Returns the delay in the error's `RetryInfo`, if it has one.
 pub fn retry_after(status: &Status) -> Option<Duration> {
     status.get_details_retry_info().and_then(|info| info.retry_delay)
 }
 
-/// As a field of a message (a push's own result).
+/// Converts an error to a `google.rpc.Status` message, for use in a field such as `PushResult.error`.
 pub fn to_message(status: &Status) -> tonic_types::Status {
     use prost::Message as _;
     tonic_types::Status::decode(status.details())
@@ -206,7 +224,8 @@ trait WithCode {
 }
 
 impl WithCode for tonic_types::Status {
-    /// Errors without details have no encoded Status to decode: code and message come from the error itself.
+    /// Copies the code and the message from `status`, because they are not in the decoded details if it has
+    /// none.
     fn with_code(mut self, status: &Status) -> Self {
         self.code = status.code() as i32;
         status.message().clone_into(&mut self.message);

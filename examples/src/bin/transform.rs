@@ -1,7 +1,8 @@
-//! Makes a message of each message of another topic: exactly one, in the same order, whenever this program is killed.
+//! Transforms each message of one topic into exactly one message of another, in order, even if the program is killed.
 //!
-//! What it pushes has its producer id, and as sequence the ID of the message that it is made of. This one is acknowledged
-//! once the other has its place; killed in between, the program makes the same one again, which counts as the one that is there.
+//! Each output has a fixed producer ID, and the ID of its input as the sequence number. An input is acknowledged only
+//! after its output is ordered. If the program is killed in between, it pushes the output again, and the cluster
+//! discards the duplicate.
 //!
 //! ```text
 //! trunkline push sentences 'it is late'
@@ -15,7 +16,7 @@ use trunkline_client::api::{AckLevel, AckMode, Earliest, Message, Start, Subscri
 use trunkline_client::{ConsumeOptions, Event, StreamOptions};
 use trunkline_examples::{client, whole};
 
-/// The first half of its producer id, chosen once. Another program that pushes to the same topic has its own.
+/// The first half of the producer ID. Each program that pushes to the output topic needs its own prefix.
 const PROGRAM: [u8; 8] = *b"capitals";
 
 #[tokio::main(flavor = "current_thread")]
@@ -31,11 +32,12 @@ async fn main() -> anyhow::Result<()> {
         ..SubscriptionOptions::default()
     };
     client.subscribe(&from, &name, options).await?;
-    // Each topic counts its messages from 1, also a new one of the same name: so each has a producer of its own.
-    let topic = client.topic(&from).await?.topic.context("the server has not said which topic")?;
+    // Message IDs start at 1 in every topic, including a recreated one, so the producer ID includes the topic
+    // ID.
+    let topic = client.topic(&from).await?.topic.context("the response contains no topic")?;
     let producer = [PROGRAM, topic.topic_id.to_be_bytes()].concat();
     let mut sources = client.consume(&from, &name, ConsumeOptions::default());
-    // What was ordered stays before what is pushed later, also where that goes to another datacenter.
+    // At ORDERED, acknowledged outputs stay ahead of later ones even after a failover to another datacenter.
     let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
     let made = client.push_stream(&to, options);
     let mut under_way = FuturesOrdered::new();
@@ -57,7 +59,8 @@ async fn main() -> anyhow::Result<()> {
             },
             Some((source, outcome)) = under_way.next() => {
                 outcome.map_err(|failure| failure.status)?;
-                // Nobody waits for it: should it be lost, the message comes again, and counts once.
+                // There is no need to await the ack. If it is lost, the input is redelivered and its output
+                // is deduplicated.
                 drop(source.ack());
             }
         }

@@ -1,8 +1,9 @@
-//! Runs a command for each message of a topic, several at a time. The payload is its input, the key is in `KEY`.
+//! Runs a command for each message of a topic, several at a time. The command receives the payload on standard input
+//! and the key in the environment variable `KEY`.
 //!
-//! Messages with the same key are worked on one after the other, also by several pools on several machines (but when
-//! a pop server stops, what is being worked on may go to another worker as well). What fails is tried again a second later,
-//! then two; after three attempts it goes to the topic `TOPIC-failed`, with the reason.
+//! Messages with the same key are processed one at a time, even by several pools on several machines. The exception is
+//! a pop server that stops: a message in progress may then also go to another worker. A failed message is retried after
+//! one second, then after two. After three attempts it moves to the topic `TOPIC-failed`, with the reason.
 //!
 //! ```text
 //! trunkline push photos holiday.jpg --key alice
@@ -21,7 +22,7 @@ use trunkline_client::api::{
 use trunkline_client::{Client, ConsumeOptions, Event};
 use trunkline_examples::{client, whole};
 
-/// Pools with the same name share the work.
+/// The consumer name. Pools with the same name share the work.
 const NAME: &str = "worker-pool";
 
 #[tokio::main(flavor = "current_thread")]
@@ -32,7 +33,7 @@ async fn main() -> anyhow::Result<()> {
         bail!("usage: worker-pool TOPIC WORKERS COMMAND [ARGUMENT ...]");
     };
     if command.is_empty() {
-        bail!("which command is to be run?");
+        bail!("COMMAND is missing");
     }
     let client = client()?;
     client.subscribe(&topic, NAME, options(&topic)).await?;
@@ -58,14 +59,15 @@ fn options(topic: &str) -> SubscriptionOptions {
 }
 
 async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Result<()> {
-    // One message at a time. So nobody has the next one of a key before the one before it is done.
+    // Take one message at a time, so that no worker has the next message of a key before the previous one is
+    // done.
     let one = ConsumeOptions { messages_max: 1, ..ConsumeOptions::default() };
     let mut messages = client.consume(&topic, NAME, one);
     while let Some(event) = messages.next().await {
         let delivery = match event? {
             Event::Message(delivery) => delivery,
             Event::Expired { from, to } => {
-                eprintln!("messages {from} to {} were kept no longer and are not worked on", to - 1);
+                eprintln!("messages {from} to {} have expired and are skipped", to - 1);
                 continue;
             }
         };
@@ -74,7 +76,7 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
         match outcome.await {
             Ok(()) => {
                 if let Err(why) = delivery.ack().await {
-                    eprintln!("message {id} is done, but may be worked on again: {}", why.message());
+                    eprintln!("message {id} is done, but may be delivered again: {}", why.message());
                 }
             }
             Err(why) => {
@@ -95,11 +97,11 @@ async fn run(command: Vec<String>, message: Message) -> anyhow::Result<()> {
             .stdin(Stdio::piped())
             .spawn()
             .with_context(|| format!("{} cannot be run", command[0]))?;
-        // Whoever does not read its input has no need of it.
-        let _ = child.stdin.take().context("it has an input")?.write_all(&message.payload);
+        // Ignore write errors, because the command may exit without reading its input.
+        let _ = child.stdin.take().context("stdin is not piped")?.write_all(&message.payload);
         let status = child.wait()?;
         if !status.success() {
-            bail!("{} has ended with {status}", command[0]);
+            bail!("{} failed with {status}", command[0]);
         }
         Ok(())
     };

@@ -1,4 +1,4 @@
-//! The program is killed again and again while it works, and its balances are right to the last message.
+//! Kills the example repeatedly while it runs, and checks that the final balances are exact.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -25,7 +25,7 @@ fn start(dev: &Dev, database: &Path) -> Child {
         .expect("the example can be run")
 }
 
-/// The first number that a query gives; `None` while there is none.
+/// Returns the first value that `query` yields, or `None` if there is none yet.
 fn number(database: &Path, query: &str) -> Option<i64> {
     let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE).ok()?;
     connection.busy_timeout(Duration::from_secs(5)).ok()?;
@@ -41,7 +41,7 @@ async fn whenever_it_is_killed_each_message_counts_once() {
     for kill in 1..=KILLS {
         let mut child = start(&dev, &database);
         let wanted = kill * MESSAGES / (KILLS + 2);
-        eventually(Duration::from_secs(60), "the example to go on", async || {
+        eventually(Duration::from_secs(60), "the example to make progress", async || {
             number(&database, "SELECT next FROM places").filter(|next| *next > wanted)
         })
         .await;
@@ -49,7 +49,7 @@ async fn whenever_it_is_killed_each_message_counts_once() {
         child.wait().expect("it has ended");
         killed_at.extend(number(&database, "SELECT next FROM places"));
     }
-    assert!(killed_at.iter().any(|next| *next <= MESSAGES), "it was never killed at work: {killed_at:?}");
+    assert!(killed_at.iter().any(|next| *next <= MESSAGES), "no kill interrupted processing: {killed_at:?}");
     let mut child = start(&dev, &database);
     eventually(Duration::from_secs(60), "everything to be read", async || {
         number(&database, "SELECT next FROM places").filter(|next| *next == MESSAGES + 1)
@@ -65,7 +65,7 @@ async fn whenever_it_is_killed_each_message_counts_once() {
     dev.stop().await;
 }
 
-/// Message n gives n to account n % 7.
+/// Pushes the payments. Message `n` pays `n` to account `n % 7`.
 async fn push(dev: &Dev) {
     let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
     let stream = rust_client(dev.clients(), Options::default()).push_stream(TOPIC, options);

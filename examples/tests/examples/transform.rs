@@ -1,4 +1,5 @@
-//! The program is killed again and again while it works, and made one message of each, in their order.
+//! Kills the example repeatedly while it runs, and checks that each input produces exactly one output, in
+//! order.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -34,7 +35,7 @@ async fn push(client: &Client) {
     }
 }
 
-/// Waits until there are `wanted` headlines; all of them.
+/// Waits until at least `wanted` headlines exist, and returns all that were read.
 async fn headlines(client: &Client, wanted: u64) -> Vec<String> {
     let mut all = Vec::new();
     eventually(Duration::from_secs(60), "the headlines", async || {
@@ -60,7 +61,7 @@ async fn whenever_it_is_killed_each_message_makes_one_in_the_same_order() {
         child.kill().expect("killed");
         child.wait().expect("it has ended");
     }
-    assert!(killed_at.iter().any(|made| *made < MESSAGES), "it was never killed at work: {killed_at:?}");
+    assert!(killed_at.iter().any(|made| *made < MESSAGES), "no kill interrupted processing: {killed_at:?}");
     let mut child = start(&dev, "sentences");
     let made = headlines(&client, MESSAGES).await;
     let expected: Vec<String> = (1..=MESSAGES).map(|n| format!("IT IS {n}")).collect();

@@ -1,5 +1,5 @@
-//! Two pools share the work: each message is worked on, those of a key in order and never two at once, and what fails
-//! ends in the topic for it.
+//! Runs two pools, and checks that messages with the same key are processed in order and one at a time, and
+//! that a failing message is dead-lettered.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,8 @@ use trunkline_integration::{Dev, eventually};
 
 const MESSAGES: usize = 60;
 const KEYS: usize = 5;
-/// Writes down key and message, or fails. A second one of the same key finds the directory of the first.
+/// A script that records the key and the message, or fails. It uses a directory as a lock to detect
+/// concurrent processing of one key.
 const WORK: &str = r#"
 read -r message
 [ "$message" = impossible ] && exit 3
@@ -34,7 +35,7 @@ fn start(dev: &Dev) -> Child {
 
 async fn push(client: &Client, text: String, key: String) {
     let message = Message { payload: text.into(), key, ..Message::default() };
-    // At LOCAL a small one may overtake a large one.
+    // Push at ORDERED, because at LOCAL a small message may overtake a large one.
     client.push_one("jobs", message, AckLevel::Ordered).await.expect("pushed");
 }
 
@@ -45,7 +46,7 @@ async fn each_message_is_worked_on_in_the_order_of_its_key_and_what_fails_is_set
     let mut pools = [start(&dev), start(&dev)];
     push(&client, "impossible\n".to_owned(), "nobody".to_owned()).await;
     for number in 0..MESSAGES {
-        // One is too large to come with its delivery.
+        // One payload is too large to be delivered inline.
         let rest = ".".repeat(if number == MESSAGES / 2 { 2 << 20 } else { 0 });
         push(&client, format!("{number}\n{rest}"), format!("key-{}", number % KEYS)).await;
     }

@@ -1,4 +1,4 @@
-//! `trunkline cut`, `heal`, `stop` and `start`, and the way to the admin listeners.
+//! The commands `cut`, `heal`, `stop` and `start`, and helpers for calling AdminService.
 
 use std::time::Duration;
 
@@ -14,30 +14,30 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 pub(crate) const CUT_EXAMPLES: &str = "Examples:
-  trunkline cut sea       # its clients go on with local pushes to existing topics
-  trunkline heal sea      # what it took is ordered now, exactly once";
+  trunkline cut sea       # sea still accepts local pushes to existing topics
+  trunkline heal sea      # the messages that it accepted are now ordered, exactly once";
 
 pub(crate) const STOP_EXAMPLES: &str = "Examples:
   trunkline status
   trunkline stop nyc-store-1
   trunkline start nyc-store-1";
 
-/// An admin listener that takes longer is passed over.
+/// Timeout of a call to one admin address, after which the next address is tried.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// A datacenter.
+/// The arguments of a command that acts on one datacenter.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DatacenterArgs {
-    /// For example sea
+    /// The datacenter's name, such as sea
     pub(crate) datacenter: String,
     #[command(flatten)]
     pub(crate) connection: AdminConnection,
 }
 
-/// A node.
+/// The arguments of a command that acts on one node.
 #[derive(Clone, Debug, clap::Args)]
 pub struct NodeArgs {
-    /// As `trunkline status` names it
+    /// The node's name, as shown by `trunkline status`
     node: String,
     #[command(flatten)]
     connection: AdminConnection,
@@ -82,7 +82,7 @@ fn said(
     Ok(())
 }
 
-/// Asks the first admin listener that answers.
+/// Calls `method` on the first reachable admin address of `connection`.
 pub(crate) async fn call<Q: Message, A: Message + Default>(
     context: &Context,
     connection: &AdminConnection,
@@ -92,14 +92,14 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
     call_first(&context.network, &connection.addresses()?, method, request).await
 }
 
-/// Asks the first of these listeners that answers.
+/// Calls `method` on each address in turn until one is reachable.
 pub(crate) async fn call_first<Q: Message, A: Message + Default>(
     network: &Network,
     addresses: &[String],
     method: Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Failure> {
-    let mut last = Status::invalid_argument("no admin address is named");
+    let mut last = Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
     for address in addresses {
         let peer = Peer::new(address.trim(), Class::Calls);
         let options = CallOptions::until(Instant::now() + ANSWER_MAX);

@@ -1,4 +1,4 @@
-//! What several commands take.
+//! Arguments and value parsers that several commands share.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ use trunkline_wire::convert::timestamp;
 
 use crate::failure::Failure;
 
-/// How to reach the cluster.
+/// The flags that select a cluster's client endpoints and the output format.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
     /// Client addresses of the datacenters [default: those of `trunkline dev`]
     #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "nyc=HOST:PORT,…", default_value_t = Endpoints::of_dev(), hide_default_value = true)]
     pub endpoints: Endpoints,
-    /// Only this datacenter, never another
+    /// Use only this datacenter, without failover
     #[arg(long = "dc", value_name = "DATACENTER")]
     pub datacenter: Option<String>,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
 }
 
 impl Connection {
-    /// All endpoints, or that of the one datacenter that is named.
+    /// Returns the endpoints of the datacenter selected with `--dc`, or all endpoints without that flag.
     ///
     /// # Errors
-    /// There is none of that datacenter.
+    /// Fails if the selected datacenter has no endpoint.
     pub fn chosen(&self) -> Result<Endpoints, String> {
         let Some(datacenter) = &self.datacenter else { return Ok(self.endpoints.clone()) };
         let one = self.endpoints.iter().filter(|endpoint| endpoint.datacenter == *datacenter);
@@ -38,46 +38,50 @@ impl Connection {
     }
 }
 
-/// How to reach the operators' side.
+/// The flags that select a cluster's admin addresses and the output format.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AdminConnection {
     #[command(flatten)]
     pub(crate) admin: Admin,
-    /// One JSON object per line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
-    /// The cluster that client commands talk to: whoever names one names its admin addresses too
+    /// The client endpoints. If they are set, the admin addresses must be set too
     #[arg(long, env = "TRUNKLINE_ENDPOINTS", hide = true)]
     endpoints: Option<String>,
 }
 
 impl AdminConnection {
+    /// Returns the admin addresses to try.
+    ///
     /// # Errors
-    /// Endpoints of another cluster than that of `dev` without their admin addresses: the default would be another
-    /// cluster's.
+    /// Fails if client endpoints are set but admin addresses are not, because the default addresses would
+    /// belong to a different cluster.
     pub(crate) fn addresses(&self) -> Result<Vec<String>, Failure> {
         self.admin.addresses(self.endpoints.is_some()).ok_or_else(|| {
-            let problem = "TRUNKLINE_ENDPOINTS names a cluster, and nothing names its admin addresses";
+            let problem = "TRUNKLINE_ENDPOINTS is set, but the cluster's admin addresses are not";
             Failure::Usage(format!("{problem}: use --admin or TRUNKLINE_ADMIN"))
         })
     }
 }
 
-/// Where the admin listeners are.
+/// The `--admin` flag.
 #[derive(Clone, Debug, Args)]
 pub struct Admin {
-    /// Admin addresses; the first that answers is asked [default: those of `trunkline dev`]
+    /// Admin addresses, tried in order [default: those of `trunkline dev`]
     #[arg(long, env = "TRUNKLINE_ADMIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
     admin: Vec<String>,
 }
 
 impl Admin {
-    /// Of the cluster whose clients connect so; none where they are not known.
+    /// Returns the admin addresses of the cluster that `connection` selects, or an empty list if they are
+    /// unknown.
     pub fn of(&self, connection: &Connection) -> Vec<String> {
         self.addresses(connection.endpoints != Endpoints::of_dev()).unwrap_or_default()
     }
 
-    /// Those named, or those of `trunkline dev` unless the command was told of another cluster.
+    /// Returns the given addresses, or by default those of `trunkline dev`. There is no default if the
+    /// command targets another cluster.
     pub(crate) fn addresses(&self, is_elsewhere: bool) -> Option<Vec<String>> {
         match (self.admin.is_empty(), is_elsewhere) {
             (false, _) => Some(self.admin.clone()),
@@ -87,14 +91,14 @@ impl Admin {
     }
 }
 
-/// When a push is answered.
+/// The ack level: how durable a message must be before its push is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Level {
-    /// In the memory of one store: survives nothing
+    /// In the memory of one store: can be lost in any failure
     None,
-    /// On disk on two stores: survives any machine
+    /// On disk on two stores: survives the loss of a machine
     Local,
-    /// Ordered, so on disk in two datacenters: survives any datacenter
+    /// Ordered, and therefore on disk in two datacenters: survives the loss of a datacenter
     Ordered,
     /// On disk in every datacenter
     Everywhere,
@@ -114,7 +118,7 @@ impl From<Level> for AckLevel {
 /// The ack level of a command that pushes.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Acks {
-    /// What each push must have reached [default: what the topic says, else local]
+    /// The durability that each push waits for [default: the topic's setting, or local]
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub ack: Option<Level>,
 }
@@ -125,13 +129,13 @@ impl Acks {
     }
 }
 
-/// `NAME=VALUE`.
+/// Parses `NAME=VALUE`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// A UUID or 32 hexadecimal digits as they are, or the bytes of a short name, filled up with zeros.
+/// Parses a producer ID: a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
 pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
     let digits: String = text.chars().filter(|letter| *letter != '-').collect();
     if digits.len() == 2 * PRODUCER_ID_BYTES
@@ -144,14 +148,15 @@ pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
         Some(name) => name.copy_from_slice(text.as_bytes()),
         None => {
             return Err(format!(
-                "write a UUID, 32 hexadecimal digits, or a name of 1 to {PRODUCER_ID_BYTES} bytes"
+                "expected a UUID, 32 hexadecimal digits, or a name of 1 to {PRODUCER_ID_BYTES} bytes"
             ));
         }
     }
     Ok(ProducerId(id))
 }
 
-/// `5s`, `200ms`, `1m`; a bare number is seconds. At most 100 years, so that deadlines and conversions cannot overflow.
+/// Parses a duration such as `5s`, `200ms` or `1m`; a bare number means seconds. The limit is 100 years, so
+/// that deadlines and conversions cannot overflow.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     const MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);
     let parsed = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
@@ -161,15 +166,15 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Where to begin in a topic.
+/// A start position in a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartAt {
     Earliest,
     Latest,
     MessageId(u64),
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     Time(u64),
-    /// So long before now.
+    /// A time relative to now.
     Ago(Duration),
 }
 
@@ -184,7 +189,7 @@ impl std::str::FromStr for StartAt {
                 Ok(id) if id > 0 => Ok(Self::MessageId(id)),
                 Ok(_) => Err("message IDs begin at 1".to_owned()),
                 Err(_) => time(text).ok_or_else(|| {
-                    "write earliest, latest, a message ID from 1, a time like 2027-01-15T08:00:00Z, or how long ago \
+                    "expected earliest, latest, a message ID from 1, a time like 2027-01-15T08:00:00Z, or an age \
                      like 10m"
                         .to_owned()
                 }),
@@ -193,7 +198,7 @@ impl std::str::FromStr for StartAt {
     }
 }
 
-/// In UTC, where it does not say; a day is its first moment.
+/// Parses an age, a timestamp (UTC by default) or a date, which means its midnight.
 fn time(text: &str) -> Option<StartAt> {
     if let Ok(ago) = humantime::parse_duration(text) {
         return Some(StartAt::Ago(ago));
@@ -205,7 +210,7 @@ fn time(text: &str) -> Option<StartAt> {
 }
 
 impl StartAt {
-    /// The time that it names, if it names one.
+    /// Returns the position in milliseconds since the Unix epoch, if it is a time.
     pub(crate) fn at_ms(self, now_ms: u64) -> Option<u64> {
         match self {
             Self::Time(ms) => Some(ms),

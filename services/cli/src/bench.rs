@@ -1,17 +1,19 @@
-//! `trunkline bench`: load from every datacenter, read and popped in every datacenter.
+//! `trunkline bench`: pushes load from every datacenter, and reads and pops it in every datacenter.
 //!
-//! Open loop (`--rate`): each message has an intended send time, and every latency counts from it, however late the
-//! message could be sent (Tene, "How not to measure latency"). Closed loop (no `--rate`): each stream sends as fast as
-//! its window allows.
+//! In an open loop (`--rate`), each message has an intended send time, and latency is measured from that time
+//! even if the message was sent late (Tene, "How not to measure latency"). In a closed loop (no `--rate`),
+//! each stream sends as fast as its window allows.
 //!
-//! - `load`: one run, from its topics to its report.
-//! - `subscribers`: who subscribes to what (pure).
-//! - `payload`: what a message carries, so that whoever gets it knows when it was meant to be sent.
-//! - `board`: counts, latencies, and which messages were seen where (pure).
-//! - `senders`, `readers`, `poppers`: the load.
-//! - `disk`: what the disk does by itself. `figures`: what the cluster used; `memory`: how its memory grew. `light`: what nothing can be faster than.
-//! - `report`: the result, and whether it can be true.
-//! - `suite`: the fixed list of runs behind the README's table.
+//! - `load`: one run, from creating its topics to its report.
+//! - `subscribers`: the assignment of consumers to topics (no I/O).
+//! - `payload`: the payload header, which carries the intended send time.
+//! - `recorder`: counters, latencies, and which messages arrived where (no I/O).
+//! - `senders`, `readers`, `poppers`: the load generators.
+//! - `disk`: the raw performance of the disk.
+//! - `usage`, `memory`: the cluster's resource usage and memory growth.
+//! - `lower_bound`: the minimum latencies that the WAN allows.
+//! - `report`: the results and their plausibility checks.
+//! - `suite`: the fixed list of cases behind the table in the README.
 
 mod board;
 mod disk;
@@ -40,16 +42,16 @@ use payload::{HEADER_BYTES, Sizes};
 use subscribers::Subscribers;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline bench --rate 1000 --duration 30s               # open loop, 1,000 messages a second in all
+  trunkline bench --rate 1000 --duration 30s               # open loop, 1,000 messages per second in total
   trunkline bench --rate 723 --size 5000 --ack ordered
-  trunkline bench --topics 16 --subscribers 2 --json       # closed loop: as fast as it goes
-  trunkline bench suite --cases idle,start                 # the runs behind README's table, on clusters of their own
+  trunkline bench --topics 16 --subscribers 2 --json       # closed loop: as fast as possible
+  trunkline bench suite --cases idle,start                 # cases from the README's table, each on a fresh cluster
 
-Load comes from every datacenter in equal parts. In every datacenter each topic is read, and popped by each of its
-subscribers. Latencies count from the intended send time of a message; that of pop is the call's own.
-A message is lost when it was acknowledged and is missing for a reader or subscriber at the end.";
+All datacenters push an equal share of the load. In every datacenter, each topic is read, and popped by each of its
+subscribers. Latencies are measured from a message's intended send time; pop latency is the duration of the call.
+A message counts as lost if its push was acknowledged but a reader or subscriber has not received it by the end.";
 
-/// What `trunkline bench` takes.
+/// The arguments of `trunkline bench`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
@@ -61,24 +63,24 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
-    /// Runs a fixed list of cases, each on a fresh `trunkline dev`, and holds them against their bars
+    /// Run a fixed list of cases, each on a fresh `trunkline dev`, and compare the results with their targets
     #[command(after_help = suite::EXAMPLES)]
     Suite(suite::Args),
-    /// The same with the whole load that the service is planned for: 5,000 topics, 10,000 consumers of 5 each
+    /// Run the suite at the full planned load: 5,000 topics, and 10,000 consumers with 5 subscriptions each
     #[command(after_help = suite::PLANET_EXAMPLES)]
     Planet(suite::Args),
-    /// Runs the capacity plan's load, scaled to this machine, and holds the plan against it
+    /// Run the capacity plan's load, scaled to this machine, and compare the results with the plan
     #[command(after_help = suite::verify::EXAMPLES)]
     VerifyPlan(suite::verify::Args),
 }
 
-/// One run.
+/// The arguments of a single benchmark run.
 #[derive(Clone, Debug, clap::Args)]
 struct LoadArgs {
-    /// Messages a second, of all datacenters together; without it, as fast as it goes
+    /// Messages per second across all datacenters [default: as fast as possible]
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: Option<u64>,
-    /// Bytes of a payload
+    /// Payload size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 1_000, value_parser = size)]
     size: usize,
     /// How long to push
@@ -86,25 +88,26 @@ struct LoadArgs {
     duration: Duration,
     #[command(flatten)]
     acks: Acks,
-    /// Topics
+    /// Number of topics
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     topics: u32,
-    /// Subscribers in each datacenter; each pops every topic
+    /// Number of subscribers in each datacenter; each one pops every topic
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=100))]
     subscribers: u32,
-    /// How long to wait at the end while nothing more comes of what is still on its way
+    /// At the end, stop waiting for undelivered messages after this long without progress
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     stragglers: Duration,
-    /// When a datacenter does not answer, its clients go to another one, as programs do, instead of failing
+    /// Fail over to another datacenter when one is unreachable, as applications do
     #[arg(long)]
     failover: bool,
-    /// Where the disk itself is measured: on the cluster's file system [default: ./data where there is one, else here]
+    /// Directory for the raw disk measurement, on the cluster's file system [default: ./data if it exists,
+    /// otherwise .]
     #[arg(long, value_name = "DIR")]
     probe_dir: Option<PathBuf>,
     /// Client addresses of the datacenters [default: those of `trunkline dev`]
     #[command(flatten)]
     connection: Connection,
-    /// For what the cluster itself used
+    /// Used to report the cluster's resource usage
     #[command(flatten)]
     admin: Admin,
 }

@@ -1,4 +1,4 @@
-//! `trunkline consume`.
+//! `trunkline consume`: prints a subscription's messages from a stream and acknowledges them.
 
 use tokio::time::Instant;
 use trunkline_client::api::{AckMode, ExpiredRange, Share};
@@ -10,28 +10,29 @@ use crate::failure::{Failure, describe};
 use crate::messages;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline consume orders billing                     # messages as they come, until Ctrl-C
+  trunkline consume orders billing                     # print messages as they arrive, until Ctrl-C
   trunkline consume orders billing --max 100 --json
-  trunkline consume orders billing --share 0/4         # of four members, the first one's keys
+  trunkline consume orders billing --share 0/4         # only the first of four key shards
 
-What was printed is acknowledged, and what was only prefetched is released.
-Several that consume under one name share the messages; each key is with one of them at
-a time.";
+Printed messages are acknowledged, and messages that were only prefetched are released.
+Processes that use the same consumer name share its messages. Each key goes to one of them at a time.";
 
-/// Acknowledgements that are not answered yet; beyond it printing waits.
+/// Maximum number of acknowledgements in flight. Printing pauses at this limit.
 const ACKS_MAX: usize = 1_000;
-/// Messages on their way or not printed yet.
+/// Maximum number of messages that are prefetched but not yet printed.
 const AHEAD: u32 = 100;
 
-/// What `trunkline consume` takes.
+/// The arguments of `trunkline consume`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
+    /// The consumer's name
     consumer: String,
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// Only the keys of this member, counted from 0, of so many
+    /// Receive only key shard I of N, counted from 0
     #[arg(long, value_name = "I/N", value_parser = share)]
     share: Option<Share>,
     #[command(flatten)]
@@ -42,7 +43,7 @@ fn share(text: &str) -> Result<Share, String> {
     let numbers = text.split_once('/').and_then(|(i, n)| Some((i.parse().ok()?, n.parse().ok()?)));
     match numbers {
         Some((member, members)) if member < members => Ok(Share { member, members }),
-        _ => Err(format!("{text:?} is not I/N with I below N: 0/4")),
+        _ => Err(format!("{text:?} is not I/N with I below N, such as 0/4")),
     }
 }
 
@@ -95,20 +96,20 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     }
 }
 
-/// In IMMEDIATE, what has left the server and is not printed when this ends is lost: so one at a time, also where nobody
-/// says what mode it is.
+/// Returns how many messages to prefetch. In IMMEDIATE mode, prefetched messages are lost on exit, so this is
+/// 1 if the mode is IMMEDIATE or unknown.
 async fn ahead(client: &Client, args: &Args) -> u32 {
     let answer = client.subscription(&args.topic, &args.consumer).await;
     let options = answer.ok().and_then(|answer| answer.subscription?.options);
     if options.is_some_and(|options| options.ack_mode() != AckMode::Immediate) { AHEAD } else { 1 }
 }
 
-/// Acknowledges it once it is out.
+/// Prints a message, and acknowledges it once it has been flushed.
 fn print(args: &Args, context: &mut Context, delivery: Delivery) -> Result<Acked, Failure> {
     let attempt = Some(delivery.attempt());
     let printed = messages::print(context, args.connection.json, &args.topic, delivery.received(), attempt);
     if let Err(error) = printed.and_then(|()| context.stdout.flush()) {
-        // A closed output is not the message's fault.
+        // Release without counting an attempt, because the message did not cause the failure.
         delivery.release();
         return Err(error.into());
     }
@@ -123,11 +124,11 @@ async fn settle(context: &mut Context, acks: Vec<Acked>) -> bool {
         match tokio::time::timeout_at(until, acked).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => failed = Some(describe(&error)),
-            Err(_) => failed = Some("no answer".to_owned()),
+            Err(_) => failed = Some("no response".to_owned()),
         }
     }
     if let Some(why) = &failed {
-        context.note(&format!("trunkline: what was printed may come again: {why}"));
+        context.note(&format!("trunkline: printed messages may be redelivered: {why}"));
     }
     failed.is_none()
 }

@@ -1,4 +1,4 @@
-//! What a command works with: the network, and where its words go.
+//! The environment of a command: the network, the standard streams and the exit code.
 
 use std::fmt;
 use std::io::{BufRead, Write};
@@ -15,17 +15,18 @@ use crate::failure::Failure;
 /// How the process should exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// 0: done, or nobody reads what would have been printed.
+    /// Exit code 0: the command succeeded, or its standard output was closed.
     Done,
-    /// 1: it failed, in whole or in part.
+    /// Exit code 1: the command failed, in whole or in part.
     Failed,
-    /// 2: the command line, or what it names, is wrong.
+    /// Exit code 2: an argument is invalid.
     Usage,
-    /// 130: Ctrl-C or SIGTERM, after what had to be finished.
+    /// Exit code 130: the command cleaned up and stopped after Ctrl-C or SIGTERM.
     Interrupted,
 }
 
 impl Exit {
+    /// Returns the numeric exit code.
     pub const fn code(self) -> u8 {
         match self {
             Self::Done => 0,
@@ -42,20 +43,25 @@ impl From<Exit> for std::process::ExitCode {
     }
 }
 
-/// Given by the binary; by tests with buffers.
+/// The I/O resources of a command. The binary supplies real ones, and tests supply buffers and a simulated
+/// network.
 pub struct Context {
+    /// The network over which the cluster is called.
     pub network: Network,
+    /// Task spawning, the wall clock and randomness.
     pub process: Process,
+    /// The destination of results.
     pub stdout: Box<dyn Write + Send>,
+    /// The destination of errors and notes.
     pub stderr: Box<dyn Write + Send>,
-    /// Taken by the command that reads it.
+    /// Standard input. The command that reads it takes it.
     pub stdin: Option<Box<dyn BufRead + Send>>,
-    /// Standard error is a terminal: progress may be drawn there.
+    /// Whether standard error is a terminal, on which progress bars can be drawn.
     pub interactive: bool,
     /// The git commit that the program was built from, or "unknown".
     pub commit: &'static str,
-    /// Called by a command that has something to finish: from then on the first Ctrl-C or SIGTERM resolves this instead
-    /// of ending the process.
+    /// Installs a signal handler for a command that needs to clean up. After the call, the first Ctrl-C or
+    /// SIGTERM resolves the returned future instead of ending the process.
     pub interrupted: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
 }
 
@@ -66,7 +72,7 @@ impl fmt::Debug for Context {
 }
 
 impl Context {
-    /// A client of the cluster that the command line names.
+    /// Returns a client of the cluster that `connection` selects.
     pub(crate) fn client(&self, connection: &Connection) -> Result<Client, Failure> {
         let client = Client::new(
             self.network.clone(),
@@ -80,7 +86,8 @@ impl Context {
         }
     }
 
-    /// For something that takes so long; its position is in milliseconds. Only drawn where somebody sees it.
+    /// Returns a progress bar for a task of length `duration`. Its position is in milliseconds. It is hidden
+    /// unless standard error is a terminal.
     pub fn bar(&self, duration: Duration) -> ProgressBar {
         let target =
             if self.interactive { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
@@ -91,12 +98,13 @@ impl Context {
         bar
     }
 
-    /// Tells people something that is not the result.
+    /// Prints an informational line to standard error.
     pub(crate) fn note(&mut self, text: &str) {
-        // Where standard error is closed there is nobody to tell.
+        // There is nowhere to report a failure to write to standard error.
         let _ = writeln!(self.stderr, "{text}");
     }
 
+    /// Flushes the output, prints the error if there is one, and returns the exit code.
     pub(crate) fn finish(&mut self, done: Result<(), Failure>) -> Exit {
         let flushed = done.and_then(|()| self.stdout.flush().map_err(Failure::from));
         let (exit, told) = match flushed {
@@ -111,7 +119,7 @@ impl Context {
     }
 }
 
-/// A context whose words go into buffers, on a simulated network.
+/// Test contexts that write to buffers and use a simulated network.
 #[cfg(test)]
 pub(crate) mod testing {
     use std::io::{self, Write};
@@ -138,13 +146,13 @@ pub(crate) mod testing {
         String::from_utf8(buffer.0.lock().expect("not poisoned").clone()).expect("text")
     }
 
-    /// A context and what it writes to standard output, on a network without servers.
+    /// Returns a context on a network without servers, and its standard output.
     pub(crate) fn buffered() -> (Context, Buffer) {
         let (context, out, _) = on(&SimulatedNetwork::new(&Random::new(1)));
         (context, out)
     }
 
-    /// A context, its standard output and its standard error.
+    /// Returns a context on `network`, its standard output and its standard error.
     pub(crate) fn on(network: &SimulatedNetwork) -> (Context, Buffer, Buffer) {
         let process = network.process("cli", &"nyc".into());
         let (out, err) = (Buffer::default(), Buffer::default());

@@ -1,25 +1,26 @@
-//! Why a command did not do what was asked.
+//! The error type of all commands, and the formatting of gRPC errors.
 
 use std::io;
 
 use trunkline_client::{Code, Status, UnknownDatacenter};
 use trunkline_wire::status::is_not_stored;
 
-/// What went wrong, by what the user can do about it.
+/// The reason why a command failed. It determines the exit code and the message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The command line or what it names is wrong.
+    /// An argument is invalid.
     #[error("{0}")]
     Usage(String),
+    /// The operation failed.
     #[error("{0}")]
     Failed(String),
-    /// It was told already, line by line.
-    #[error("some of it failed")]
+    /// The operation failed in whole or in part, and the details have already been printed.
+    #[error("some operations failed")]
     Told,
-    /// Ctrl-C: whoever pressed it knows.
+    /// The user pressed Ctrl-C, or the process received SIGTERM. No message is printed.
     #[error("interrupted")]
     Interrupted,
-    /// Nobody reads standard output any more: no reason for words.
+    /// The reader of standard output has closed it. No message is printed.
     #[error("standard output is closed")]
     Closed,
 }
@@ -56,13 +57,13 @@ impl From<UnknownDatacenter> for Failure {
     }
 }
 
-/// A status as a sentence with its code.
+/// Formats a status as its message followed by its code.
 pub(crate) fn describe(status: &Status) -> String {
     let message = if status.message().is_empty() { status.code().description() } else { status.message() };
     format!("{message} ({})", code_name(status.code()))
 }
 
-/// The same for a push: also whether it was stored.
+/// Formats a push failure like [`describe`], and adds whether the message was stored.
 pub(crate) fn describe_push(failure: &trunkline_client::Failure) -> String {
     let stored = match &failure.receipt {
         Some(_) => "stored",
@@ -72,7 +73,7 @@ pub(crate) fn describe_push(failure: &trunkline_client::Failure) -> String {
     format!("{}; {stored}", describe(&failure.status))
 }
 
-/// A code as gRPC spells it.
+/// Returns the canonical gRPC name of a code.
 pub(crate) fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

@@ -1,4 +1,4 @@
-//! `trunkline fetch`.
+//! `trunkline fetch`: downloads a message's payload to a file.
 
 use std::path::PathBuf;
 
@@ -11,16 +11,17 @@ use crate::{files, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push films --file film.mkv
-  trunkline tail films --from earliest --max 1     # says which message it is
+  trunkline tail films --from earliest --max 1     # shows the message ID
   trunkline fetch films 1 --output film.mkv --dc sea";
 
-/// What `trunkline fetch` takes.
+/// The arguments of `trunkline fetch`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
-    /// The message, as pop and tail say it
+    /// The message ID, as printed by pop and tail
     message_id: u64,
-    /// Where its payload goes
+    /// The file to write the payload to
     #[arg(long, value_name = "F")]
     output: PathBuf,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Large payloads from files and into files, chunk by chunk.
+//! Reads and writes large payloads as files, one chunk at a time.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -14,14 +14,14 @@ use trunkline_client::{Client, PayloadSource};
 
 use crate::failure::Failure;
 
-/// A file as it is when it is opened; one that shrinks meanwhile cannot be read.
+/// A file as a payload source. Its size is fixed when it is opened, so reads fail if it shrinks.
 pub(crate) struct FileSource {
     file: Arc<File>,
     bytes: u64,
 }
 
 impl FileSource {
-    /// `None`: no regular file, or one small enough to be read at once.
+    /// Opens `path`. Returns `None` unless it is a regular file larger than `above` bytes.
     pub(crate) fn open(path: &Path, above: u64) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
@@ -42,7 +42,8 @@ impl PayloadSource for FileSource {
     }
 }
 
-/// Writes a message's payload to a file, which is there only once all of it is.
+/// Writes a message's payload to `path` and returns its size. A regular file appears only once it is
+/// complete.
 pub(crate) async fn save(
     client: &Client,
     topic: &str,
@@ -59,7 +60,7 @@ pub(crate) async fn save(
     Ok(payload.len() as u64)
 }
 
-/// The same of a payload that came as a reference.
+/// Like [`save`], but downloads the payload with the Fetch call.
 pub(crate) async fn fetch(client: &Client, topic: &str, id: u64, path: &Path) -> Result<u64, Failure> {
     let told = |error| told(path, &error);
     let mut output = Output::create(path).map_err(told)?;

@@ -1,13 +1,13 @@
-//! Standard input, line by line, without stopping everything else.
+//! Reads standard input line by line without blocking the runtime.
 
 use std::io::{self, BufRead};
 
 use tokio::sync::mpsc;
 
-/// Lines that are read ahead.
+/// Maximum number of lines to read ahead.
 const AHEAD_MAX: usize = 256;
 
-/// Reads lines, without their ends, in a thread: reading from a terminal or pipe blocks.
+/// Reads lines and strips their newlines. Uses a thread, because reading from a terminal or pipe blocks.
 #[allow(clippy::disallowed_methods, reason = "reading standard input blocks; this is its adapter")]
 pub(crate) fn lines(mut input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (lines, read) = mpsc::channel(AHEAD_MAX);
@@ -32,7 +32,7 @@ fn next(input: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
     if input.read_until(b'\n', &mut line)? == 0 {
         return Ok(None);
     }
-    // A carriage return is the sender's own: what is pushed is popped, byte for byte.
+    // Keep a carriage return, so that the payload matches the input byte for byte.
     if line.last() == Some(&b'\n') {
         line.pop();
     }

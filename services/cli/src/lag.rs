@@ -1,4 +1,4 @@
-//! `trunkline lag`.
+//! `trunkline lag`: shows how far each subscription is behind.
 
 use trunkline_client::Client;
 use trunkline_client::api::{ListSubscriptionsRequest, Subscription};
@@ -15,13 +15,13 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline lag orders
   trunkline lag orders billing --dc sea --json";
 
-/// What `trunkline lag` takes.
+/// The arguments of `trunkline lag`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Of this topic only
+    /// Show only this topic
     #[arg(default_value = "", hide_default_value = true)]
     topic: String,
-    /// Of this consumer only
+    /// Show only this consumer
     #[arg(default_value = "", hide_default_value = true)]
     consumer: String,
     #[command(flatten)]
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if failed { Err(Failure::Told) } else { Ok(()) }
 }
 
-/// A topic without subscriptions has an empty table; one that is not there has none, and whoever misspelled it hears so.
+/// Fails if the given topic or consumer does not exist, so that a typo does not look like an empty table.
 async fn is_there(client: &Client, args: &Args) -> Result<(), Failure> {
     match (args.topic.as_str(), args.consumer.as_str()) {
         ("", "") => {}

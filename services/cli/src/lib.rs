@@ -1,9 +1,11 @@
-//! The client commands of the trunkline binary: everything but `dev`, `serve` and `cluster`.
+//! The client commands of the `trunkline` binary. Server commands such as `dev`, `serve` and `cluster` are in
+//! the node crate.
 //!
-//! - [`Command`]: what can be asked, for clap.
-//! - [`run`]: does it over a [`Context`] and says how the process should exit.
+//! - [`Command`]: the clap definition of the commands.
+//! - [`run`]: executes a command in a [`Context`] and returns the exit code.
 //!
-//! One file per command. People get tables and sentences; with `--json` programs get one object per line.
+//! Each command has its own module. Output is human-readable by default, and one JSON object per line with
+//! `--json`.
 
 mod admin;
 mod args;
@@ -39,13 +41,13 @@ pub use context::{Context, Exit};
 /// A client command.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Push messages to a topic, which is created if need be
+    /// Push messages to a topic, creating the topic if necessary
     #[command(after_help = push::EXAMPLES)]
     Push(push::Args),
-    /// Pop messages of a subscription and acknowledge them
+    /// Pop messages from a subscription and acknowledge them
     #[command(after_help = pop::EXAMPLES)]
     Pop(pop::Args),
-    /// Print a subscription's messages as they come, and acknowledge them
+    /// Stream a subscription's messages, printing and acknowledging each
     #[command(after_help = consume::EXAMPLES)]
     Consume(consume::Args),
     /// Print a topic's messages as they become readable, without a subscription
@@ -54,13 +56,13 @@ pub enum Command {
     /// Write the payload of a large message to a file
     #[command(after_help = fetch::EXAMPLES)]
     Fetch(fetch::Args),
-    /// Create a subscription: from then on its messages wait for the consumer
+    /// Create a subscription, which tracks a consumer's position in a topic
     #[command(after_help = subscribe::EXAMPLES)]
     Subscribe(subscribe::Args),
-    /// List, create, describe and delete topics
+    /// List, create, update, describe and delete topics
     #[command(subcommand)]
     Topics(topics::Command),
-    /// Take a subscription to another place, back or forward
+    /// Move a subscription's position backward or forward
     #[command(after_help = seek::EXAMPLES)]
     Seek(seek::Args),
     /// Print the oldest message of a topic, or the oldest that a consumer has not acknowledged
@@ -81,30 +83,30 @@ pub enum Command {
     /// dev only: cut a datacenter's links to the others
     #[command(after_help = admin::CUT_EXAMPLES)]
     Cut(admin::DatacenterArgs),
-    /// dev only: make a datacenter's links whole again
+    /// dev only: restore a datacenter's links to the others
     #[command(after_help = admin::CUT_EXAMPLES)]
     Heal(admin::DatacenterArgs),
-    /// dev only: stop a node as kill -9 would
+    /// dev only: stop a node abruptly, like kill -9
     #[command(after_help = admin::STOP_EXAMPLES)]
     Stop(admin::NodeArgs),
-    /// dev only: start a node again on what is on its disk
+    /// dev only: restart a stopped node from its data directory
     #[command(after_help = admin::STOP_EXAMPLES)]
     Start(admin::NodeArgs),
     /// Handle a jump of the message-id nodes' clocks
     #[command(subcommand)]
     OrderTime(operator::OrderTime),
-    /// Datacenters that are lost, and nothing should wait for
+    /// Declare a datacenter lost or recovered
     #[command(subcommand)]
     Datacenters(operator::Datacenters),
-    /// Measure push, pop and visible latency under load
+    /// Measure push, pop and end-to-end latency under load
     #[command(after_help = bench::EXAMPLES)]
     Bench(Box<bench::Args>),
-    /// Say what machines a load needs, each number with its formula
+    /// Estimate the machines needed for a load, with the formula for each number
     #[command(after_help = trunkline_capacity::EXAMPLES)]
     Plan(Box<trunkline_capacity::Args>),
 }
 
-/// Does what was asked. Errors are told on standard error.
+/// Runs `command` and returns its exit code. Errors are printed to standard error.
 pub async fn run(command: Command, mut context: Context) -> Exit {
     let done = match command {
         Command::Push(args) => push::run(args, &mut context).await,

@@ -1,4 +1,4 @@
-//! Messages as they are printed.
+//! Prints messages as text or JSON.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ use trunkline_client::api::{ExpiredRange, ReceivedMessage};
 use crate::context::Context;
 use crate::output;
 
-/// One message; `payload` where it is text, else `payload_base64`.
+/// The JSON form of a message. It has `payload` if the payload is UTF-8, and `payload_base64` otherwise.
 #[derive(Debug, Serialize)]
 struct Line<'a> {
     topic: &'a str,
@@ -22,7 +22,7 @@ struct Line<'a> {
     payload: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
-    /// Instead of a payload that comes by `trunkline fetch`.
+    /// Replaces the payload if it must be downloaded with `trunkline fetch`.
     #[serde(skip_serializing_if = "Option::is_none")]
     large: Option<Large>,
     key: &'a str,
@@ -46,7 +46,7 @@ struct Expired<'a> {
     expired_to: u64,
 }
 
-/// Prints a message; `attempt` where it was popped.
+/// Prints a message. `attempt` is the delivery attempt, which only popped messages have.
 pub(crate) fn print(
     context: &mut Context,
     json: bool,
@@ -109,7 +109,7 @@ pub(crate) fn describe_expired(range: &ExpiredRange) -> String {
     format!("messages {} to {} have expired", range.from, range.to.saturating_sub(1))
 }
 
-/// Says that some IDs will not come.
+/// Prints a range of message IDs that expired before they were read.
 pub(crate) fn print_expired(
     context: &mut Context,
     json: bool,
@@ -123,7 +123,7 @@ pub(crate) fn print_expired(
     writeln!(context.stdout, "{}", describe_expired(range))
 }
 
-/// RFC 3339, in UTC, to the millisecond.
+/// Formats a timestamp as RFC 3339 in UTC, with millisecond precision.
 fn time(at: Option<&prost_types::Timestamp>) -> String {
     let at = at.copied().unwrap_or_default();
     let millis = i128::from(at.seconds) * 1_000 + i128::from(at.nanos) / 1_000_000;

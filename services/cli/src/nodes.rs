@@ -1,4 +1,4 @@
-//! `trunkline nodes replace`.
+//! `trunkline nodes replace`: replaces a node whose disk was lost.
 
 use std::time::Duration;
 
@@ -19,18 +19,19 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Give a node's place to a new one, started with an empty data directory. Safe to repeat and to interrupt
+    /// Replace a node with a new one that was started with an empty data directory. Safe to repeat and to
+    /// interrupt
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace(ReplaceArgs),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReplaceArgs {
-    /// The node that is no more: its name, as `trunkline status` shows it, or its id
+    /// The node to replace: its name, as shown by `trunkline status`, or its ID
     old: String,
-    /// Where the new node listens for other nodes: HOST:PORT, or the name of a node whose address it has
+    /// The new node's internal address: HOST:PORT, or the name of the node whose address it reuses
     new: String,
-    /// How long to wait until the new node has the place; what was begun goes on even so
+    /// How long to wait for completion. The replacement continues after a timeout
     #[arg(long, default_value = "120s", value_parser = duration)]
     timeout: Duration,
     #[command(flatten)]
@@ -48,8 +49,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             return said(context, &args, &answer);
         }
         if Instant::now() >= until {
-            let what = "it has begun and goes on by itself; repeat the command to wait for it";
-            return Err(Failure::Failed(format!("{} has not its place yet: {what}", NodeId(answer.new))));
+            let what = "the replacement continues in the background; repeat the command to wait for it";
+            return Err(Failure::Failed(format!("{} has not joined yet: {what}", NodeId(answer.new))));
         }
         sleep(PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! `trunkline oldest`.
+//! `trunkline oldest`: prints the oldest retained or unacknowledged message.
 
 use std::time::Duration;
 
@@ -8,15 +8,16 @@ use crate::failure::Failure;
 use crate::messages;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline oldest orders                # the first message that is still there
-  trunkline oldest orders billing        # the first that billing has not acknowledged
+  trunkline oldest orders                # the oldest retained message
+  trunkline oldest orders billing        # the oldest that billing has not acknowledged
   trunkline oldest orders billing --json";
 
-/// What `trunkline oldest` takes.
+/// The arguments of `trunkline oldest`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
-    /// Of what this consumer has not acknowledged
+    /// Print the oldest message that this consumer has not acknowledged
     consumer: Option<String>,
     #[command(flatten)]
     connection: Connection,

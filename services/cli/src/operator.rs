@@ -1,4 +1,4 @@
-//! `trunkline order-time …` and `trunkline datacenters …`: what only a person can know.
+//! `trunkline order-time` and `trunkline datacenters`: decisions that require an operator's judgment.
 
 use trunkline_wire::internal::{AdminConfirmOrderTimeRequest, DeclareDatacenterRequest, admin_service};
 
@@ -7,10 +7,10 @@ use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// What can be done about order time.
+/// The subcommands of `trunkline order-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum OrderTime {
-    /// Confirm that the clocks are right after a jump, so that order time follows them
+    /// Confirm that the clocks are correct after a jump, so that commit timestamps follow them again
     #[command(
         after_help = "Examples:\n  trunkline order-time confirm      # once `date` is right on every message-id machine"
     )]
@@ -23,15 +23,16 @@ pub struct ConfirmArgs {
     connection: AdminConnection,
 }
 
-/// What can be said of a datacenter.
+/// The subcommands of `trunkline datacenters`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Datacenters {
-    /// Its disks are gone, or will be away for long: what expires elsewhere does not wait until it has it
+    /// Declare that a datacenter's disks are destroyed or unavailable for a long time, so that retention
+    /// stops waiting for it
     #[command(
         after_help = "Examples:\n  trunkline datacenters declare-lost sea\n  trunkline datacenters declare-found sea"
     )]
     DeclareLost(DatacenterArgs),
-    /// It is there again: what expires waits until it has it, as before
+    /// Declare that a datacenter is back, so that messages are again kept until it has received them
     #[command(after_help = "Examples:\n  trunkline datacenters declare-found sea")]
     DeclareFound(DatacenterArgs),
 }
@@ -65,9 +66,9 @@ pub(crate) async fn datacenters(command: Datacenters, context: &mut Context) -> 
     if connection.json {
         crate::output::json(context, &serde_json::json!({ "datacenter": datacenter, "lost": lost }))?;
     } else if lost {
-        writeln!(context.stdout, "{datacenter} is declared lost: what expires does not wait for it")?;
+        writeln!(context.stdout, "{datacenter} is declared lost: retention no longer waits for it")?;
     } else {
-        writeln!(context.stdout, "{datacenter} is there again: what expires waits until it has it")?;
+        writeln!(context.stdout, "{datacenter} is back: messages are kept until it has received them")?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Tables for people, lines of JSON for programs.
+//! Output helpers: human-readable tables and JSON lines.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -10,13 +10,13 @@ use serde::Serialize;
 
 use crate::context::Context;
 
-/// One object on one line.
+/// Prints `value` as one line of JSON.
 pub(crate) fn json(context: &mut Context, value: &impl Serialize) -> io::Result<()> {
     serde_json::to_writer(&mut context.stdout, value).map_err(io::Error::from)?;
     context.stdout.write_all(b"\n")
 }
 
-/// Columns without lines. `right` names the columns of numbers.
+/// Returns an empty borderless table. `right` lists the indexes of right-aligned columns.
 pub(crate) fn table(headings: &[&str], right: &[usize]) -> Table {
     let mut table = Table::new();
     table.load_preset(NOTHING).set_header(headings.iter().map(|heading| heading.to_uppercase()));
@@ -36,8 +36,8 @@ pub(crate) fn print(context: &mut Context, table: &Table) -> io::Result<()> {
     Ok(())
 }
 
-/// Text that somebody else wrote, for a terminal: what would move its cursor, change its colors or turn the text's
-/// direction is seen instead of done.
+/// Escapes untrusted text for a terminal, so that it cannot move the cursor, change colors or reverse the
+/// text direction.
 pub(crate) fn visible(text: &str) -> Cow<'_, str> {
     if !text.chars().any(is_command) {
         return Cow::Borrowed(text);
@@ -56,13 +56,13 @@ pub(crate) fn visible(text: &str) -> Cow<'_, str> {
     Cow::Owned(seen)
 }
 
-/// Controls, line ends of Unicode and marks of the text's direction.
+/// Returns whether `character` is a control character, a Unicode line separator or a bidirectional mark.
 fn is_command(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// To three decimals, as people and programs want it.
+/// Rounds to three decimal places.
 pub(crate) fn round(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0
 }

@@ -1,4 +1,4 @@
-//! `trunkline pop`.
+//! `trunkline pop`: pops, prints and acknowledges a subscription's messages.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,26 +19,29 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline pop orders billing
   trunkline pop orders billing --max 100 --wait 5s --json
   trunkline pop logs archive --max 1000 --raw > copy.log
-  trunkline pop films archive --output film.mkv   # whatever its size
-  trunkline pop orders billing --no-ack        # look; it comes again after the ack deadline, the next pop gets others
+  trunkline pop films archive --output film.mkv   # works for any payload size
+  trunkline pop orders billing --no-ack        # the message is redelivered after the ack deadline
 
 After Ctrl-C or SIGTERM, it acknowledges the printed messages and releases the others.";
 
-/// What `trunkline pop` takes.
+/// The arguments of `trunkline pop`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
+    /// The consumer's name
     consumer: String,
-    /// Messages at most
+    /// Maximum number of messages
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     max: u64,
-    /// How long to wait for a first message
+    /// How long to wait for the first message
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
     wait: Duration,
-    /// Leave what was printed: it comes again after the ack deadline
+    /// Do not acknowledge. The messages are redelivered after the ack deadline; until then, pops return other
+    /// messages
     #[arg(long)]
     no_ack: bool,
-    /// Write the one message's payload to a file
+    /// Write the payload of a single message to this file
     #[arg(long, value_name = "F", conflicts_with = "max")]
     output: Option<PathBuf>,
     /// Print only the payloads, unchanged, each followed by a newline
@@ -48,11 +51,12 @@ pub struct Args {
     connection: Connection,
 }
 
-/// What a run has come to.
+/// The progress of the command, which survives an interruption.
 #[derive(Debug, Default)]
 struct Progress {
     popped: u64,
-    /// Of what the last pop returned, from its first: exactly this is acknowledged at the end, however it comes.
+    /// How many messages of the last response were printed. Exactly these are acknowledged at the end,
+    /// however the command ends.
     printed: usize,
 }
 
@@ -85,8 +89,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         done = match (done, acked) {
             (Ok(()) | Err(Failure::Closed), Err(error)) => Err(error.into()),
             (Err(failure), Err(error)) => {
-                // The first failure says why it ends; this one, what that leaves behind.
-                context.note(&format!("trunkline: what was printed may come again: {}", describe(&error)));
+                // Return the first failure, and print this one as a note.
+                context.note(&format!("trunkline: printed messages may be redelivered: {}", describe(&error)));
                 Err(failure)
             }
             (done, Ok(())) => done,
@@ -99,7 +103,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     Ok(())
 }
 
-/// May be dropped while it waits for a pop: what was printed is known in `progress`.
+/// Pops and prints messages. Safe to cancel while it waits for a response, because `progress` records what
+/// was printed.
 async fn pop(
     args: &Args,
     context: &mut Context,
@@ -109,14 +114,14 @@ async fn pop(
     let until = Instant::now() + args.wait;
     while progress.popped < args.max {
         let most = (args.max - progress.popped).min(POP_MESSAGES_MAX as u64);
-        // Only for the first message; a longer wait than one call may take is several calls.
+        // Wait only for the first message. A wait that exceeds the limit of one call takes several calls.
         let is_first = progress.popped == 0;
         let wait = if is_first { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
         let response = subscriber.pop(u32::try_from(most).unwrap_or(u32::MAX), wait).await?;
         let is_empty = response.deliveries.is_empty();
         progress.popped += response.deliveries.len() as u64;
         if let (Some(path), Some(delivery)) = (&args.output, response.deliveries.first()) {
-            // Before it counts as printed: what cannot be written comes again.
+            // Save before counting the message as printed, so that it is redelivered if the write fails.
             let client = context.client(&args.connection)?;
             files::save(&client, &args.topic, &delivery.message.clone().unwrap_or_default(), path).await?;
         }
@@ -133,7 +138,7 @@ async fn pop(
     Ok(())
 }
 
-/// How many of its deliveries were printed, and why not all.
+/// Prints a response. Returns the number of deliveries printed, and the error that stopped it, if any.
 fn print(args: &Args, context: &mut Context, response: &PopResponse) -> (usize, Option<io::Error>) {
     let json = args.connection.json;
     let mut printed = 0;
@@ -160,7 +165,7 @@ fn print(args: &Args, context: &mut Context, response: &PopResponse) -> (usize, 
     let failed = all().err();
     match context.stdout.flush() {
         Ok(()) => (printed, failed),
-        // A buffer was lost: none of this batch is known to have been seen.
+        // The flush failed, so none of this batch is known to have been printed.
         Err(error) => (0, Some(failed.unwrap_or(error))),
     }
 }

@@ -1,4 +1,4 @@
-//! `trunkline push`.
+//! `trunkline push`: pushes one message, a file, or the lines of standard input.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,13 +23,13 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders --file order.json --key customer-7 --attribute kind=order
   trunkline push films --file film.mkv             # up to 100,000,000 bytes
   trunkline push orders 'hello' --dc sea --ack ordered --json
-  trunkline push orders 'hello' --producer billing-1 --sequence 7    # again, anywhere: it counts once
+  trunkline push orders 'hello' --producer billing-1 --sequence 7    # safe to repeat in any datacenter
   seq 1000 | trunkline push numbers --lines";
 
-/// Failures that are told one by one.
+/// Maximum number of failures that are printed individually.
 const FAILURES_TOLD_MAX: u64 = 10;
 
-/// What `trunkline push` takes.
+/// The arguments of `trunkline push`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file F | --lines] [OPTIONS]")]
 #[command(group = ArgGroup::new("what").required(true).args(["message", "file", "lines"]))]
@@ -44,17 +44,18 @@ pub struct Args {
     /// Push each line of standard input, in order, over one stream
     #[arg(long)]
     lines: bool,
-    /// Messages with the same key belong together
+    /// The message key. Messages with the same key are delivered in order, to one client at a time
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
-    /// An attribute; may be given several times
+    /// Add an attribute; can be repeated
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
-    /// Who pushes: of all messages with the same producer and sequence one gets an ID, however often and wherever they
-    /// are pushed. A UUID, 32 hexadecimal digits, or a name of at most 16 bytes [default: drawn at random]
+    /// The producer ID, for deduplication: messages with the same producer ID and sequence number are
+    /// delivered once, however often and wherever they are pushed. A UUID, 32 hexadecimal digits, or a name
+    /// of at most 16 bytes [default: random]
     #[arg(long, value_name = "ID", requires = "sequence", value_parser = producer)]
     producer: Option<ProducerId>,
-    /// The message's sequence, from 1; with --lines, that of the first line
+    /// The message's sequence number, from 1; with --lines, that of the first line
     #[arg(long, value_name = "N", requires = "producer", value_parser = clap::value_parser!(u64).range(1..))]
     sequence: Option<u64>,
     #[command(flatten)]
@@ -68,7 +69,7 @@ struct Line<'a> {
     topic: &'a str,
     receipt: Option<&'a str>,
     message_id: Option<u64>,
-    /// It had been pushed before; the ID is that message's. Absent where it had not.
+    /// `true` if the message is a duplicate, in which case the ID is the original's. Absent otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     duplicate: Option<bool>,
 }
@@ -80,7 +81,7 @@ struct FailedLine<'a> {
     message_id: Option<u64>,
     error: &'a str,
     code: &'a str,
-    /// Absent where it may have been.
+    /// `"no"` if the message was definitely not stored. Absent otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     stored: Option<&'a str>,
 }
@@ -118,7 +119,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
 }
 
 impl Args {
-    /// The first message is number 0.
+    /// Builds a message. `number` is its zero-based index, which is added to `--sequence`.
     fn message_of(&self, payload: Vec<u8>, number: u64) -> Message {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
         let message =
@@ -129,7 +130,8 @@ impl Args {
     }
 }
 
-/// Prints one result. Failures are told to people elsewhere; their receipts are here.
+/// Prints the result of one push. For a failure in text mode, it prints only the receipt; the caller reports
+/// the error.
 fn tell(context: &mut Context, args: &Args, outcome: &Outcome) -> Result<(), Failure> {
     let topic = args.topic.as_str();
     match outcome {
@@ -148,7 +150,7 @@ fn tell(context: &mut Context, args: &Args, outcome: &Outcome) -> Result<(), Fai
         Ok(_) if args.lines => {}
         Ok(pushed) => {
             let id = pushed.message_id.map(|id| format!(" as message {id}")).unwrap_or_default();
-            let before = if pushed.duplicate { ", where it was already: a duplicate" } else { "" };
+            let before = if pushed.duplicate { " (a duplicate of an earlier push)" } else { "" };
             writeln!(context.stdout, "pushed to {topic}{id}{before}")?;
             if !pushed.receipt.is_empty() {
                 writeln!(context.stdout, "receipt {}", pushed.receipt)?;
@@ -169,10 +171,10 @@ fn tell(context: &mut Context, args: &Args, outcome: &Outcome) -> Result<(), Fai
     Ok(())
 }
 
-/// Each line of standard input, over one stream; results in the order of the lines.
+/// Pushes each line of standard input over one stream, and prints the results in input order.
 async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<(), Failure> {
     let input =
-        context.stdin.take().ok_or_else(|| Failure::Usage("standard input is not there".to_owned()))?;
+        context.stdin.take().ok_or_else(|| Failure::Usage("standard input is not available".to_owned()))?;
     let options = StreamOptions { level: args.acks.level(), reopen: true, ..StreamOptions::default() };
     let stream = client.push_stream(&args.topic, options);
     let (sent, mut pending) = mpsc::channel::<Pending>(options.window);
@@ -211,7 +213,7 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
         }
         printed
     };
-    // Both go on to their end: what was sent before a failure still has its result.
+    // Run both to completion, so that messages sent before a failure still get their results.
     let (sending, mut printed) = futures::join!(sending, telling);
     if !args.connection.json {
         let of_them =

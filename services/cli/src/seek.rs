@@ -1,4 +1,4 @@
-//! `trunkline seek`.
+//! `trunkline seek`: moves a subscription's position.
 
 use serde::Serialize;
 
@@ -9,18 +9,20 @@ use crate::output;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline seek orders billing --to 1000
-  trunkline seek orders billing --to 2h          # what was ordered in the last two hours, again
+  trunkline seek orders billing --to 2h          # replay the last two hours
   trunkline seek orders billing --to 2027-01-15T08:00:00Z
-  trunkline seek orders billing --to latest      # skip what is there
+  trunkline seek orders billing --to latest      # skip the backlog
 
-What was popped before and is not acknowledged cannot be acknowledged any more. Other consumers do not notice.";
+Messages that were popped before the seek can no longer be acknowledged. Other consumers are not affected.";
 
-/// What `trunkline seek` takes.
+/// The arguments of `trunkline seek`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
+    /// The consumer's name
     consumer: String,
-    /// Where to go on: earliest, latest, a message ID, a time or how long ago
+    /// The new position: earliest, latest, a message ID, a timestamp, or an age such as 2h
     #[arg(long, value_name = "ID|TIME")]
     to: StartAt,
     #[command(flatten)]
@@ -44,7 +46,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if args.connection.json {
         output::json(context, &Line { topic, consumer, position, generation })?;
     } else {
-        writeln!(context.stdout, "{consumer} goes on in {topic} from message {}", position + 1)?;
+        writeln!(context.stdout, "{consumer} continues in {topic} from message {}", position + 1)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `trunkline status`.
+//! `trunkline status`: shows nodes, Raft groups and replication between datacenters.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline status --json | jq 'select(.figures.storage_days_left // 99 < 14) | .name'
   trunkline status --admin 10.0.0.7:7120
 
-DISK LEFT says in how many days a node has no room for pushes, if its disk goes on filling as it does; steady: not within
-a year; -: it has not run for long enough to know (docs/operations/disks.md).
+DISK LEFT estimates the days until a node has no space for pushes, at its current growth rate. \"steady\" means more
+than a year, and \"-\" means that the node has not run long enough for an estimate (docs/operations/disks.md).
 
-push and pop stand in no map: those of the process that is asked are listed, in dev all. For the others, ask at the
-admin address of each.";
+Push and pop nodes are not in the cluster map, so only those in the queried process are listed (in dev, all of them).
+To see the others, use their admin addresses.";
 
-/// What `trunkline status` takes.
+/// The arguments of `trunkline status`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -63,22 +63,23 @@ struct Group {
     voters: u32,
 }
 
-/// From all stores of one datacenter to all of another: the worst of them.
+/// Replication from one datacenter to another, aggregated over all their stores.
 #[derive(Debug, Default, PartialEq, Serialize)]
 struct Replication {
     from: String,
     to: String,
-    /// All streams are up, as far as they could be asked, and all stores were.
+    /// Whether all stores responded and all their streams are up.
     connected: bool,
     streams_up: u32,
     streams: u32,
-    /// What a stream that is down would bring is not known.
+    /// `None` unless connected, because the backlog of a broken stream is unknown.
     records_behind: Option<u64>,
-    /// Of a stream that is down, since when. `None` if no store answers.
+    /// The largest lag of any stream; for a broken stream, how long it has been down. `None` if no store
+    /// responded.
     behind_ms: Option<u64>,
 }
 
-/// The answer, sorted for reading.
+/// The status response, arranged for display.
 #[derive(Debug, Default)]
 struct View {
     nodes: Vec<Node>,
@@ -147,7 +148,7 @@ fn print(view: &View, context: &mut Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// For how long the node's disk will do; nothing where it has none.
+/// Formats the estimated time until the node's disk is full. Empty for a node without a disk.
 fn disk_left(figures: &BTreeMap<String, f64>) -> String {
     let of = |name: &str| figures.get(name);
     match (of("storage_days_left"), of("storage_growth_bytes_per_day"), of("storage_free_bytes")) {
@@ -177,7 +178,7 @@ fn view(answer: &StatusResponse) -> View {
             });
             let seen =
                 Group { group: name, leader, term: group.term, applied: group.applied, voters: group.voters };
-            // Of several voters, the one with the newest term knows best.
+            // Prefer the report of the voter with the newest term.
             let newest = groups.get(&group.group).is_none_or(|known| {
                 (known.term, known.leader.is_some(), known.applied)
                     < (seen.term, seen.leader.is_some(), seen.applied)
@@ -191,7 +192,7 @@ fn view(answer: &StatusResponse) -> View {
     View { nodes, groups: groups.into_values().collect(), replication: replication(answer) }
 }
 
-/// Every pair of datacenters with stores, whether anybody could be asked or not.
+/// Returns the replication status of every pair of datacenters that have stores, including unreachable ones.
 fn replication(answer: &StatusResponse) -> Vec<Replication> {
     let is_store = |status: &GetStatusResponse| status.role == Role::MessageStore.as_str();
     let stores: Vec<(&NodeStatus, &GetStatusResponse)> = answer
@@ -208,7 +209,7 @@ fn replication(answer: &StatusResponse) -> Vec<Replication> {
             if is_other {
                 pairs.entry((from, to)).or_insert_with(|| Replication::between(from, to));
             }
-            // Who does not answer may follow any of them.
+            // An unreachable store might replicate from any other datacenter.
             if is_other && !node.error.is_empty() {
                 pairs.entry((from, to)).and_modify(|pair| pair.add(None));
             }
@@ -226,7 +227,7 @@ impl Replication {
         Self { from: from.to_owned(), to: to.to_owned(), ..Self::default() }
     }
 
-    /// A stream as its follower tells of it; `None` if that one does not answer.
+    /// Adds a stream as reported by its follower. `None` stands for an unreachable follower.
     fn add(&mut self, stream: Option<&ReplicationStatus>) {
         self.streams += 1;
         let Some(stream) = stream else { return };
@@ -235,6 +236,7 @@ impl Replication {
         self.behind_ms = self.behind_ms.max(Some(stream.behind_ms));
     }
 
+    /// Sets `connected`, and clears `records_behind` unless every stream is up.
     fn honest(self) -> Self {
         let connected = self.streams > 0 && self.streams_up == self.streams;
         let records_behind = self.records_behind.filter(|_| connected);

@@ -1,4 +1,4 @@
-//! `trunkline subscribe`.
+//! `trunkline subscribe`: creates a subscription.
 
 use std::time::Duration;
 
@@ -11,33 +11,35 @@ use crate::failure::Failure;
 use crate::output;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline subscribe orders billing                   # what is pushed from now on
+  trunkline subscribe orders billing                   # only new messages
   trunkline subscribe orders audit --from earliest
   trunkline subscribe orders replay --from 1000
   trunkline subscribe orders today --from 2027-01-15   # or --from 6h, for six hours ago
   trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m --dead-letter orders-dead --attempts 10";
 
-/// What `trunkline subscribe` takes.
+/// The arguments of `trunkline subscribe`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
+    /// The consumer's name
     consumer: String,
-    /// Where to begin: earliest, latest, a message ID, a time or how long ago
+    /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h
     #[arg(long, value_name = "ID|TIME", default_value = "latest")]
     from: StartAt,
-    /// What is not acknowledged comes again after it [default: 30s]
+    /// Redeliver a message that is not acknowledged within this time [default: 30s]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     ack_deadline: Option<Duration>,
     /// How messages are acknowledged
     #[arg(long, value_enum, value_name = "MODE", default_value = "on-next-pop")]
     ack_mode: Mode,
-    /// When what was given back or is overdue comes again: doubled each time, from MIN to MAX [default: at once]
+    /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX [default: no delay]
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
     retry: Option<Retry>,
-    /// Where messages go that nobody can process
+    /// Move messages that fail repeatedly to this topic
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<String>,
-    /// After so many deliveries
+    /// Number of delivery attempts before a message is dead-lettered
     #[arg(long, value_name = "N", requires = "dead_letter", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     attempts: u32,
     #[command(flatten)]
@@ -46,11 +48,11 @@ pub struct Args {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Mode {
-    /// By the next pop, which says what it has got
+    /// Each pop acknowledges the messages that the previous pop returned
     OnNextPop,
-    /// By Ack and nothing else
+    /// Only an explicit Ack call acknowledges messages
     Explicit,
-    /// Before they are delivered: at most once
+    /// Messages are acknowledged before delivery (at most once)
     Immediate,
 }
 
@@ -64,14 +66,14 @@ impl From<Mode> for AckMode {
     }
 }
 
-/// `1s..5m`; one time is both.
+/// Parses a retry policy such as `1s..5m`. A single duration is both the minimum and the maximum.
 pub(crate) fn retry(text: &str) -> Result<Retry, String> {
     let (min, max) = text.split_once("..").unwrap_or((text, text));
     let part = |text| prost_types::Duration::try_from(duration(text)?).map_err(|error| error.to_string());
     Ok(Retry { min: Some(part(min)?), max: Some(part(max)?) })
 }
 
-/// A subscription as programs read it.
+/// The JSON form of a subscription.
 #[derive(Debug, Serialize)]
 pub(crate) struct Line<'a> {
     pub(crate) topic: &'a str,

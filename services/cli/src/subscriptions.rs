@@ -1,4 +1,4 @@
-//! `trunkline subscriptions …`.
+//! `trunkline subscriptions`: lists, describes, updates and deletes subscriptions.
 
 use std::time::Duration;
 
@@ -15,67 +15,73 @@ use crate::failure::Failure;
 use crate::output;
 use crate::subscribe::{self, Mode, retry};
 
-/// What can be asked of subscriptions.
+/// The subcommands of `trunkline subscriptions`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// All subscriptions by topic and consumer
+    /// List subscriptions, sorted by topic and consumer
     #[command(
         after_help = "Examples:\n  trunkline subscriptions list\n  trunkline subscriptions list --topic orders --json"
     )]
     List {
-        /// Of this topic only
+        /// Show only this topic
         #[arg(long, default_value = "", hide_default_value = true)]
         topic: String,
-        /// Of this consumer only
+        /// Show only this consumer
         #[arg(long, default_value = "", hide_default_value = true)]
         consumer: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// One subscription: position, lag, who serves it
+    /// Show a subscription's position, lag, options and dispatching datacenter
     #[command(after_help = "Examples:\n  trunkline subscriptions describe orders billing")]
     Describe {
+        /// The topic's name
         topic: String,
+        /// The consumer's name
         consumer: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change what it was created with; deliveries under way stay
+    /// Change a subscription's options, without affecting deliveries in flight
     #[command(after_help = "Examples:\n  trunkline subscriptions update orders billing --ack-deadline 2m")]
     Update {
+        /// The topic's name
         topic: String,
+        /// The consumer's name
         consumer: String,
         #[command(flatten)]
         changes: Changes,
         #[command(flatten)]
         connection: Connection,
     },
-    /// End a subscription and forget its position; one created later under the same name is another one
+    /// Delete a subscription and its position. A later one with the same name starts afresh
     #[command(after_help = "Examples:\n  trunkline subscriptions delete orders billing")]
     Delete {
+        /// The topic's name
         topic: String,
+        /// The consumer's name
         consumer: String,
         #[command(flatten)]
         connection: Connection,
     },
 }
 
-/// Options that can change; those that are not named stay.
+/// The options to update. Options that are not given keep their values.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Changes {
-    /// What is not acknowledged comes again after it
+    /// Redeliver a message that is not acknowledged within this time
     #[arg(long, value_name = "TIME", value_parser = duration)]
     ack_deadline: Option<Duration>,
     /// How messages are acknowledged
     #[arg(long, value_enum, value_name = "MODE")]
     ack_mode: Option<Mode>,
-    /// When what was given back or is overdue comes again
+    /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
     retry: Option<Retry>,
-    /// Where messages go that nobody can process
+    /// Move messages that fail repeatedly to this topic
     #[arg(long, value_name = "TOPIC", requires = "attempts")]
     dead_letter: Option<String>,
-    /// After so many deliveries
+    /// Number of delivery attempts before a message is dead-lettered
     #[arg(long, value_name = "N", requires = "dead_letter", value_parser = clap::value_parser!(u32).range(1..))]
     attempts: Option<u32>,
 }
@@ -104,7 +110,7 @@ struct Deleted<'a> {
     deleted: bool,
 }
 
-/// A subscription and how far it is, as programs read it.
+/// The JSON form of a subscription with its progress.
 #[derive(Debug, Serialize)]
 pub(crate) struct Detail {
     pub(crate) topic: String,
@@ -113,7 +119,7 @@ pub(crate) struct Detail {
     pub(crate) generation: u64,
     pub(crate) outstanding: u64,
     pub(crate) lag_messages: u64,
-    /// By order time; absent where nobody who knows has answered.
+    /// The lag by commit time. `None` if the server could not determine it.
     pub(crate) lag_seconds: Option<f64>,
     pub(crate) oldest_unacknowledged: Option<u64>,
     pub(crate) dispatching_datacenter: Option<String>,
@@ -121,7 +127,7 @@ pub(crate) struct Detail {
 
 impl Detail {
     pub(crate) fn new(subscription: Subscription, status: SubscriptionStatus) -> Self {
-        #[allow(clippy::cast_precision_loss, reason = "seconds for people")]
+        #[allow(clippy::cast_precision_loss, reason = "informational value")]
         let seconds = |lag: prost_types::Duration| lag.seconds as f64 + f64::from(lag.nanos) / 1e9;
         Self {
             topic: subscription.topic,
@@ -136,7 +142,7 @@ impl Detail {
         }
     }
 
-    /// For people: whole milliseconds.
+    /// Formats the lag in seconds, with millisecond precision.
     pub(crate) fn lag(&self) -> String {
         self.lag_seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
     }
@@ -197,7 +203,7 @@ async fn update(
 ) -> Result<(), Failure> {
     let options = changes.options()?;
     if options == SubscriptionOptions::default() {
-        let problem = "name what is to change: --ack-deadline, --ack-mode, --retry or --dead-letter";
+        let problem = "give at least one option to change: --ack-deadline, --ack-mode, --retry or --dead-letter";
         return Err(Failure::Usage(problem.to_owned()));
     }
     let request = UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask: None };
@@ -259,7 +265,7 @@ fn describe(
     Ok(())
 }
 
-/// Every page.
+/// Returns the matching subscriptions from all pages.
 async fn all(client: &Client, topic: &str, consumer: &str) -> Result<Vec<Subscription>, Failure> {
     let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
     let mut request = ListSubscriptionsRequest { topic, consumer, ..ListSubscriptionsRequest::default() };

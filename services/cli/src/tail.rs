@@ -1,4 +1,4 @@
-//! `trunkline tail`.
+//! `trunkline tail`: prints a topic's messages without a subscription.
 
 use std::time::Duration;
 
@@ -11,23 +11,24 @@ use crate::failure::Failure;
 use crate::messages;
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline tail orders                          # what comes from now on
+  trunkline tail orders                          # only new messages
   trunkline tail orders --from earliest --dc sea
   trunkline tail orders --from 1000 --max 10 --json
-  trunkline tail orders --from 10m               # what was ordered in the last ten minutes, and on
+  trunkline tail orders --from 10m               # start ten minutes ago
   trunkline tail orders --from 2027-01-15T08:00:00Z";
 
-/// One read waits so long; then the next begins.
+/// How long each read waits for new messages.
 const WAIT: Duration = Duration::from_secs(20);
 
-/// What `trunkline tail` takes.
+/// The arguments of `trunkline tail`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
+    /// The topic's name
     topic: String,
-    /// Where to begin: earliest, latest, a message ID, a time or how long ago
+    /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h
     #[arg(long, value_name = "ID|TIME", default_value = "latest")]
     from: StartAt,
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Commands from their words to what they print, against a server that does as it is told.
+//! Runs commands from their arguments to their output, against a fake server.
 
 mod outcomes;
 mod popping;
@@ -45,7 +45,7 @@ struct State {
     pops: u64,
 }
 
-/// nyc of the embedded cluster, and its admin listener.
+/// A fake nyc endpoint and an admin listener, at the default addresses of `trunkline dev`.
 struct World {
     network: SimulatedNetwork,
     state: Arc<Mutex<State>>,
@@ -195,7 +195,7 @@ fn router(state: &Arc<Mutex<State>>) -> Router {
         })
 }
 
-/// As many messages as are asked for, and each ack answered.
+/// A fake Consume stream that delivers one message per credit and confirms every ack.
 async fn consume(
     state: Arc<Mutex<State>>,
     mut requests: Receiver<ConsumeRequest>,

@@ -1,4 +1,4 @@
-//! `trunkline topics …`.
+//! `trunkline topics`: lists, creates, updates, describes and deletes topics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,32 +14,33 @@ use crate::output;
 /// In seconds.
 const DAY: u64 = 24 * 3_600;
 
-/// What can be done with topics.
+/// The subcommands of `trunkline topics`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// All topics by name
+    /// List topics, sorted by name
     #[command(
         after_help = "Examples:\n  trunkline topics list\n  trunkline topics list --prefix orders --json"
     )]
     List {
-        /// Only names that begin so
+        /// Show only names with this prefix
         #[arg(long, default_value = "", hide_default_value = true)]
         prefix: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Create a topic; creating it again with the same options is fine
+    /// Create a topic. Succeeds if it already exists with the same options
     #[command(
         after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing"
     )]
     Create {
+        /// The topic's name, [A-Za-z0-9._-]{1,255}
         topic: String,
         #[command(flatten)]
         acks: Acks,
-        /// The largest payload, in bytes [default: 100000000]
+        /// Maximum payload size in bytes [default: 100000000]
         #[arg(long, value_name = "BYTES", default_value_t = 0, hide_default_value = true)]
         message_bytes_max: u64,
-        /// A label; may be given several times
+        /// Add a label; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
         #[command(flatten)]
@@ -47,21 +48,23 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change options of a topic; those that are not named stay
+    /// Change a topic's options. Options that are not given keep their values
     #[command(
         after_help = "Examples:\n  trunkline topics update orders --retention-age 7d\n  trunkline topics update orders --retention-bytes 0 --ack ordered"
     )]
     Update {
+        /// The topic's name
         topic: String,
         #[command(flatten)]
         acks: Acks,
-        /// The largest payload, in bytes; 0: the maximum
+        /// Maximum payload size in bytes; 0 selects the system maximum
         #[arg(long, value_name = "BYTES")]
         message_bytes_max: Option<u64>,
-        /// Readers go past messages below this ID that are corrupt on every replica, and are told so; 0: none
+        /// Let readers skip messages below this ID that are corrupt on every replica. Readers are notified of
+        /// the gap; 0 turns this off
         #[arg(long, value_name = "ID")]
         declare_lost_below: Option<u64>,
-        /// A label, instead of all that there are; may be given several times
+        /// Set a label, replacing all existing labels; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
         #[command(flatten)]
@@ -69,40 +72,42 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// One topic's options, and how far it can be read
+    /// Show a topic's options and its range of readable messages
     #[command(
         after_help = "Examples:\n  trunkline topics describe orders\n  trunkline topics describe orders --dc sea --json"
     )]
     Describe {
+        /// The topic's name
         topic: String,
         #[command(flatten)]
         connection: Connection,
     },
-    /// End a topic; one created later under the same name is another one
+    /// Delete a topic. A later topic with the same name starts afresh
     #[command(after_help = "Examples:\n  trunkline topics delete orders")]
     Delete {
+        /// The topic's name
         topic: String,
         #[command(flatten)]
         connection: Connection,
     },
 }
 
-/// How long messages are kept.
+/// The retention flags.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Kept {
-    /// Keep messages for so long, for example 12h or 30d [default: 100d]
+    /// How long to keep messages, such as 12h or 30d [default: 100d]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention_age: Option<Duration>,
-    /// Keep at least so many bytes of the newest messages, and not much more; 0: no limit
+    /// Delete the oldest messages beyond about this many bytes; at least this much is kept. 0 means no limit
     #[arg(long, value_name = "BYTES")]
     retention_bytes: Option<u64>,
-    /// Keep what a subscription has not acknowledged beyond that, to this age at most; 0: not
+    /// Keep unacknowledged messages past the other retention limits, up to this age. 0 turns this off
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retain_until_acknowledged: Option<Duration>,
 }
 
 impl Kept {
-    /// Into options, and the names of what is given.
+    /// Copies the given flags into `options`, and appends their field names to the update mask `paths`.
     fn put(&self, options: &mut TopicOptions, paths: &mut Vec<&str>) {
         let proto = |time: Duration| prost_types::Duration::try_from(time).ok();
         if let Some(age) = self.retention_age {
@@ -247,7 +252,7 @@ fn describe(
         ("default ack level", line.default_ack_level.to_owned()),
         ("largest message", format!("{} bytes", line.message_bytes_max)),
     ];
-    // Not in months: whoever reads it may have to set it.
+    // Use days rather than months, so that the value can be passed back as a flag.
     let time = |seconds| match (seconds / DAY, seconds % DAY) {
         (0, _) => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
         (days, 0) => format!("{days}days"),
@@ -261,7 +266,7 @@ fn describe(
         rows.push(("unacknowledged kept for", time(line.retain_until_acknowledged_seconds)));
     }
     if let Some(id) = line.declared_lost_below {
-        rows.push(("declared lost", format!("what is corrupt below message {id}")));
+        rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
     if let Some((earliest, watermark)) = ends {
         rows.push(("readable from message", earliest.to_string()));

@@ -1,4 +1,5 @@
-//! What the other voters' clocks show. A leaf: sections are short and no one waits inside.
+//! Tracks the wall clocks of the other voters. The lock is held only briefly, and no other lock is taken
+//! under it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,9 +22,10 @@ pub(crate) async fn report_offset(voter: Arc<Voter>) {
     }
 }
 
+/// The latest wall clock reading of each other voter.
 #[derive(Debug)]
 pub(crate) struct Clocks {
-    /// Since when elapsed time is counted.
+    /// The origin of [`Self::elapsed`].
     began: Instant,
     heard: Mutex<Heard>,
 }
@@ -33,18 +35,20 @@ impl Clocks {
         Self { began: Instant::now(), heard: Mutex::default() }
     }
 
+    /// Returns the monotonic time since this value was created.
     pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// A voter has said what its clock shows, unless it has none to show.
+    /// Records a voter's wall clock, in milliseconds since the Unix epoch. Ignores 0 (no reading) and
+    /// implausibly large values.
     pub(crate) fn hear(&self, voter: NodeId, clock_ms: u64) {
         if (1..=PEER_NUMBER_MAX).contains(&clock_ms) {
             self.heard().hear(voter, clock_ms, self.elapsed());
         }
     }
 
-    /// All of them now, this voter's own among them.
+    /// Returns the estimated current readings of the other voters' clocks, followed by `own_ms`.
     pub(crate) fn now(&self, own_ms: u64) -> Vec<u64> {
         let mut clocks = self.heard().now(self.elapsed());
         clocks.push(own_ms);

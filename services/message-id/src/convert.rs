@@ -1,4 +1,5 @@
-//! Between the wire and the decisions.
+//! Conversions between protobuf messages and the types of `trunkline_ordering`. Decoding also validates the
+//! input.
 
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ fn name(log: Option<internal::LogName>) -> Result<LogName, Malformed> {
     log.ok_or(Malformed("log"))?.try_into()
 }
 
+/// Decodes and validates a store's report.
 pub(crate) fn report(report: internal::Report) -> Result<Report, Malformed> {
     let logs = report.logs.into_iter().map(log_report).collect::<Result<_, _>>()?;
     Ok(Report { session: report.session, first: report.first, logs })
@@ -27,7 +29,7 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
         let count = number(run.count, "run.count")?;
         let produced = produced_run(&run.producer_id, run.producer_sequence, count)?;
         let topic = TopicId(run.topic_id);
-        // Topics count from 1, and no entry can say 0: its voters could not read it.
+        // Topic counters start at 1. An entry cannot encode 0, so the voters would fail to decode it.
         if topic.counter() == 0 {
             return Err(Malformed("run.topic_id"));
         }
@@ -47,13 +49,14 @@ fn predecessor(predecessor: internal::Predecessor) -> Result<Predecessor, Malfor
     Ok(Predecessor { ordinal, end: number(end, "predecessor.end")?, overtaking })
 }
 
-pub(crate) fn held(held: internal::Held) -> Result<HeldVector, Malformed> {
-    let ended = held.ended.into_iter().map(|log| Ok((name(log.log)?, number(log.held, "ended.held")?)));
+/// Decodes and validates a store's progress report.
+pub(crate) fn held(progress: internal::Held) -> Result<HeldVector, Malformed> {
+    let ended = progress.ended.into_iter().map(|log| Ok((name(log.log)?, number(log.held, "ended.held")?)));
     Ok(HeldVector {
-        facts_index: number(held.facts_index, "held.facts_index")?,
+        facts_index: number(progress.facts_index, "held.facts_index")?,
         ended: ended.collect::<Result<_, Malformed>>()?,
-        lacking: held.lacking.into_iter().map(|log| name(log.log)).collect::<Result<_, Malformed>>()?,
-        topics: held.topics.into_iter().map(held_topic).collect::<Result<_, Malformed>>()?,
+        lacking: progress.lacking.into_iter().map(|log| name(log.log)).collect::<Result<_, Malformed>>()?,
+        topics: progress.topics.into_iter().map(held_topic).collect::<Result<_, Malformed>>()?,
     })
 }
 
@@ -63,7 +66,8 @@ fn held_topic(held: internal::TopicHeld) -> Result<(TopicId, HeldTopic), Malform
     Ok((TopicId(held.topic_id), HeldTopic { readable, beyond, bytes_limit: held.bytes_limit }))
 }
 
-/// The facts of one index that concern a store; `None` where nothing does.
+/// Encodes the events of one entry for a store. Events of a bucket are included only if `is_relevant` accepts
+/// it. Returns `None` if no event remains.
 pub(crate) fn facts_at(at: &FactsAt, concerns: impl Fn(Bucket) -> bool) -> Option<internal::FactsAt> {
     let concerned = at.facts.iter().filter(|fact| fact.bucket().is_none_or(&concerns));
     let facts: Vec<internal::Fact> = concerned.map(told).collect();
@@ -71,8 +75,9 @@ pub(crate) fn facts_at(at: &FactsAt, concerns: impl Fn(Bucket) -> bool) -> Optio
     (!facts.is_empty()).then_some(internal::FactsAt { index, facts, order_time_ms })
 }
 
-pub(crate) fn told(told: &Fact) -> internal::Fact {
-    let what = match told {
+/// Encodes one order event.
+pub(crate) fn told(source: &Fact) -> internal::Fact {
+    let what = match source {
         Fact::TopicCreated { topic, name, options, .. } => fact::What::TopicCreated(internal::TopicCreated {
             topic: Some(topic_message(*topic, name, options)),
         }),
@@ -122,7 +127,8 @@ fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
     internal::OrderedRun { topic_id: topic.0, first_id, count, producer_id, producer_sequence, void_index: 0 }
 }
 
-/// Options as they are committed: equal options are equal bytes.
+/// Encodes topic options in the canonical form in which they are committed, so that equal options have equal
+/// bytes.
 pub(crate) fn options_bytes(options: &v1::TopicOptions) -> Vec<u8> {
     let mut options = options.clone();
     if options.default_ack_level == i32::from(v1::AckLevel::Unspecified) {
@@ -131,7 +137,7 @@ pub(crate) fn options_bytes(options: &v1::TopicOptions) -> Vec<u8> {
     options.encode_to_vec()
 }
 
-/// What the state machine must know of them; valid ones.
+/// Extracts the retention policy, which the state machine must interpret. `options` must have been validated.
 pub(crate) fn retention(options: &v1::TopicOptions) -> Retention {
     let ms = |duration: &Option<prost_types::Duration>| {
         let duration = (*duration).and_then(|duration| Duration::try_from(duration).ok())?;
@@ -149,8 +155,9 @@ pub(crate) fn topic(topic: &Topic) -> v1::Topic {
     topic_message(topic.id, &topic.name, &topic.options)
 }
 
+/// Builds the public description of a topic from its committed options.
 pub(crate) fn topic_message(id: TopicId, name: &str, options: &[u8]) -> v1::Topic {
-    // What was committed came from `options_bytes`; a later version's fields are left out.
+    // Committed options come from `options_bytes`. Fields added by a later version are dropped.
     let options = v1::TopicOptions::decode(options).unwrap_or_default();
     v1::Topic { name: name.to_owned(), topic_id: id.0, options: Some(options) }
 }

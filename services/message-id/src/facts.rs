@@ -1,4 +1,4 @@
-//! Tells a store what was decided in one group, in index order, as soon as it is applied here.
+//! Streams the order events of one group to a store, in log order, as soon as they are applied on this voter.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use crate::convert::{facts_at, told};
 use crate::member::Member;
 use crate::words::Words;
 
-/// Runs for as long as the session; ends only with an error.
+/// Sends the events of `member`'s group to `store`, starting at `cursor`. Runs for the lifetime of the
+/// session, and returns only with an error.
 pub(crate) async fn pump(
     member: Arc<Member>,
     map: Arc<ClusterMap>,
@@ -39,12 +40,13 @@ pub(crate) async fn pump(
     .await
 }
 
+/// The state of one group's event stream to one store.
 struct Pump {
     group: u32,
     member: Arc<Member>,
-    /// The buckets whose facts concern the store, ascending.
+    /// The group's buckets of which the store is a replica, in ascending order.
     held: Vec<Bucket>,
-    /// The first index that the store has not been told.
+    /// The first log index whose events have not been sent yet.
     next: u64,
     words: Words,
     told_at: Instant,
@@ -63,13 +65,14 @@ impl Pump {
             }
         }
         let mut applied = self.member.view.applied.clone();
-        // A voter that is behind the store would take logs for open that the store knows to be closed.
+        // Wait until this voter has caught up with the store. Otherwise it would announce logs as open that
+        // the store knows to be closed.
         let reached = applied.wait_for(|applied| *applied + 1 >= self.next).await.is_ok();
         if !reached {
             return std::future::pending().await;
         }
         self.tell_numbers().await?;
-        // The last index that the store knows to be here.
+        // The last applied index that was announced to the store.
         let mut told = self.next.saturating_sub(1);
         loop {
             let now = *applied.borrow_and_update();
@@ -96,7 +99,8 @@ impl Pump {
         }
     }
 
-    /// Returns whether the store has the same history as this voter, or `None` if this voter cannot tell.
+    /// Returns whether the store has the same history as this voter, or `None` if this voter cannot determine
+    /// that.
     async fn compare(&self, checkpoint: AppliedHash) -> Option<bool> {
         let group = &self.member.group;
         while *group.applied().borrow() < checkpoint.index {
@@ -111,7 +115,7 @@ impl Pump {
         own.map(|own| own == checkpoint.hash)
     }
 
-    /// What short numbers stand for, before the facts that use them.
+    /// Sends the mapping from log numbers to log IDs, which must precede the events that use those numbers.
     async fn tell_numbers(&mut self) -> Result<(), Status> {
         let numbers = self.member.read(|state| state.log_numbers(self.next));
         let concerned: Vec<Fact> = numbers
@@ -126,6 +130,7 @@ impl Pump {
         Ok(())
     }
 
+    /// Sends `entries` with the applied index and its hash. Never completes if this voter has diverged.
     async fn tell(&mut self, at: Vec<internal::FactsAt>, applied: u64) -> Result<(), Status> {
         if self.member.group.has_diverged() {
             return std::future::pending().await;
@@ -135,7 +140,8 @@ impl Pump {
         self.words.say(What::Facts(Facts { group: self.group, at, applied, hash })).await
     }
 
-    /// The store must copy the index from another one, and comes back in another session.
+    /// Notifies the store that the events it needs were dropped from the history, and never completes. The
+    /// store must copy the index from another store and then open a new session.
     async fn behind(&self, facts_from: u64) -> Result<(), Status> {
         self.words.say(What::Behind(Behind { group: self.group, facts_from })).await?;
         std::future::pending().await

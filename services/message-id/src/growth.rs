@@ -1,5 +1,8 @@
-//! Further datacenters join: the map names them, their stores copy, their voters vote, then the map counts them. The leader
-//! of group 0 looks how far that is, as with a [`replacement`](crate::replacement).
+//! Adds datacenters to the cluster.
+//!
+//! First the map lists the new datacenters, and their stores copy the data. Then their voters join the
+//! groups. Finally the map counts them towards durability. The leader of group 0 polls the progress, as it
+//! does for a [`replacement`](crate::replacement).
 
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -14,10 +17,12 @@ use crate::map_group::{MapGroup, check_cluster};
 use crate::replacement::{ANSWER_MAX, has_joined};
 use crate::voter::Voter;
 
-/// So many records may be on their way to a store that is to count: what is ordered waits for them once.
+/// Maximum number of records that a new store may lack and still count as caught up. Ordering waits for these
+/// records once.
 const UNDER_WAY_MAX: f64 = 10_000.0;
 
-/// Answers `AddDatacenters`.
+/// Handles `AddDatacenters`: starts the expansion unless it has already started, and reports whether it is
+/// complete.
 pub(crate) async fn add(
     voter: &Voter,
     group: &MapGroup,
@@ -32,13 +37,14 @@ pub(crate) async fn add(
     };
     let (map, begun) = group.change(deadline, next).await?;
     if begun {
-        tracing::info!(version = map.version, "datacenters are to be added");
+        tracing::info!(version = map.version, "started adding datacenters");
     }
     let done = !map.is_growing() && have_copied(voter, &map, map.grown_since().unwrap_or(0), 0.0).await;
     Ok(AddDatacentersResponse { map_version: map.version, done })
 }
 
-/// Whether the new datacenters can go one step further.
+/// Returns whether the expansion can advance to its next step: the new stores have caught up, and every group
+/// has the voters that `map` requires.
 pub(crate) async fn is_prepared(voter: &Voter, map: &ClusterMap) -> bool {
     let target = map.electing();
     let ordering = (0..map.ordering_groups).map(GroupId::ordering);
@@ -48,8 +54,7 @@ pub(crate) async fn is_prepared(voter: &Voter, map: &ClusterMap) -> bool {
     joined.into_iter().all(|joined| joined) && have_copied(voter, map, 0, UNDER_WAY_MAX).await
 }
 
-/// Whether every store that came later has on disk all that is ordered but for so many records, by facts that reach beyond
-/// the fence of that version of the map.
+/// Returns whether every store of an added datacenter has caught up, as defined by [`has_copied`].
 async fn have_copied(voter: &Voter, map: &ClusterMap, since: u64, under_way: f64) -> bool {
     let came_later = |node: &&Node| {
         map.datacenter(&node.datacenter).is_some_and(|datacenter| datacenter.arrival.is_some())
@@ -59,6 +64,8 @@ async fn have_copied(voter: &Voter, map: &ClusterMap, since: u64, under_way: f64
     copied.into_iter().all(|copied| copied)
 }
 
+/// Returns whether `store` has the complete index, has seen the fence of map version `fence_version`, and
+/// lacks at most `lag_max` ordered records. Returns `false` if it does not respond.
 #[allow(clippy::cast_precision_loss, reason = "versions of a map fit a double")]
 async fn has_copied(voter: &Voter, store: &Node, since: u64, under_way: f64) -> bool {
     let peer = Peer::new(store.address.as_str(), Class::Calls);

@@ -1,4 +1,4 @@
-//! OrderService and MapService: decodes, calls, encodes.
+//! The gRPC handlers of `OrderService` and `MapService`.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::map_group::{self, MapGroup};
 use crate::voter::Voter;
 use crate::{growth, relay, replacement, session, topics};
 
-/// A handler that refuses what comes from another cluster or under an older map.
+/// Wraps a handler so that it rejects requests from another cluster or with an outdated cluster map.
 macro_rules! checked {
     ($voter:expr, $request:ty, $handle:path) => {{
         let voter = $voter.clone();
@@ -37,6 +37,7 @@ macro_rules! checked {
     }};
 }
 
+/// Returns the router of both services. `map_group` is `None` if this node is not a voter of group 0.
 pub(crate) fn router(voter: &Arc<Voter>, map_group: Option<&MapGroup>) -> Router {
     let (sessions, relays, replaced_in) = (voter.clone(), voter.clone(), map_group.cloned());
     let (declared_in, added_in, adding) = (map_group.cloned(), map_group.cloned(), voter.clone());
@@ -78,6 +79,8 @@ pub(crate) fn router(voter: &Arc<Voter>, map_group: Option<&MapGroup>) -> Router
         })
 }
 
+/// Accepts a clock jump on behalf of an operator. The response counts the groups led here whose commit clock
+/// was stalled.
 async fn confirm_order_time(
     voter: Arc<Voter>,
     _: Instant,
@@ -88,6 +91,7 @@ async fn confirm_order_time(
     Ok(ConfirmOrderTimeResponse { groups })
 }
 
+/// Returns the fences in this voter's state of an ordering group.
 async fn fences(
     voter: Arc<Voter>,
     _: Instant,
@@ -99,10 +103,10 @@ async fn fences(
 }
 
 fn no_voter_of_the_map() -> Status {
-    status::not_stored(&status::failed_precondition(reason::STALE, "this node is no voter of group 0"))
+    status::not_stored(&status::failed_precondition(reason::STALE, "this node is not a voter of group 0"))
 }
 
-/// When the answer must leave, to arrive before the caller's deadline.
+/// Returns the time by which the response must be sent in order to arrive before the caller's deadline.
 fn answer_by(context: &CallContext) -> Instant {
     context.deadline.checked_sub(DEADLINE_MARGIN / 4).unwrap_or(context.deadline)
 }

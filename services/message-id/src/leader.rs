@@ -1,4 +1,5 @@
-//! Leads one group while this node is its leader: takes reports, proposes what they allow.
+//! Drives the leader logic of one ordering group while this node leads it: feeds it the stores' reports, and
+//! proposes the resulting entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,27 +25,29 @@ use crate::positions;
 use crate::relay::{Relayed, Restart};
 use crate::voter::{Voter, replicas};
 
-/// A proposal whose end is not known by then is proposed again; harmless if it comes after all.
+/// Timeout of a proposal, after which it is proposed again. A late commit of the original is harmless,
+/// because entries are idempotent.
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
-/// How often it is asked what subscriptions have acknowledged, where that is waited for.
+/// Interval between queries of subscription positions, for topics that retain messages until they are
+/// acknowledged.
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
-/// Reports taken before the next look at what they allow.
+/// Maximum number of reports that are processed before checking for something to propose.
 const REPORTS_AT_ONCE: usize = 256;
 
-/// A proposal's end, in which term.
+/// The result of a proposal, with the term in which it was made and its ID.
 type Ended = (u64, ProposalId, Result<Committed, ProposeError>);
 
-/// Runs on every voter, and does something on the leader.
+/// Runs the driver of one group until shutdown. It runs on every voter, but only proposes on the leader.
 pub(crate) async fn run(voter: Arc<Voter>, member: Arc<Member>, reports: mpsc::Receiver<Relayed>) {
     Driver::new(voter, member).run(reports).await;
 }
 
-/// What happens to a driver.
+/// An input that wakes up the driver.
 enum Event {
     Leadership,
     DutiesDue,
     Ended(Ended),
-    /// What subscriptions have acknowledged, where that was asked.
+    /// A position query has completed. For each topic, all IDs below the value are acknowledged.
     Acknowledged(BTreeMap<TopicId, u64>),
     /// An operator has confirmed the clocks.
     Confirmed,
@@ -54,6 +57,7 @@ enum Event {
     ProposalDue,
 }
 
+/// Connects the pure [`Leader`] state machine to reports, timers and Raft.
 struct Driver {
     shape: Shape,
     voter: Arc<Voter>,
@@ -61,18 +65,20 @@ struct Driver {
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<u64>,
     map: watch::Receiver<Arc<ClusterMap>>,
-    /// Of the map by which the leader counts: what it proposes carries this one, not a newer one that has come since.
+    /// Version of the cluster map from which the leader's replica set was built. Proposals carry this
+    /// version, even if a newer map has arrived since.
     map_version: u64,
-    /// The term that this node leads in, with its memory of it.
+    /// The term and the leader state, or `None` if this node is not the leader.
     leading: Option<(u64, Leader)>,
     time: GroupTime,
+    /// This group's contribution to the gauge `message_id_logs_lacking`.
     lacking: Share,
     in_flight: FuturesUnordered<BoxFuture<'static, Ended>>,
-    /// When what may be ordered now is proposed.
+    /// The tick at which the next assignment is proposed, if records are waiting.
     next_at: Option<Instant>,
     duties_at: Instant,
     confirmations: watch::Receiver<u64>,
-    /// The question how far subscriptions have acknowledged, while it is under way.
+    /// The query of subscription positions that is in flight, if any.
     asking: Option<BoxFuture<'static, BTreeMap<TopicId, u64>>>,
     ask_at: Instant,
 }
@@ -129,8 +135,10 @@ impl Driver {
         }
     }
 
-    /// Reports come after everything that is due only now and then, for under load there is always another. (After
-    /// each event what may be proposed is.)
+    /// Waits for the next event, or returns `None` on shutdown.
+    ///
+    /// Reports have a lower priority than occasional events, because under load one is always ready. The
+    /// proposal timer cannot starve, because `run` tries to propose after every event.
     async fn next(&mut self, reports: &mut mpsc::Receiver<Relayed>) -> Option<Event> {
         tokio::select! {
             biased;
@@ -147,13 +155,14 @@ impl Driver {
         }
     }
 
-    /// A new leadership begins with an empty memory, so that nothing proposed in an earlier one is taken for known.
+    /// Resets the leader state for each new term, so that nothing proposed in an earlier term is assumed to
+    /// be committed.
     fn leadership_changed(&mut self) {
         let Leadership { term, leader, .. } = *self.leadership.borrow_and_update();
         let leads = leader == Some(self.voter.host.identity.node);
         if let Some((led, _)) = self.leading.as_ref().filter(|(led, _)| !leads || *led != term) {
             let in_flight = self.in_flight.len();
-            tracing::debug!(group = %self.member.id(), term = led, in_flight, "leads no more");
+            tracing::debug!(group = %self.member.id(), term = led, in_flight, "stepped down as leader");
         }
         if !leads {
             self.leading = None;
@@ -166,7 +175,7 @@ impl Driver {
             self.leading = Some((term, leader));
             self.time.resign();
             self.duties_at = Instant::now() + HELD_INTERVAL;
-            tracing::debug!(group = %self.member.id(), term, "leads");
+            tracing::debug!(group = %self.member.id(), term, "became leader");
         }
     }
 
@@ -180,6 +189,7 @@ impl Driver {
         }
     }
 
+    /// Updates the clock and the leader state after entries were applied.
     fn advanced(&mut self) {
         self.time.applied(self.member.read(State::time));
         if let Some((_, leader)) = &mut self.leading {
@@ -187,6 +197,7 @@ impl Driver {
         }
     }
 
+    /// Passes a store's message to the leader state, and asks the store to restart its reports if necessary.
     fn relayed(&mut self, Relayed { path, frame }: Relayed) {
         let Some((_, leader)) = &mut self.leading else { return };
         let source =
@@ -195,7 +206,7 @@ impl Driver {
         match take(&self.member, leader, source, what) {
             Ok(Verdict::Restart) => path.restart(Restart { group: self.shape.group, store: source.store }),
             Ok(Verdict::Taken | Verdict::Ignored) => {}
-            Err(error) => tracing::warn!(store = %source.store, %error, "a store's report is not taken"),
+            Err(error) => tracing::warn!(store = %source.store, %error, "rejected a malformed report from a store"),
         }
     }
 
@@ -203,7 +214,7 @@ impl Driver {
         if let Err(error) = &outcome {
             self.voter.figures.proposals_failed.inc();
             self.time.forget();
-            tracing::debug!(group = %self.member.id(), %error, "a proposal is not known to be committed");
+            tracing::debug!(group = %self.member.id(), %error, "a proposal failed or its outcome is unknown");
         }
         if let Some((led, leader)) = &mut self.leading
             && *led == term
@@ -212,11 +223,13 @@ impl Driver {
         }
     }
 
-    /// Whether proposals may be made now: a quorum confirms the leadership, and not too many are under way.
+    /// Returns whether a quorum confirms this leader and the number of proposals in flight is below the
+    /// limit.
     fn may_propose(&self) -> bool {
         self.leadership.borrow().is_here && self.in_flight.len() < ASSIGNMENTS_IN_FLIGHT_MAX
     }
 
+    /// Proposes an assignment if records are waiting and the batch interval's tick has arrived.
     fn propose(&mut self) {
         let now = Instant::now();
         while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.is_waiting()) {
@@ -234,6 +247,7 @@ impl Driver {
         self.next_at = None;
     }
 
+    /// Runs the leader's periodic tasks, such as trimming, and proposes the resulting entries.
     fn duties(&mut self) {
         self.duties_at = Instant::now() + HELD_INTERVAL;
         let now = self.time.now();
@@ -251,7 +265,7 @@ impl Driver {
         proposals.into_iter().chain(trim).for_each(|proposal| self.submit(proposal));
     }
 
-    /// Messages that their topic keeps until they are acknowledged: how far are they?
+    /// Starts a query of subscription positions if one is due and some topic is waiting for acknowledgements.
     fn ask_positions(&mut self, now_ms: u64) {
         let Some((_, leader)) = &mut self.leading else { return };
         if self.asking.is_some() || Instant::now() < self.ask_at {
@@ -264,7 +278,8 @@ impl Driver {
         }
     }
 
-    /// Hands a proposal to consensus, at once, so that proposals are appended in the order in which they were made.
+    /// Submits a proposal and polls it once immediately, so that proposals are appended in the order in which
+    /// they were made.
     fn submit(&mut self, Proposal { id, entry }: Proposal) {
         let Some((term, _)) = self.leading else { return };
         let entry = entry.encode();
@@ -278,6 +293,7 @@ impl Driver {
     }
 }
 
+/// Decodes a store's message and applies it to `leader`.
 fn take(member: &Member, leader: &mut Leader, source: Source, what: What) -> Result<Verdict, Malformed> {
     Ok(match what {
         What::Report(report) => {

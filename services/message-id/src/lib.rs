@@ -1,16 +1,21 @@
-//! The Message ID service: the Raft groups that order messages, and the cluster map.
+//! The message-id service. It runs the Raft groups that assign message IDs, and group 0, which stores the
+//! cluster map.
 //!
-//! What is decided, and why it is safe, stands in `trunkline_ordering::group`; here bytes are moved. A push on its way
-//! to its ID: `session` (reports of a store) → `route` (which way to the leader) → `link` and `relay` (through
-//! other voters) → `leader` (proposes assignments) → `machine` (applies them) → `facts` (told to every store).
+//! The ordering logic and its safety argument are in `trunkline_ordering::group`. This crate performs the I/O
+//! around it. It stores no messages, and no payload passes through it. [`start()`] is the entry point.
 //!
-//! - `words`: what a session says at the same time goes in one message.
-//! - [`start`]: what runs in a node of this role.
-//! - `topics`, `grpc`: creation, deletion, finding and listing of topics.
-//! - `map_group`: group 0, which holds the cluster map; `replacement` and `growth`: how it comes to
-//!   name other nodes, and further datacenters.
+//! # How a record gets its ID
+//! 1. `session` receives a store's report that the record is durable.
+//! 2. `route` selects the next hop towards the group's leader, and `link` and `forward` carry the report
+//!    through other voters.
+//! 3. `leader` proposes an assignment.
+//! 4. `machine` applies the committed assignment.
+//! 5. `events` streams the resulting order events to every store, and `responses` batches them.
 //!
-//! It stores no message, and no payload passes through it.
+//! # Other modules
+//! - `topics` creates, updates, deletes, finds and lists topics, and `grpc` routes the RPCs.
+//! - `map_group` is group 0. `replacement` and `growth` change the cluster map to replace nodes and to add
+//!   datacenters.
 
 mod clocks;
 mod convert;

@@ -1,4 +1,5 @@
-//! The relay stream to another voter: reports go out, requests to begin anew come back.
+//! The client side of the report forwarding stream to another voter. It sends stores' reports and receives
+//! restart requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,29 +25,31 @@ use crate::relay::{Path, Relayed, Restart};
 use crate::route::Next;
 use crate::voter::Voter;
 
-/// A stream that has lived for so long begins a new series of attempts when it ends.
+/// A stream that has lasted this long resets the reconnection backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// A frame for the stream, of a group by its number.
+/// A report that is queued for a forwarding stream, with the number of its ordering group.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) group: u16,
     pub(crate) relayed: Relayed,
 }
 
-/// What is known of a relay stream.
+/// The state of the forwarding stream to one voter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LinkState {
     pub(crate) up: bool,
-    /// Counts its connections.
+    /// Number of connections so far. A change means that reports may have been lost.
     pub(crate) epoch: u64,
-    /// Groups (packed) whose leader the peer is or has next.
+    /// The groups (packed IDs) that the peer leads or whose leader it reaches directly.
     pub(crate) reaches: BTreeSet<u32>,
 }
 
+/// The state of each forwarding stream, by peer.
 pub(crate) type LinkStates = BTreeMap<NodeId, LinkState>;
 
-/// Keeps a stream to every voter that shares a group with this node, by the newest map and by what it is to become.
+/// Maintains a stream to every voter that shares a group with this node, in the current cluster map or once
+/// the pending map change completes.
 pub(crate) async fn keep_all(voter: Arc<Voter>) {
     let mut map = voter.host.map.clone();
     loop {
@@ -78,7 +81,7 @@ fn peers(voter: &Voter, map: &ClusterMap) -> BTreeSet<NodeId> {
     all.filter(|node| *node != voter.host.identity.node).collect()
 }
 
-/// Keeps the stream to one peer until shutdown, or until nobody sends into it.
+/// Keeps the stream to `peer` connected until shutdown, or until the sender of `outgoing` is dropped.
 async fn keep(voter: Arc<Voter>, peer: NodeId, mut outgoing: mpsc::Receiver<Outgoing>) {
     let mut backoff = Backoff::new(REDIAL_FIRST, REDIAL_MAX);
     while !outgoing.is_closed() {
@@ -109,7 +112,7 @@ async fn keep(voter: Arc<Voter>, peer: NodeId, mut outgoing: mpsc::Receiver<Outg
     voter.links.send_modify(|links| drop(links.remove(&peer)));
 }
 
-/// One connection, until it breaks.
+/// Connects to `peer` and runs the stream until it fails.
 async fn connected(voter: &Arc<Voter>, peer: NodeId, outgoing: &mut mpsc::Receiver<Outgoing>) {
     let Some(address) = voter.host.map().member(peer).map(|node| node.address.clone()) else { return };
     let deadline = Instant::now() + failure_timeout();
@@ -132,17 +135,19 @@ async fn connected(voter: &Arc<Voter>, peer: NodeId, outgoing: &mut mpsc::Receiv
     Stream { voter, peer, sender, names, origins }.run(receiver, outgoing).await;
 }
 
-/// Any message tells the peer what the clock shows here; there is one in each heartbeat interval.
+/// Builds a request. Every request carries this node's wall clock, and at least one is sent per heartbeat
+/// interval.
 fn request(voter: &Voter, hello: Option<Envelope>, frames: Vec<RelayedFrame>) -> RelayRequest {
     RelayRequest { hello, frames, clock_ms: voter.host.process.wall_clock_ms() }
 }
 
+/// An established forwarding stream.
 struct Stream<'a> {
     voter: &'a Arc<Voter>,
     peer: NodeId,
     sender: Sender<RelayRequest>,
     names: Shortening,
-    /// (group, store) → where its word comes from: the way back.
+    /// The return path for restart requests, by (group, store).
     origins: BTreeMap<(u16, NodeId), Path>,
 }
 
@@ -155,7 +160,8 @@ impl Stream<'_> {
             let mut frames = Vec::new();
             tokio::select! {
                 biased;
-                // First, for it is due only now and then: what follows may always be ready.
+                // The heartbeat comes first, because the other branches may always be ready and would starve
+                // it.
                 _ = heartbeat.tick() => {}
                 response = receiver.next() => {
                     let Ok(Some(response)) = response else { return };
@@ -165,7 +171,7 @@ impl Stream<'_> {
                 }
                 first = outgoing.recv() => {
                     let Some(first) = first else { return };
-                    // Lets whoever is ready go first: what they bring goes along.
+                    // Yield, so that other ready tasks can add their reports to this message.
                     tokio::task::yield_now().await;
                     self.take(first, outgoing, &mut frames);
                 }
@@ -179,7 +185,7 @@ impl Stream<'_> {
         }
     }
 
-    /// As many frames as fit into one message.
+    /// Moves `first` and further queued reports into `frames`, up to the size limit of a message.
     fn take(
         &mut self,
         first: Outgoing,
@@ -215,7 +221,8 @@ impl Stream<'_> {
         response.restarts.into_iter().for_each(|restart| self.restart(&restart));
     }
 
-    /// Passes a request to begin anew on to where the reports come from, if they still go by this stream.
+    /// Passes a restart request back towards the affected stores, if the group's reports are still routed
+    /// over this stream.
     fn restart(&self, restart: &RelayRestart) {
         let Some(GroupId { number: group, .. }) = GroupId::from_u32(restart.group) else { return };
         let routes = self.voter.routes.borrow();

@@ -1,4 +1,4 @@
-//! The ordering state machine as consensus drives it.
+//! Adapts the ordering state machine to the consensus port.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,13 +17,13 @@ use trunkline_wire::{Message as _, v1};
 use crate::metrics::Figures;
 use crate::shared_state::SharedState;
 
-/// What others see of a machine that consensus owns.
+/// Read access to an [`OrderingMachine`], which the consensus layer owns.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     pub(crate) state: SharedState,
-    /// The last index applied; what it brought is in `state` by then.
+    /// The last applied index. When it is published, `state` already includes that entry.
     pub(crate) applied: watch::Receiver<u64>,
-    /// This node's wall clock when something was last applied, in milliseconds since 1970.
+    /// This node's wall clock when an entry was last applied, in milliseconds since the Unix epoch.
     pub(crate) applied_at_ms: Arc<AtomicU64>,
     /// The committed retention time in milliseconds, and when this voter applied it.
     retention: watch::Receiver<(u64, Instant)>,
@@ -37,6 +37,7 @@ impl View {
     }
 }
 
+/// The Raft state machine of one ordering group.
 pub(crate) struct Machine {
     shape: Shape,
     state: SharedState,
@@ -63,6 +64,7 @@ impl Machine {
         (Self { shape, state, applied, applied_at_ms, retention, feed, process, figures }, view)
     }
 
+    /// Publishes that the entries up to `index` are applied.
     fn tell(&self, index: u64) {
         self.applied_at_ms.store(self.process.wall_clock_ms(), Ordering::Relaxed);
         let retention_ms = self.state.read(State::time).retention_ms;
@@ -82,7 +84,7 @@ impl StateMachine for Machine {
         let entry = match Entry::decode(entry) {
             Ok(entry) => entry,
             Err(error) => {
-                // Going on without it would make this voter's state another one's.
+                // Skipping the entry would make this voter diverge from the others.
                 self.process.refuse(&format!(
                     "entry {index} of ordering-{} cannot be applied: {error}",
                     self.shape.group
@@ -121,7 +123,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// The change that makes cached copies of a topic stale, if the applied entry caused one.
+/// Returns the change that makes cached copies of a topic stale, if the applied entry caused one.
 fn topic_change(index: u64, entry: &Entry, answer: &Answer) -> Option<MetadataChange> {
     let change = MetadataChange { index, ..MetadataChange::default() };
     match (entry, answer) {

@@ -1,4 +1,5 @@
-//! Group 0: the cluster map. Its entries are whole maps as JSON; only a newer version replaces the one in force.
+//! Group 0, the Raft group that stores the cluster map. Each entry is a complete map as JSON, and takes
+//! effect only if its version is newer than the current one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +17,14 @@ use trunkline_wire::status::{self, reason};
 
 use crate::member::refused;
 
-/// The map in force, once group 0 has one.
+/// The committed cluster map, or `None` until group 0 has one.
 pub(crate) type Known = Option<Arc<ClusterMap>>;
 
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
-/// Another change of the map may come first.
+/// Number of attempts at a map change, which can lose a race against another change.
 const ATTEMPTS: usize = 5;
 
-/// Group 0, where this node votes in it.
+/// A handle to group 0 on one of its voters.
 #[derive(Clone)]
 pub(crate) struct MapGroup {
     pub(crate) group: Arc<dyn Group>,
@@ -31,16 +32,21 @@ pub(crate) struct MapGroup {
 }
 
 impl MapGroup {
+    /// Returns the latest map that this voter has applied.
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
         self.known.borrow().clone()
     }
 
-    /// Commits what `next` makes of the map in force, if it is another one. Returns the map that is in force then, and
-    /// whether that was news.
+    /// Updates the cluster map by compare-and-swap. `next` derives the new map from the current one, or
+    /// returns `None` if no change is needed.
+    ///
+    /// Returns the resulting map, and whether this call changed it.
     ///
     /// # Errors
-    /// Those of `next`; `FAILED_PRECONDITION`, reason `STALE`, where there is no map, or others change it all the time;
-    /// `UNAVAILABLE` without a quorum.
+    /// - Any error of `next`.
+    /// - `FAILED_PRECONDITION` with reason `STALE` if there is no map yet, or if every attempt lost against a
+    ///   concurrent change.
+    /// - `UNAVAILABLE` if there is no quorum.
     pub(crate) async fn change(
         &self,
         deadline: Instant,
@@ -54,12 +60,12 @@ impl MapGroup {
                 return Ok((Arc::new(newer), true));
             }
         }
-        Err(no_map("the map has changed too often meanwhile: try again"))
+        Err(no_map("the cluster map is being changed concurrently; try again"))
     }
 
-    /// Commits a map, unless another has come first: false.
+    /// Commits `next`. Returns `false` if it had no effect because another map was committed first.
     pub(crate) async fn commit(&self, next: &ClusterMap, deadline: Instant) -> Result<bool, Status> {
-        let entry = serde_json::to_vec(next).expect("a map is plain data");
+        let entry = serde_json::to_vec(next).expect("a cluster map always serializes");
         let committed = self.group.propose(entry.into(), deadline).await.map_err(|error| refused(&error))?;
         Ok(committed.answer[..] == [1])
     }
@@ -69,13 +75,16 @@ fn no_map(why: &str) -> Status {
     status::not_stored(&status::failed_precondition(reason::STALE, why))
 }
 
+/// Checks that `map` belongs to the cluster with the ID `expected`.
+///
 /// # Errors
-/// `FAILED_PRECONDITION`, reason `STALE`: the map is that of another cluster.
+/// `FAILED_PRECONDITION` with reason `STALE` if it does not.
 pub(crate) fn check_cluster(map: &ClusterMap, wanted: u64) -> Result<(), Status> {
     let other = || no_map(&format!("this node belongs to cluster {}", map.cluster));
     if map.cluster.0 == wanted { Ok(()) } else { Err(other()) }
 }
 
+/// The Raft state machine of group 0.
 pub(crate) struct MapMachine {
     map: watch::Sender<Known>,
     process: Process,
@@ -87,6 +96,8 @@ impl MapMachine {
         (Self { map, process }, known)
     }
 
+    /// Adopts `newer` if it is the first map, or a later version for the same cluster. Returns whether it
+    /// did.
     fn take(&mut self, newer: ClusterMap) -> bool {
         let taken = self
             .map
@@ -112,7 +123,7 @@ impl StateMachine for MapMachine {
         let taken = match serde_json::from_slice(entry) {
             Ok(map) => self.take(map),
             Err(error) => {
-                self.process.refuse(&format!("entry {index} of the map's group cannot be applied: {error}"));
+                self.process.refuse(&format!("entry {index} of the map group cannot be applied: {error}"));
                 false
             }
         };
@@ -121,7 +132,7 @@ impl StateMachine for MapMachine {
 
     fn snapshot(&self) -> Bytes {
         let map = self.map.borrow();
-        Bytes::from(serde_json::to_vec(&map.as_deref()).expect("a map is plain data"))
+        Bytes::from(serde_json::to_vec(&map.as_deref()).expect("a cluster map always serializes"))
     }
 
     fn restore(&mut self, _index: u64, snapshot: &[u8]) -> Result<(), String> {
@@ -131,7 +142,8 @@ impl StateMachine for MapMachine {
     }
 }
 
-/// Proposes the map that this node was started with, until group 0 has one. Only its leader does.
+/// Proposes the map that this node was started with, whenever this node leads group 0, until the group has a
+/// map.
 pub(crate) async fn seed(
     host: Host,
     group: Arc<dyn Group>,
@@ -145,7 +157,7 @@ pub(crate) async fn seed(
             if leadership.wait_for(|leadership| leadership.is_here).await.is_err() {
                 return;
             }
-            let map = serde_json::to_vec(host.map().as_ref()).expect("a map is plain data");
+            let map = serde_json::to_vec(host.map().as_ref()).expect("a cluster map always serializes");
             if group.propose(map.into(), Instant::now() + PROPOSAL_DEADLINE).await.is_ok() {
                 return;
             }
@@ -161,26 +173,27 @@ pub(crate) async fn seed(
     }
 }
 
-/// Declares a datacenter lost, or found again, in the map.
+/// Marks a datacenter in the cluster map as lost, or as no longer lost.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` where this is no voter of group 0, `INVALID_ARGUMENT` for a datacenter that is none, or the
-/// last one that is not lost; `UNAVAILABLE` without a quorum.
+/// - `FAILED_PRECONDITION` if this node is not a voter of group 0.
+/// - `INVALID_ARGUMENT` if the datacenter is not in the map, or is the last one that is not lost.
+/// - `UNAVAILABLE` if there is no quorum.
 pub(crate) async fn declare(
     map_group: Option<MapGroup>,
     deadline: Instant,
     request: OrderDeclareDatacenterRequest,
 ) -> Result<OrderDeclareDatacenterResponse, Status> {
-    let map_group = map_group.ok_or_else(|| no_map("this is no voter of the map's group"))?;
+    let map_group = map_group.ok_or_else(|| no_map("this node is not a voter of group 0"))?;
     let name = DatacenterName(request.datacenter);
     let (map, news) = map_group.change(deadline, |map| declared(map, &name, request.lost)).await?;
     if news {
-        tracing::info!(datacenter = %name, lost = request.lost, "a datacenter was declared");
+        tracing::info!(datacenter = %name, lost = request.lost, "changed whether a datacenter is declared lost");
     }
     Ok(OrderDeclareDatacenterResponse { map_version: map.version })
 }
 
-/// The next map, if it is another one.
+/// Returns the map with the datacenter's `lost` flag changed, or `None` if it already has that value.
 fn declared(map: &ClusterMap, name: &DatacenterName, lost: bool) -> Result<Option<ClusterMap>, Status> {
     let mut newer = map.clone();
     let Some(datacenter) = newer.datacenters.iter_mut().find(|datacenter| datacenter.name == *name) else {
@@ -230,7 +243,7 @@ mod tests {
         let name = |name: &str| DatacenterName(name.to_owned());
         let lost = declared(&before, &name("sea"), true).unwrap().unwrap();
         assert_eq!((lost.version, lost.datacenters[2].lost), (2, true));
-        assert_eq!(declared(&lost, &name("sea"), true).unwrap(), None, "it is already");
+        assert_eq!(declared(&lost, &name("sea"), true).unwrap(), None, "already declared lost");
         let found = declared(&lost, &name("sea"), false).unwrap().unwrap();
         assert_eq!(found, ClusterMap { version: 3, ..before });
         let two = declared(&lost, &name("nyc"), true).unwrap().unwrap();
@@ -270,6 +283,6 @@ mod tests {
         let (mut machine, known) = MapMachine::new(process.process());
         machine.apply(1, b"{\"of\": \"a later version\"}");
         assert!(known.borrow().is_none());
-        assert!(process.why_ended().is_some_and(|why| why.contains("entry 1 of the map's group")));
+        assert!(process.why_ended().is_some_and(|why| why.contains("entry 1 of the map group")));
     }
 }

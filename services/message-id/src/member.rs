@@ -14,12 +14,13 @@ use trunkline_wire::status::{self, reason};
 use crate::machine::View;
 use crate::relay::Relayed;
 
+/// One ordering group on this voter: its Raft handle, its applied state and its leader task's queue.
 pub(crate) struct Member {
-    /// The number of its group.
+    /// The number of the ordering group.
     pub(crate) number: u16,
     pub(crate) group: Arc<dyn Group>,
     pub(crate) view: View,
-    /// To the task that leads the group when this node does.
+    /// The queue of the task that processes reports while this node leads the group.
     pub(crate) reports: mpsc::Sender<Relayed>,
 }
 
@@ -34,6 +35,7 @@ impl Member {
         GroupId::ordering(self.number)
     }
 
+    /// Calls `f` with the applied state, under a read lock.
     pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
         self.view.state.read(look)
     }
@@ -42,15 +44,15 @@ impl Member {
         *self.group.leadership().borrow()
     }
 
-    /// Returns whether this voter hears a leader and applies what that leader commits.
+    /// Returns whether this voter has a leader and is applying that leader's commits.
     pub(crate) fn keeps_up(&self) -> bool {
         self.leadership().leader.is_some() && !self.group.is_behind()
     }
 
-    /// Ends once entry `index` has been applied here.
+    /// Waits until entry `index` has been applied on this voter.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if that does not happen before the deadline.
+    /// `UNAVAILABLE` if that does not happen before `deadline`.
     pub(crate) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), Status> {
         let mut applied: watch::Receiver<u64> = self.view.applied.clone();
         let reached = applied.wait_for(|applied| *applied >= index);
@@ -63,10 +65,10 @@ impl Member {
         }
     }
 
-    /// Commits an entry; the index and what it did.
+    /// Commits `entry`, and returns its index and the result of applying it.
     ///
     /// # Errors
-    /// What the caller is told: [`refused`].
+    /// The failure of the proposal, converted by [`propose_status`].
     pub(crate) async fn commit(&self, entry: &Entry, deadline: Instant) -> Result<(u64, Answer), Status> {
         let committed =
             self.group.propose(entry.encode().into(), deadline).await.map_err(|error| refused(&error))?;
@@ -75,16 +77,18 @@ impl Member {
         Ok((committed.index, answer))
     }
 
-    /// Ends once this voter knows everything that was committed before the call.
+    /// Waits until this voter has applied everything that was committed before the call, and returns the
+    /// applied index.
     ///
     /// # Errors
-    /// What the caller is told: [`refused`].
+    /// The failure of the read index request, converted by [`propose_status`].
     pub(crate) async fn confirm(&self, deadline: Instant) -> Result<u64, Status> {
         self.group.confirm(deadline).await.map_err(|error| refused(&error))
     }
 }
 
-/// A failed proposal as callers are told of it.
+/// Converts a failed proposal to a gRPC status. A failure that is known to have had no effect is marked as
+/// such.
 pub(crate) fn refused(error: &ProposeError) -> Status {
     match error {
         ProposeError::NoQuorum(_) => {

@@ -1,19 +1,20 @@
-//! What it counts.
+//! The Prometheus metrics of the service.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Totals over all groups of this node. Cheap to clone.
+/// Metrics summed over all groups of this node. Clones share the values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Figures {
     /// Assignments proposed as leader.
     pub(crate) assignments: Counter,
-    /// Bytes of the entries that were proposed as leader, as they are encoded, each counted once. Not counted: what
-    /// consensus puts around them (a byte each; under 100 bytes of place, term and vote per append to each follower),
-    /// and topics' creations and deletions.
+    /// Encoded bytes of the entries proposed as leader, each counted once.
+    ///
+    /// Excludes topic creations and deletions, and Raft's overhead (one byte per entry, and under 100 bytes
+    /// per append and follower).
     pub(crate) entry_bytes: Counter,
-    /// Records that got an ID, as applied here.
+    /// Records that were sequenced by the entries applied on this voter.
     pub(crate) records_ordered: Counter,
     /// Proposals that failed or whose outcome is unknown.
     pub(crate) proposals_failed: Counter,
@@ -23,11 +24,11 @@ pub(crate) struct Figures {
     pub(crate) order_time_held: Gauge,
     /// This node's wall clock minus the one that the voters agree on, in whole seconds.
     pub(crate) clock_offset_seconds: Gauge,
-    /// How many times a store lacks some of a closed log, by the groups led here.
+    /// Number of (store, closed log) pairs for which the store lacks records, in the groups led here.
     pub(crate) logs_lacking: Gauge,
 }
 
-/// One group's share of a gauge over all groups.
+/// One group's contribution to a gauge that sums over all groups.
 #[derive(Debug)]
 pub(crate) struct Share {
     gauge: Gauge,
@@ -39,6 +40,7 @@ impl Share {
         Self { gauge: gauge.clone(), mine: 0 }
     }
 
+    /// Replaces this contribution, and adjusts the gauge by the difference.
     pub(crate) fn set(&mut self, mine: i64) {
         self.gauge.inc_by(mine - self.mine);
         self.mine = mine;
@@ -46,6 +48,7 @@ impl Share {
 }
 
 impl Figures {
+    /// Creates the metrics and adds them to `registry`.
     pub(crate) fn register(metrics: &mut Registry) -> Self {
         let figures = Self::default();
         for (name, help, counter) in figures.counters() {
@@ -57,8 +60,8 @@ impl Figures {
         figures
     }
 
-    /// By metric name, for `trunkline status`.
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    /// Returns the current values by metric name, for `trunkline status`.
+    #[allow(clippy::cast_precision_loss, reason = "the values are only informational")]
     pub(crate) fn values(&self) -> impl Iterator<Item = (String, f64)> {
         let counters = self.counters().map(|(name, _, counter)| (name.to_owned(), counter.get() as f64));
         counters
@@ -70,15 +73,15 @@ impl Figures {
         [
             ("message_id_assignments", "Assignments proposed as leader", self.assignments.clone()),
             ("message_id_entry_bytes", "Bytes of entries proposed as leader", self.entry_bytes.clone()),
-            ("message_id_records_ordered", "Records decided, as applied here", self.records_ordered.clone()),
+            ("message_id_records_ordered", "Records sequenced by applied entries", self.records_ordered.clone()),
             (
                 "message_id_proposals_failed",
-                "Proposals not known to be committed",
+                "Proposals that failed or whose outcome is unknown",
                 self.proposals_failed.clone(),
             ),
             (
                 "message_id_reports_dropped",
-                "Reports that could not be passed on",
+                "Reports that could not be forwarded",
                 self.reports_dropped.clone(),
             ),
         ]
@@ -98,7 +101,7 @@ impl Figures {
             ),
             (
                 "message_id_logs_lacking",
-                "Stores' words that they lack some of a closed log",
+                "Closed logs that are incomplete on a store, counted per store",
                 self.logs_lacking.clone(),
             ),
         ]

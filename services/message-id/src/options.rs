@@ -1,21 +1,24 @@
-//! What an operator may set.
+//! Configuration of the message-id service.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{FACT_RUNS_KEPT, FACT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
 
-/// The section `message-id` of a node's file.
+/// The `message-id` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 pub struct Options {
-    /// A node's groups propose together, at ticks of so much: what comes meanwhile shares an assignment, and what is
-    /// appended shares packets and fsyncs. Adds at most this to the time a message takes to its ID.
+    /// Batch interval of assignments. All groups of a node propose at the same ticks, so that records share
+    /// an assignment, and appends share packets and fsyncs. It adds at most this much to the time until a
+    /// message gets its ID. From 1 to 100 ms, default: 16 ms.
     #[serde(with = "humantime_serde")]
     pub assignment_interval: Duration,
-    /// Topics that one group takes; a creation beyond is refused.
+    /// Maximum number of topics per ordering group. Further creations are rejected. From 1 to 1,048,576 (the
+    /// default).
     pub topics_per_group_max: usize,
-    /// Facts (runs) that a group keeps for a store that is away; one that is away longer copies the index from another.
+    /// Size of the event history that a group keeps for a disconnected store, in runs. A store that falls
+    /// further behind copies the index from another store. Must be below 4,194,304.
     pub fact_runs_kept: usize,
 }
 
@@ -30,8 +33,10 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks that all values are within their allowed ranges.
+    ///
     /// # Errors
-    /// A sentence in the words of the file.
+    /// Returns a message about the first invalid value, which names its key in the configuration file.
     pub fn validate(&self) -> Result<(), String> {
         if !(Duration::from_millis(1)..=Duration::from_millis(100)).contains(&self.assignment_interval) {
             return Err("assignment-interval must be from 1ms to 100ms".to_owned());

@@ -1,4 +1,4 @@
-//! Drives one group's [`OrderTime`] with this voter's clocks, and reports clock jumps.
+//! Drives one group's `CommitClock` with the voters' wall clocks, and reports clock jumps.
 
 use std::sync::Arc;
 
@@ -8,11 +8,12 @@ use trunkline_types::GroupId;
 use crate::metrics::Share;
 use crate::voter::Voter;
 
+/// The source of the commit time and the retention time that one group's leader puts into its entries.
 pub(crate) struct GroupTime {
     voter: Arc<Voter>,
     group: GroupId,
     time: OrderTime,
-    /// This group's part of the gauge `message_id_order_time_held`.
+    /// This group's contribution to the gauge `message_id_order_time_held`.
     held: Share,
     was_held: bool,
 }
@@ -23,7 +24,7 @@ impl GroupTime {
         Self { voter, group, time: OrderTime::default(), held, was_held: false }
     }
 
-    /// Records the time of the group's state.
+    /// Records the times in the group's applied state.
     pub(crate) fn applied(&mut self, time: EntryTime) {
         self.time.applied(time, self.voter.clocks.elapsed());
     }
@@ -33,7 +34,7 @@ impl GroupTime {
         self.time.forget();
     }
 
-    /// Returns the times for an assignment, unless it shares those of the one before.
+    /// Returns the times for an assignment, or `None` if it shares those of the previous one.
     pub(crate) fn propose(&mut self) -> Option<EntryTime> {
         self.time.propose(self.clock_ms(), self.voter.clocks.elapsed())
     }
@@ -52,7 +53,7 @@ impl GroupTime {
         }
     }
 
-    /// Ends this voter's leadership, if it had one.
+    /// Resets the state that belongs to a term of leadership.
     pub(crate) fn resign(&mut self) {
         self.time.resign();
         self.report();

@@ -1,5 +1,5 @@
-//! How far all subscriptions of some topics have acknowledged: every position group is asked, at its leader. What one of
-//! them does not say is not known.
+//! Determines how far all subscriptions of a topic have acknowledged, by querying every position group. The
+//! result is unknown unless all groups respond.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +13,17 @@ use trunkline_wire::convert::number;
 use trunkline_wire::internal::position_service::LOWEST_POSITIONS;
 use trunkline_wire::internal::{LowestPositionsRequest, LowestPositionsResponse};
 
-/// Groups that are asked at the same time.
+/// Maximum number of position groups that are queried concurrently.
 const GROUPS_AT_ONCE: usize = 16;
-/// One voter's answer, with its leader's word.
+/// Timeout of a query to one voter, including its confirmation with the leader. Two round trips are added to
+/// it.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// The IDs below are acknowledged by every subscription of each topic; empty where some group does not answer.
-/// `at_most`: the topics, each with what holds where it has no subscription.
+/// Returns, for each topic, the ID below which every subscription has acknowledged all messages. Returns an
+/// empty map if any position group fails to respond.
+///
+/// `at_most` lists the topics, each with an upper bound, which is also the result for a topic without
+/// subscriptions.
 pub(crate) async fn acknowledged(host: Host, at_most: Vec<(TopicId, u64)>) -> BTreeMap<TopicId, u64> {
     let mut below = BTreeMap::from_iter(at_most);
     let topics: Vec<TopicId> = below.keys().copied().collect();
@@ -35,7 +39,8 @@ pub(crate) async fn acknowledged(host: Host, at_most: Vec<(TopicId, u64)>) -> BT
     below
 }
 
-/// What one group says of each topic that it has subscriptions of; `None` if it does not answer for all.
+/// Queries one group, trying its voters from the nearest to the farthest. Returns `None` if it gets no
+/// complete response.
 async fn of_group(host: &Host, group: GroupId, topics: &[TopicId]) -> Option<Vec<(TopicId, u64)>> {
     let request = LowestPositionsRequest {
         envelope: Some(host.envelope()),
@@ -48,12 +53,14 @@ async fn of_group(host: &Host, group: GroupId, topics: &[TopicId]) -> Option<Vec
         let until = CallOptions::until(Instant::now() + ANSWER_MAX + map.round_trip_worst() * 2);
         match host.network.call(&peer, LOWEST_POSITIONS, &request, until).await {
             Ok(answer) => return taken(&answer, topics),
-            Err(status) => tracing::debug!(%group, %status, "a voter does not say what is acknowledged"),
+            Err(status) => tracing::debug!(%group, %status, "failed to query subscription positions from a voter"),
         }
     }
     None
 }
 
+/// Returns the first unacknowledged ID of each topic that has subscriptions, or `None` unless `response` is
+/// valid and covers exactly `topics`.
 fn taken(answer: &LowestPositionsResponse, topics: &[TopicId]) -> Option<Vec<(TopicId, u64)>> {
     if !answer.topics.iter().map(|of| TopicId(of.topic_id)).eq(topics.iter().copied()) {
         return None;

@@ -1,4 +1,5 @@
-//! Reports that other voters bring for groups that are led here, or next to here.
+//! The server side of report forwarding: receives stores' reports from other voters, for groups that this
+//! voter leads or whose leader it reaches directly.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,14 +20,14 @@ use trunkline_wire::status::{self, reason};
 use crate::route::{Route, Routes, reached};
 use crate::voter::Voter;
 
-/// Asks a store, or (0) all stores behind a path, to report anew.
+/// Asks a store to start a new report session for a group. Store ID 0 addresses all stores on a return path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Restart {
     pub(crate) group: u16,
     pub(crate) store: NodeId,
 }
 
-/// Where a store's word came in, and so the way back.
+/// The channel back to the stream on which a store's report arrived. It carries restart requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Path {
     id: u64,
@@ -39,7 +40,8 @@ impl Path {
         (Self { id, restarts }, asked)
     }
 
-    /// Dropped where too many wait: the next digest asks again.
+    /// Sends a restart request. It is dropped if the queue is full, because the next digest triggers it
+    /// again.
     pub(crate) fn restart(&self, restart: Restart) {
         let _ = self.restarts.try_send(restart);
     }
@@ -51,14 +53,14 @@ impl PartialEq for Path {
     }
 }
 
-/// One store's word on its way.
+/// A store's message on its way to the leader, with its return path.
 #[derive(Clone, Debug)]
 pub(crate) struct Relayed {
     pub(crate) path: Path,
     pub(crate) frame: RelayedFrame,
 }
 
-/// The group that a frame is about, packed.
+/// Returns the packed ID of the group that `frame` belongs to.
 pub(crate) fn group_of(frame: &RelayedFrame) -> Option<u32> {
     Some(match frame.what.as_ref()? {
         What::Report(report) => report.group,
@@ -68,7 +70,7 @@ pub(crate) fn group_of(frame: &RelayedFrame) -> Option<u32> {
     })
 }
 
-/// Serves one voter's relay stream.
+/// Serves the forwarding stream of one voter.
 pub(crate) async fn serve(
     voter: Arc<Voter>,
     mut requests: Receiver<RelayRequest>,
@@ -90,6 +92,7 @@ pub(crate) async fn serve(
     Inbound { voter, peer, behind, restarts, responses, routes }.run(requests).await
 }
 
+/// The state of an incoming forwarding stream.
 struct Inbound {
     voter: Arc<Voter>,
     peer: NodeId,
@@ -111,13 +114,13 @@ impl Inbound {
             let mut restarts = Vec::new();
             tokio::select! {
                 biased;
-                () = shutdown.stopped() => return Err(status::unavailable(reason::DRAINING, "the voter ends")),
+                () = shutdown.stopped() => return Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
                 _ = changes.changed() => {
                     restarts = self.routes_changed(&changes.borrow_and_update().clone());
                 }
                 Some(restart) = self.restarts.recv() => restarts.push(told(restart)),
                 _ = heartbeat.tick() => {}
-                // Last but for the silence: it may always be ready.
+                // This branch comes last, except for the timeout, because it may always be ready.
                 request = requests.next() => {
                     let Some(request) = request? else { return Ok(()) };
                     silent_at = Instant::now() + failure_timeout();
@@ -136,7 +139,8 @@ impl Inbound {
         }
     }
 
-    /// What came by this stream went the old way: it begins anew.
+    /// Stores the new routes, and returns a restart request for each group whose route has changed, because
+    /// reports sent over the old route may be lost.
     fn routes_changed(&mut self, now: &Routes) -> Vec<RelayRestart> {
         let before = std::mem::replace(&mut self.routes, now.clone());
         let is_new = |(group, route): &(&u16, &Route)| {
@@ -151,14 +155,15 @@ fn told(Restart { group, store }: Restart) -> RelayRestart {
 }
 
 fn silent() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the relay stream was silent")
+    status::unavailable(reason::UNREACHABLE, "the report forwarding stream timed out")
 }
 
-/// The stores behind a stream. When it ends, what they have said by it counts no more.
+/// The stores whose reports arrive over one stream. Dropping it notifies the leaders that these report
+/// sessions have ended.
 struct Behind {
     voter: Arc<Voter>,
     path: Path,
-    /// (group, store) → boot and report session last seen, and hops.
+    /// The latest report session of each (group, store).
     stores: BTreeMap<(u16, NodeId), Seen>,
 }
 
@@ -202,12 +207,13 @@ impl Drop for Behind {
     }
 }
 
+/// Builds the frame that notifies the leader that a store's report session has ended.
 pub(crate) fn gone(group: u32, store: NodeId, boot: Boot, session: u64, hops: u32) -> RelayedFrame {
     let what = What::Gone(StoreGone { group, session });
     RelayedFrame { store: store.0, boot: Some(boot.into()), what: Some(what), hops, number: 0 }
 }
 
-/// Whether the way has changed so that reports must begin anew.
+/// Returns whether the route has changed to a usable one, so that reports must be sent again from the start.
 pub(crate) fn is_new_way(before: Route, now: Route) -> bool {
     before != now && now.next.is_some()
 }

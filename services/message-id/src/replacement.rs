@@ -1,8 +1,9 @@
-//! A node takes another's place: the map says so first, then comes what the map wants, then the map names the new node.
+//! Replaces a node, in three steps: the map announces the replacement, the groups prepare for it, and a
+//! second map version gives the new node the old one's slot.
 //!
-//! Each ordering group's leader fences off a store by itself, each group's leader lets a new voter join by itself. Here
-//! the leader of group 0 only looks whether all have, and commits the next map. It remembers nothing: whoever leads goes
-//! on from the map in force.
+//! Each ordering group's leader fences a replaced store, and each group's leader adds a new voter, without
+//! further coordination. The leader of group 0 only polls whether all have done so, and then commits the next
+//! map. It keeps no state of its own, so a new leader resumes from the committed map.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +24,12 @@ use crate::map_group::{Known, MapGroup, check_cluster};
 use crate::voter::Voter;
 
 const LOOK: Duration = Duration::from_millis(200);
+/// Timeout of a progress query to one node.
 pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(1);
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Answers `ReplaceNode`.
+/// Handles `ReplaceNode`: starts the replacement unless it has already started, and reports whether it is
+/// complete.
 pub(crate) async fn replace(
     group: &MapGroup,
     request: &ReplaceNodeRequest,
@@ -40,7 +43,7 @@ pub(crate) async fn replace(
     };
     let (map, begun) = group.change(deadline, next).await?;
     if begun {
-        tracing::info!(old = %NodeId(request.old), new = %new.id, "a node is to be replaced");
+        tracing::info!(old = %NodeId(request.old), new = %new.id, "started replacing a node");
     }
     let done = map.standing(new.id) == Standing::Member;
     Ok(ReplaceNodeResponse { map_version: map.version, done })
@@ -66,7 +69,7 @@ fn new_node(request: &ReplaceNodeRequest) -> Result<Node, Status> {
     })
 }
 
-/// Goes on with changes of the map's nodes for as long as this node leads group 0.
+/// Advances node replacements and datacenter additions whenever this node leads group 0. Runs until shutdown.
 pub(crate) async fn drive(voter: Arc<Voter>, group: MapGroup) {
     let shutdown = voter.shutdown.clone();
     let driving = async {
@@ -91,6 +94,7 @@ pub(crate) async fn drive(voter: Arc<Voter>, group: MapGroup) {
     }
 }
 
+/// Commits the next version of the map if the cluster is ready for it.
 async fn step(voter: &Voter, group: &MapGroup) {
     let Some(map) = group.map() else { return };
     let next = match &map.replacing {
@@ -105,16 +109,16 @@ async fn step(voter: &Voter, group: &MapGroup) {
                 tracing::info!(%old, new = %new.id, version = next.version, "a node was replaced");
             }
             None if next.is_growing() => {
-                tracing::info!("the datacenters that are added have copied everything")
+                tracing::info!("the new datacenters have copied all data")
             }
-            None => tracing::info!(version = next.version, "the datacenters that were added count"),
+            None => tracing::info!(version = next.version, "the new datacenters now count towards durability"),
         },
         Ok(false) => {}
-        Err(status) => tracing::debug!(%status, "the map is not known to be committed"),
+        Err(status) => tracing::debug!(%status, "the map proposal failed or its outcome is unknown"),
     }
 }
 
-/// Whether all groups have done what comes before the new node has its place.
+/// Returns whether all affected groups are ready for the new node to take over the slot.
 async fn is_prepared(voter: &Voter, map: &ClusterMap, replacement: &Replacement) -> bool {
     let target = map.electing();
     let ordering = (0..map.ordering_groups).map(GroupId::ordering);
@@ -125,7 +129,7 @@ async fn is_prepared(voter: &Voter, map: &ClusterMap, replacement: &Replacement)
         }
         Role::MessageId => ordering.chain([GroupId::MAP]).collect(),
         Role::SubscriptionPosition => (0..map.position_groups).map(GroupId::position).collect(),
-        Role::Push | Role::Pop | Role::Probe => return false, // They have no place in the map.
+        Role::Push | Role::Pop | Role::Probe => return false, // These roles are not in the map.
     };
     let new = replacement.new.id;
     let votes = |group: &GroupId| voters(&target, *group).iter().any(|node| node.id == new);
@@ -133,7 +137,7 @@ async fn is_prepared(voter: &Voter, map: &ClusterMap, replacement: &Replacement)
     join_all(joined).await.into_iter().all(|joined| joined)
 }
 
-/// Whether some voter has applied the fence.
+/// Returns whether any voter of `group` has applied the fence against the replaced store.
 async fn is_fenced(voter: &Voter, map: &ClusterMap, group: GroupId, replacement: &Replacement) -> bool {
     let request = GetFencesRequest { envelope: Some(voter.host.envelope()), group: group.to_u32() };
     for node in voters_by_nearness(map, group, &voter.host.identity.datacenter) {
@@ -150,7 +154,7 @@ async fn is_fenced(voter: &Voter, map: &ClusterMap, group: GroupId, replacement:
     false
 }
 
-/// Whether a quorum has agreed on the voters that the map wants.
+/// Returns whether any voter of `group` reports that the committed voters are those in `target`.
 pub(crate) async fn has_joined(voter: &Voter, target: &ClusterMap, group: GroupId) -> bool {
     let voters = voters_by_nearness(target, group, &voter.host.identity.datacenter);
     let mut wanted: Vec<u64> = voters.iter().map(|node| node.id.0).collect();

@@ -1,4 +1,5 @@
-//! Which way the reports for a group go: to the leader, if need be through another voter.
+//! Chooses the route of a group's reports: directly to the leader, or through another voter if the leader is
+//! unreachable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,36 +11,38 @@ use crate::link::LinkStates;
 use crate::member::Member;
 use crate::voter::{Voter, peers};
 
-/// The next hop.
+/// The next hop of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// The leader is here.
+    /// This voter is the leader.
     Here,
-    /// By the relay stream to this voter.
+    /// The forwarding stream to this voter.
     Link(NodeId),
 }
 
-/// The way to one leadership. Whatever of it changes, reports begin anew: those under way may be lost, and a new
-/// leader knows none.
+/// The route to the leader of one term. Any change restarts the stores' reports, because those in flight may
+/// be lost, and a new leader has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Route {
     term: u64,
     leader: Option<NodeId>,
+    /// `None` if the leader is unreachable.
     pub(crate) next: Option<Next>,
-    /// Which connection of that stream it is.
+    /// The connection epoch of the next hop's stream.
     epoch: u64,
 }
 
-/// By group number.
+/// The route of each ordering group, by group number.
 pub(crate) type Routes = BTreeMap<u16, Route>;
 
 impl Route {
-    /// Whether the leader is reached, and only through another voter.
+    /// Returns whether the route goes through a voter other than the leader.
     fn goes_around(&self) -> bool {
         matches!(self.next, Some(Next::Link(peer)) if Some(peer) != self.leader)
     }
 
-    /// Whether other voters may send their reports through this one: it leads, or has the leader next.
+    /// Returns whether other voters may forward reports through this one, because it leads or reaches the
+    /// leader directly.
     pub(crate) fn reaches(&self) -> bool {
         match self.next {
             Some(Next::Here) => true,
@@ -49,7 +52,7 @@ impl Route {
     }
 }
 
-/// The packed numbers of all groups that other voters may reach through this one.
+/// Returns the packed IDs of the groups for which other voters may forward reports through this one.
 pub(crate) fn reached(voter: &Voter) -> Vec<u32> {
     let routes = voter.routes.borrow();
     let reached =
@@ -57,7 +60,7 @@ pub(crate) fn reached(voter: &Voter) -> Vec<u32> {
     reached.map(|member| member.id().to_u32()).collect()
 }
 
-/// Keeps the route of one group.
+/// Updates the route of one group whenever its leadership or a link changes. Runs until shutdown.
 pub(crate) async fn keep(voter: Arc<Voter>, member: Arc<Member>) {
     let mut leadership = member.group.leadership();
     let mut links = voter.links.subscribe();
@@ -80,6 +83,8 @@ pub(crate) async fn keep(voter: Arc<Voter>, member: Arc<Member>) {
     }
 }
 
+/// Returns the best route: local, else direct, else through the first voter in `nearest` that reaches the
+/// leader.
 fn choose(
     member: &Member,
     here: NodeId,
@@ -94,7 +99,7 @@ fn choose(
     let group = member.id().to_u32();
     let direct =
         leader.and_then(|leader| links.get(&leader).filter(|link| link.up).map(|link| (leader, link)));
-    // Also where no leader is heard: another voter may hear one.
+    // This also applies if this voter has no leader, because another voter may have one.
     let around = || {
         let up = nearest.iter().filter_map(|peer| links.get(peer).map(|link| (*peer, link)));
         up.into_iter().find(|(_, link)| link.up && link.reaches.contains(&group))

@@ -1,4 +1,5 @@
-//! A store's session: what it reports goes towards the leaders of its groups, what was decided comes back.
+//! The session between a store and a voter. The store's reports travel towards the leaders of its groups, and
+//! order events flow back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use crate::words::Words;
 /// Serves one store's session.
 ///
 /// # Errors
-/// What the store is told at its end; it opens another session then.
+/// Returns the reason why the session ended. The store then opens a new one.
 pub(crate) async fn serve(
     voter: Arc<Voter>,
     mut requests: Receiver<SessionRequests>,
@@ -39,12 +40,12 @@ pub(crate) async fn serve(
         timeout_at(Instant::now() + failure_timeout(), requests.next()).await.map_err(|_| silent())??;
     let mut first = first.unwrap_or_default().requests.into_iter();
     let Some(session_request::What::Hello(hello)) = first.next().and_then(|request| request.what) else {
-        return Err(Status::invalid_argument("malformed message: the first one is no hello"));
+        return Err(Status::invalid_argument("malformed message: the first message must be a hello"));
     };
     voter.host.check(hello.envelope.as_ref())?;
     let map = voter.host.map();
     if hello.envelope.as_ref().is_some_and(|envelope| envelope.map_version != map.version) {
-        // What concerns the store would be told by an older map than that by which it takes it.
+        // This voter would filter events by an older map than the one that the store uses.
         return Err(status::unavailable(reason::STALE, "the store knows a newer cluster map"));
     }
     let envelope = hello.envelope.unwrap_or_default();
@@ -66,20 +67,20 @@ pub(crate) async fn serve(
     let changed = map_changes.wait_for(|now| now.version != map.version);
     tokio::select! {
         biased;
-        () = voter.shutdown.draining() => Err(status::unavailable(reason::DRAINING, "the voter ends")),
+        () = voter.shutdown.draining() => Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
         Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
         ended = reports.run(first, requests, restarts) => ended,
         ended = pumped(pumps) => ended,
-        // Last, so that it takes all that they have to say.
+        // Polled last, so that one batch includes all output of the other branches.
         ended = written => ended,
     }
 }
 
-/// The groups of a hello, each with the first fact index wanted.
+/// Returns the members of the groups that `hello` lists, each with the store's cursor.
 fn wanted(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, GroupCursor)>, Status> {
     let mut wanted: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
     for cursor in &hello.groups {
-        // One diverged group must not cost the store the session for its other groups.
+        // A diverged group must not end the session for the store's other groups.
         let member = voter.any_member(unpack(cursor.group)?)?;
         if wanted.iter().any(|(other, _)| other.number == member.number) {
             return Err(status::invalid("groups", "names a group twice"));
@@ -89,6 +90,7 @@ fn wanted(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, Group
     Ok(wanted)
 }
 
+/// Waits for the first event stream to fail. Never completes if there are none.
 async fn pumped<F: Future<Output = Result<(), Status>>>(
     mut pumps: FuturesUnordered<F>,
 ) -> Result<(), Status> {
@@ -99,10 +101,11 @@ async fn pumped<F: Future<Output = Result<(), Status>>>(
 }
 
 pub(crate) fn silent() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the session was silent")
+    status::unavailable(reason::UNREACHABLE, "the session timed out")
 }
 
-/// The reporting half of a session. When it is dropped, what the store has said by it counts no more.
+/// The half of a session that receives the store's reports. Dropping it notifies the leaders that these
+/// report sessions have ended.
 struct Reports {
     voter: Arc<Voter>,
     store: NodeId,
@@ -112,13 +115,14 @@ struct Reports {
     words: Words,
 }
 
-/// One group's reports.
+/// The reporting state of one group in a session.
 #[derive(Clone, Copy, Debug, Default)]
 struct Reporting {
     route: Route,
-    /// The report session last seen; 0: none yet.
+    /// The number of the latest report session, or 0 if there was none yet.
     session: u64,
-    /// The store was asked to begin anew: until it does, the rest of the old session is dropped.
+    /// Whether the store was asked to restart its reports. Until it does, the rest of the old report session
+    /// is dropped.
     asked: bool,
 }
 
@@ -150,7 +154,8 @@ impl Reports {
                 _ = heartbeat.tick() => {
                     let mut members = self.groups.keys().filter_map(|group| self.voter.members.get(group));
                     let is_stalled = members.any(|member| !member.keeps_up());
-                    // Only the second time in a row, so that an election does not move the store.
+                    // Report a stall only at the second consecutive heartbeat, so that an election does not
+                    // make the store switch voters.
                     let what = if std::mem::replace(&mut was_stalled, is_stalled) && is_stalled {
                         session_response::What::Stalled(Heartbeat {})
                     } else {
@@ -158,7 +163,7 @@ impl Reports {
                     };
                     self.words.say(what).await?;
                 }
-                // Last but for the silence: it may always be ready.
+                // This branch comes last, except for the timeout, because it may always be ready.
                 request = requests.next() => {
                     let Some(message) = request? else { return Ok(()) };
                     silent_at = Instant::now() + failure_timeout();
@@ -169,7 +174,7 @@ impl Reports {
         }
     }
 
-    /// Takes note of the routes; the groups whose reports must begin anew.
+    /// Stores the new routes, and returns the groups whose reports must restart.
     fn follow_routes(&mut self, now: &BTreeMap<u16, Route>) -> Vec<u16> {
         let mut anew = Vec::new();
         for (&number, group) in &mut self.groups {
@@ -182,7 +187,7 @@ impl Reports {
         anew
     }
 
-    /// Asks the store to begin a group's reports anew, unless it has not begun or is asked already.
+    /// Asks the store to restart the reports of a group, unless it has not reported yet or was already asked.
     async fn ask(&mut self, number: u16) -> Result<(), Status> {
         let Some(group) = self.groups.get_mut(&number).filter(|group| group.session > 0 && !group.asked)
         else {
@@ -212,7 +217,7 @@ impl Reports {
             Some(session_request::What::Digest(digest)) => self.digest(digest),
             Some(session_request::What::Heartbeat(Heartbeat {})) => Ok(()),
             Some(session_request::What::Hello(_)) | None => Err(Status::invalid_argument(
-                "malformed message: a session says hello once, and then something",
+                "malformed message: an empty request or a second hello",
             )),
         }
     }
@@ -246,7 +251,7 @@ impl Reports {
     fn group(&mut self, packed: u32) -> Result<&mut Reporting, Status> {
         let number = GroupId::from_u32(packed).map_or(u16::MAX, |group| group.number);
         let group = self.groups.get_mut(&number).filter(|_| packed == GroupId::ordering(number).to_u32());
-        group.ok_or_else(|| status::invalid("group", "is not one that the hello named"))
+        group.ok_or_else(|| status::invalid("group", "was not listed in the session's hello"))
     }
 
     fn forward(&self, packed: u32, what: relayed_frame::What) {

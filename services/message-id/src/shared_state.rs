@@ -1,10 +1,11 @@
-//! A group's state, written by its state machine and read by everyone else. A leaf: sections are short and no one
-//! waits inside.
+//! A group's applied state, which its state machine writes and other tasks read. The lock is held only
+//! briefly, and never across an `await`.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use trunkline_ordering::group::State;
 
+/// A group's [`State`] behind a read-write lock. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedState(Arc<RwLock<State>>);
 

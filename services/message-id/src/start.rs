@@ -1,4 +1,4 @@
-//! Starts what a message-id node runs.
+//! Starts the groups and the background tasks of a message-id node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,20 +23,22 @@ use crate::relay::Relayed;
 use crate::voter::{Voter, shape};
 use crate::{clocks, grpc, leader, link, map_group, replacement, route, status};
 
-/// A started Message ID service.
+/// A running message-id service.
 #[derive(Debug)]
 pub struct Started {
+    /// The routers and lifecycle hooks that the node must serve.
     pub service: Service,
-    /// The cluster map as group 0 has committed it: `None` until it has, and for ever where this node is no voter of
-    /// group 0.
+    /// The cluster map that group 0 has committed. It is `None` until there is one, and always `None` if this
+    /// node is not a voter of group 0.
     pub map: watch::Receiver<Option<Arc<ClusterMap>>>,
 }
 
-/// Starts this node's members of group 0 and of the ordering groups, from what is on disk, and everything that leads
-/// them. Returns before the groups have leaders.
+/// Starts this node's members of group 0 and of the ordering groups from their state on disk, and spawns
+/// their tasks. Returns without waiting for leader elections.
 ///
 /// # Errors
-/// [`StartError`]; nothing runs then.
+/// - [`StartError::Options`] if `options` is invalid.
+/// - [`StartError::Group`] if a Raft group cannot be started.
 pub async fn start(
     host: Host,
     consensus: Arc<dyn Consensus>,
@@ -85,7 +87,7 @@ pub async fn start(
     Ok(Started { service: service(voter, map_group, consensus, &feed), map: known })
 }
 
-/// Now, or once it has the place that the map gives it.
+/// Returns whether `node` is a voter of `group` now, or will be once the pending map change completes.
 fn is_voter(map: &ClusterMap, group: GroupId, node: NodeId) -> bool {
     [map, &map.target()]
         .into_iter()
@@ -116,7 +118,7 @@ async fn start_member(
     Ok((Arc::new(Member { number, group, view, reports }), queue))
 }
 
-/// The tasks of a voter.
+/// Spawns the background tasks of a voter and its ordering groups.
 fn run(voter: &Arc<Voter>, reports: Vec<(Arc<Member>, mpsc::Receiver<Relayed>)>) {
     let process = voter.host.process.clone();
     process.spawn("replaced", replaced::refuse(voter.host.clone()));

@@ -1,4 +1,4 @@
-//! What the node says of itself: groups, figures, readiness.
+//! The node's status report and readiness check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
 use crate::voter::Voter;
 
-/// Identity and map version are filled in by the process.
+/// Returns the status of this voter's groups, and its metrics. The caller fills in the node's identity and
+/// the map version.
 pub(crate) fn status(voter: &Voter, map_group: Option<&Arc<dyn Group>>) -> GetStatusResponse {
     let groups = map_group.into_iter().chain(voter.members.values().map(|member| &member.group));
     let led = voter.members.values().filter(|member| member.leadership().is_here).count();
@@ -47,7 +48,7 @@ fn group_status(group: &dyn Group) -> GroupStatus {
     }
 }
 
-/// It can do its work: every group that it votes in has a leader, and it keeps up with that leader.
+/// Returns whether the node is not draining, and keeps up with a leader in each of its ordering groups.
 pub(crate) fn is_ready(voter: &Voter) -> bool {
     !voter.shutdown.is_draining() && voter.members.values().all(|member| member.keeps_up())
 }

@@ -1,4 +1,4 @@
-//! Creates, changes, deletes, finds and lists topics.
+//! The RPC handlers that create, update, delete, find and list topics.
 
 mod update;
 
@@ -22,16 +22,21 @@ use crate::convert::{options_bytes, retention, topic, topic_message};
 use crate::member::Member;
 use crate::voter::Voter;
 
-/// A deletion that meets a topic created since under the same name looks again so many times.
+/// Number of attempts at a deletion, which is retried if the topic was deleted concurrently and may have been
+/// created again.
 const DELETE_ATTEMPTS: usize = 3;
-/// The same of a change of options that meets another one.
+/// Number of attempts at an update, which is retried if it conflicts with another change.
 const UPDATE_ATTEMPTS: usize = 5;
 /// Maximum wait for this voter to apply a creation that the leader has committed.
 const APPLY_WAIT: Duration = Duration::from_millis(200);
 
+/// Creates a topic, or returns the existing one.
+///
 /// # Errors
-/// `ALREADY_EXISTS` where it has other options and was not asked for automatically; `RESOURCE_EXHAUSTED` at the
-/// maximum number of topics; `UNAVAILABLE` without a quorum, then nothing was created or it may have been.
+/// - `INVALID_ARGUMENT` if the name or the options are invalid.
+/// - `ALREADY_EXISTS` if the topic exists with different options, unless the creation is automatic.
+/// - `RESOURCE_EXHAUSTED` if the group has the maximum number of topics.
+/// - `UNAVAILABLE` if there is no quorum. The topic may or may not have been created.
 pub(crate) async fn create(
     voter: Arc<Voter>,
     deadline: Instant,
@@ -41,7 +46,7 @@ pub(crate) async fn create(
     let options = request.options.unwrap_or_default();
     check_options(&options)?;
     let (retention, options) = (retention(&options), options_bytes(&options));
-    // The response that follows from this voter's state, if no entry is needed.
+    // Returns the result that follows from this voter's state, or `None` if an entry must be committed.
     let without_entry = || {
         member.read(|state| match state.topics().named(&request.name) {
             Some(topic) => {
@@ -82,13 +87,17 @@ pub(crate) async fn create(
             index,
         }),
         Answer::TooManyTopics => Err(too_many()),
-        other => Err(Status::internal(format!("a creation was answered {other:?}"))),
+        other => Err(Status::internal(format!("unexpected result of a topic creation: {other:?}"))),
     }
 }
 
+/// Changes the options of a topic that the update mask lists.
+///
 /// # Errors
-/// `NOT_FOUND`; `INVALID_ARGUMENT` for options that do not fit, or an unknown name in the mask; `UNAVAILABLE` without a
-/// quorum, the options may be changed yet.
+/// - `NOT_FOUND` if the topic does not exist.
+/// - `INVALID_ARGUMENT` if the resulting options are invalid, or the mask has an unknown name.
+/// - `UNAVAILABLE` if there is no quorum, or every attempt conflicted with another change. Without a quorum,
+///   the update may still take effect.
 pub(crate) async fn update(
     voter: Arc<Voter>,
     deadline: Instant,
@@ -125,15 +134,17 @@ pub(crate) async fn update(
             let expired_below = expired.filter(|_| update::sets_age(&request.update_mask)).unwrap_or(0);
             return Ok(OrderUpdateTopicResponse { topic, group: member.id().to_u32(), index, expired_below });
         }
-        // Somebody was faster, or it was deleted: what is there now this voter has yet to learn.
+        // The topic was changed or deleted concurrently. Catch up with that before retrying.
         member.wait_applied(index, deadline).await?;
     }
-    let message = format!("topic {:?} is being changed by others", request.name);
+    let message = format!("topic {:?} is being changed concurrently; try again", request.name);
     Err(status::unavailable(reason::STALE, message))
 }
 
+/// Deletes a topic. Succeeds with `deleted: false` if it does not exist.
+///
 /// # Errors
-/// `UNAVAILABLE` without a quorum; the topic may be deleted yet.
+/// `UNAVAILABLE` if there is no quorum. The deletion may still take effect.
 pub(crate) async fn delete(
     voter: Arc<Voter>,
     deadline: Instant,
@@ -156,15 +167,18 @@ pub(crate) async fn delete(
         if answer == Answer::Deleted(true) {
             return Ok(OrderDeleteTopicResponse { deleted: true, group, index });
         }
-        // Someone else has deleted it, and this voter has yet to learn what is there now.
+        // The topic was deleted concurrently. Catch up, because it may have been created again.
         member.wait_applied(index, deadline).await?;
     }
-    let message = format!("topic {:?} is being created and deleted by others", request.name);
+    let message = format!("topic {:?} is being created and deleted concurrently; try again", request.name);
     Err(status::unavailable(reason::STALE, message))
 }
 
+/// Looks up a topic by name, or by ID if the name is empty. The read is linearizable if `request.confirmed`
+/// is set.
+///
 /// # Errors
-/// `UNAVAILABLE` where a confirmed answer is wanted and the leader cannot be reached.
+/// `UNAVAILABLE` if a confirmed read cannot reach the leader.
 pub(crate) async fn find(
     voter: Arc<Voter>,
     deadline: Instant,
@@ -199,8 +213,10 @@ pub(crate) async fn find(
     }))
 }
 
+/// Returns one page of a group's topics, once this voter has applied index `request.at_least`.
+///
 /// # Errors
-/// `UNAVAILABLE` where this voter has not reached `at_least` within the deadline.
+/// `UNAVAILABLE` if this voter does not reach that index before the deadline.
 pub(crate) async fn list(
     voter: Arc<Voter>,
     deadline: Instant,
@@ -227,8 +243,10 @@ pub(crate) async fn list(
     Ok(OrderListTopicsResponse { topics, more, as_of: Some(timestamp(as_of)) })
 }
 
-/// What is applied here is at least as new as this. A voter that hears of its leader is behind it by no more than the
-/// silence after which it would not; one that does not knows only when it last heard something.
+/// Returns a wall clock time, in milliseconds, up to which this voter's state is current.
+///
+/// That is the present on the leader. A follower that has a leader lags by at most the failure timeout. For a
+/// voter without a leader, only the time of its last applied entry is known.
 fn as_of_ms(voter: &Voter, member: &Member) -> u64 {
     let applied_at = member.view.applied_at_ms.load(Ordering::Relaxed);
     let now = voter.host.process.wall_clock_ms();
@@ -250,14 +268,14 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
     }
 }
 
-/// The group of a topic's name.
+/// Returns the member of the ordering group that owns the topic `name`.
 fn by_name(voter: &Voter, name: &str) -> Result<Arc<Member>, Status> {
     let name = TopicName::new(name).map_err(|invalid| status::invalid("topic", invalid.to_string()))?;
     let map = voter.host.map();
     voter.member(map.ordering_group(name.bucket(map.buckets))).cloned()
 }
 
-/// The push server has checked them; what is committed is checked again.
+/// Validates options again before they are committed, although the push server has already done so.
 fn check_options(options: &v1::TopicOptions) -> Result<(), Status> {
     trunkline_wire::check::topic_options(options)
 }

@@ -1,4 +1,4 @@
-//! What every task of this node shares.
+//! The state that all tasks of a message-id node share, and helpers that interpret the cluster map.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,30 +20,34 @@ use crate::options::Options;
 use crate::relay::{Path, Relayed};
 use crate::route::{Next, Routes};
 
+/// The shared state of a message-id node.
 #[derive(Debug)]
 pub(crate) struct Voter {
     pub(crate) host: Host,
     pub(crate) options: Options,
     pub(crate) shutdown: Shutdown,
     pub(crate) figures: Figures,
-    /// What the other voters' clocks show.
+    /// The wall clocks of the other voters.
     pub(crate) clocks: Clocks,
     /// This node's members of ordering groups, by group number.
     pub(crate) members: BTreeMap<u16, Arc<Member>>,
-    /// Which way reports go, by group number.
+    /// The route that reports take to each group's leader.
     pub(crate) routes: watch::Sender<Routes>,
-    /// What is known of the relay streams to other voters.
+    /// The state of the forwarding streams to other voters.
     pub(crate) links: watch::Sender<LinkStates>,
-    /// Into those streams; they follow the map.
+    /// The queue of each forwarding stream. The set of peers follows the cluster map.
     pub(crate) outgoing: watch::Sender<BTreeMap<NodeId, mpsc::Sender<Outgoing>>>,
+    /// The ID of the most recently created return path.
     pub(crate) last_path: AtomicU64,
     /// Counts how often an operator has confirmed the clocks.
     pub(crate) confirmations: watch::Sender<u64>,
-    /// When its groups propose: together, so that what they append travels and is synced together.
+    /// The ticks at which all groups propose, so that their appends share packets and fsyncs.
     pub(crate) ticks: Ticks,
 }
 
 impl Voter {
+    /// Returns this node's member of `group`.
+    ///
     /// # Errors
     /// As for [`Voter::any_member`], or `UNAVAILABLE` if the member has diverged.
     pub(crate) fn member(&self, group: GroupId) -> Result<&Arc<Member>, Status> {
@@ -51,22 +55,22 @@ impl Voter {
         if member.group.has_diverged() { Err(status::diverged(group)) } else { Ok(member) }
     }
 
-    /// Returns the member of a group, even if it has diverged.
+    /// Returns this node's member of `group`, even if it has diverged.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION`, reason `STALE`: this node is no voter of the group.
+    /// `FAILED_PRECONDITION` with reason `STALE` if this node is not a voter of the group.
     pub(crate) fn any_member(&self, group: GroupId) -> Result<&Arc<Member>, Status> {
         let member = self.members.get(&group.number).filter(|member| member.id() == group);
         member.ok_or_else(|| {
-            let message = format!("{} is no voter of {group}", self.host.identity.name);
+            let message = format!("{} is not a voter of {group}", self.host.identity.name);
             status::not_stored(&status::failed_precondition(reason::STALE, message))
         })
     }
 
-    /// The same by the packed number of the wire.
+    /// Like [`Voter::member`], but takes the packed group ID that messages carry.
     ///
     /// # Errors
-    /// As for [`Voter::member`].
+    /// As for [`Voter::member`], or `INVALID_ARGUMENT` if the ID is malformed.
     pub(crate) fn member_packed(&self, group: u32) -> Result<&Arc<Member>, Status> {
         self.member(unpack(group)?)
     }
@@ -86,13 +90,15 @@ impl Voter {
         )))
     }
 
-    /// A way back to whoever sends reports through this voter.
+    /// Creates the return path for a new incoming stream, and the receiver of its restart requests.
     pub(crate) fn new_path(&self) -> (Path, mpsc::Receiver<crate::relay::Restart>) {
         Path::new(self.last_path.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Passes a store's word on towards the leader of its group; drops it where there is no way, which the store
-    /// learns as soon as there is one, or from the leader at its next digest.
+    /// Forwards a store's message one hop towards the leader of its group.
+    ///
+    /// The message is dropped if there is no route or the queue is full. The store is asked to restart its
+    /// reports when a route appears, or when the leader receives its next digest.
     pub(crate) fn forward(&self, member: &Member, mut relayed: Relayed) {
         let next = self.routes.borrow().get(&member.number).and_then(|route| route.next);
         let passed = match next {
@@ -110,16 +116,18 @@ impl Voter {
     }
 }
 
+/// Decodes a packed group ID.
 pub(crate) fn unpack(group: u32) -> Result<GroupId, Status> {
     GroupId::from_u32(group).ok_or_else(|| status::invalid("group", "is of an unknown kind"))
 }
 
-/// The group as the map lays it out.
+/// Returns the layout of ordering group `group` according to `map`.
 pub(crate) fn shape(map: &ClusterMap, group: u16) -> Shape {
     Shape { group, groups: map.ordering_groups, buckets: map.buckets }
 }
 
-/// Where the buckets of a group live, and whose word counts: not that of datacenters that only copy yet.
+/// Returns the replicas of each bucket of a group whose reports count towards durability. Added datacenters
+/// that are still copying are excluded.
 pub(crate) fn replicas(map: &ClusterMap, shape: Shape) -> Replicas {
     let datacenter = |name: &DatacenterName| map.counting().position(|datacenter| datacenter.name == *name);
     let of = |bucket: Bucket| -> Vec<Replica> {
@@ -137,7 +145,7 @@ pub(crate) fn replicas(map: &ClusterMap, shape: Shape) -> Replicas {
         .without(map.gone(Role::MessageStore))
 }
 
-/// The other voters of a group, nearest first.
+/// Returns the other voters of `group`, nearest first.
 pub(crate) fn peers(host: &Host, group: &dyn Group) -> Vec<NodeId> {
     let map = host.map();
     let voters = trunkline_placement::voters_by_nearness(&map, group.id(), &host.identity.datacenter);

@@ -1,5 +1,7 @@
-//! What a session tells its store: facts of all groups, requests to begin anew, heartbeats. What is said at the same
-//! time goes in one message, and so does what leaders in several datacenters decide within a few milliseconds.
+//! Batches the responses of a store session: order events of all groups, restart requests and heartbeats.
+//!
+//! Responses that are ready together share one message. A short linger also combines commits that leaders in
+//! different datacenters make a few milliseconds apart.
 
 use std::future::Future;
 use std::time::Duration;
@@ -14,15 +16,15 @@ use trunkline_wire::{Message as _, Status};
 
 use crate::session::silent;
 
-/// From one message to the next, at least. The first after a pause leaves at once.
+/// Minimum interval between two messages. The first response after an idle period is sent immediately.
 const APART: Duration = Duration::from_millis(16);
 
-/// Cheap to clone.
+/// Queues responses to a store, to be sent in batches. Clones share the queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Words(mpsc::Sender<SessionResponse>);
 
 impl Words {
-    /// What is said by it is sent for as long as the future runs, which ends with an error only.
+    /// Returns the batcher, and the future that sends its batches. The future completes only with an error.
     pub(crate) fn to(
         responses: Responder<SessionResponses>,
     ) -> (Self, impl Future<Output = Result<(), Status>>) {
@@ -30,7 +32,8 @@ impl Words {
         (Self(words), send_all(said, responses))
     }
 
-    /// A store that does not read for too long is gone.
+    /// Queues a response. Fails if the queue stays full for a failure timeout, which means that the store has
+    /// stopped reading.
     pub(crate) async fn say(&self, what: What) -> Result<(), Status> {
         let sent =
             timeout_at(Instant::now() + failure_timeout(), self.0.send(SessionResponse { what: Some(what) }));
@@ -47,7 +50,7 @@ async fn send_all(
         if Instant::now() < next_at {
             sleep_until(next_at).await;
         }
-        // Lets the other groups, which are told of their entries by the same tick, have their say.
+        // Yield, so that other groups that applied entries at the same tick can add their events.
         tokio::task::yield_now().await;
         next_at = Instant::now() + APART;
         let mut message = SessionResponses::default();

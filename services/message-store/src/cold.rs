@@ -1,4 +1,5 @@
-//! Reads from disk, beside the worker: older messages, and what became of a record.
+//! Disk reads that run outside the worker: messages that have left the cache, and the state of a record for
+//! `Resolve`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -18,12 +19,13 @@ use crate::repair::{RepairError, Repairs};
 use crate::worker::load;
 use crate::worker::read::bounds;
 
-/// Rows of the index come to disk a little after they are told.
+/// The delay between index lookups. Index rows reach the disk shortly after their messages become readable.
 const LATE: Duration = Duration::from_millis(10);
 const LATE_MAX: usize = 10;
-/// After which a read may try again that found too many records waiting for their repair.
+/// The retry delay suggested to a read that was rejected because the repair queue is full.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
+/// Converts a storage error to a gRPC status.
 pub(crate) fn failed(error: &StorageError) -> Status {
     match error {
         StorageError::Corrupt(what) => Status::data_loss(format!("corrupt: {what}")),
@@ -31,7 +33,8 @@ pub(crate) fn failed(error: &StorageError) -> Status {
     }
 }
 
-/// Messages from disk, to what was found in memory: IDs from the response's first up to the watermark.
+/// Fills `response` with messages from disk, from its `first_id` up to its watermark. `cached_runs` are the
+/// index runs that the worker had in memory.
 pub(crate) async fn read(
     storage: &dyn Storage,
     repairs: &Repairs,
@@ -40,7 +43,7 @@ pub(crate) async fn read(
     known: Vec<IndexRun>,
 ) -> Result<ReadResponse, Status> {
     let (topic, asked) = (TopicId(request.topic_id), request.from);
-    // Below the earliest there is nothing to read.
+    // Start at `first_id`, which skips expired messages.
     let request = &ReadRequest { from: response.first_id, ..request };
     let watermark = response.watermark;
     let (messages, bytes_max) = bounds(request);
@@ -49,18 +52,19 @@ pub(crate) async fn read(
     let places = places(&runs, request.from, until);
     let limit = ScanLimit { rows: messages, bytes: bytes_max };
     response.records = load::replay(storage, &places, limit).await.map_err(|e| failed(&e))?;
-    // What is sound is answered at once; the next read begins with what is not.
+    // Valid records are returned right away. A corrupt record is repaired only when it is the first one of a
+    // read.
     if response.records.is_empty()
         && let Some((log, seqs)) = places.first()
     {
-        // Trimmed since the worker has answered: the next read hears of it.
+        // The message may have been trimmed since the worker responded. The next read reports that.
         let earliest = repairs.earliest(topic).await;
         if earliest.is_none_or(|earliest| request.from < earliest) {
             return Ok(response);
         }
         match repairs.repair(*log, seqs.start).await {
             Ok(record) => response.records.push(record),
-            // What is expired before it is told first.
+            // Report the expired range before the lost message first.
             Err(RepairError::Lost) if asked < request.from => {}
             Err(RepairError::Lost) if repairs.is_declared_lost(topic, asked).await => response.lost = true,
             Err(error) => {
@@ -72,7 +76,7 @@ pub(crate) async fn read(
     Ok(response)
 }
 
-/// Where the records of [from, until) are, up to the first that the runs do not tell of.
+/// Returns the log and sequence ranges that hold the IDs `from..until`, stopping at the first gap in `runs`.
 fn places(runs: &[IndexRun], from: u64, until: u64) -> Vec<(LogNo, Range<u64>)> {
     let (mut places, mut next) = (Vec::new(), from);
     for run in runs.iter().filter(|run| run.end() > from) {
@@ -87,6 +91,7 @@ fn places(runs: &[IndexRun], from: u64, until: u64) -> Vec<(LogNo, Range<u64>)> 
     places
 }
 
+/// Converts a repair failure to a gRPC status. `subject` describes the record or chunk.
 pub(crate) fn not_repaired(error: RepairError, what: &str) -> Status {
     let what = format!("{what}: {error}");
     match error {
@@ -96,7 +101,8 @@ pub(crate) fn not_repaired(error: RepairError, what: &str) -> Status {
     }
 }
 
-/// Index runs from the request's first ID on: those that are `known`, or from disk, where they may be on their way.
+/// Returns the index runs from the request's first ID on. Uses `cached_runs` if they cover that ID. Otherwise
+/// reads from disk, and retries briefly because the rows may not have been written yet.
 pub(crate) async fn index(
     storage: &dyn Storage,
     request: &ReadRequest,
@@ -119,7 +125,7 @@ pub(crate) async fn index(
     Ok(runs)
 }
 
-/// Where a log is that is closed, complete, and so not in memory any more.
+/// Looks up a log that is closed and complete. Such logs are kept only on disk.
 pub(crate) async fn locate_closed(storage: &dyn Storage, log: &LogName) -> Result<Option<Location>, Status> {
     let row = storage.get(keys::CLOSED, keys::name_key(log)).await.map_err(|e| failed(&e))?;
     let Some(row) = row else { return Ok(None) };
@@ -127,7 +133,8 @@ pub(crate) async fn locate_closed(storage: &dyn Storage, log: &LogName) -> Resul
     Ok(Some(Location { log, durable: end, ordered: end, closed: Some(end) }))
 }
 
-/// What became of a record, as far as this store's disk knows. `earliest`: the first ID of its topic that is there.
+/// Returns the state of a record according to this store's disk. `earliest` is the topic's lowest retained
+/// ID, or `None` if the topic is unknown or deleted.
 pub(crate) async fn resolve(
     storage: &dyn Storage,
     request: &ResolveRequest,
@@ -146,7 +153,8 @@ pub(crate) async fn resolve(
     if seq < at.ordered
         && let Some(one) = ordered_as(storage, at.log, seq).await.map_err(|e| failed(&e))?
     {
-        // Of what is gone it is not known what it was; what is left of a deleted topic is that it is.
+        // A trimmed run no longer identifies its topic or IDs. For a deleted topic, only the deletion is
+        // known.
         let is_gone = one.topic == GONE;
         response.decided = !is_gone || earliest.is_none();
         response.message_id = one.first_id;
@@ -162,7 +170,8 @@ pub(crate) async fn resolve(
     Ok(response)
 }
 
-/// The ID of the message that has this name, and whether it is on disk here; `None`: its producer is not known any more.
+/// Returns the ID of the message with this deduplication key, and whether that message is on this disk.
+/// Returns `None` if the key is unknown, for example because the producer was forgotten.
 async fn first_of(
     storage: &dyn Storage,
     topic: TopicId,
@@ -187,7 +196,7 @@ async fn first_of(
     Ok(Some((id, on_disk)))
 }
 
-/// What was decided of one record, as a run of it alone.
+/// Returns the sequencing result of one record, as a run of length 1.
 async fn ordered_as(storage: &dyn Storage, log: LogNo, seq: u64) -> Result<Option<OrderedRun>, StorageError> {
     let (from, to): (Bytes, Bytes) = (keys::place(log, 0), keys::place(log, seq + 1));
     let rows = storage.scan_back(keys::ORDERS, from, to, ScanLimit::rows(1)).await?;
@@ -216,8 +225,8 @@ mod tests {
         };
         assert_eq!(places(3, 9), [(1, 12, 15), (2, 3, 4), (1, 15, 17)]);
         assert_eq!(places(7, 8), [(1, 15, 16)]);
-        assert_eq!(places(1, 100), [(1, 10, 15), (2, 3, 4), (1, 15, 19)], "what is behind a gap waits");
-        assert_eq!(places(12, 100), [], "and so does what is before the next run");
+        assert_eq!(places(1, 100), [(1, 10, 15), (2, 3, 4), (1, 15, 19)], "stops at a gap");
+        assert_eq!(places(12, 100), [], "starts in a gap");
         assert_eq!(places(22, 100), [(1, 21, 23)]);
     }
 }

@@ -1,7 +1,11 @@
-//! Group commit: what came since the last write begins goes to disk as one batch. Several writes may be under way;
-//! they end in order. A failed one ends the process. Rows of the index wait a little for records to go with: what they
-//! say is committed, so nobody waits for them. Records of other datacenters wait a little too: beside the way that they
-//! have come it does not matter to who waits for them (ORDERED, EVERYWHERE, and LOCAL where the sibling is down).
+//! Group commit: collects the worker's writes into batches, each of which needs one fsync.
+//!
+//! Several batches can be in flight, and they complete in order. A failed write stops the process. Records
+//! pushed in this datacenter are written immediately. Two kinds of writes linger briefly so that they can
+//! share an fsync:
+//! - Index rows, because their content is already committed in Raft and no caller waits for them.
+//! - Records from other datacenters, because the delay is small compared with the WAN latency that their
+//!   callers (ORDERED, EVERYWHERE, and LOCAL while the sibling is down) already pay.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -25,58 +29,65 @@ use crate::copy_index::Snapshot;
 use crate::keys::{self, PayloadNo, PeerProgress};
 use crate::payloads::{self, Kept};
 
-/// Writes under way at a time; more are gathered into the next batch.
+/// The maximum number of batches in flight. Further writes accumulate in the next batch.
 const WRITES_MAX: usize = 4;
-/// So long rows of the index wait for records to be written with: one fsync for both.
+/// How long index rows wait for records to share an fsync with.
 const ROWS_DELAY: Duration = Duration::from_millis(40);
 
-/// What is told once a batch is on disk.
+/// The state changes and notifications that become due when a batch is durable.
 #[derive(Debug, Default)]
 pub(crate) struct Written {
-    /// Up to where records of each log are on disk by this batch.
+    /// The new durable end (exclusive) of each log that has records in the batch.
     pub(crate) ends: BTreeMap<LogNo, u64>,
+    /// Catalog changes that take effect once the batch is durable.
     pub(crate) settled: Vec<Settled>,
+    /// Index snapshots to return to the tasks that requested them.
     pub(crate) snapshots: Vec<(Snapshot, oneshot::Sender<Result<Snapshot, Status>>)>,
-    /// Who waits for the rows that were gathered before.
+    /// Callers that wait for all earlier writes to be durable.
     pub(crate) told: Vec<oneshot::Sender<()>>,
-    /// Records that were written again, and who waits for it.
+    /// The logs of repaired records, and the callers that wait for the repairs.
     pub(crate) rewritten: Vec<(LogName, oneshot::Sender<()>)>,
-    /// Logs of which what is gone at their begin is one row now.
+    /// Logs whose trimmed prefix was merged into a single row.
     pub(crate) merged: Vec<LogNo>,
+    /// The approximate size of the batch.
     pub(crate) bytes: usize,
-    /// Room that the records took while they waited.
+    /// The queue capacity that the batch's records occupy. Released on drop.
     permits: Vec<OwnedSemaphorePermit>,
 }
 
+/// The batch that is currently accepting writes.
 #[derive(Debug, Default)]
 struct Gathering {
     batch: Batch,
     written: Written,
-    /// First sequence and runs by log.
+    /// The first sequence and the runs of each log's records in this batch.
     runs: BTreeMap<LogNo, (u64, Vec<Run>)>,
+    /// Topics whose next ID or watermark must be saved.
     marks: BTreeSet<TopicId>,
+    /// Producers whose sequence ranges must be saved.
     producers: BTreeSet<(TopicId, ProducerId)>,
-    /// Somebody waits for it: it is written at once.
+    /// A caller waits for this batch, so it is written without lingering.
     urgent: bool,
-    /// Has records of other datacenters.
+    /// The batch contains records from other datacenters.
     far: bool,
-    /// Rows alone are written after a while, where no records come.
+    /// When to write the batch if it does not become urgent before.
     due: Option<Instant>,
 }
 
 impl Gathering {
-    /// Records that are passed over leave only what they were.
+    /// Also checks `runs`, because skipped records add a run but no row.
     fn is_empty(&self) -> bool {
         self.batch.is_empty() && self.runs.is_empty()
     }
 }
 
-/// The writer of one store.
+/// Batches all of the worker's writes and tracks the batches in flight.
 pub(crate) struct Commit {
     storage: Arc<dyn Storage>,
     gathering: Gathering,
-    /// Not yet part of a write.
+    /// Peer progress that has not been added to a batch yet.
     peer_progress: BTreeMap<NodeId, PeerProgress>,
+    /// Closed batches that wait for a free write slot.
     sealed: VecDeque<(Batch, Written)>,
     under_way: VecDeque<Written>,
     writes: FuturesOrdered<BoxFuture<'static, Result<(), StorageError>>>,
@@ -84,7 +95,7 @@ pub(crate) struct Commit {
 
 impl fmt::Debug for Commit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Commit").field("under_way", &self.under_way.len()).finish_non_exhaustive()
+        f.debug_struct("Commit").field("in_flight", &self.under_way.len()).finish_non_exhaustive()
     }
 }
 
@@ -100,7 +111,8 @@ impl Commit {
         }
     }
 
-    /// A record that was accepted, as [`keys::record_value`], and what it is. `near`: pushed in this datacenter.
+    /// Adds an accepted record. `value` is encoded by [`keys::record_value`], `run` describes its topic and
+    /// producer, and `is_local` is true if it was pushed in this datacenter.
     pub(crate) fn record(&mut self, log: LogNo, seq: u64, value: Bytes, kind: Run, near: bool) {
         let gathering = &mut self.gathering;
         gathering.urgent |= near;
@@ -115,7 +127,7 @@ impl Commit {
         }
     }
 
-    /// A record that was on disk before, and could not be read.
+    /// Adds a repaired record that replaces an unreadable one.
     pub(crate) fn rewrite(
         &mut self,
         log: LogNo,
@@ -130,30 +142,31 @@ impl Commit {
         self.gathering.written.rewritten.push(told);
     }
 
-    /// The payload of a record that is written with it: on disk here, and begun no more.
+    /// Links a fully stored payload to its record, and removes the payload's pending marker.
     pub(crate) fn payload(&mut self, log: LogNo, seq: u64, kept: &Kept) {
         let batch = &mut self.gathering.batch;
         batch.put(keys::PAYLOADS, keys::place(log, seq), keys::payload_value(kept.number, &kept.what));
         batch.delete(keys::META, keys::begun_key(kept.number));
     }
 
-    /// The chunks of a record that is dropped.
+    /// Deletes the payload chunks of a dropped record.
     pub(crate) fn drop_chunks(&mut self, payload: PayloadNo) {
         payloads::drop_chunks(&mut self.gathering.batch, payload);
     }
 
-    /// Room taken by what was gathered: given back when it is on disk, at once where nothing was.
+    /// Holds `permit` until the open batch is durable. Releases it immediately if the batch is empty.
     pub(crate) fn hold(&mut self, permit: OwnedSemaphorePermit) {
         if !self.gathering.is_empty() {
             self.gathering.written.permits.push(permit);
         }
     }
 
+    /// Defers catalog changes until the open batch is durable.
     pub(crate) fn settle(&mut self, settled: Vec<Settled>) {
         self.gathering.written.settled.extend(settled);
     }
 
-    /// Tells a snapshot once everything that was gathered so far is on disk.
+    /// Sends `snapshot` to `reply` once all writes added so far are durable.
     pub(crate) fn tell_after(
         &mut self,
         snapshot: Snapshot,
@@ -163,24 +176,24 @@ impl Commit {
         self.gathering.written.snapshots.push((snapshot, reply));
     }
 
-    /// Tells when everything that was gathered so far is on disk.
+    /// Notifies `reply` once all writes added so far are durable.
     pub(crate) fn when_on_disk(&mut self, reply: oneshot::Sender<()>) {
         self.barrier();
         self.gathering.written.told.push(reply);
     }
 
-    /// A row that says what is there already, for what is to be told after it.
+    /// Forces a write by rewriting the format row, so that there is a batch to wait for.
     fn barrier(&mut self) {
         self.gathering.batch.put(keys::META, keys::FORMAT_KEY.to_vec(), keys::FORMAT.to_be_bytes().to_vec());
         self.gathering.urgent = true;
     }
 
-    /// A boot of another store: written with what else is.
+    /// Adds the newest observed incarnation of another store to the next write.
     pub(crate) fn seen(&mut self, node: NodeId, boot: Boot) {
         self.gathering.batch.put(keys::META, keys::seen_key(node), keys::seen_value(boot));
     }
 
-    /// Keeps a peer's latest progress for [`Commit::save_peer_progress`].
+    /// Keeps a peer's latest progress for [`Self::save_peer_progress`].
     pub(crate) fn peer_progress(&mut self, node: NodeId, progress: PeerProgress) {
         self.peer_progress.insert(node, progress);
     }
@@ -202,18 +215,18 @@ impl Commit {
         }
     }
 
-    /// Adds the running hash of a group's latest facts to the next write.
+    /// Adds the running hash of a group's latest order events to the next write.
     pub(crate) fn checkpoint(&mut self, group: u16, applied: AppliedHash) {
         let value = keys::pair_value(applied.index, applied.hash);
         self.gathering.batch.put(keys::META, keys::checkpoint_key(group), value);
     }
 
-    /// A topic's next ID or watermark has moved: written with what else is.
+    /// Saves the topic's next ID and watermark with the next write.
     pub(crate) fn mark(&mut self, topic: TopicId) {
         self.gathering.marks.insert(topic);
     }
 
-    /// Rows of the index.
+    /// Adds catalog rows to the next write.
     pub(crate) fn rows(&mut self, catalog: &Catalog, rows: Vec<Row>) {
         for row in rows {
             self.row(catalog, row);
@@ -288,7 +301,8 @@ impl Commit {
         }
     }
 
-    /// Records [from, to) of a log are gone elsewhere, and did not come: they are passed over.
+    /// Records that the sequences `from..to` of a log were skipped, because they were trimmed before they
+    /// were replicated here.
     pub(crate) fn skipped(&mut self, log: LogNo, from: u64, to: u64) {
         let gathering = &mut self.gathering;
         gathering.far = true;
@@ -297,23 +311,23 @@ impl Commit {
         runs.push(Run { topic: GONE, count: to - from, produced: None });
     }
 
-    /// The begin of a log's rows is merged by what [`Commit::purge`] was given.
+    /// Notes that the open batch merges the trimmed prefix of `log`.
     pub(crate) fn merged(&mut self, log: LogNo) {
         self.gathering.written.merged.push(log);
     }
 
-    /// What leaves the disk goes with the next write.
+    /// Lets `edit` add operations, usually deletions, to the next write.
     pub(crate) fn purge(&mut self, purge: impl FnOnce(&mut Batch)) {
         purge(&mut self.gathering.batch);
     }
 
-    /// When rows are to be written though no records come.
+    /// Returns when the open batch must be written, or `None` if it has no deadline or no write slot is free.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.gathering.due.filter(|_| self.writes.len() < WRITES_MAX)
     }
 
-    /// Begins writes for what was gathered, as many as may be under way. What comes from other datacenters waits for
-    /// company until `far_at`.
+    /// Starts writing the batches that are ready, up to [`WRITES_MAX`]. Records from other datacenters linger
+    /// until `remote_deadline`.
     pub(crate) fn flush(&mut self, catalog: &Catalog, now: Instant, far_at: Instant) {
         if self.gathering.written.bytes >= GROUP_COMMIT_BYTES_MAX {
             self.seal(catalog);
@@ -333,6 +347,7 @@ impl Commit {
         }
     }
 
+    /// Closes the open batch and queues it for writing.
     fn seal(&mut self, catalog: &Catalog) {
         if self.gathering.is_empty() {
             return;
@@ -349,7 +364,7 @@ impl Commit {
             }
         }
         for (topic, producer) in producers {
-            // What was forgotten since is gone with its own row.
+            // A producer that has been forgotten in the meantime was deleted by its `ForgetProducer` row.
             if let Some(sequences) =
                 catalog.producers().sequences(topic, &producer).filter(|set| !set.is_empty())
             {
@@ -360,13 +375,13 @@ impl Commit {
         self.sealed.push_back((batch, written));
     }
 
-    /// The next write that has ended. Pending while none is under way. Cancel safe.
+    /// Waits for the oldest write in flight to complete. Stays pending if there is none. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Written, StorageError> {
         if self.writes.is_empty() {
             return futures::future::pending().await;
         }
-        let result = self.writes.next().await.expect("a write is under way");
-        let written = self.under_way.pop_front().expect("one for each write");
+        let result = self.writes.next().await.expect("a write is in flight");
+        let written = self.under_way.pop_front().expect("every write has a completion");
         result.map(|()| written)
     }
 }
@@ -377,7 +392,7 @@ fn put_log(batch: &mut Batch, catalog: &Catalog, no: LogNo) {
     batch.put(keys::LOGS, keys::log_key(no), keys::encode(&row));
     if let Some(end) = log.closed.filter(|_| log.is_complete()) {
         batch.put(keys::CLOSED, keys::name_key(&log.name), keys::closed_value(no, end));
-        // What the records are stands in the index now.
+        // The index now describes these records, so their runs are no longer needed.
         batch.delete_range(keys::RUNS, keys::place(no, 0), keys::place_end(no));
     }
 }

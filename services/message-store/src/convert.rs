@@ -1,4 +1,4 @@
-//! Between what a voter says and what the catalog takes.
+//! Converts between protobuf messages and the catalog's types, and validates values received from peers.
 
 use trunkline_ordering::group::{HeldTopic, OrderedRun, Predecessor};
 use trunkline_ordering::store::{Fact, FactsAt, Held, LogHeld, Report, Run};
@@ -20,7 +20,7 @@ pub(crate) fn to_predecessor(from: Option<Predecessor>) -> Option<internal::Pred
     from.map(|p| internal::Predecessor { ordinal: p.ordinal, end: p.end, overtaking: p.overtaking })
 }
 
-/// The number of an ordering group, from its packed form.
+/// Returns the number of an ordering group, given its packed `GroupId`.
 pub(crate) fn ordering_group(packed: u32) -> Result<u16, Malformed> {
     match GroupId::from_u32(packed) {
         Some(group) if group == GroupId::ordering(group.number) => Ok(group.number),
@@ -28,6 +28,7 @@ pub(crate) fn ordering_group(packed: u32) -> Result<u16, Malformed> {
     }
 }
 
+/// Returns the packed `GroupId` of an ordering group.
 pub(crate) fn packed(group: u16) -> u32 {
     GroupId::ordering(group).to_u32()
 }
@@ -36,12 +37,13 @@ pub(crate) fn options_bytes(options: Option<&TopicOptions>) -> Vec<u8> {
     options.map(TopicOptions::encode_to_vec).unwrap_or_default()
 }
 
-/// A place in a log: sequences and exclusive ends begin at 1.
+/// Validates a value that starts at 1, such as a sequence, an exclusive end or a count.
 pub(crate) fn place(said: u64, field: &'static str) -> Result<u64, Malformed> {
     if said > 0 { number(said, field) } else { Err(Malformed(field)) }
 }
 
-/// The first sequence and the runs that follow on from it; neither they nor their sum is beyond bounds.
+/// Returns the first sequence and the consecutive runs that start there. Rejects values and sums that are out
+/// of range.
 pub(crate) fn ordered(from: &internal::RecordsOrdered) -> Result<(u64, Vec<OrderedRun>), Malformed> {
     let first = place(from.from, "ordered.from")?;
     let mut end = first;
@@ -110,12 +112,13 @@ pub(crate) fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
     internal::OrderedRun { topic_id: topic.0, first_id, count, producer_id, producer_sequence, void_index: 0 }
 }
 
-/// What a record is.
+/// Returns a run of length 1 with the record's topic and deduplication key.
 pub(crate) fn kind(record: &internal::Record) -> Result<Run, Malformed> {
     let produced = produced(&record.producer_id, record.producer_sequence)?;
     Ok(Run::of(TopicId(record.topic_id), produced))
 }
 
+/// Encodes a report of unsequenced records as a session request.
 pub(crate) fn report(group: u16, report: Report) -> session_request::What {
     let logs = report
         .logs
@@ -132,6 +135,7 @@ pub(crate) fn report(group: u16, report: Report) -> session_request::What {
     session_request::What::Report(internal::Report { group: packed(group), session, first, logs })
 }
 
+/// Encodes a progress report as a session request.
 pub(crate) fn held(group: u16, held: Held, topics: Vec<(TopicId, HeldTopic)>) -> session_request::What {
     let logs = |logs: Vec<LogHeld>| {
         logs.into_iter().map(|log| internal::LogHeld { log: Some(log.log.into()), held: log.held }).collect()

@@ -1,8 +1,11 @@
-//! The index of a group, copied from other stores: for one that was away for longer than facts are kept. Whole buckets
-//! are copied, each from one store, as all its facts say; facts below that may come again. Until every bucket is there,
-//! a row on disk says that the rest cannot be trusted, and a restart copies again.
+//! Copies an ordering group's index from other stores, when this store is too far behind for the voters to
+//! still have the order events that it needs.
 //!
-//! - [`serve`]: the store that has it. [`fetch`]: as bytes on their way to the store that lacks it, checked.
+//! Each bucket is copied whole from one store and reflects all events that this source has applied. Some of
+//! those events may be received again afterwards. Until every bucket has been copied, a marker row on disk
+//! flags the index as incomplete, so that a restart repeats the copy.
+//!
+//! [`serve`] implements the source's side. [`fetch`] receives and validates the copy. This file applies it.
 
 mod fetch;
 mod serve;
@@ -21,27 +24,29 @@ use fetch::{Part, SequencesThere, Source, Wanted};
 pub(crate) use fetch::Part as CopiedPart;
 pub(crate) use serve::{Snapshot, serve};
 
-/// A copy that is coming in.
+/// The state of an incoming index copy for one ordering group.
 #[derive(Debug, Default)]
 pub(crate) struct Copying {
-    /// What copies are of: no older ones are taken.
+    /// The minimum event index that a source must have applied. Older copies are rejected.
     facts_index: u64,
-    /// As the row on disk says it.
+    /// The event index in the marker row on disk.
     noted: u64,
+    /// The ID of the stream that is being applied.
     stream: u64,
-    /// What the stream's numbers stand for.
+    /// Maps the stream's log numbers to this store's.
     numbers: BTreeMap<u32, LogNo>,
     copied: store::Copied,
-    /// Orderings that pushes wait for, told once the stream is whole.
+    /// Ordered runs that pushes are waiting for. They are processed once the stream is complete.
     awaited: Vec<(LogNo, u64, Vec<OrderedRun>)>,
     group: u16,
 }
 
 impl Worker {
-    /// Copies a group's index from the nearest stores that have it, as facts from `facts_from` on continue it.
+    /// Starts copying a group's index from the nearest stores, so that the events starting at `events_from`
+    /// can be applied to it.
     pub(crate) fn begin_copy(&mut self, group: u16, facts_from: u64) {
         if !self.diverged.contains(group) && self.sessions.begin_copying(group) {
-            tracing::info!(group, facts_from, "away for longer than facts are kept: the index is copied");
+            tracing::info!(group, facts_from, "the voter no longer has the order events that this store needs; copying the index");
             let facts_index = facts_from.saturating_sub(1);
             self.copying.insert(group, Copying { facts_index, group, ..Copying::default() });
             self.fetch_index(group);
@@ -49,17 +54,17 @@ impl Worker {
         }
     }
 
-    /// Copies again what was being copied when the process ended. `noted`: what is there is of facts up to that index,
-    /// so what comes must not be of older ones.
+    /// Restarts a copy that was interrupted by a restart. The rows on disk reflect events up to
+    /// `saved_index`, so the new copy must not be older.
     pub(crate) fn copy_again(&mut self, group: u16, noted: u64) {
         if self.sessions.begin_copying(group) {
-            tracing::info!(group, "the index was being copied: it is copied again");
+            tracing::info!(group, "restarting an interrupted index copy");
             self.copying.insert(group, Copying { facts_index: noted, noted, group, ..Copying::default() });
             self.fetch_index(group);
         }
     }
 
-    /// The layout has changed: who holds which bucket, and where.
+    /// Restarts all copies after a layout change, because their buckets and sources may have changed.
     pub(crate) fn copies_from_others(&mut self) {
         let groups: Vec<u16> = self.copying.keys().copied().collect();
         groups.into_iter().for_each(|group| self.fetch_index(group));
@@ -72,7 +77,7 @@ impl Worker {
         let buckets: BTreeSet<Bucket> =
             held.filter(|bucket| self.catalog.group_of(*bucket) == group).collect();
         if buckets.is_empty() {
-            self.copying.remove(&group); // By a newer map there is nothing left to copy.
+            self.copying.remove(&group); // The new map assigns none of the group's buckets here.
             self.dialed.copies.remove(&group);
             return;
         }
@@ -89,9 +94,10 @@ impl Worker {
         self.dialed.copies.insert(group, guard);
     }
 
+    /// Applies one message of a copy stream.
     pub(crate) fn copy_part(&mut self, group: u16, stream: u64, part: Part, permit: OwnedSemaphorePermit) {
         if self.copying.get(&group).is_none_or(|copying| stream < copying.stream) {
-            return; // Of a copy that was given up.
+            return; // The part belongs to an abandoned stream.
         }
         let Some(mut copying) = self.copying.remove(&group) else { return };
         if copying.stream != stream {
@@ -113,7 +119,8 @@ impl Worker {
         self.take_part(&mut copying, part, &mut rows);
         if done {
             tracing::debug!(group, "the index was copied");
-            // They are committed, so pushes that wait for them are answered at once, as by the facts.
+            // These runs are committed, so waiting pushes get their results immediately, as they do for order
+            // events.
             for (log, from, runs) in std::mem::take(&mut copying.awaited) {
                 self.own_log_ordered(log, from, &runs);
             }
@@ -130,7 +137,7 @@ impl Worker {
         copying.copied.boots_ended.extend(part.boots_ended);
         copying.copied.everywhere = copying.copied.everywhere.max(part.everywhere);
         copying.copied.facts_index = part.facts_index;
-        // What is known of their producers comes anew.
+        // The copy replaces the producer state of these topics.
         rows.extend(part.topics.iter().map(|topic| Row::ForgetProducers(topic.topic)));
         copying.copied.topics.extend(part.topics);
         for SequencesThere { topic, first, first_id, count } in part.sequences {
@@ -140,7 +147,7 @@ impl Worker {
         }
         rows.extend(part.times.into_iter().map(|(topic, id, ms)| Row::Time { topic, id, ms }));
         for there in part.logs {
-            // What the facts have closed here, they have ordered to its end here.
+            // A log that is already closed here is also ordered to its end here.
             if !self.catalog.is_closed(&there.name) {
                 let log = self.catalog.open_log(there.name, there.predecessor, rows);
                 copying.numbers.insert(there.in_stream, log);
@@ -151,15 +158,17 @@ impl Worker {
         for ordered in part.ordered {
             let Some(&log) = copying.numbers.get(&ordered.in_stream) else { continue };
             let mut seq = ordered.from;
-            // Where what is gone was merged there, this store's own rows are finer, and would go on to count.
+            // Delete the local rows first. If the source has merged its trimmed prefix, finer local rows
+            // would otherwise remain and take precedence.
             let upto = seq + ordered.runs.iter().map(|run| run.count).sum::<u64>();
             self.commit.purge(|batch| {
                 batch.delete_range(keys::ORDERS, keys::place(log, seq), keys::place(log, upto));
             });
             for &run in &ordered.runs {
                 rows.push(Row::Order { log, seq, run });
-                // What is no message, and of which nothing more is said there, is gone there: should it be here, or come out
-                // of some memory, it goes, too.
+                // If the source gives no event index for a discarded run, it has already purged the run.
+                // Index 0 lets this store purge it too, whether it has the records now or receives them
+                // later.
                 let gone = (run.first_id == 0).then_some(&0);
                 if let Some(&index) = ordered.voids.get(&seq).or(gone) {
                     let void = Void { count: run.count, group: copying.group, index };
@@ -177,7 +186,8 @@ impl Worker {
         }
     }
 
-    /// All buckets were copied, each as the facts up to `facts_index` say or later ones: a new session takes what follows.
+    /// Finishes the copy after all buckets have reached at least `event_index`. A new session then streams
+    /// the events that follow.
     pub(crate) fn copy_ended(&mut self, group: u16, facts_index: u64) {
         if self.copying.remove(&group).is_some() {
             let (mut rows, mut settled) = (Vec::new(), Vec::new());

@@ -1,7 +1,9 @@
-//! Records of logs that are closed, copied from other stores: for one that was not there while they were open. A log that
-//! is open comes by Follow; one that is closed and complete is known to its holders by its name only, and so is asked for.
+//! Copies the records of closed logs from other stores, for a store that missed them while the logs were
+//! open.
 //!
-//! Whoever lacks some knows by the facts where each log ends, and that every replica of then has it to there.
+//! Replication streams carry only open logs. Other stores keep a closed and complete log only on disk, so it
+//! has to be requested by its ID. The order events give the end of each closed log, and guarantee that every
+//! store that was a replica when it closed has it up to that end.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -29,25 +31,25 @@ use crate::handle::{Handle, Input};
 use crate::worker::{Worker, load};
 use crate::{cold, convert, keys};
 
-/// Records of one message, in bytes; a single larger record goes alone.
+/// The size limit of one message. A single larger record is sent alone.
 const FRAME: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
-/// After a turn in which nobody had any of it.
+/// The delay after a round in which no source returned any records.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Between two looks at whether payloads have come.
+/// The backoff between checks for pending payloads.
 const LOOK_AGAIN: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
 
-/// A log that ends short here.
+/// A closed log of which this store lacks the sequences `next..end`.
 #[derive(Debug)]
 pub(crate) struct Lacking {
     log: LogNo,
     name: LogName,
     next: u64,
     end: u64,
-    /// Who may have it, the nearest first.
+    /// The addresses of the other replicas, nearest first.
     sources: Vec<Arc<str>>,
 }
 
-/// Records that have come, checked.
+/// Validated consecutive records of a closed log, starting at sequence `from`.
 #[derive(Debug)]
 pub(crate) struct CopiedRecords {
     log: LogName,
@@ -55,17 +57,18 @@ pub(crate) struct CopiedRecords {
     records: Vec<Record>,
 }
 
-/// Where a log stands after it was to pass over records that are gone.
+/// The state of a log after an attempt to skip trimmed records.
 #[derive(Debug)]
 pub(crate) struct Passed {
-    /// Short of what has come where there was no room for more records that await payloads.
+    /// The next sequence that the log accepts. It can be lower than the records received, if too many records
+    /// were waiting for payloads.
     pub(crate) accepted: u64,
-    /// Nothing is passed over before they are here.
+    /// Earlier records are waiting for their payloads. No records can be skipped until those arrive.
     pub(crate) awaits_payloads: bool,
 }
 
 impl Worker {
-    /// Once a second: begins to copy what is lacking, unless that is under way.
+    /// Starts copying incomplete closed logs, unless a copy is already running. Called once a second.
     pub(crate) fn copy_lacking_logs(&mut self) {
         if self.dialed.log_copies.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
@@ -76,7 +79,7 @@ impl Worker {
             self.dialed.log_copies = None;
             return;
         }
-        tracing::debug!(logs = lacking.len(), "closed logs are copied");
+        tracing::debug!(logs = lacking.len(), "copying closed logs");
         let task = fetch_all(self.host.clone(), self.handle.clone(), self.loads.storage().clone(), lacking);
         let guard = self.host.process.spawn("store-copy-logs", task).abort_on_drop();
         self.dialed.log_copies = Some(guard);
@@ -100,13 +103,13 @@ impl Worker {
         }
     }
 
-    /// They do not go into memory: nobody reads them soon because they have come now.
+    /// Writes copied records. They bypass the cache, because they are old and unlikely to be read soon.
     pub(crate) fn copied_records(&mut self, copied: CopiedRecords, permit: OwnedSemaphorePermit) {
         let CopiedRecords { log, from, records } = copied;
         let Some(no) = self.catalog.find_log(&log) else { return };
-        // What cannot be understood is not taken, as if it had not come.
+        // Ignore a malformed batch as if it had not arrived.
         let Ok(kinds) = records.iter().map(convert::kind).collect::<Result<Vec<Run>, _>>() else { return };
-        // No holder sends them: their payloads are asked for wherever they may be.
+        // These records have no replication source, so their payloads are requested from all replicas.
         let me = self.me();
         let Ok(takes) = self.takes_large(me, no, from, &records) else { return };
         if let Accepted::New(new) = self.catalog.accept(no, from, &kinds[..takes]) {
@@ -124,7 +127,7 @@ impl Worker {
     }
 }
 
-/// Copies these logs, some at a time, as far as somebody has them now. The rest is for the next task.
+/// Copies as much of these logs as the sources have, a few logs at a time. The next task retries the rest.
 async fn fetch_all(host: Host, handle: Handle, storage: Arc<dyn Storage>, lacking: Vec<Lacking>) {
     let fetching = Fetching { host, handle, storage };
     let fetched = futures::stream::iter(lacking.into_iter().map(|log| fetching.log(log)));
@@ -141,12 +144,12 @@ struct Fetching {
 }
 
 impl Fetching {
-    /// One log, from the first source that has all of it. How many records have come.
+    /// Copies one log, trying each source until it is complete. Returns the number of sequences gained.
     async fn log(&self, mut log: Lacking) -> u64 {
         let begin = log.next;
         for source in log.sources.clone() {
             if let Err(status) = self.from(&mut log, source.clone()).await {
-                tracing::debug!(log = %log.name, %source, %status, "a closed log cannot be copied from here");
+                tracing::debug!(log = %log.name, %source, %status, "failed to copy a closed log from this source");
             }
             if log.next >= log.end {
                 break;
@@ -164,7 +167,7 @@ impl Fetching {
         sender.send(&request).await.map_err(|_| silent())?;
         while log.next < log.end {
             let frame = timeout(failure_timeout() * 2, receiver.next()).await.map_err(|_| silent())??;
-            let Some(frame) = frame else { return Err(Status::unavailable("it ends short there, too")) };
+            let Some(frame) = frame else { return Err(Status::unavailable("the source's log is also incomplete")) };
             let permit = self.handle.follow_room(frame.encoded_len()).await?;
             let copied = check(log, frame)?;
             self.pass_over(log, copied.from).await?;
@@ -176,7 +179,8 @@ impl Fetching {
         Ok(())
     }
 
-    /// What lies before the next record is kept no more there. Nor is it here, by the facts that this store has itself.
+    /// Skips to `until`, because the source has trimmed the records before it. Fails unless this store's own
+    /// index confirms the trim.
     async fn pass_over(&self, log: &mut Lacking, until: u64) -> Result<(), Status> {
         let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, LOOK_AGAIN);
         while log.next < until {
@@ -185,24 +189,24 @@ impl Fetching {
             let (log_no, before) = (log.log, log.next);
             let passed =
                 self.handle.ask(|reply| Input::PassOver { log: log_no, until, orders, reply }).await?;
-            // That is no fault of the source: with any other it would be the same.
+            // Wait instead of failing, because another source would be blocked in the same way.
             if passed.awaits_payloads && Instant::now() < deadline {
                 backoff.wait(&self.host.process).await;
                 continue;
             }
             log.next = passed.accepted;
             if passed.awaits_payloads || log.next < before {
-                return Err(Status::unavailable("here payloads of earlier records are still to come"));
+                return Err(Status::unavailable("earlier records are still waiting for payloads"));
             }
             if log.next == before {
-                return Err(Status::unavailable("here nothing says that records are kept no more"));
+                return Err(Status::unavailable("the local index does not confirm the trim"));
             }
         }
         Ok(())
     }
 }
 
-/// Records that continue the log, are of its bucket, and are sound.
+/// Checks that the records continue the log, belong to its bucket and match their checksums.
 fn check(log: &Lacking, frame: CopyLogResponse) -> Result<CopiedRecords, Malformed> {
     let from = number(frame.from, "from")?;
     let end = from.saturating_add(frame.records.len() as u64);
@@ -219,7 +223,7 @@ fn check(log: &Lacking, frame: CopyLogResponse) -> Result<CopiedRecords, Malform
     Ok(CopiedRecords { log: log.name, from, records: frame.records })
 }
 
-/// Answers `COPY_LOG`: what is on disk here, closed or not.
+/// Handles a `COPY_LOG` call: streams the durable records of a log, whether it is closed or not.
 pub(crate) async fn serve(
     doors: Doors,
     request: CopyLogRequest,
@@ -237,7 +241,7 @@ pub(crate) async fn serve(
         let (records, _) = read.map_err(|error| cold::failed(&error))?;
         if records.is_empty() {
             from = doors.behind_what_is_gone(at.log, from).await?;
-            // No record behind it says that all up to the end is gone.
+            // No later record can imply the trimmed range, so send an empty message at the end.
             if from == at.durable {
                 send(from, records).await?;
             }
@@ -251,13 +255,14 @@ pub(crate) async fn serve(
 }
 
 impl Doors {
-    /// A record is not there to be read: it is kept no more, with those up to the one that is returned; or it is spoiled.
+    /// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
+    /// corrupt instead of trimmed, starts a repair and fails.
     async fn behind_what_is_gone(&self, log: LogNo, from: u64) -> Result<u64, Status> {
         let orders = load::orders(&*self.storage, log, from, false).await.map_err(|e| cold::failed(&e))?;
         let next = self.handle.ask(|reply| Input::GoneUntil { from, orders, reply }).await?;
         if next == from {
             self.repairs.in_background(log, from);
-            return Err(Status::unavailable("a record cannot be read here now"));
+            return Err(Status::unavailable("a record is unreadable on this store; use another replica"));
         }
         Ok(next)
     }
@@ -282,10 +287,10 @@ mod tests {
         let frame = |from, records| CopyLogResponse { from, records };
         let damaged = Record { checksum: 1, ..record(3) };
         for (name, from, records, taken) in [
-            ("what is next", 4, vec![record(3)], true),
+            ("the next record", 4, vec![record(3)], true),
             ("to its end", 4, vec![record(3), record(3)], true),
-            ("behind what is gone", 5, vec![record(3)], true),
-            ("all is gone", 6, vec![], true),
+            ("after a trimmed range", 5, vec![record(3)], true),
+            ("everything is trimmed", 6, vec![], true),
             ("known already", 3, vec![record(3)], false),
             ("beyond its end", 4, vec![record(3); 3], false),
             ("nothing", 4, vec![], false),

@@ -1,5 +1,5 @@
-//! The tasks that dial: one per store that is followed, one per plan of voters, one per index that is being copied,
-//! one for closed logs that are lacking.
+//! Manages the tasks that open outgoing streams: one per peer store, one per session plan, one per index
+//! copy, and one for incomplete closed logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,18 +11,19 @@ use crate::layout::Plan;
 use crate::worker::Worker;
 use crate::{follow_stream, session_stream};
 
-/// Ends them all when dropped.
+/// The tasks that own outgoing streams. Dropping this aborts them.
 #[derive(Debug, Default)]
 pub(crate) struct Dialed {
     peers: BTreeMap<NodeId, (Arc<str>, TaskGuard)>,
     plans: Vec<(Plan, TaskGuard)>,
+    /// Index copies, by ordering group.
     pub(crate) copies: BTreeMap<u16, TaskGuard>,
-    /// Closed logs that are being copied.
+    /// The task that copies closed logs.
     pub(crate) log_copies: Option<TaskGuard>,
 }
 
 impl Worker {
-    /// Dials whom the layout names; what has not changed goes on.
+    /// Starts and stops replication and session tasks to match the layout. Unaffected tasks keep running.
     pub(crate) fn dial(&mut self) {
         let (host, handle, layout) = (&self.host, &self.handle, &self.layout);
         let named =

@@ -1,8 +1,9 @@
 //! The ordering groups whose history in this store differs from a voter's.
 //!
-//! The store takes no facts of such a group, and rejects its pushes and reads so that callers use another replica. It
-//! still replicates the group's origin logs, because they do not depend on the order. The state is stored, because a
-//! voter keeps only recent hashes and could not repeat the comparison after a late restart.
+//! The store applies no order events of such a group, and rejects its pushes and reads so that callers use
+//! another replica. It still replicates the group's origin logs, because they do not depend on the order. The
+//! state is stored, because a voter keeps only recent hashes and could not repeat the comparison after a late
+//! restart.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use trunkline_ports::Host;
 use trunkline_types::Bucket;
 use trunkline_wire::{Status, status};
 
-/// Clones share the state.
+/// The set of diverged ordering groups. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Diverged {
     host: Host,
@@ -56,8 +57,10 @@ impl Diverged {
         true
     }
 
+    /// Checks that this store can serve `bucket`.
+    ///
     /// # Errors
-    /// `UNAVAILABLE` if the group of `bucket` has diverged.
+    /// Returns `UNAVAILABLE` if the bucket's group has diverged.
     pub(crate) fn check(&self, bucket: Bucket) -> Result<(), Status> {
         let group = self.host.map.borrow().ordering_group(bucket);
         if self.contains(group.number) { Err(status::diverged(group)) } else { Ok(()) }

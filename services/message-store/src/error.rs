@@ -1,23 +1,32 @@
-//! Why a store does not start.
+//! Startup errors.
 
 use thiserror::Error;
 use trunkline_ports::StorageError;
 
+/// The reason why a message store failed to start.
 #[derive(Debug, Error)]
 pub enum StartError {
+    /// An option is invalid. The string names the option and its limit.
     #[error("{0}")]
     Options(String),
+    /// Reading or writing the storage failed.
     #[error("{0}")]
     Storage(#[from] StorageError),
-    /// Written by another version.
-    #[error("the store on disk has format {0}, this version knows {1} only")]
+    /// The on-disk format (first field) is not the one that this version supports (second field).
+    #[error("the store on disk has format {0}, but this version supports only format {1}")]
     Format(u32, u32),
-    /// A row that no version wrote.
+    /// A row of the named column family cannot be decoded.
     #[error("the store on disk is corrupt: a row of {0} cannot be read")]
     Corrupt(&'static str),
-    /// The boot counter was rolled back, or the directory is a copy: this identity has written with a later one.
-    #[error("the store has logs of boot {found}, this is boot {own}: the data directory was rolled back")]
-    BootBehind { found: trunkline_types::Boot, own: trunkline_types::Boot },
+    /// The store has logs from this or a later incarnation, so its data directory was rolled back or copied.
+#[error("the store has logs of incarnation {found}, but this is {own}: the data directory was rolled back")]
+BootBehind {
+    /// The incarnation that wrote the logs.
+    found: trunkline_types::Boot,
+    /// The incarnation that is starting.
+    own: trunkline_types::Boot,
+},
+    /// The cluster map does not contain this node.
     #[error("node {0} is not a message store of the cluster map")]
     NotInMap(trunkline_types::NodeId),
 }

@@ -1,4 +1,4 @@
-//! What the process shows of this store, as of the last second.
+//! The store's status, which the worker publishes once a second for other tasks to read.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -8,6 +8,7 @@ use trunkline_wire::internal::{GetStatusResponse, ReplicationStatus};
 
 use crate::metrics::Metrics;
 
+/// The latest replication status and counters, shared between the worker and the status endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Figures {
     status: Mutex<(Vec<ReplicationStatus>, BTreeMap<String, f64>)>,
@@ -16,7 +17,8 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    #[allow(clippy::cast_precision_loss, reason = "figures are for people")]
+    /// Replaces the published status and marks the store as ready.
+    #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
     pub(crate) fn publish(
         &self,
         replication: Vec<ReplicationStatus>,
@@ -37,7 +39,7 @@ impl Figures {
         GetStatusResponse { replication, figures, ..GetStatusResponse::default() }
     }
 
-    /// The worker runs.
+    /// Returns whether the worker has started.
     pub(crate) fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
     }
@@ -46,7 +48,7 @@ impl Figures {
         self.waiting.store(waiting, Ordering::Relaxed);
     }
 
-    /// Pushes that wait for an answer.
+    /// Returns the number of pushes that are waiting for a result.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.load(Ordering::Relaxed)
     }

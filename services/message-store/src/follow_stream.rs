@@ -1,5 +1,5 @@
-//! A Follow stream as bytes on their way: dialed by the follower, answered by the holder. Both fill silence and end the
-//! stream when the other side is silent.
+//! The network side of a replication stream. The follower opens the stream and the source serves it. Both
+//! send heartbeats when idle, and close the stream after the failure timeout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,21 +21,21 @@ use crate::outlet::Inlet;
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The other side has said nothing for too long.
+/// Returns the error for a peer that did not respond in time.
 pub(crate) fn silent() -> Status {
-    Status::unavailable("the peer is silent")
+    Status::unavailable("the peer did not respond in time")
 }
 
-/// Follows one store for as long as the task lives.
+/// Replicates from one store, reconnecting with backoff, until the task is aborted or the worker stops.
 pub(crate) async fn follow(host: Host, handle: Handle, node: NodeId, address: Arc<str>) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
         let mut opened = None;
         if let Err(status) = follow_once(&host, &handle, node, &address, &mut opened).await {
             if status.code() == Code::DataLoss {
-                tracing::warn!(%node, %status, "a holder's stream is ended");
+                tracing::warn!(%node, %status, "closing the replication stream because of corrupt data");
             } else {
-                tracing::debug!(%node, %status, "a holder's stream has ended");
+                tracing::debug!(%node, %status, "the replication stream from a source has ended");
             }
         }
         if let Some(opened) = opened {
@@ -48,6 +48,7 @@ pub(crate) async fn follow(host: Host, handle: Handle, node: NodeId, address: Ar
     }
 }
 
+/// Runs one replication stream until it ends. Sets `opened` when the handshake succeeds.
 async fn follow_once(
     host: &Host,
     handle: &Handle,
@@ -63,7 +64,7 @@ async fn follow_once(
     let first = timeout(CONNECT_TIMEOUT, receiver.next()).await.map_err(|_| silent())??.ok_or_else(silent)?;
     host.check(first.hello.as_ref())?;
     let Some(hello) = first.hello.as_ref().filter(|hello| hello.node == node.0) else {
-        return Err(Status::failed_precondition("another node answers at this address"));
+        return Err(Status::failed_precondition("a different node is listening at this address"));
     };
     let boot = hello.boot();
     let (outlet, mut inlet) = handle.outlet();
@@ -91,7 +92,7 @@ async fn receive(
         let bytes = frame.encoded_len();
         let mut records = frame.records.iter().flat_map(|log| &log.records);
         if records.any(|record| checksum(&record.body) != record.checksum) {
-            return Err(Status::data_loss("a record does not fit its checksum"));
+            return Err(Status::data_loss("a record does not match its checksum"));
         }
         if bytes > 0 {
             let permit = handle.follow_room(bytes).await?;
@@ -119,7 +120,7 @@ async fn send(sender: &Sender<FollowRequest>, frame: &FollowRequest) -> Result<(
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }
 
-/// The holder's side.
+/// Serves the source's side of a replication stream.
 pub(crate) async fn serve(
     host: Host,
     handle: Handle,

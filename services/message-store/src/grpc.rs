@@ -1,4 +1,4 @@
-//! What a store answers. Decodes, checks, asks the worker or the disk, encodes.
+//! The store's RPC handlers. They validate requests and serve them through the worker or from disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::{cold, convert, copy_index, copy_logs, follow_stream, payloads, read_
 
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// What every handler needs. Cheap to clone.
+/// The state shared by all RPC handlers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Doors {
     pub(crate) host: Host,
@@ -38,12 +38,13 @@ pub(crate) struct Doors {
     pub(crate) diverged: Diverged,
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) chunk_disk: ChunkDisk,
-    /// Reads that may go to disk at the same time.
+    /// Limits the number of concurrent disk reads.
     pub(crate) cold_reads: Arc<Semaphore>,
     pub(crate) repairs: Repairs,
     pub(crate) metrics: Metrics,
 }
 
+/// Returns a router for the store and replication services.
 pub(crate) fn router(doors: &Doors) -> Router {
     let (append, read, resolve, find) = (doors.clone(), doors.clone(), doors.clone(), doors.clone());
     let (reads, follow, copy, fetch) = (doors.clone(), doors.clone(), doors.clone(), doors.clone());
@@ -87,7 +88,8 @@ pub(crate) fn router(doors: &Doors) -> Router {
 }
 
 impl Doors {
-    /// A failed write: what is on disk is unknown, and the process ends.
+    /// Stops the process after a failed write, because the state of the disk is unknown. Returns the status
+    /// for the caller.
     pub(crate) fn failed(&self, error: &StorageError) -> Status {
         tracing::error!(%error, "a write failed");
         self.host.process.fail(&format!("the store cannot write: {error}"));
@@ -133,7 +135,8 @@ impl Doors {
         }
     }
 
-    /// Admission, before the queue: what is refused here was neither written nor sent.
+    /// Applies admission control and queues the records for the worker. A record rejected here was neither
+    /// written nor replicated.
     async fn take_records(
         &self,
         stream: u64,
@@ -146,7 +149,7 @@ impl Doors {
             let sound = append.record.as_ref().map_or(append.barrier.is_some(), fits);
             if !sound {
                 refused
-                    .push(refusal(append.tag, &status::invalid("record.checksum", "does not fit the body")));
+                    .push(refusal(append.tag, &status::invalid("record.checksum", "does not match the body")));
             }
             sound
         });
@@ -155,7 +158,7 @@ impl Doors {
         let permit = if self.storage.has_room() {
             self.handle
                 .append_room(bytes)
-                .ok_or_else(|| status::overloaded("the store is behind", RETRY_AFTER))
+                .ok_or_else(|| status::overloaded("the store's append queue is full", RETRY_AFTER))
         } else {
             Err(disk_full())
         };
@@ -182,7 +185,7 @@ impl Doors {
         self.found(&request, answer).await
     }
 
-    /// The worker's answer, with what has to come from disk.
+    /// Completes the worker's lookup, reading the records from disk if necessary.
     pub(crate) async fn found(
         &self,
         request: &ReadRequest,
@@ -204,9 +207,9 @@ impl Doors {
         times::find(&*self.storage, &self.handle, &request).await
     }
 
-    /// To read from disk.
+    /// Waits for a permit to read from disk.
     async fn turn(&self) -> Result<SemaphorePermit<'_>, Status> {
-        self.cold_reads.acquire().await.map_err(|_| Status::unavailable("the store is ending"))
+        self.cold_reads.acquire().await.map_err(|_| Status::unavailable("the store is shutting down"))
     }
 
     async fn resolve(self, request: ResolveRequest) -> Result<ResolveResponse, Status> {
@@ -222,6 +225,7 @@ impl Doors {
         }
     }
 
+    /// Looks up a log in the catalog, or among the closed logs on disk.
     pub(crate) async fn locate(&self, log: LogName) -> Result<Option<Location>, Status> {
         match self.handle.ask(|reply| Input::Locate { log, reply }).await? {
             Some(location) => Ok(Some(location)),
@@ -229,7 +233,8 @@ impl Doors {
         }
     }
 
-    /// What is not sound here is not answered, and not repaired for another's sake.
+    /// Returns a record to another store that is repairing it. If the local copy is corrupt too, returns no
+    /// record and starts no repair.
     async fn fetch_record(self, request: FetchRecordRequest) -> Result<FetchRecordResponse, Status> {
         self.host.check(request.envelope.as_ref())?;
         let (log, seq) = (convert::log_name(request.log)?, number(request.sequence, "sequence")?);
@@ -261,10 +266,10 @@ fn refusal(tag: u64, refused: &Status) -> Appended {
 }
 
 pub(crate) fn disk_full() -> Status {
-    status::disk_full("the disk is below its reserve")
+    status::disk_full("the disk's free space is below its reserve")
 }
 
-/// Answers as the worker has them; silence is filled.
+/// Sends the worker's results to the push server, and heartbeats when there are none.
 async fn answers(
     inlet: &mut Inlet<AppendResponse>,
     responses: &Responder<AppendResponse>,
@@ -272,7 +277,7 @@ async fn answers(
     loop {
         match timeout(HEARTBEAT_INTERVAL, inlet.next()).await {
             Ok(Some(response)) => answer(responses, &response).await?,
-            Ok(None) => return Err(Status::unavailable("the answers were not read")),
+            Ok(None) => return Err(Status::unavailable("the caller did not read the append results fast enough")),
             Err(_) => answer(responses, &AppendResponse::default()).await?,
         }
     }

@@ -1,5 +1,7 @@
-//! What is on disk: one keyspace per kind, and the bytes of keys and values. Numbers in keys are big-endian, so that
-//! they sort; everything here is covered by golden bytes, and `meta/format` names the version.
+//! The on-disk format: the column families and the encoding of their keys and values.
+//!
+//! Numbers in keys are big-endian so that they sort numerically. Decoders return `None` for malformed input.
+//! Golden tests pin the encodings, and the row `meta/format` stores the format version.
 
 mod meta;
 
@@ -17,61 +19,62 @@ use trunkline_wire::internal::{ChunkedPayload, Record};
 
 pub(crate) use meta::*;
 
-/// The version of everything below.
+/// The version of the on-disk format.
 pub(crate) const FORMAT: u32 = 7;
 
-/// Of keys that are a [`place`]: each log grows at its end.
+/// The access pattern of column families keyed by [`record_key`]: each log is appended to at its end.
 const BY_PLACE: Usage = Usage::Appended { prefix: 4 };
 
-/// log no, seq → record.
+/// (log number, sequence) → record.
 pub(crate) const RECORDS: Space = Space::of_payloads("records").with_usage(BY_PLACE);
-/// log no → name, predecessor, end.
+/// Log number → [`LogRow`].
 pub(crate) const LOGS: Space = Space::new("logs");
-/// name of a log that is closed and complete here → log no, end.
+/// Log ID → (log number, end). Contains only logs that are closed and complete.
 pub(crate) const CLOSED: Space = Space::new("closed");
-/// log no, first seq → runs of one write: what records are, without reading them.
+/// (log number, first sequence) → the runs of one write batch. Gives the topics and producers of records
+/// without reading them.
 pub(crate) const RUNS: Space = Space::new("runs").with_usage(BY_PLACE);
-/// topic, first id → log no, first seq, count. Rows of a topic are looked for only where there are some.
+/// (topic, first ID) → (log number, first sequence, count). The topic is the key prefix, so lookups skip
+/// files without rows of that topic.
 pub(crate) const INDEX: Space = Space::new("index").with_prefix(8);
-/// log no, first seq → topic, first id, count; of duplicates, also what the first of them is called.
+/// (log number, first sequence) → (topic, first ID, count). Runs of duplicates also have their first
+/// deduplication key.
 pub(crate) const ORDERS: Space = Space::new("orders").with_usage(BY_PLACE);
-/// topic, producer, first sequence → first id, count.
+/// (topic, producer, first sequence number) → (first ID, count).
 pub(crate) const SEQUENCES: Space = Space::new("sequences");
-/// topic, producer → ranges of its sequences that have IDs.
+/// (topic, producer) → the ranges of its sequence numbers that have IDs.
 pub(crate) const PRODUCERS: Space = Space::new("producers").with_usage(Usage::ReadAtStart);
-/// log no, seq → payload no, and what its record says of it. Of records of large payloads.
+/// (log number, sequence) → (payload number, payload description), for records with large payloads.
 pub(crate) const PAYLOADS: Space = Space::new("payloads");
-/// payload no, chunk → its bytes.
+/// (payload number, chunk index) → the chunk's bytes.
 pub(crate) const CHUNKS: Space = Space::of_chunks("chunks");
-/// topic → name, options, whether it is deleted, and nothing of it left.
+/// Topic → [`TopicRow`].
 pub(crate) const TOPICS: Space = Space::new("topics");
-/// topic → next id, first id that is not readable (at least; a restart finds the rest).
+/// Topic → (next ID, first unreadable ID). The second value is a lower bound, which recovery advances.
 pub(crate) const MARKS: Space = Space::new("marks").with_usage(Usage::ReadAtStart);
-/// topic, first id → order time: of this ID and those that follow, up to the next row.
+/// (topic, first ID) → the commit time of this ID and of all IDs up to the next row.
 pub(crate) const TIMES: Space = Space::new("times");
-/// topic → first ID that is still there, first ID that has not left the disk.
+/// Topic → (lowest retained ID, lowest ID that has not been purged from disk).
 pub(crate) const TRIMS: Space = Space::new("trims");
-/// log no, first seq → records that are decided to be no message, and have not left the disk.
+/// (log number, first sequence) → a run of discarded records that has not been purged yet.
 pub(crate) const VOIDS: Space = Space::new("voids");
-/// topic, first id → end, bytes: of topics whose bytes are limited.
+/// (topic, first ID) → (end ID, bytes), for topics with a retention size limit.
 pub(crate) const SIZES: Space = Space::new("sizes");
-/// Format, facts index per group, how far all datacenters know them, the groups' own log numbers, ended boots, indexes
-/// that are being copied, the newest boot seen of each other store, and payloads that have begun to come and whose
-/// record is not here yet.
+/// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: Space = Space::new("meta");
 
-/// Everything that a message store keeps. Whoever opens its storage names these.
+/// All column families of a message store. Open the storage that is passed to [`crate::start`] with these.
 pub const SPACES: &[Space] = &[
     RECORDS, LOGS, CLOSED, RUNS, INDEX, ORDERS, SEQUENCES, PRODUCERS, TOPICS, MARKS, TIMES, TRIMS, VOIDS,
     SIZES, META, PAYLOADS, CHUNKS,
 ];
 
-/// A log and a place in it: keys of records, runs and orders.
+/// Returns the key of a sequence in a log, for the column families that are keyed by both.
 pub(crate) fn place(log: LogNo, seq: u64) -> Bytes {
     [&log.0.to_be_bytes()[..], &seq.to_be_bytes()].concat().into()
 }
 
-/// The first key behind all places of a log.
+/// Returns the exclusive upper bound of a log's [`record_key`]s.
 pub(crate) fn place_end(log: LogNo) -> Bytes {
     place(LogNo(log.0 + 1), 0)
 }
@@ -88,12 +91,12 @@ pub(crate) fn topic_key(topic: TopicId) -> Bytes {
     Bytes::copy_from_slice(&topic.0.to_be_bytes())
 }
 
-/// A topic and an ID in it: keys of the index.
+/// Returns the key of a message ID in a topic.
 pub(crate) fn id_key(topic: TopicId, id: u64) -> Bytes {
     [topic.0.to_be_bytes(), id.to_be_bytes()].concat().into()
 }
 
-/// The topic and ID of such a key.
+/// Decodes an [`id_key`].
 pub(crate) fn id_of(key: &[u8]) -> Option<(TopicId, u64)> {
     let mut fields = Fields(key);
     Some((TopicId(fields.u64()?), fields.u64()?))
@@ -116,7 +119,7 @@ pub(crate) fn producer_of(key: &[u8]) -> Option<(TopicId, ProducerId)> {
     Some((TopicId(key.u64()?), ProducerId(key.take()?)))
 }
 
-/// [start, end) of sequences.
+/// Encodes a set of sequence numbers as half-open ranges.
 pub(crate) fn ranges_value(sequences: &IntervalSet) -> Bytes {
     let ranges: Vec<(u64, u64)> = sequences.iter().map(|range| (range.start, range.end)).collect();
     encode(&ranges)
@@ -137,12 +140,13 @@ pub(crate) fn sequence_of(key: &[u8]) -> Option<(TopicId, Produced)> {
     Some((topic, Produced { producer, sequence: key.u64()? }))
 }
 
-/// The first key behind all that begin with the topic.
+/// Returns the exclusive upper bound of the keys that start with `topic`.
 pub(crate) fn topic_end(topic: TopicId) -> Bytes {
     topic_key(TopicId(topic.0.saturating_add(1)))
 }
 
-/// This store's own number of a payload: its boot, and a counter in it. Never reused.
+/// The store-local number of a large payload: the incarnation counter in the high 32 bits, and a counter
+/// within that incarnation in the low 32 bits. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PayloadNo(pub(crate) u64);
 
@@ -156,7 +160,7 @@ pub(crate) fn chunk_key(payload: PayloadNo, chunk: u32) -> Bytes {
     [&payload.0.to_be_bytes()[..], &chunk.to_be_bytes()].concat().into()
 }
 
-/// The first key behind all chunks of a payload.
+/// Returns the exclusive upper bound of a payload's chunk keys.
 pub(crate) fn chunks_end(payload: PayloadNo) -> Bytes {
     chunk_key(PayloadNo(payload.0 + 1), 0)
 }
@@ -246,7 +250,7 @@ pub(crate) fn void(value: &[u8]) -> Option<Void> {
     Some(Void { count: value.number()?, group: value.u16()?, index: value.u64()? })
 }
 
-/// A chunk of a topic, by its first ID.
+/// Decodes a row of [`SIZES`].
 pub(crate) fn chunk(key: &[u8], value: &[u8]) -> Option<Chunk> {
     let (end, bytes) = pair(value)?;
     Some(Chunk { first: Fields(key.get(8..)?).u64()?, end, bytes })
@@ -260,7 +264,7 @@ pub(crate) fn record(value: Bytes) -> Option<Record> {
     Record::decode(value).ok()
 }
 
-/// Topic, count, producer and its first sequence; consecutive.
+/// Encodes consecutive runs, each as its topic, count and first deduplication key.
 pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
     let runs: Vec<_> = runs.iter().map(|run| (run.topic, run.count, run.produced)).collect();
     encode(&runs)
@@ -283,8 +287,9 @@ pub(crate) struct LogRow {
     lane: u8,
     ordinal: u32,
     pub(crate) predecessor: Option<Predecessor>,
+    /// The exclusive end of the log, if it is closed.
     pub(crate) closed: Option<u64>,
-    /// Closed, and on disk here to its end.
+    /// The log is closed and durable here up to its end.
     pub(crate) complete: bool,
 }
 
@@ -316,9 +321,9 @@ impl LogRow {
 pub(crate) struct TopicRow {
     pub(crate) name: String,
     pub(crate) options: Vec<u8>,
-    /// The facts' index that deleted it.
+    /// The index of the order event that deleted the topic.
     pub(crate) deleted_at: Option<u64>,
-    /// Nothing of it is left but this.
+    /// The topic has been fully purged, and this row is only a tombstone.
     pub(crate) gone: bool,
 }
 
@@ -330,9 +335,8 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Option<T> {
     postcard::from_bytes(value).ok()
 }
 
-/// A row with a larger sequence, message ID or count is corrupt. Sums of smaller ones cannot overflow.
+/// A cursor that reads big-endian fields from a byte slice.
 const NUMBER_MAX: u64 = 1 << 56;
-
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

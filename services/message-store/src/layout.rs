@@ -1,4 +1,4 @@
-//! What the cluster map means for this store: which buckets it holds, who shares them, who is relay.
+//! This store's view of the cluster map: its buckets, the stores that share them, and each bucket's relay.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,35 +12,40 @@ use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId};
 pub(crate) struct PeerStore {
     pub(crate) node: NodeId,
     pub(crate) address: Arc<str>,
+    /// The index of the peer's datacenter in the cluster map.
     pub(crate) datacenter: u16,
+    /// The peer is in this store's datacenter.
     pub(crate) near: bool,
     pub(crate) round_trip: Duration,
 }
 
-/// Voters in order of nearness, and the groups that have exactly this order: one session serves them all.
+/// A list of voter addresses, nearest first, and the ordering groups that have exactly this list. One session
+/// serves all of these groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
     pub(crate) voters: Vec<Arc<str>>,
     pub(crate) groups: Vec<u16>,
 }
 
+/// The placement of buckets, peers and voters that follows from one version of the cluster map.
 #[derive(Debug)]
 pub(crate) struct Layout {
     me: NodeId,
     pub(crate) map: Arc<ClusterMap>,
-    /// This datacenter's place in the map.
+    /// The index of this store's datacenter in the map.
     pub(crate) here: u16,
-    /// How many datacenters count: the map's first ones.
+    /// The number of datacenters that count toward durability. They come first in the map.
     pub(crate) datacenters: u16,
     pub(crate) peers: Vec<PeerStore>,
+    /// Whether this store is a replica of each bucket, by bucket number.
     pub(crate) held: Vec<bool>,
     pub(crate) plans: Vec<Plan>,
-    /// Of each bucket: (datacenter, store) by rank.
+    /// The datacenter and node of each bucket's replicas, in rank order.
     replicas: Vec<Vec<(u16, NodeId)>>,
 }
 
 impl Layout {
-    /// `None` if this node is no store of the map.
+    /// Returns `None` if the map does not contain the node `me`.
     pub(crate) fn new(map: Arc<ClusterMap>, me: NodeId) -> Option<Self> {
         let own = map.node(me)?.clone();
         let here = datacenter_of(&map, &own);
@@ -76,7 +81,7 @@ impl Layout {
         self.peers.iter().find(|peer| peer.node == node)
     }
 
-    /// Whether a node is this store or a sibling, and not one of another datacenter.
+    /// Returns whether `node` is this store or a peer in the same datacenter.
     pub(crate) fn is_near(&self, node: NodeId) -> bool {
         node == self.me || self.peer(node).is_some_and(|peer| peer.near)
     }
@@ -90,17 +95,19 @@ impl Layout {
         u16::try_from(at).ok()
     }
 
+    /// Returns whether `node` is a replica of `bucket`.
     pub(crate) fn shares(&self, node: NodeId, bucket: Bucket) -> bool {
         self.of(bucket).iter().any(|store| store.1 == node)
     }
 
-    /// No other store has this bucket, but for those that only copy it yet.
+    /// Returns whether this store is the bucket's only replica, ignoring datacenters that are still being
+    /// added.
     pub(crate) fn is_alone(&self, bucket: Bucket) -> bool {
         let mut others = self.of(bucket).iter().filter(|(_, store)| *store != self.me);
         others.all(|(datacenter, _)| *datacenter >= self.datacenters)
     }
 
-    /// The first-ranked replica of a bucket in a datacenter, those in `lost` left out: the relay.
+    /// Returns a bucket's relay in a datacenter: its highest-ranked replica that is not in `unreachable`.
     pub(crate) fn relay(&self, bucket: Bucket, datacenter: u16, lost: &[NodeId]) -> Option<NodeId> {
         self.of(bucket)
             .iter()
@@ -108,7 +115,8 @@ impl Layout {
             .map(|store| store.1)
     }
 
-    /// Whether a store has another one of the bucket in its datacenter, those in `lost` left out.
+    /// Returns whether the datacenter of `store` has another replica of the bucket that is not in
+    /// `unreachable`.
     pub(crate) fn has_sibling(&self, store: NodeId, bucket: Bucket, lost: &BTreeSet<NodeId>) -> bool {
         let all = self.of(bucket);
         let datacenter = all.iter().find(|(_, node)| *node == store).map(|store| store.0);

@@ -1,22 +1,29 @@
-//! The message store: origin logs, Follow, the index of the committed order, and reads.
+//! The message store: writes origin logs, replicates them, indexes the committed order and serves reads.
 //!
-//! It decides neither the order of messages (the Message ID service does) nor who has seen what (subscription-position
-//! does), and knows nothing of clients: push and pop servers are its callers.
+//! Its callers are push and pop servers, never clients. The message-id service decides the order of messages,
+//! and the subscription-position service tracks acknowledgements.
 //!
-//! The path of a record: [`grpc`] (Append) → [`worker`]`/append` → [`commit`] and [`worker`]`/serve` in the same turn →
-//! followers' [`worker`]`/follow` → acknowledged → [`worker`]`/order` reports it → facts come back → the index → readable:
-//! [`worker`]`/read` from memory ([`recent`]), [`cold`] from disk, [`repair`]ed where it cannot
-//! be read. [`times`]: which ID was ordered when.
+//! A record takes this path:
+//! 1. `grpc` receives it, and `worker::append` adds it to an origin log.
+//! 2. `write_batcher` writes it to disk while `worker::source` sends it to the followers.
+//! 3. On each follower, `worker::follower` writes and acknowledges it.
+//! 4. `worker::order` reports it to a voter, and indexes the order event that assigns its ID.
+//! 5. `worker::read` serves it from the `recent` cache, or `cold` reads it from disk. `repair` replaces a
+//!    corrupt record.
 //!
-//! - [`keys`]: what is on disk. [`recover`]: what a restart makes of it.
-//! - [`payloads`]: large payloads, which come in chunks before their record is written.
-//! - [`layout`]: what the cluster map means here. [`dial`]: the tasks that follow from it: [`follow_stream`],
-//!   [`session_stream`], [`copy_index`], [`copy_logs`].
-//! - [`outlet`]: how the worker talks to streams without ever waiting for one.
+//! Other modules:
+//! - `keys` defines the on-disk format, and `recover` loads it at startup.
+//! - `payloads` transfers large payloads in chunks, before their records are written.
+//! - `times` converts between message IDs and commit times.
+//! - `layout` interprets the cluster map, and `dial` starts the matching tasks: `replication_stream`,
+//!   `session_stream`, `copy_index` and `copy_logs`.
+//! - `stream_queue` lets the worker send to streams without blocking.
 //!
-//! **Invariant** (I1, I2): nothing is acknowledged, reported or told before `Storage::write` has resolved.
-//! **Invariant** (I10): nothing here deletes records, but for what lies beyond a log's committed end; chunks go with
-//! their record, or before there was one.
+//! **Invariant** (I1, I2): a record is acknowledged or reported as durable only after `Storage::write` has
+//! resolved.
+//!
+//! **Invariant** (I10): records are deleted only because of a committed order event, for example if they lie
+//! beyond a log's committed end. Chunks are deleted with their record, or if they never had one.
 
 mod cold;
 mod commit;
@@ -66,14 +73,17 @@ use payloads::ChunkDisk;
 use repair::Repairs;
 use worker::{Beginning, Worker};
 
-/// How long draining waits for pushes to be answered.
+/// How long draining waits for pending pushes to get their results.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 const DRAIN_LOOK: Duration = Duration::from_millis(20);
 
-/// Recovers what is on disk and starts.
+/// Recovers the state in `storage`, starts the store's tasks and returns its RPC service.
+///
+/// `storage` must have been opened with [`COLUMN_FAMILIES`].
 ///
 /// # Errors
-/// [`StartError`]: the options, the disk, or a map that does not name this node.
+/// Returns a [`StartError`] if the options are invalid, the cluster map does not contain this node, or the
+/// storage is unreadable, corrupt, rolled back or in another format.
 pub async fn start(
     host: Host,
     storage: Arc<dyn Storage>,
@@ -130,7 +140,7 @@ pub async fn start(
     })
 }
 
-/// Ends when no push waits for an answer, or after [`DRAIN_MAX`].
+/// Completes when no push is waiting for a result, or after [`DRAIN_MAX`].
 async fn drained(figures: Arc<Figures>) {
     let answered = async {
         while figures.waiting() > 0 {

@@ -1,4 +1,4 @@
-//! What a store counts.
+//! The store's Prometheus metrics.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -15,7 +15,7 @@ struct Origin {
     from: String,
 }
 
-/// Cheap to clone.
+/// The store's counters and gauges. `register` has their descriptions. Clones share the values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     pub(crate) appended: Counter,
@@ -50,23 +50,23 @@ impl Metrics {
         registry.register("groups_diverged", help, metrics.groups_diverged.clone());
         let registry = registry.sub_registry_with_prefix("message_store");
         let counters = [
-            ("records_appended", "Records taken as coordinator", &metrics.appended),
-            ("records_refused", "Records refused before anything was written", &metrics.refused),
-            ("records_followed", "Records taken as follower", &metrics.followed_in),
+            ("records_appended", "Records appended as coordinator", &metrics.appended),
+            ("records_refused", "Records rejected before anything was written", &metrics.refused),
+            ("records_followed", "Records replicated from other stores", &metrics.followed_in),
             ("followed_bytes_sent", "Bytes of records sent to followers", &metrics.followed_out_bytes),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
             ("writes", "Batches written, each with one fsync at most", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
-            ("reads", "Reads answered from memory", &metrics.reads),
-            ("cold_reads", "Reads answered from disk", &metrics.cold_reads),
-            ("records_repaired", "Records that could not be read and were fetched anew", &metrics.repaired),
+            ("reads", "Reads served from memory", &metrics.reads),
+            ("cold_reads", "Reads served from disk", &metrics.cold_reads),
+            ("records_repaired", "Unreadable records restored from a replica", &metrics.repaired),
             ("records_lost", "Records found corrupt on every replica", &metrics.lost),
-            ("records_purged", "Records that left the disk, for they are kept no more", &metrics.purged),
-            ("records_skipped", "Records that did not come, for they are kept no more", &metrics.skipped),
-            ("reclaimed_bytes", "Bytes given back to the disk", &metrics.reclaimed_bytes),
-            ("payloads_taken", "Large payloads taken as coordinator", &metrics.payloads_taken),
-            ("payloads_followed", "Large payloads taken as follower", &metrics.payloads_followed),
-            ("payload_bytes_sent", "Bytes of large payloads sent to whoever asked", &metrics.payload_bytes),
+            ("records_purged", "Trimmed or discarded records deleted from disk", &metrics.purged),
+            ("records_skipped", "Records trimmed before they were replicated", &metrics.skipped),
+            ("reclaimed_bytes", "Bytes of disk space reclaimed", &metrics.reclaimed_bytes),
+            ("payloads_taken", "Large payloads uploaded to this store", &metrics.payloads_taken),
+            ("payloads_followed", "Large payloads fetched as follower", &metrics.payloads_followed),
+            ("payload_bytes_sent", "Bytes of large payloads served", &metrics.payload_bytes),
         ];
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
@@ -75,24 +75,24 @@ impl Metrics {
         registry.register("recent_bytes", "Bytes of recent records in memory", metrics.recent_bytes.clone());
         registry.register(
             "recent_seconds",
-            "How far records in memory reach back: younger ones cost no disk",
+            "Age of the oldest cached record; newer records are read without disk access",
             metrics.recent_seconds.clone(),
         );
         registry.register(
             "records_of_unknown_topics",
-            "Records that hold up their log, for their topic is not known to be created",
+            "Records that block their log because their topic is unknown",
             metrics.unknown_topics.clone(),
         );
         registry.register(
             "behind_seconds",
-            "How old the oldest record is that a datacenter has and this store has not on disk",
+            "Time since this store was last caught up with all stores of a datacenter",
             metrics.behind.clone(),
         );
         metrics
     }
 
-    /// Of each datacenter the peer that this store is furthest behind.
-    #[allow(clippy::cast_precision_loss, reason = "milliseconds that anyone waits fit a double")]
+    /// Sets the replication lag of each datacenter to the largest lag among its stores.
+    #[allow(clippy::cast_precision_loss, reason = "realistic lags fit an f64")]
     pub(crate) fn replicated(&self, replication: &[ReplicationStatus]) {
         let mut behind: BTreeMap<&str, u64> = BTreeMap::new();
         for peer in replication {
@@ -105,8 +105,8 @@ impl Metrics {
         }
     }
 
-    /// The same for `trunkline status`.
-    #[allow(clippy::cast_precision_loss, reason = "figures are for people")]
+    /// Returns the counters by name, for `trunkline status`.
+    #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
     pub(crate) fn figures(&self) -> BTreeMap<String, f64> {
         let counters = [
             ("records_appended", &self.appended),

@@ -1,21 +1,25 @@
-//! What an operator may set.
+//! The store's configuration.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::RECENT_RECORDS_BYTES_DEFAULT;
 
-/// The section `message-store` of a node's file.
+/// The `message-store` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 pub struct Options {
-    /// Bytes of recent records kept in memory, shared by all logs: fresh reads and followers cost no disk.
+    /// The size in bytes of the cache of recent records, shared by all logs. Readers and followers are served
+    /// from it without disk access. Default: 2,304 MiB.
     pub recent_records_bytes: usize,
-    /// Bytes of one follower's catch-up that are under way at a time, so that fresh records pass it.
+    /// The maximum number of catch-up bytes in flight to one follower, so that catch-up does not delay new
+    /// records. Default: 4 MiB. Minimum: 64 KiB.
     pub catch_up_bytes: usize,
-    /// Reads of older records that go to disk at the same time.
+    /// The maximum number of concurrent disk reads of records that have left the cache. Default: 32. Minimum:
+    /// 1.
     pub cold_reads_max: usize,
-    /// What is kept no more gives its room back to the disk so often, at most.
+    /// The minimum interval between reclaiming the disk space of purged records. Default: 10 minutes.
+    /// Minimum: 1 second.
     #[serde(with = "humantime_serde")]
     pub reclaim_interval: Duration,
 }
@@ -32,8 +36,10 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks that all options are within their limits.
+    ///
     /// # Errors
-    /// A sentence in the words of the file.
+    /// Returns a message that names the invalid configuration key and its limit.
     pub fn validate(&self) -> Result<(), String> {
         if self.catch_up_bytes < 1 << 16 {
             return Err("catch-up-bytes must be at least 65536".to_owned());

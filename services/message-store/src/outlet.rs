@@ -1,19 +1,19 @@
-//! A bounded queue from the worker to one stream. The worker never waits: it asks for room first, and is woken when
-//! there is some again.
+//! A bounded queue from the worker to one stream. The worker never blocks on it: it checks for capacity
+//! before sending, and is woken when a full queue has capacity again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Notify, mpsc};
 
-/// The worker's end.
+/// The sending half of a stream's queue, owned by the worker.
 #[derive(Debug)]
 pub(crate) struct Outlet<T> {
     sender: mpsc::Sender<T>,
     blocked: Arc<AtomicBool>,
 }
 
-/// The stream's end.
+/// The receiving half of a stream's queue, owned by the stream's task.
 #[derive(Debug)]
 pub(crate) struct Inlet<T> {
     receiver: mpsc::Receiver<T>,
@@ -21,6 +21,7 @@ pub(crate) struct Inlet<T> {
     wake: Arc<Notify>,
 }
 
+/// Creates a queue of `capacity` messages. `wake` wakes the worker.
 pub(crate) fn outlet<T>(capacity: usize, wake: Arc<Notify>) -> (Outlet<T>, Inlet<T>) {
     let (sender, receiver) = mpsc::channel(capacity);
     let blocked = Arc::new(AtomicBool::new(false));
@@ -28,7 +29,7 @@ pub(crate) fn outlet<T>(capacity: usize, wake: Arc<Notify>) -> (Outlet<T>, Inlet
 }
 
 impl<T> Outlet<T> {
-    /// Whether one more fits. If not, the worker is woken once it does.
+    /// Returns whether another message fits. If not, the worker is woken once one does.
     pub(crate) fn has_room(&self) -> bool {
         if self.sender.capacity() > 0 {
             return true;
@@ -37,7 +38,8 @@ impl<T> Outlet<T> {
         self.sender.capacity() > 0
     }
 
-    /// To be called only after [`Outlet::has_room`] was true; else, or when the stream is gone, it is dropped.
+    /// Queues a message. Call [`Self::has_capacity`] first, because the message is dropped if the queue is
+    /// full or closed.
     pub(crate) fn send(&self, message: T) {
         let _ = self.sender.try_send(message);
     }
@@ -48,7 +50,7 @@ impl<T> Outlet<T> {
 }
 
 impl<T> Inlet<T> {
-    /// The next message, `None` once the worker has let go of the stream. Cancel safe.
+    /// Returns the next message, or `None` once the worker has dropped the sender. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<T> {
         let message = self.receiver.recv().await;
         if self.blocked.swap(false, Ordering::SeqCst) {

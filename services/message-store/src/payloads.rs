@@ -1,10 +1,12 @@
-//! Large payloads: chunks on disk beside the logs, under a number of this store's own. A payload comes before the
-//! record that names it is written, and the two rows that tie them together are written with the record. So what a
-//! crash leaves of a payload without its record was never told to be here, and goes at the next start.
+//! Storage and transfer of large payloads. Their chunks are stored outside the logs, under a store-local
+//! payload number.
 //!
-//! - [`upload`]: from a push server, to the coordinator. [`fetch`]: from another store, to a follower.
-//! - [`serve`]: to pop servers and other stores, also while it is still coming in.
-//! - `worker/large.rs` owns which payloads there are; everything here only moves chunks.
+//! A payload is written before its record, and the record's batch links the two. A payload that has no record
+//! after a crash was therefore never acknowledged, and is deleted at the next start.
+//!
+//! - [`upload`] receives a payload from a push server, and [`fetch`] from another store.
+//! - [`serve`] sends a payload to pop servers and other stores, even while it is still arriving.
+//! - `worker/large.rs` tracks which payloads exist. This module only moves chunks.
 
 pub(crate) mod fetch;
 pub(crate) mod serve;
@@ -29,14 +31,15 @@ use trunkline_wire::internal::ChunkedPayload;
 use self::serve::STALLED_AFTER;
 use crate::keys::{self, PayloadNo};
 
-/// A payload that is on this disk, or on its way there.
+/// The local number and the description (size and checksums) of a payload that is stored or being stored
+/// here.
 #[derive(Clone, Debug)]
 pub(crate) struct Kept {
     pub(crate) number: PayloadNo,
     pub(crate) what: Arc<ChunkedPayload>,
 }
 
-/// The payload of a record that is on disk; `None` where the record is not of a large one.
+/// Returns the payload of a durable record, or `None` if the record has no large payload.
 pub(crate) async fn of_record(
     storage: &dyn Storage,
     log: LogNo,
@@ -47,24 +50,25 @@ pub(crate) async fn of_record(
     Ok(Some(Kept { number, what: Arc::new(what) }))
 }
 
-/// One chunk, if it is sound on disk here.
-pub(crate) async fn chunk(storage: &dyn Storage, kept: &Kept, chunk: u32) -> Option<Bytes> {
-    let bytes = storage.get(keys::CHUNKS, keys::chunk_key(kept.number, chunk)).await.ok().flatten()?;
-    kept.what.is_sound(chunk, &bytes).then_some(bytes)
+/// Reads one chunk. Returns `None` if it is missing, unreadable or corrupt.
+pub(crate) async fn chunk(storage: &dyn Storage, kept: &Kept, index: u32) -> Option<Bytes> {
+    let bytes = storage.get(keys::CHUNKS, keys::chunk_key(kept.number, index)).await.ok().flatten()?;
+    kept.what.is_sound(index, &bytes).then_some(bytes)
 }
 
-/// Takes away the chunks of a payload. Where its record is written, the row that ties them goes in the same batch.
+/// Deletes the chunks of a payload. If the payload has a record, the caller must delete the linking row in
+/// the same batch.
 pub(crate) fn drop_chunks(batch: &mut Batch, payload: PayloadNo) {
     batch.delete_range(keys::CHUNKS, keys::chunk_key(payload, 0), keys::chunks_end(payload));
 }
 
-/// Takes away a payload that no record on this disk names.
+/// Deletes a payload that has no record on this disk.
 pub(crate) fn drop_begun(batch: &mut Batch, payload: PayloadNo) {
     drop_chunks(batch, payload);
     batch.delete(keys::META, keys::begun_key(payload));
 }
 
-/// The payloads of the records of a log at these places, with their sequences.
+/// Returns the sequence and payload of each record in `seqs` that has a large payload.
 pub(crate) async fn of_places(
     storage: &dyn Storage,
     log: LogNo,
@@ -80,24 +84,25 @@ pub(crate) async fn of_places(
     payloads.ok_or_else(|| crate::worker::load::corrupt("payloads"))
 }
 
-/// Takes away the payload of a record, in the batch that drops this.
+/// Deletes the payload of a record. `batch` must also delete the record.
 pub(crate) fn drop_with_record(batch: &mut Batch, log: LogNo, seq: u64, payload: PayloadNo) {
     drop_chunks(batch, payload);
     batch.delete(keys::PAYLOADS, keys::place(log, seq));
 }
 
-/// Chunks leave the disk to records for so many times as long as they take, and with it the processor that their
-/// followers need: a payload of 100 MB may take some seconds, a push beside it may not.
+/// After a chunk write, the next one waits this many times the write's duration. This leaves the disk, and
+/// the CPU that replication needs, to small records: a 100 MB payload may take seconds, but a concurrent push
+/// may not.
 const REST: u32 = 3;
-/// From one chunk to the next, however slow the disk was.
+/// The maximum interval between chunk writes, however slow the disk is.
 const APART_MAX: Duration = Duration::from_millis(16);
-/// Whoever waits for the last of all chunks that may wait still hears in time that it goes on.
+/// Even the last chunk in a full queue must be written before its readers consider the payload stalled.
 const _: () = assert!(
     (UPLOADS_MAX * UPLOAD_CHUNKS_AHEAD as usize + PAYLOAD_CHUNKS_ASKED_MAX) as u128 * APART_MAX.as_millis()
         < STALLED_AFTER.as_millis()
 );
 
-/// Where all payloads of a store write their chunks, one after the other. Cheap to clone.
+/// Paces the chunk writes of all payloads of a store. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ChunkDisk {
     pub(crate) storage: Arc<dyn Storage>,
@@ -106,7 +111,7 @@ pub(crate) struct ChunkDisk {
 
 struct ChunkPace {
     next_at: Instant,
-    /// From one chunk to the next, by how long the last one took.
+    /// The interval between chunk writes, derived from the duration of the last one.
     apart: Duration,
 }
 
@@ -132,7 +137,8 @@ impl ChunkDisk {
         written
     }
 
-    /// If it is not yet time for another chunk: when to ask again. So who gives up waiting has taken nothing.
+    /// Claims the next write slot and returns `None`, or returns the time at which to try again. A waiter
+    /// that is cancelled has therefore not used up a slot.
     fn take_turn(&self) -> Option<Instant> {
         let (mut pace, now) = (self.pace(), Instant::now());
         if now < pace.next_at {
@@ -147,7 +153,7 @@ impl ChunkDisk {
     }
 }
 
-/// Chunks of one payload on their way to disk, in order.
+/// Writes the chunks of one payload and reports their completion in order.
 pub(crate) struct Chunks {
     disk: ChunkDisk,
     payload: PayloadNo,
@@ -157,12 +163,12 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    /// From this chunk on; those before it are on disk.
+    /// Creates a writer that starts at chunk `next`. Earlier chunks must already be durable.
     pub(crate) fn new(disk: ChunkDisk, payload: PayloadNo, next: u32) -> Self {
         Self { disk, payload, next, written: next, writes: FuturesOrdered::new() }
     }
 
-    /// The number of the chunk that comes next.
+    /// Returns the index of the next chunk to push.
     pub(crate) fn next(&self) -> u32 {
         self.next
     }
@@ -173,14 +179,15 @@ impl Chunks {
 
     pub(crate) fn push(&mut self, bytes: Bytes) {
         let mut batch = Batch::new();
-        // With each, since a later one may come to disk first.
+        // Write the pending marker with every chunk, because a later chunk may reach the disk first.
         batch.put(keys::META, keys::begun_key(self.payload), Bytes::new());
         batch.put(keys::CHUNKS, keys::chunk_key(self.payload, self.next), bytes);
         self.next += 1;
         self.writes.push_back(self.disk.clone().write(batch).boxed());
     }
 
-    /// How many are on disk once one more is. Pending while none is on its way. Cancel safe.
+    /// Waits for the next chunk write and returns the number of durable chunks. Stays pending if no write is
+    /// in flight. Cancel safe.
     pub(crate) async fn one_written(&mut self) -> Result<u32, StorageError> {
         match self.writes.next().await {
             None => futures::future::pending().await,
@@ -207,7 +214,7 @@ mod tests {
         assert_eq!(chunks.one_written().await, Ok(1));
     }
 
-    /// One whose last chunk took [`SYNC`], and begins now.
+    /// Returns a disk whose last chunk write took [`SYNC`], and the current time.
     async fn used() -> (ChunkDisk, Instant) {
         let disk = ChunkDisk::new(Arc::new(MemoryStorage::new().with_sync_latency(SYNC)));
         write(&disk, 1).await;

@@ -1,5 +1,6 @@
-//! A Reads stream as bytes on their way: what a pop server asks goes to the worker, what is readable comes back, from
-//! memory or from disk. Both sides fill silence and end the stream when the other side is silent.
+//! The network side of a `Reads` stream. Passes a pop server's reads to the worker and sends back the
+//! results, reading from disk if necessary. Both sides send heartbeats when idle, and close the stream after
+//! the failure timeout.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -35,7 +36,7 @@ pub(crate) async fn serve(
     let changed = map.wait_for(|now| now.version != version);
     tokio::select! {
         biased;
-        // What is held here may have changed: the pop server begins anew, under the newer map.
+        // This store's buckets may have changed, so make the pop server reconnect using the new map.
         Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
         ended = take(&doors, stream, first, &mut requests) => ended,
         ended = answer(&doors, &mut inlet, &responses) => ended,
@@ -65,7 +66,7 @@ async fn answer(
     inlet: &mut Inlet<Vec<ReadReady>>,
     responses: &Responder<ReadsResponse>,
 ) -> Result<(), Status> {
-    // As many as the window has room for.
+    // The flow-control window bounds the number of these reads.
     let mut from_disk = FuturesUnordered::new();
     let mut heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
     loop {

@@ -1,4 +1,4 @@
-//! Recent records in memory, all logs together bounded by bytes: what is read and followed soon after it came.
+//! The cache of recent records, which serves most reads and replication. All logs share one size limit.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -11,11 +11,13 @@ use trunkline_wire::internal::Record;
 
 use crate::keys;
 
-/// What a record costs beside its encoded bytes: its place on a shelf, a slice at worst, and the count of who shares the bytes.
+/// The memory overhead of a cached record: its slot in the log's cache, at worst one eviction unit, and the
+/// reference count of its buffer.
 const RECORD_BYTES: usize = size_of::<Record>() + size_of::<Slice>() + 32;
-/// Consecutive records of a log leave memory together, up to so many bytes.
+/// The maximum size of an eviction unit.
 const SLICE_BYTES_MAX: usize = 256 << 10;
 
+/// The cached consecutive records of one log.
 #[derive(Debug, Default)]
 struct Shelf {
     /// The sequence of the first record.
@@ -23,21 +25,23 @@ struct Shelf {
     records: VecDeque<Record>,
 }
 
+/// Consecutive records of one log that are evicted together.
 #[derive(Debug)]
 struct Slice {
     log: LogNo,
+    /// The exclusive end sequence.
     end: u64,
     bytes: usize,
-    /// When its first record came.
+    /// When the first record was added.
     since: Duration,
 }
 
-/// The cache. Records that are not on disk yet are never dropped from it.
+/// A FIFO cache of records. A record is never evicted before it is durable.
 #[derive(Debug)]
 pub(crate) struct RecentRecords {
-    /// Of logs that have records here.
+    /// Contains only logs that have cached records.
     shelves: BTreeMap<LogNo, Shelf>,
-    /// In order of arrival.
+    /// Eviction units, oldest first.
     slices: VecDeque<Slice>,
     bytes: usize,
     max: usize,
@@ -52,15 +56,15 @@ impl RecentRecords {
         self.bytes
     }
 
-    /// When the oldest came that is here.
+    /// Returns when the oldest cached record was added.
     pub(crate) fn since(&self) -> Option<Duration> {
         self.slices.front().map(|slice| slice.since)
     }
 
-    /// Adds the record that follows the last one of this log. Returns it as it goes to disk.
+    /// Adds the next record of a log, and returns its on-disk encoding.
     ///
-    /// What is kept is a part of that value. `record` itself is a part of the buffer in which it came, and would keep all of
-    /// that in memory, uncounted.
+    /// The cached copy shares that encoding's buffer. `record` itself points into a receive buffer, and
+    /// caching it would keep the whole buffer alive without accounting for it.
     pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: &Record, now: Duration) -> Bytes {
         let value = keys::record_value(record);
         let record = keys::record(value.clone()).expect("it has just been encoded");
@@ -90,7 +94,7 @@ impl RecentRecords {
         shelf.records.get(at)
     }
 
-    /// Drops what lies beyond a log's end.
+    /// Removes a log's records from the sequence `end` on.
     pub(crate) fn drop_from(&mut self, log: LogNo, end: u64) {
         if let Some(shelf) = self.shelves.get_mut(&log) {
             let keep = end.saturating_sub(shelf.base);
@@ -98,7 +102,8 @@ impl RecentRecords {
         }
     }
 
-    /// Drops the oldest records until the rest fits. Returns their topics.
+    /// Evicts the oldest durable records until the cache is within its limit. Returns the topics of the
+    /// evicted records.
     pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> u64) -> Vec<TopicId> {
         let mut topics = Vec::new();
         while self.bytes > self.max {
@@ -165,7 +170,7 @@ mod tests {
         recent.evict(|_| 99);
         assert!(
             (recent.shelves.is_empty(), recent.bytes()) == (true, 0),
-            "nothing stays of a log that has left"
+            "an evicted log leaves no state"
         );
     }
 }

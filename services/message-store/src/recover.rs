@@ -1,4 +1,5 @@
-//! What a restart finds on disk. Records are not read: of each open log only what its last write had.
+//! Rebuilds the store's in-memory state from disk at startup. It reads no records: the end of each open log
+//! comes from the runs of its last write.
 
 use std::collections::BTreeMap;
 
@@ -15,28 +16,30 @@ use crate::payloads;
 
 const ROWS: ScanLimit = ScanLimit::rows(4_096);
 
-/// What a store begins with.
+/// The state loaded from disk at startup.
 #[derive(Debug)]
 pub(crate) struct Recovered {
-    /// As of the last write.
+    /// The catalog as of the last durable write.
     pub(crate) catalog: Catalog,
-    /// The newest boot seen of each other store.
+    /// The newest observed incarnation of each other store.
     pub(crate) boots: Boots,
-    /// What is to be read further.
+    /// Effects for the worker to run first, such as loading more index rows.
     pub(crate) effects: Vec<Effect>,
-    /// Groups whose index was being copied, from stores whose facts reach up to there: half of a copy may be on disk,
-    /// so it is copied again.
+    /// Groups with an interrupted index copy, and the event index that its rows reflect. These copies must be
+    /// repeated.
     pub(crate) copying: BTreeMap<u16, u64>,
     pub(crate) undecided: Undecided,
-    /// The running hash of each group's latest facts.
+    /// The running hash of each group's latest order events.
     pub(crate) checkpoints: BTreeMap<u16, AppliedHash>,
     /// Groups whose order here differs from a voter's.
     pub(crate) diverged: Vec<u16>,
 }
 
-/// Payloads of records that are on disk and may lie beyond their log's end.
+/// The payloads of durable records that are not sequenced yet, by log and sequence. They must be deleted if
+/// their log is closed before them.
 pub(crate) type Undecided = BTreeMap<(LogNo, u64), PayloadNo>;
 
+/// Loads the store's state, and deletes payloads that have no record.
 pub(crate) async fn recover(
     storage: &dyn Storage,
     layout: &Layout,
@@ -105,7 +108,7 @@ pub(crate) async fn recover(
     for log in catalog.all_open_logs().map(|log| catalog.log(log).name) {
         boots.saw(log.node, log.boot);
     }
-    // What has begun to come and has no record here was never told to be here, and nobody goes on with it.
+    // A payload without a record was never acknowledged, and its transfer will not resume.
     if !begun.is_empty() {
         storage.write(begun).await?;
     }
@@ -135,6 +138,7 @@ async fn recover_undecided(storage: &dyn Storage, catalog: &Catalog) -> Result<U
     Ok(undecided)
 }
 
+/// Checks the format version, or writes it if the storage is new.
 async fn check_format(storage: &dyn Storage) -> Result<(), StartError> {
     let key = Bytes::from_static(keys::FORMAT_KEY);
     match storage.get(keys::META, key.clone()).await? {
@@ -179,7 +183,8 @@ async fn recover_logs(
     Ok(())
 }
 
-/// By what its writes say that they had: a record itself may be unreadable or lost, and is mended when it is read.
+/// Returns a log's durable end according to its runs. The records themselves may be unreadable; they are
+/// repaired when they are read.
 async fn durable_end(storage: &dyn Storage, log: LogNo) -> Result<u64, StartError> {
     let last =
         storage.scan_back(keys::RUNS, keys::place(log, 0), keys::place_end(log), ScanLimit::rows(1)).await?;
@@ -199,7 +204,7 @@ async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<u64, StartErro
     Ok(seq + run.count)
 }
 
-/// All rows of a space, page by page.
+/// Iterates over the rows of a column family, reading one page at a time.
 pub(crate) struct Rows {
     space: Space,
     from: Bytes,
@@ -213,7 +218,7 @@ impl Rows {
         Self::within(space, Bytes::new(), Bytes::from_static(&[0xff; 32]))
     }
 
-    /// Those of [from, end).
+    /// Iterates over the keys in `from..end`.
     pub(crate) fn within(space: Space, from: Bytes, end: Bytes) -> Self {
         Self { space, from, end, page: Vec::new().into_iter(), more: true }
     }

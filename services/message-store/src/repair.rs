@@ -1,5 +1,5 @@
-//! A record that cannot be read here, or does not fit its checksum, is fetched anew from another replica and written
-//! back. One at a time: a disk that loses much is not repaired by a flood of reads, and nobody else is flooded either.
+//! Repairs an unreadable or corrupt record by fetching it from another replica and writing it back. Repairs
+//! run one at a time, so that a badly damaged disk overloads neither this store nor its peers.
 
 mod chunk;
 
@@ -21,24 +21,25 @@ use crate::keys::{self, LogRow};
 use crate::metrics::Metrics;
 use crate::worker::load;
 
-/// Records that are lost are told once; beyond so many, perhaps twice.
+/// The number of lost records to remember, so that each is logged once. Beyond this, a record may be logged
+/// again.
 const LOST_MAX: usize = 1_024;
 
-/// Why a record is not repaired.
+/// The reason why a record or chunk could not be repaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum RepairError {
-    #[error("too many records wait to be fetched anew")]
+    #[error("too many records are waiting for repair")]
     Busy,
-    #[error("it is on disk here no more")]
+    #[error("it is no longer stored here")]
     Gone,
-    /// Some replicas could not be asked.
+    /// No intact copy was found, but some replicas were unreachable.
     #[error("it cannot be read here, and not all other replicas can be reached")]
     Unreachable,
     #[error("it is corrupt on every replica")]
     Lost,
 }
 
-/// Cheap to clone.
+/// Repairs records and payload chunks. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Repairs(Arc<Inner>);
 
@@ -48,13 +49,13 @@ struct Inner {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
     waiting: Semaphore,
-    /// Whose turn it is, and which records are known to be lost.
+    /// The records that are known to be lost. The lock also serializes repairs.
     lost: Mutex<BTreeSet<(LogNo, u64)>>,
 }
 
 impl std::fmt::Debug for Repairs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Repairs")
+        f.write_str("Repairer")
     }
 }
 
@@ -64,12 +65,12 @@ impl Repairs {
         Self(Arc::new(Inner { host, handle, storage, metrics, waiting, lost }))
     }
 
-    /// The record, once it is sound on disk here again.
+    /// Repairs a record, and returns it once it is durable again.
     pub(crate) async fn repair(&self, log: LogNo, seq: u64) -> Result<Record, RepairError> {
         let inner = &*self.0;
         let _room = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let mut lost = inner.lost.lock().await;
-        // Somebody may have repaired it meanwhile.
+        // Another task may have repaired the record while this one waited for the lock.
         if let Ok(Some(record)) = on_disk(&*inner.storage, log, seq).await {
             return Ok(record);
         }
@@ -81,7 +82,7 @@ impl Repairs {
                 let at = (log, seq);
                 let rewritten = |reply| Input::Rewrite { log: name, at, record: record.clone(), reply };
                 inner.handle.ask(rewritten).await.map_err(|_| RepairError::Gone)?;
-                tracing::warn!(log = %name, seq, %from, "a record that could not be read was fetched anew");
+                tracing::warn!(log = %name, seq, %from, "repaired an unreadable record from another replica");
                 inner.metrics.repaired.inc();
                 lost.remove(&(log, seq));
                 Ok(record)
@@ -101,23 +102,23 @@ impl Repairs {
         }
     }
 
-    /// The first ID of a topic that is still there; `None` where the topic is not.
+    /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
     pub(crate) async fn earliest(&self, topic: TopicId) -> Option<u64> {
         self.0.handle.ask(|reply| Input::Earliest { topic, reply }).await.ok().flatten()
     }
 
-    /// Whether an operator has said that readers go past this message, should no replica have it sound.
+    /// Returns whether an operator has allowed readers to skip this message if no replica has an intact copy.
     pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: u64) -> bool {
         let below = self.0.handle.ask(|reply| Input::DeclaredLostBelow { topic, reply }).await;
         below.is_ok_and(|below| id < below)
     }
 
-    /// Repairs a record that nobody waits for.
+    /// Starts repairing a record in a background task.
     pub(crate) fn in_background(&self, log: LogNo, seq: u64) {
         let repairs = self.clone();
         let repair = async move {
             if let Err(error) = repairs.repair(log, seq).await {
-                tracing::debug!(log = log.0, seq, %error, "a record is not repaired");
+                tracing::debug!(log = log.0, seq, %error, "failed to repair a record");
             }
         };
         self.0.host.process.spawn("store-repair", repair);
@@ -130,7 +131,7 @@ impl Inner {
         keys::decode(&row).map(|row: LogRow| row.name())
     }
 
-    /// A sound copy and where it is from.
+    /// Returns an intact copy of a record and the address of the replica that provided it.
     async fn fetch(
         &self,
         log: LogName,
@@ -150,7 +151,7 @@ impl Inner {
                     }
                 }
                 Err(status) => {
-                    tracing::debug!(%address, %status, "a replica cannot be asked for a record");
+                    tracing::debug!(%address, %status, "failed to fetch a record from a replica");
                     unreachable = true;
                 }
             }
@@ -163,7 +164,8 @@ fn is_sound(record: &Record, log: LogName) -> bool {
     checksum(&record.body) == record.checksum && TopicId(record.topic_id).bucket() == log.bucket
 }
 
-/// A record, if it is sound on disk here. A read that fails is an error: it does not say that the record is corrupt.
+/// Reads a record from disk. Returns `None` if it is missing or corrupt. An I/O failure is an error, because
+/// it does not prove corruption.
 pub(crate) async fn on_disk(
     storage: &dyn Storage,
     log: LogNo,

@@ -1,5 +1,8 @@
-//! A session with a voter as bytes on their way: the nearest that answers, local ones first; back to the nearest once it
-//! is ready again. A voter that responds but does not receive what its groups commit is left for one that does.
+//! The network side of a session with a voter.
+//!
+//! The store connects to the nearest voter that responds, and returns to the nearest one when that is ready
+//! again. It also leaves a stalled voter, which responds but does not receive its groups' commits, if another
+//! voter is ready.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +29,13 @@ use crate::outlet::Inlet;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How often a farther voter's session asks whether the nearest answers again: soon at first, for most likely it has
-/// only just started; seldom while it answers and cannot serve.
+/// The initial interval for probing the nearest voter while connected to another one. It starts short,
+/// because the nearest voter is probably just restarting, and backs off while that voter is not ready.
 const PROBE_FIRST: Duration = Duration::from_millis(500);
 const PROBE_MAX: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Keeps the session of one plan for as long as the task lives.
+/// Maintains the session of one plan until the task is aborted.
 pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     let mut probe = Backoff::new(PROBE_FIRST, PROBE_MAX);
@@ -58,7 +61,7 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
         if was_stable && at == 0 {
             probe.reset();
         }
-        // Dialing a voter that has gone silent would cost a second timeout.
+        // Redialing an unresponsive voter would cost a second timeout.
         let was_responsive = heard.is_some_and(|heard| heard.elapsed() < SUSPECT_AFTER);
         at = better.unwrap_or(if was_stable && was_responsive { 0 } else { (at + 1) % plan.voters.len() });
         if at == 0 {
@@ -67,8 +70,8 @@ pub(crate) async fn run(host: Host, handle: Handle, number: usize, plan: Plan) {
     }
 }
 
-/// Runs one session until it ends. Sets `heard` to the time of the voter's last message, and notifies `stalled` each time the
-/// voter reports that it is stalled.
+/// Runs one session until it ends. Sets `last_received` to the time of the voter's last message, and notifies
+/// `stalled` each time the voter reports that it is stalled.
 async fn session_once(
     host: &Host,
     handle: &Handle,
@@ -131,7 +134,7 @@ fn heartbeat() -> SessionRequests {
     SessionRequests { requests: vec![SessionRequest { what: Some(what) }] }
 }
 
-/// Ends once the nearest voter is ready, where the session is with another.
+/// Completes when the `nearest` voter is ready. Never completes if `nearest` is `None`.
 async fn nearest_is_ready(host: &Host, nearest: Option<&Arc<str>>, probe: &mut Backoff) {
     let Some(nearest) = nearest else { return futures::future::pending().await };
     loop {

@@ -1,5 +1,7 @@
-//! Between order time and IDs. A row says from which ID on messages of a topic were ordered at which time; there is one
-//! wherever order time had moved since the message before, so what the rows say is exact.
+//! Converts between commit times and message IDs.
+//!
+//! A row maps the first ID of a range to the range's commit time. A row is written whenever the commit time
+//! differs from that of the topic's previous message, so lookups are exact.
 
 use std::ops::Range;
 
@@ -14,35 +16,35 @@ use crate::handle::{Gone, Handle, Input};
 use crate::worker::{Worker, load};
 use crate::{cold, keys};
 
-/// What is asked of a topic's times.
+/// A request for the in-memory state that a time lookup needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimesAsked {
     pub(crate) topic: TopicId,
-    /// When was it ordered?
+    /// The ID whose commit time is requested, or 0.
     id: u64,
-    /// All rows are needed, also those that are on their way to disk.
+    /// The lookup needs all rows, including those that are not durable yet.
     all_rows: bool,
 }
 
-/// What the worker knows of a topic's times.
+/// The worker's state of a topic, for a time lookup.
 #[derive(Debug)]
 pub(crate) struct TopicTimes {
     deleted: bool,
-    /// First ID that is still there.
+    /// The lowest retained ID.
     earliest: u64,
-    /// By the facts that were taken.
+    /// The next ID, according to the order events applied so far.
     next: u64,
-    /// Of the ID asked for, if it is one of the last.
+    /// The commit time of the requested ID, if it is recent enough to be in memory.
     order_time_ms: Option<u64>,
     /// Resolves when the rows of all IDs below `next` are on disk.
     on_disk: Option<oneshot::Receiver<()>>,
 }
 
 impl Worker {
-    /// `None`: the topic is not known here.
+    /// Returns the state for a time lookup, or `None` if the topic is unknown here.
     pub(crate) fn times(&mut self, asked: TimesAsked) -> Result<Option<TopicTimes>, Status> {
         if self.copying.contains_key(&self.catalog.group_of(asked.topic.bucket())) {
-            return Err(status::unavailable(reason::STALE, "the index is being copied here"));
+            return Err(status::unavailable(reason::STALE, "this store is copying its index; use another replica"));
         }
         let Some(topic) = self.catalog.topic(asked.topic) else { return Ok(None) };
         let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
@@ -56,7 +58,7 @@ impl Worker {
     }
 }
 
-/// Answers `FIND_TIME`.
+/// Handles a `FIND_TIME` call.
 pub(crate) async fn find(
     storage: &dyn Storage,
     handle: &Handle,
@@ -80,7 +82,7 @@ pub(crate) async fn find(
         response.first_id = first.map_err(|error| cold::failed(&error))?;
     }
     if id > 0 && id < times.next {
-        // Of what is there no more, it is said of the oldest that is.
+        // For a trimmed ID, return the time of the oldest retained message.
         let id = id.max(times.earliest);
         let known = match times.order_time_ms {
             Some(ms) => Some(ms),
@@ -91,10 +93,11 @@ pub(crate) async fn find(
     Ok(response)
 }
 
-/// Returns the first of `ids` with an order time of `at_ms` or later, or the end of `ids`.
+/// Returns the first of `ids` with a commit time of `at_ms` or later, or the end of `ids`.
 ///
-/// Order time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late can only
-/// make the result lower, so no message is skipped. The search passes over them if a later row proves them too old.
+/// Commit time ascends, except after clocks that were ahead have been corrected. Rows that are dated too late
+/// can only make the result lower, so no message is skipped. The search ignores them if a later row proves
+/// them too old.
 async fn first_at(
     storage: &dyn Storage,
     topic: TopicId,
@@ -116,7 +119,8 @@ async fn first_at(
     }
 }
 
-/// Binary search for an ID whose order time `matches` while that of the ID before does not. The end of `ids` matches.
+/// Binary search for an ID whose commit time `matches` while that of the ID before does not. The end of `ids`
+/// matches.
 async fn bisect(
     storage: &dyn Storage,
     topic: TopicId,
@@ -128,14 +132,14 @@ async fn bisect(
         let middle = low + (high - low) / 2;
         match row_of(storage, topic, middle).await? {
             Some((first, ms)) if matches(ms) => high = first.max(low),
-            // What has no row is older than all that has one.
+            // An ID without a row is older than every ID that has one.
             Some(_) | None => low = middle + 1,
         }
     }
     Ok(low)
 }
 
-/// The row that says when an ID was ordered: its first ID, and the time.
+/// Returns the first ID and the commit time of the row that covers `id`.
 pub(crate) async fn row_of(
     storage: &dyn Storage,
     topic: TopicId,
@@ -176,7 +180,7 @@ mod tests {
         let storage = MemoryStorage::new();
         let (topic, beside) = (TopicId::new(2, Bucket(0)), [1, 3].map(|n| TopicId::new(n, Bucket(0))));
         let mut batch = Batch::new();
-        // Nothing says when 1 to 3 were ordered; 4 to 9 at 500, 10 to 99 at 700, from 100 on at 900.
+        // IDs 1 to 3 have no row. IDs 4 to 9 were committed at 500, 10 to 99 at 700, and the rest at 900.
         for (id, ms) in [(4, 500), (10, 700), (100, 900)] {
             batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
             for other in beside {
@@ -188,8 +192,8 @@ mod tests {
         for (at_ms, expected) in cases {
             assert_eq!(first_at(&storage, topic, at_ms, 1..120).await, Ok(expected), "{at_ms}");
         }
-        assert_eq!(first_at(&storage, topic, 900, 1..50).await, Ok(50), "beyond what was asked for");
-        assert_eq!(first_at(&storage, topic, 1, 20..120).await, Ok(20), "what came before is there no more");
+        assert_eq!(first_at(&storage, topic, 900, 1..50).await, Ok(50), "beyond the requested range");
+        assert_eq!(first_at(&storage, topic, 1, 20..120).await, Ok(20), "earlier IDs are trimmed");
         assert_eq!(first_at(&storage, TopicId::new(9, Bucket(0)), 1, 1..7).await, Ok(7), "without any row");
         assert_eq!(
             first_at(&storage, TopicId::new(9, Bucket(0)), 1, 1..1).await,

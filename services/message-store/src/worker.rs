@@ -1,16 +1,20 @@
-//! The one task that owns everything a store knows. It is fed by streams, calls and sessions through one bounded
-//! queue, takes what is ready together, steps the pure machines of `trunkline_ordering::store`, and flushes once:
-//! one batch to disk, one message per stream. It never waits for anything but its next event.
+//! The task that owns all of a store's mutable state.
 //!
-//! - [`append`]: as coordinator, what push servers send.
-//! - [`serve`]: as holder, what followers are sent; [`follow`]: as follower, what holders send.
-//! - [`identity`]: who goes on under its identity, and who does not.
-//! - [`large`]: payloads that come before their record is written.
-//! - [`order`]: sessions with voters: reports out, facts in.
-//! - [`publish`]: what the process shows of it.
-//! - [`purge`]: what is kept no more leaves the disk; [`skip`]: what is gone need not come; [`sizes`]: how much there is of
-//!   topics whose bytes are limited.
-//! - [`read`]: what pop servers ask; [`load`]: what is read from disk on the worker's behalf.
+//! Streams, RPC handlers and sessions feed it through one bounded queue. Each iteration takes the available
+//! inputs, steps the pure state machines of `trunkline_ordering::store`, and flushes once: one batch to disk
+//! and one message per stream. The worker waits only for its next event, never for I/O.
+//!
+//! - [`append`]: the coordinator role, which appends records from push servers.
+//! - [`source`] and [`follower`]: the sending and receiving sides of replication.
+//! - [`identity`]: detects data directories that were rolled back or copied.
+//! - [`large`]: tracks large payloads until their records are durable.
+//! - [`order`]: sends reports to voters and applies their order events.
+//! - [`publish`]: publishes the status and gauges.
+//! - [`purge`]: deletes trimmed and discarded records from disk.
+//! - [`skip`]: skips records that were trimmed before they were replicated.
+//! - [`sizes`]: measures topics that have a retention size limit.
+//! - [`read`]: serves reads from pop servers.
+//! - [`load`]: reads from disk on the worker's behalf.
 
 pub(crate) mod append;
 pub(crate) mod follow;
@@ -64,11 +68,12 @@ use read::Readers;
 use serve::Follower;
 use sizes::CountedSizes;
 
-/// Inputs taken together before one flush.
+/// The maximum number of inputs received in one batch.
 const INPUTS_TOGETHER: usize = 256;
-/// Announcements, pulls and stalls are looked at so often while there are any.
+/// The interval for checking announcements, pulls and stalled followers, while there are any.
 const FAST_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The state of a message store. The submodules implement its roles.
 #[derive(Debug)]
 pub(crate) struct Worker {
     pub(crate) host: Host,
@@ -83,9 +88,9 @@ pub(crate) struct Worker {
     pub(crate) figures: Arc<Figures>,
     pub(crate) coordinator: Coordinator,
     pub(crate) followers: BTreeMap<NodeId, Follower>,
-    /// Boots of stores that were seen, in logs' names and on Follow streams.
+    /// The incarnations of other stores observed in log IDs and on replication streams.
     pub(crate) boots: Boots,
-    /// Stores that had less on disk than they had told.
+    /// Stores that have less on disk than they once acknowledged.
     pub(crate) behind: BTreeMap<NodeId, DiskBehind>,
     pub(crate) following: Following,
     pub(crate) sessions: Sessions,
@@ -94,25 +99,28 @@ pub(crate) struct Worker {
     pub(crate) loads: Loads,
     pub(crate) repairs: Repairs,
     pub(crate) large: Large,
-    /// Tasks that dial peers and voters, ended with the worker.
+    /// The tasks that connect to peers and voters. They stop with the worker.
     pub(crate) dialed: Dialed,
-    /// Indexes that are being copied from other stores.
+    /// The index copies in progress, by ordering group.
     pub(crate) copying: BTreeMap<u16, Copying>,
     unknown: UnknownTopics,
     pub(crate) purges: Purges,
     pub(crate) sizes: CountedSizes,
-    /// Logs that have got records since the last flush.
+    /// Logs that have received records since the last flush.
     pub(crate) grown: BTreeSet<LogNo>,
+    /// Catalog effects to run at the next flush.
     pub(crate) effects: Vec<Effect>,
     pub(crate) pace: Pace,
     inputs: mpsc::Receiver<Input>,
     wake: Arc<Notify>,
     started: Instant,
+    /// When the once-per-second tasks run next.
     seconds_at: Instant,
+    /// When the next [`FAST_INTERVAL`] check runs, if one is needed.
     fast_at: Option<Instant>,
 }
 
-/// What a worker begins with.
+/// The parts that a worker is built from.
 #[derive(Debug)]
 pub(crate) struct Beginning {
     pub(crate) host: Host,
@@ -177,11 +185,12 @@ impl Worker {
         worker
     }
 
+    /// Runs the event loop until shutdown or a failed write.
     pub(crate) async fn run(mut self) {
         let mut inputs = Vec::with_capacity(INPUTS_TOGETHER);
         self.publish();
         loop {
-            // Before anything else: under load what is below never gets to wait for a timer.
+            // Run timers first, because under load the biased `select!` never reaches its timer branch.
             self.on_timers();
             self.flush();
             let waits = [self.commit.due(), self.readers.due(), self.pace.next()];
@@ -193,7 +202,7 @@ impl Worker {
                 written = self.commit.next() => match written {
                     Ok(written) => self.on_written(written),
                     Err(error) => {
-                        tracing::error!(%error, "a write failed: the outcome of what waits is unknown");
+                        tracing::error!(%error, "a write failed: the outcome of pending pushes is unknown");
                         return self.host.process.fail(&format!("the store cannot write: {error}"));
                     }
                 },
@@ -217,7 +226,8 @@ impl Worker {
         }
     }
 
-    /// Lets whoever is ready go first: what they bring goes out together with what is here, one message for all.
+    /// Yields to other tasks and then handles the inputs that they queued, so that one flush covers more
+    /// work.
     async fn gather_more(&mut self) {
         tokio::task::yield_now().await;
         for _ in 0..INPUTS_TOGETHER {
@@ -226,7 +236,7 @@ impl Worker {
         }
     }
 
-    /// Time since the worker began: what the pure machines are told.
+    /// Returns the time since the worker started, which is the clock of the pure state machines.
     pub(crate) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -280,12 +290,13 @@ impl Worker {
         }
     }
 
+    /// Handles a batch that has become durable.
     fn on_written(&mut self, written: Written) {
         self.metrics.writes.inc();
         self.metrics.written_bytes.inc_by(written.bytes as u64);
         for (&log, &end) in &written.ends {
             if self.catalog.get(log).is_none() {
-                continue; // Beyond the end of a log that was closed meanwhile.
+                continue; // The log has been closed before these records.
             }
             let mut effects = std::mem::take(&mut self.effects);
             self.catalog.written(log, end, &mut effects);
@@ -308,7 +319,7 @@ impl Worker {
         }
     }
 
-    /// What the facts come to.
+    /// Makes staged catalog changes visible, and notifies the pushes and reads that wait for them.
     pub(crate) fn settle(&mut self, settled: &[Settled]) {
         let mut effects = std::mem::take(&mut self.effects);
         self.catalog.settle(settled, &mut effects);
@@ -325,7 +336,7 @@ impl Worker {
         }
     }
 
-    /// Rows of the index go with the next write; what they drop leaves memory at once.
+    /// Adds catalog rows to the next write. Records that the rows drop leave memory immediately.
     pub(crate) fn write_rows(&mut self, rows: Vec<Row>) {
         for row in &rows {
             if let Row::DropBeyond { log, end } = row {
@@ -336,7 +347,7 @@ impl Worker {
         self.commit.rows(&self.catalog, rows);
     }
 
-    /// What the machines want done. Effects may bring further ones.
+    /// Runs the catalog's effects, including any effects that these produce.
     fn apply_effects(&mut self) {
         while !self.effects.is_empty() {
             for effect in std::mem::take(&mut self.effects) {
@@ -359,7 +370,7 @@ impl Worker {
         }
     }
 
-    /// Everything that came together goes out together.
+    /// Starts the pending writes and sends the pending messages on all streams.
     fn flush(&mut self) {
         self.apply_effects();
         self.step_purges();
@@ -385,7 +396,7 @@ impl Worker {
         }
     }
 
-    /// Logs that are closed and complete leave memory. Everyone who names them lets go of them first.
+    /// Removes closed and complete logs from memory, after clearing every reference to them.
     fn forget_complete(&mut self) {
         for log in self.catalog.take_complete() {
             let name = self.catalog.log(log).name;
@@ -434,24 +445,25 @@ impl Worker {
         self.publish();
     }
 
+    /// Adopts a new version of the cluster map.
     fn on_map(&mut self) {
         let map = self.host.map();
         if map.version == self.layout.map.version {
             return;
         }
-        // It was replaced, and is about to stop.
+        // A map without this node means that it was replaced and is about to stop.
         let Some(layout) = Layout::new(map, self.me()) else { return };
         self.catalog.set_held(layout.held.clone());
         self.coordinator.resize(layout.held.len());
         let before = std::mem::replace(&mut self.layout, layout);
-        self.dialed.log_copies = None; // Begun again with those that hold them now.
+        self.dialed.log_copies = None; // The copy restarts with the new replicas.
         self.peers_changed(&before);
         self.sessions.follow(&self.layout);
         self.dial();
         self.copies_from_others();
     }
 
-    /// Stores that are no more count no more; new ones begin as ones that nobody has heard yet.
+    /// Forgets the progress of removed peers, and marks new peers as not yet connected.
     fn peers_changed(&mut self, before: &Layout) {
         let is_gone = |peer: &&PeerStore| self.layout.peer(peer.node).is_none();
         for gone in before.peers.iter().filter(is_gone).cloned().collect::<Vec<_>>() {
@@ -469,16 +481,16 @@ impl Worker {
         new.into_iter().for_each(|node| self.holder_down(node));
     }
 
-    /// Records whose topic was never created hold up their log until somebody knows.
+    /// Counts and logs records of unknown topics. Such records block their log until the topic is known.
     fn look_for_unknown_topics(&mut self) {
         let (records, due) = self.unknown.look(&self.catalog, self.now());
         self.metrics.unknown_topics.set(i64::try_from(records).unwrap_or(i64::MAX));
         for (log, topic) in due {
-            tracing::warn!(%log, %topic, "records of a topic that no fact has told of hold up their log");
+            tracing::warn!(%log, %topic, "records of an unknown topic are blocking their log");
         }
     }
 
-    /// A topic that lives here, with its options.
+    /// Returns the ID and encoded options of the topic with this name.
     fn find_topic(&self, name: &str) -> Option<(TopicId, Vec<u8>)> {
         let id = self.catalog.find_topic(name)?;
         self.catalog.topic(id).map(|topic| (id, topic.options.clone()))

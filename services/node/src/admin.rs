@@ -1,4 +1,5 @@
-//! The admin listener: AdminService, `/metrics`, `/health` and, where a probe runs, its page at `/`, on one port.
+//! The admin listener. One port serves AdminService, `/metrics`, `/health` and, if a probe runs, its status
+//! page at `/`.
 
 mod fan_out;
 mod operator;
@@ -27,37 +28,37 @@ use crate::refusal::Refusal;
 
 pub(crate) use fan_out::Known;
 
-/// What only `dev` can do to its nodes.
+/// Stops and starts individual nodes. Only `trunkline dev` implements this.
 pub(crate) trait Controls: Send + Sync + 'static {
-    /// Ends a node as `kill -9` would.
+    /// Stops a node abruptly, like `kill -9`.
     fn stop(&self, node: String) -> BoxFuture<'static, Result<(), Refusal>>;
-    /// Starts it on what is on its disk.
+    /// Restarts a stopped node from its data directory.
     fn start(&self, node: String) -> BoxFuture<'static, Result<(), Refusal>>;
 }
 
-/// What the admin listener of a process speaks for.
+/// The state that the admin handlers of one process use.
 #[derive(Clone)]
 pub(crate) struct Subject {
     pub(crate) network: Network,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
-    /// The nodes of this process, as far as they do not stand in the map.
+    /// Nodes of this process. Status reports include them even if the cluster map does not list them.
     pub(crate) nodes: Arc<[Known]>,
     pub(crate) metrics: Arc<Metrics>,
-    /// Where this listener is: its page is that of a node of this datacenter.
+    /// The listener's datacenter. Selects the status page that is served at `/`.
     pub(crate) datacenter: DatacenterName,
     pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// In `dev` only.
+    /// The simulated WAN. Set only in `trunkline dev`.
     pub(crate) wan: Option<Arc<Wan>>,
     pub(crate) controls: Option<Arc<dyn Controls>>,
 }
 
 impl std::fmt::Debug for Subject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Subject")
+        f.write_str("AdminState")
     }
 }
 
-/// A listening admin door.
+/// A running admin listener.
 #[derive(Debug)]
 pub(crate) struct Admin {
     listener: Listener,
@@ -120,6 +121,7 @@ pub(crate) fn router(subject: Subject) -> Router {
         })
 }
 
+/// Applies `change` (cut or heal) to the simulated WAN links of `datacenter`.
 fn link(
     subject: &Subject,
     datacenter: String,
@@ -131,7 +133,7 @@ fn link(
     }
     let known: Vec<String> =
         subject.map.borrow().datacenters.iter().map(|known| known.name.0.clone()).collect();
-    Err(refused(format!("{datacenter:?} is not a datacenter; there are {}", known.join(", "))))
+    Err(refused(format!("{datacenter:?} is not a datacenter; choose one of {}", known.join(", "))))
 }
 
 fn controls(subject: &Subject) -> Result<Arc<dyn Controls>, Status> {
@@ -139,7 +141,7 @@ fn controls(subject: &Subject) -> Result<Arc<dyn Controls>, Status> {
 }
 
 fn not_dev() -> Status {
-    refused("only `trunkline dev` can do that: here, stop the process or cut its network")
+    refused("only `trunkline dev` supports this command; in a real cluster, stop the process or block its network")
 }
 
 fn refused(why: impl std::fmt::Display) -> Status {

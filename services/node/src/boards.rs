@@ -1,4 +1,4 @@
-//! What nodes of this process show to people: pages at `/` of the admin listener of their datacenter.
+//! HTML status pages of this process's nodes. The admin listener of each datacenter serves one at `/`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use trunkline_types::DatacenterName;
 
-/// A page of HTML, as it is now.
+/// Renders the current HTML of a status page.
 pub(crate) type Board = Arc<dyn Fn() -> String + Send + Sync>;
 
-/// By node.
+/// The registered status pages and their datacenters, keyed by node name.
 #[derive(Default)]
 pub(crate) struct Boards(Mutex<BTreeMap<String, (DatacenterName, Board)>>);
 
 impl fmt::Debug for Boards {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Boards")
+        f.write_str("StatusPages")
     }
 }
 
@@ -28,7 +28,7 @@ impl Boards {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(node);
     }
 
-    /// The page of a datacenter, if a node of it has one.
+    /// Renders the status page of `datacenter`, if one of its nodes has registered one.
     pub(crate) fn page(&self, datacenter: &DatacenterName) -> Option<String> {
         let boards = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let board = boards.values().find(|(place, _)| place == datacenter).map(|(_, board)| board.clone());

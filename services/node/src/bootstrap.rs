@@ -1,4 +1,5 @@
-//! The first map of a cluster, given to its message-id nodes by `trunkline cluster init`.
+//! Implements `NodeService.Bootstrap`, which `trunkline cluster init` calls to give message-id nodes the
+//! first cluster map.
 
 use futures::future::try_join_all;
 use trunkline_ports::{CallContext, Class, Host, Peer};
@@ -10,11 +11,12 @@ use trunkline_wire::status::{self, reason};
 use crate::follow_map::{decode, encode};
 use crate::known_map::KnownMap;
 
-/// Takes the map given, unless there is one here or a peer knows one: then that one. Safe to repeat.
+/// Installs the map from the request, unless this node or a peer already has a map, which then takes
+/// precedence. Idempotent.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` where the map belongs to another cluster or does not name this node; `UNAVAILABLE` while a
-/// peer does not answer, for it might know a map.
+/// - `FAILED_PRECONDITION` if the map belongs to another cluster or does not list this node.
+/// - `UNAVAILABLE` if a peer is unreachable, because that peer might have a map.
 pub(crate) async fn bootstrap(
     host: &Host,
     known: &KnownMap,
@@ -23,7 +25,7 @@ pub(crate) async fn bootstrap(
 ) -> Result<BootstrapResponse, Status> {
     let given = decode(&request.map)?.ok_or_else(|| status::invalid("map", "must not be empty"))?;
     if host.identity.role != Role::MessageId {
-        let what = format!("this is a {} node: only message-id nodes begin a cluster", host.identity.role);
+        let what = format!("this is a {} node: only message-id nodes can initialize a cluster", host.identity.role);
         return Err(refused(what));
     }
     let here = known.get();
@@ -41,7 +43,7 @@ pub(crate) async fn bootstrap(
     Ok(BootstrapResponse { map: encode(&in_force).into() })
 }
 
-/// The newest map that another message-id node knows.
+/// Returns the newest map that any other message-id node has.
 async fn peers_map(
     host: &Host,
     given: &ClusterMap,
@@ -59,7 +61,7 @@ async fn map_of(host: &Host, node: &Node, context: &CallContext) -> Result<Optio
     match answer {
         Ok(answer) => decode(&answer.map),
         Err(error) => {
-            let why = format!("{} does not answer: {}", node.name, error.message());
+            let why = format!("{} is unreachable: {}", node.name, error.message());
             Err(status::unavailable(reason::UNREACHABLE, why))
         }
     }

@@ -1,6 +1,8 @@
-//! Makes nodes a cluster: asks each for its id, draws the map, gives it to the message-id nodes, and waits until
-//! group 0 has committed it. Safe to repeat and to interrupt at every point: a map that is there already is kept.
-//! [`add`]: further datacenters.
+//! Implements `trunkline cluster init`: collects the node IDs, builds the first cluster map, sends it to the
+//! message-id nodes, and waits until group 0 has committed it.
+//!
+//! The procedure is safe to repeat and to interrupt at any point, because an existing map is kept. The `add`
+//! module adds datacenters.
 
 mod add;
 mod differences;
@@ -21,23 +23,26 @@ use crate::follow_map::{decode, encode};
 use crate::map_file::{FirstNode, MapFile};
 use crate::refusal::Refusal;
 
-/// One question to one node; nodes that do not answer are asked again until the deadline of the whole.
+/// Timeout of one call to one node. Calls are retried until the overall deadline.
 const QUESTION: Duration = Duration::from_secs(3);
 
-/// Speaks to nodes as an operator would.
+/// A client that initializes a cluster or adds datacenters to it.
 #[derive(Clone, Debug)]
 pub struct Founder {
+    /// The network over which nodes are called.
     pub network: Network,
+    /// The source of randomness for retry backoff.
     pub process: Process,
-    /// When to give up.
+    /// The deadline of the whole operation.
     pub deadline: Instant,
 }
 
 impl Founder {
-    /// Like [`Founder::found`], but fails if the cluster exists already and differs from `file`.
+    /// Like [`Bootstrapper::ensure_cluster`], but fails if the cluster exists already and differs from
+    /// `file`.
     ///
     /// # Errors
-    /// One line that names the difference, or the node that does not respond.
+    /// Fails if `file` differs from the cluster, or for any reason that `ensure_cluster` fails.
     pub async fn init(&self, file: &MapFile) -> Result<ClusterMap, Refusal> {
         let map = self.found(file).await?;
         if let Some(new) = file.datacenters.iter().find(|listed| map.datacenter(&listed.name).is_none()) {
@@ -50,10 +55,11 @@ impl Founder {
         Ok(map)
     }
 
-    /// Returns the map in force once group 0 has committed it.
+    /// Creates the cluster unless it exists, and returns its map once group 0 has committed one.
     ///
     /// # Errors
-    /// One line about what does not fit or who does not answer.
+    /// Fails if a node does not match `file`, belongs to another cluster, or is unreachable until the
+    /// deadline.
     pub async fn found(&self, file: &MapFile) -> Result<ClusterMap, Refusal> {
         let map = match self.known_map(file).await? {
             Some(map) => map,
@@ -67,7 +73,7 @@ impl Founder {
         Ok(map)
     }
 
-    /// The map that any message-id node of the file has already.
+    /// Returns the newest map that any message-id node in `file` already has.
     async fn known_map(&self, file: &MapFile) -> Result<Option<ClusterMap>, Refusal> {
         let founders = file.nodes.iter().filter(|node| node.role == Role::MessageId);
         let known = join_all(founders.map(|node| self.map_of(node))).await;
@@ -92,7 +98,8 @@ impl Founder {
         self.insist(&node.name, &node.address, ask).await
     }
 
-    /// The nodes' ids are asked for. None may belong to another cluster than this one.
+    /// Collects the node IDs and builds version 1 of the map. Fails if a node belongs to a cluster other than
+    /// `cluster`.
     async fn first_map(&self, file: &MapFile, cluster: ClusterId) -> Result<ClusterMap, Refusal> {
         let identified =
             join_all(file.nodes.iter().map(|node| self.identify(node, &file.name, cluster))).await;
@@ -112,7 +119,7 @@ impl Founder {
         if said.cluster != 0 && said.cluster != cluster.0 {
             let (other, address) = (ClusterId(said.cluster), &node.address);
             let what = format!("{} ({address}): it belongs to cluster {other}", node.name);
-            return Err(Refusal::new(format!("{what}: with an emptied data directory it is a new node")));
+            return Err(Refusal::new(format!("{what}: empty its data directory to reuse it as a new node")));
         }
         Ok(NodeId(said.node))
     }
@@ -126,7 +133,7 @@ impl Founder {
         self.insist(&node.name, &node.address, ask).await.map(|_| ())
     }
 
-    /// Waits until group 0 has committed a map, as far as any of its nodes knows.
+    /// Waits until any of the given nodes reports that group 0 has committed a map.
     async fn committed(&self, founders: &[&Node]) -> Result<(), Refusal> {
         let mut backoff = self.backoff();
         loop {
@@ -143,14 +150,14 @@ impl Founder {
             }
             self.pause(&mut backoff).await.map_err(|()| {
                 Refusal::new(
-                    "the map is given to all message-id nodes, but they do not agree on it in time: \
-                              is a majority of them running? Repeat this command to go on",
+                    "all message-id nodes received the map, but did not commit it in time; check that a majority \
+ of them is running, then repeat this command",
                 )
             })?;
         }
     }
 
-    /// Asks until there is an answer, an error that will not pass, or the deadline.
+    /// Retries a call until it succeeds, fails permanently, or the deadline passes.
     async fn insist<T>(
         &self,
         name: &str,
@@ -179,6 +186,7 @@ impl Founder {
         Backoff::new(Duration::from_millis(50), Duration::from_secs(1))
     }
 
+    /// Sleeps for the next backoff interval. Fails if that would pass the deadline.
     async fn pause(&self, backoff: &mut Backoff) -> Result<(), ()> {
         let until = Instant::now() + backoff.next(&self.process);
         if until >= self.deadline {
@@ -189,7 +197,7 @@ impl Founder {
     }
 }
 
-/// Whether the node at that address is the one the file means.
+/// Checks that the responding node has the role, datacenter and cluster name that the map file expects.
 fn fits(node: &FirstNode, cluster: &str, said: &IdentifyResponse) -> Result<(), Refusal> {
     let told = [
         ("role", node.role.as_str(), said.role.as_str()),

@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines the `trunkline` command line and dispatches its subcommands.
 
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ const VERSION: &str = concat!(
     env!("TRUNKLINE_BUILD_NOTE")
 );
 
-/// PubSub over three datacenters: push, subscribe, pop, in one order everywhere.
+/// A geo-distributed PubSub service with one message order per topic across all datacenters.
 #[derive(Debug, Parser)]
 #[command(name = "trunkline", version = VERSION, propagate_version = true)]
 pub struct Trunkline {
@@ -46,7 +46,7 @@ enum Command {
     Serve(Serve),
     Cluster(Cluster),
     Health(Health),
-    /// Say whether every promise is kept now, as seen from outside
+    /// Measure from a client's perspective whether the cluster meets its SLOs
     #[command(after_help = probe::EXAMPLES)]
     Probe(Probe),
     #[command(flatten)]
@@ -55,7 +55,7 @@ enum Command {
     ManPages(ManPages),
 }
 
-/// Makes processes a cluster.
+/// Initialize a cluster, or add datacenters to it.
 #[derive(Debug, Args)]
 struct Cluster {
     #[command(subcommand)]
@@ -68,45 +68,48 @@ enum ClusterCommand {
     Add(Add),
 }
 
-/// Makes the nodes of a map a cluster. Safe to repeat and to interrupt.
+/// Form a cluster from the nodes in a map file. Safe to repeat and to interrupt.
 #[derive(Debug, Args)]
 struct Init {
-    /// Names the first nodes by address: see deploy/examples/map.toml.
+    /// The map file, which lists the initial nodes by address. See deploy/examples/map.toml.
     #[arg(long, value_name = "FILE")]
     map: PathBuf,
-    /// How long to wait for nodes that do not answer yet.
+    /// How long to wait for unreachable nodes.
     #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
-/// Adds the datacenters of a map that a cluster lacks, and waits until they have what the others have. Safe to repeat and to
-/// interrupt.
+/// Add the new datacenters of a map file to the cluster, and wait until they have copied all data. Safe to
+/// repeat and to interrupt.
 #[derive(Debug, Args)]
 struct Add {
-    /// Names all datacenters and their nodes, those that are there already too: see deploy/systemd/map.toml.
+    /// The map file, which lists all datacenters and nodes, including the existing ones. See
+    /// deploy/systemd/map.toml.
     #[arg(long, value_name = "FILE")]
     map: PathBuf,
-    /// How long to wait until it is done; what was begun goes on even so.
+    /// How long to wait for completion. The expansion continues after a timeout.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
 impl Trunkline {
-    /// What the command is to run on: a thread for each core. A bench has half as many, for it shares its machine with the
-    /// cluster that it measures, and threads that have little to do wake each other for nothing.
+    /// Builds the Tokio runtime for the command, with one worker thread per core.
+    ///
+    /// Benchmarks get half as many, because they share the machine with the cluster under test and mostly
+    /// idle threads waste CPU time waking each other.
     ///
     /// # Panics
-    /// Where the system gives it no threads.
+    /// Panics if the operating system cannot create the threads.
     pub fn runtime(&self) -> tokio::runtime::Runtime {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         if matches!(self.command, Command::Client(trunkline_cli::Command::Bench(_))) {
             let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
             runtime.worker_threads(cores.div_ceil(2));
         }
-        runtime.enable_all().build().expect("a process that has just begun gets threads")
+        runtime.enable_all().build().expect("cannot create the Tokio runtime")
     }
 
-    /// Runs the command; says on standard error, in one line, what went wrong.
+    /// Runs the command and returns its exit code. A failure is printed to standard error as one line.
     pub async fn run(self) -> ExitCode {
         let outcome = match self.command {
             Command::Dev(dev) => dev.run().await,
@@ -141,7 +144,7 @@ impl Add {
         let file = MapFile::read(&self.map)?;
         let version = founder(self.timeout).add(&file).await?;
         let names: Vec<&str> = file.datacenters.iter().map(|datacenter| datacenter.name.0.as_str()).collect();
-        eprintln!("{} count and have everything since map version {version}", names.join(", "));
+        eprintln!("{} are active and hold all data as of map version {version}", names.join(", "));
         Ok(())
     }
 }
@@ -155,7 +158,7 @@ impl Init {
     }
 }
 
-/// What client commands work with.
+/// Returns the context for client commands, connected to the real network and standard streams.
 fn context() -> Context {
     let (network, process) = network();
     let listening = process.clone();
@@ -171,7 +174,7 @@ fn context() -> Context {
     }
 }
 
-/// A client's way to nodes.
+/// Creates the gRPC network and the process handle for client commands.
 fn network() -> (Network, Process) {
     let process = OsProcess::new(|_| std::process::abort()).process();
     let transport = GrpcTransport::new(process.clone(), DatacenterName::default(), None);

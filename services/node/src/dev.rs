@@ -1,5 +1,5 @@
-//! `trunkline dev`: three datacenters in one process, on loopback ports, with real gRPC, real disks, real consensus
-//! and a delay line for the distance.
+//! `trunkline dev`: three datacenters in one process on loopback ports, with real gRPC, disks and consensus,
+//! and simulated WAN latency.
 
 mod embedded;
 mod layout;
@@ -32,68 +32,70 @@ use crate::options::Options;
 use crate::refusal::Refusal;
 use crate::signals::Signals;
 
-/// Stores of `dev` are small: what they keep no more gives its room back soon.
+/// Development stores are small, so they reclaim the disk space of trimmed messages frequently.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(5);
 const BASE_PORT: u16 = 7100;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Of each of the six stores.
+/// Size of the recent-records cache of each of the six stores.
 const RECENT_RECORDS_BYTES: usize = 128 << 20;
-/// The same where caches are to be small.
+/// Size of that cache with `--small-caches`.
 const FEW_RECENT_RECORDS_BYTES: usize = 8 << 20;
 const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
 
 const EXAMPLES: &str = "Examples:
   trunkline dev
-  trunkline dev --base-port 8100 --data /tmp/trunkline-second        # a second one beside it";
+  trunkline dev --base-port 8100 --data /tmp/trunkline-second        # a second cluster on the same machine";
 
-/// Runs a whole cluster in one process: nyc, mci and sea, each with push, pop, message-id, subscription-position and
-/// two stores.
+/// Run a complete development cluster in one process. It has the datacenters nyc, mci and sea, each with
+/// push, pop, message-id, subscription-position and two stores.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Dev {
-    /// nyc listens from here, mci 100 higher, sea 200 higher: +1 clients, +20 admin.
+    /// Base port of nyc; mci adds 100 and sea 200. Clients connect to base + 1, and the admin port is base +
+    /// 20.
     #[arg(long, default_value_t = BASE_PORT)]
     base_port: u16,
-    /// Where everything is kept.
+    /// The data directory.
     #[arg(long, default_value = "./data")]
     data: PathBuf,
-    /// The round trips between the datacenters: real (33, 70 and 72 ms), none, or one for all, such as 150ms.
+    /// Simulated round-trip time between datacenters: real (33, 70 and 72 ms), none, or one value for all,
+    /// such as 150ms.
     #[arg(long, default_value = "real")]
     wan: Distance,
-    /// Also run a probe in each datacenter: at / of its admin address it shows whether every promise is kept.
+    /// Also run a probe in each datacenter. It shows the SLO status at / on the admin address.
     #[arg(long)]
     probe: bool,
-    /// Small caches, and reads past the system's own: as if the data were far larger than memory. For measurements.
+    /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
-    /// Bytes of recent records that each store keeps in memory at least. For measurements whose readers come late.
+    /// Minimum size of each store's recent-records cache, in bytes. For benchmarks with delayed readers.
     #[arg(long, hide = true, default_value_t = 0)]
     recent_records: usize,
-    /// `storage.flushed-per-second`, in bytes. For measurements whose load is known.
+    /// Sets `storage.flushed-per-second`, in bytes. For benchmarks with a known load.
     #[arg(long, hide = true)]
     flushed_per_second: Option<u64>,
-    /// Send traces there, by OTLP over gRPC: http://127.0.0.1:4317
+    /// Export traces to this OTLP/gRPC endpoint, such as http://127.0.0.1:4317
     #[arg(long, env = "TRUNKLINE_OTLP_ENDPOINT")]
     otlp_endpoint: Option<String>,
 }
 
 impl Dev {
-    /// Runs until a signal, then stops in order.
+    /// Runs the cluster until SIGINT or SIGTERM, then shuts it down gracefully.
     ///
     /// # Errors
-    /// What cannot be begun, in one line.
+    /// Fails if a flag is invalid or a node cannot start.
     pub async fn run(self) -> anyhow::Result<()> {
         let layout =
             Layout { base_port: self.base_port, data: self.data, distance: self.wan, has_probes: self.probe };
         if !layout.fits() {
             return Err(
-                Refusal::new(format!("--base-port {}: there is no room above it", self.base_port)).into()
+                Refusal::new(format!("--base-port {}: too high; the next 220 ports must also be valid", self.base_port)).into()
             );
         }
         let telemetry = trunkline_telemetry::Options {
-            // The terminal is for what people ask for.
+            // Log only warnings, to keep the terminal readable.
             log_filter: trunkline_telemetry::options::WARNINGS.to_owned(),
             otlp_endpoint: self.otlp_endpoint,
             ..trunkline_telemetry::Options::default()
@@ -124,7 +126,7 @@ impl Dev {
     }
 }
 
-/// For many nodes on one machine.
+/// Returns options that suit many nodes on one machine.
 fn options(small_caches: bool, recent_records_bytes: usize) -> Options {
     let mut options = Options { storage: trunkline_storage::Options::small(), ..Options::default() };
     options.message_store.recent_records_bytes = recent_records_bytes.max(RECENT_RECORDS_BYTES);
@@ -137,7 +139,7 @@ fn options(small_caches: bool, recent_records_bytes: usize) -> Options {
     options
 }
 
-/// Everything that runs.
+/// The running nodes and listeners of the development cluster.
 struct Cluster {
     layout: Layout,
     embedded: Arc<Embedded>,
@@ -168,7 +170,8 @@ impl Cluster {
         Ok(Self { layout, embedded, fronts, admins })
     }
 
-    /// Makes the nodes a cluster, where they are none yet, and says when it can be used. Runs on until it is dropped.
+    /// Initializes the cluster if necessary, and prints the welcome text once it is ready. Returns only on
+    /// failure.
     async fn run(&self) -> Result<(), Refusal> {
         let own = OsProcess::new(|_| ());
         let process = own.process();
@@ -177,7 +180,8 @@ impl Cluster {
         let founder = Founder { network, process, deadline };
         let file = self.layout.map_file();
         let founding = founder.found(&file);
-        // A service that cannot start says why; without this the founder would wait for it.
+        // Check the start-up result first, because it explains a failure better than the bootstrapper's
+        // timeout.
         let (founded, started) = tokio::join!(founding, self.embedded.started());
         started.and(founded.map(|_| ()))?;
         while !self.embedded.is_ready().await {
@@ -190,7 +194,7 @@ impl Cluster {
         own.kill().await;
         let waiting = self.embedded.waiting().await;
         let mut stdout = std::io::stdout().lock();
-        // Nobody may be reading.
+        // Ignore write errors, because standard output may be closed.
         let _ = stdout
             .write_all(welcome::welcome(&self.layout, &waiting).as_bytes())
             .and_then(|()| stdout.flush());

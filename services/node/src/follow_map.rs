@@ -1,4 +1,4 @@
-//! Keeps a node's map up to date: asks whoever may have a newer one, and waits for the answer there.
+//! Keeps a node's cluster map up to date by long-polling the voters of group 0 and the seeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,20 @@ use trunkline_wire::internal::{GetMapRequest, node_service};
 
 use crate::known_map::KnownMap;
 
-/// How long an answer may wait for a newer map; without one it comes soon, so that another is asked.
+/// How long a poll waits for a newer map. A node without a map uses a shorter wait, so that it soon tries
+/// another source.
 const WAIT: Duration = Duration::from_secs(20);
 const WAIT_WITHOUT_MAP: Duration = Duration::from_secs(2);
 const MARGIN: Duration = Duration::from_secs(2);
 
-/// Who follows the map.
+/// The background task that polls for newer cluster maps.
 #[derive(Clone, Debug)]
 pub(crate) struct Follower {
     pub(crate) known: Arc<KnownMap>,
     pub(crate) network: Network,
     pub(crate) process: Process,
     pub(crate) datacenter: DatacenterName,
-    /// Its own address, which it does not ask.
+    /// This node's own address, which is never polled.
     pub(crate) own: Option<String>,
     pub(crate) seeds: Vec<String>,
 }
@@ -46,16 +47,16 @@ impl Follower {
                 Ok(Some(newer)) => match self.known.offer(newer).await {
                     Ok(()) => backoff.reset(),
                     Err(refusal) => {
-                        tracing::warn!(%source, %refusal, "a cluster map was refused");
+                        tracing::warn!(%source, %refusal, "rejected a cluster map");
                         turn += 1;
                         backoff.wait(&self.process).await;
                     }
                 },
-                // Whoever has no map either is not asked twice in a row.
+                // The source has no map either, so try the next one.
                 Ok(None) if map.version == 0 => turn += 1,
                 Ok(None) => backoff.reset(),
                 Err(error) => {
-                    tracing::debug!(%source, %error, "no answer about the cluster map");
+                    tracing::debug!(%source, %error, "cannot fetch the cluster map");
                     turn += 1;
                     backoff.wait(&self.process).await;
                 }
@@ -63,7 +64,7 @@ impl Follower {
         }
     }
 
-    /// The nodes that run group 0, nearest first, then the seeds.
+    /// Returns the addresses to poll: the voters of group 0, nearest first, then the seeds.
     fn sources(&self, map: &ClusterMap) -> Vec<String> {
         let voters = voters_by_nearness(map, GroupId::MAP, &self.datacenter);
         let addresses = voters.into_iter().map(|node| node.address.clone()).chain(self.seeds.iter().cloned());
@@ -82,7 +83,7 @@ impl Follower {
     }
 }
 
-/// From a message; `None` where there is none yet.
+/// Decodes the JSON map field of an RPC message. Returns `None` if it is empty.
 pub(crate) fn decode(json: &[u8]) -> Result<Option<ClusterMap>, Status> {
     if json.is_empty() {
         return Ok(None);
@@ -91,7 +92,7 @@ pub(crate) fn decode(json: &[u8]) -> Result<Option<ClusterMap>, Status> {
     serde_json::from_slice(json).map(Some).map_err(malformed)
 }
 
-/// For a message; empty where there is none yet.
+/// Encodes a map as JSON for an RPC message. Version 0 (no map yet) is encoded as empty.
 pub(crate) fn encode(map: &ClusterMap) -> Vec<u8> {
     if map.version == 0 {
         return Vec::new();

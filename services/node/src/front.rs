@@ -1,4 +1,5 @@
-//! The listener for clients of one process: the public methods of its push and pop nodes behind one address.
+//! The client listener of a process, which serves the public methods of its push and pop nodes on one
+//! address.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +13,8 @@ use trunkline_types::Role;
 
 use crate::node::Surroundings;
 
-/// Listens before its nodes are ready, and while one of them is stopped: their methods are then `UNAVAILABLE`.
+/// The listener for clients. It stays open while a node is starting or stopped; that node's methods then
+/// return `UNAVAILABLE`.
 #[derive(Debug)]
 pub(crate) struct Front {
     parts: Arc<Parts>,
@@ -20,6 +22,7 @@ pub(crate) struct Front {
     own: OsProcess,
 }
 
+/// The routing table of a client listener. Nodes register their public methods in it when they start.
 #[derive(Debug)]
 pub(crate) struct Parts {
     routes: Routes,
@@ -28,12 +31,13 @@ pub(crate) struct Parts {
     ready: Mutex<BTreeMap<Role, Ready>>,
 }
 
+/// Returns whether a node is ready to serve.
 #[derive(Clone)]
 pub(crate) struct Ready(pub(crate) Arc<dyn Fn() -> bool + Send + Sync>);
 
 impl std::fmt::Debug for Ready {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Ready")
+        f.write_str("ReadyCheck")
     }
 }
 
@@ -69,7 +73,7 @@ impl Front {
         self.parts.clone()
     }
 
-    /// Takes no more calls and waits for those under way until `deadline`.
+    /// Stops accepting calls, and waits until `deadline` for calls in flight.
     pub(crate) async fn close(self, deadline: Instant) {
         self.listener.drain(deadline).await;
         self.own.kill().await;
@@ -77,7 +81,8 @@ impl Front {
 }
 
 impl Parts {
-    /// The public methods of a node that has (re)started; they run in its process and end with it.
+    /// Registers the public methods of a node that has started or restarted. The handlers run in the node's
+    /// `process` and are cancelled with it.
     pub(crate) fn put(&self, role: Role, public: Router, ready: Ready, process: &Process) {
         self.ready.lock().unwrap_or_else(PoisonError::into_inner).insert(role, ready);
         let mut routers = self.routers.lock().unwrap_or_else(PoisonError::into_inner);

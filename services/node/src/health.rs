@@ -1,4 +1,4 @@
-//! `trunkline health`: asks a listener for its health, for scripts and probes.
+//! `trunkline health`: a gRPC health check for scripts and container probes.
 
 mod can_drain;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Class, Network, Peer};
 use trunkline_wire::method::Unary;
 
-/// The standard messages, as far as they are needed.
+/// The subset of the `grpc.health.v1` messages that this command needs.
 mod proto {
     #[derive(Clone, PartialEq, Eq, prost::Message)]
     pub(super) struct HealthCheckRequest {
@@ -28,28 +28,30 @@ const CHECK: Unary<proto::HealthCheckRequest, proto::HealthCheckResponse> =
     Unary::new("/grpc.health.v1.Health/Check");
 const SERVING: i32 = 1;
 
-/// Exit code 0: it is serving. 1: it is not, or does not answer. With --can-drain, 0: it can be stopped. 1: it cannot.
+/// Check whether a node is serving. Exits with 0 if it is, and with 1 if it is not or is unreachable.
 #[derive(Clone, Debug, Args)]
 pub struct Health {
     /// HOST:PORT of any listener of a node: clients, internal or admin.
     #[arg(long)]
     address: String,
-    /// A gRPC service, for example trunkline.v1.PushService, or `alive`, which only says that the process answers; without
-    /// it the node as a whole.
+    /// The gRPC service to check, such as trunkline.v1.PushService, or `alive` to check only that the process
+    /// responds. By default the whole node is checked.
     #[arg(long, default_value = "")]
     service: String,
-    /// Whether it can be stopped: without it, its groups would have a majority and its buckets stores enough, here and
-    /// elsewhere. The address is then where it listens for other nodes.
+    /// Check instead whether the node can be stopped safely (exit code 0): its Raft groups keep a majority
+    /// and its buckets keep enough replicas. --address must be the node's internal listener.
     #[arg(long, conflicts_with = "service")]
     can_drain: bool,
-    /// How long to wait for an answer.
+    /// How long to wait for a response.
     #[arg(long, default_value = "3s", value_parser = humantime::parse_duration)]
     timeout: Duration,
 }
 
 impl Health {
+    /// Runs the check.
+    ///
     /// # Errors
-    /// Says why it is not serving, or cannot be stopped.
+    /// Fails if the node is unreachable, is not serving or, with `--can-drain`, cannot be stopped safely.
     pub async fn check(&self, network: &Network) -> anyhow::Result<()> {
         let request = proto::HealthCheckRequest { service: self.service.clone() };
         let options = CallOptions::until(Instant::now() + self.timeout);

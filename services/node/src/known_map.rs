@@ -1,4 +1,4 @@
-//! The newest cluster map that a node knows: on its disk, and in the hands of its service.
+//! Caches a node's newest cluster map, persists it, and publishes it to the node's service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,12 @@ const DOCUMENT: &str = "cluster-map";
 /// Round trips that replace those of the map: in `dev` they are this run's `--wan`, not the first run's.
 pub(crate) type RoundTrips = BTreeMap<DatacenterName, BTreeMap<DatacenterName, u32>>;
 
-/// Grows by [`KnownMap::offer`] only, never back, and never to another cluster.
+/// A node's copy of the cluster map. Only [`MapCache::offer`] changes it. The version never decreases and the
+/// cluster never changes.
 #[derive(Debug)]
 pub(crate) struct KnownMap {
     known: watch::Sender<Arc<ClusterMap>>,
-    /// For people.
+    /// The node's name, for log lines.
     owner: String,
     directory: Option<Directory>,
     cluster_name: String,
@@ -27,7 +28,7 @@ pub(crate) struct KnownMap {
 }
 
 impl KnownMap {
-    /// Reads what is on disk; a node without a data directory begins without a map.
+    /// Loads the map from `directory`. A node without a data directory starts without a map.
     pub(crate) fn open(
         owner: &str,
         directory: Option<Directory>,
@@ -61,10 +62,10 @@ impl KnownMap {
         self.known.borrow().clone()
     }
 
-    /// Takes a map that is newer, once it is on disk. An older one, or the same again, changes nothing.
+    /// Persists and then publishes `map` if it is newer than the cached one. Otherwise does nothing.
     ///
     /// # Errors
-    /// A map of another cluster, one that cannot work, or one that cannot be saved.
+    /// Fails if the map is invalid, belongs to another cluster, or cannot be saved.
     pub(crate) async fn offer(&self, map: ClusterMap) -> Result<(), Refusal> {
         let _one_at_a_time = self.saving.lock().await;
         self.check(&map)?;
@@ -85,7 +86,7 @@ impl KnownMap {
         map.validate()?;
         let known = self.known.borrow().cluster;
         if map.cluster == ClusterId(0) || map.version == 0 {
-            return Err(Refusal::new("a cluster map without a cluster"));
+            return Err(Refusal::new("the cluster map has no cluster ID or version"));
         }
         if known != ClusterId(0) && known != map.cluster {
             return Err(Refusal::new(format!(

@@ -1,17 +1,19 @@
-//! The one binary, `trunkline`: reads configuration, builds services and runs them.
+//! The `trunkline` binary: reads the configuration, builds the services and runs them.
 //!
-//! It is also the only one that knows them all: here storage and consensus are plugged into the ports, routers are put
-//! behind listeners, and a process is started and stopped in order.
+//! This is the only crate that depends on all services. It plugs storage and consensus into the ports,
+//! attaches routers to listeners, and orders start-up and shutdown.
 //!
 //! - [`dev`]: three datacenters in one process.
-//! - [`serve`]: some roles of one datacenter as a process of its own; its file.
-//! - [`cluster_init`] with [`map_file`]: makes nodes a cluster.
-//! - `node`: one running node, whatever its role: identity, directory, listener, service.
-//! - `known_map`, `follow_map`, `bootstrap`, `node_service`: how a node comes by the cluster map; `map_voters`: who changes it.
-//! - `front`: the listener for clients; `admin`: the one for operators, with `metrics` and `boards`.
-//! - [`command`]: the command line; [`health`], [`probe`]: commands that look at a cluster from outside.
+//! - [`serve`]: selected roles of one datacenter in one process, and their configuration file.
+//! - [`cluster_init`] and [`map_file`]: forming a cluster from running nodes.
+//! - `node`: one running node of any role, with its identity, data directory, listener and service.
+//! - `map_cache`, `map_poller`, `bootstrap`, `node_service`: how a node obtains the cluster map.
+//! - `map_voters`: calls to the voters that change the map.
+//! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics` and
+//!   `status_pages`.
+//! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
 //! - `manual`: shell completions and man pages.
-//! - [`simulated`]: the services of this crate without sockets or disks, for the fuzzer.
+//! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;
 mod boards;

@@ -1,4 +1,4 @@
-//! See the library of this package.
+//! The entry point of the `trunkline` binary. The implementation is in this package's library.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,8 @@ use clap::Parser as _;
 use mimalloc::MiMalloc;
 use trunkline_node::Trunkline;
 
-/// A message passes a dozen threads, each of which frees what another allocated: glibc's arenas contend there.
+/// A message passes through many threads, which free each other's allocations. That pattern causes contention
+/// in glibc's arenas.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -17,11 +18,13 @@ fn main() -> ExitCode {
     trunkline.runtime().block_on(trunkline.run())
 }
 
-/// With gigabytes of caches they save processor time. But of each, a large payload's chunk that is freed leaves the rest
-/// behind. So they are for whoever sets the allocator's own variable (docs/planet.md).
+/// Disables transparent huge pages unless `MIMALLOC_ALLOW_THP` enables them (docs/planet.md).
+///
+/// Huge pages save CPU time with gigabytes of caches, but freeing a chunk of a large payload leaves the rest
+/// of its huge page resident.
 #[cfg(target_os = "linux")]
 fn use_huge_pages_only_if_asked() {
     let is_asked = std::env::var_os("MIMALLOC_ALLOW_THP").is_some_and(|value| value == "1" || value == "2");
-    // Where a sandbox refuses it, the system's own setting holds.
+    // If a sandbox rejects the call, the system's setting applies.
     let _ = rustix::thread::disable_transparent_huge_pages(!is_asked);
 }

@@ -1,4 +1,5 @@
-//! The file that names a cluster's first nodes: what `trunkline cluster init` reads, and what `dev` writes for itself.
+//! The map file, which lists a cluster's initial nodes. `trunkline cluster init` reads it, and `trunkline
+//! dev` generates one in memory.
 
 use std::path::Path;
 
@@ -7,32 +8,42 @@ use trunkline_types::{ClusterId, ClusterMap, Datacenter, DatacenterName, Node, N
 
 use crate::refusal::Refusal;
 
-/// A cluster map in which nodes are named by address, before anyone has asked for their ids.
+/// A description of a cluster that identifies nodes by address, because their IDs are not known yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct MapFile {
     /// The cluster's name.
     pub name: String,
+    /// Number of replicas of each bucket in each datacenter. Default: 2.
     #[serde(default = "two")]
     pub replicas_per_datacenter: u16,
+    /// Number of voters of each Raft group in each datacenter. Default: 1.
     #[serde(default = "one")]
     pub voters_per_datacenter: u16,
+    /// Number of buckets that topics are hashed into. Default: 4,096.
     #[serde(default = "buckets")]
     pub buckets: u32,
+    /// Number of Raft groups that assign message IDs. Default: 64.
     #[serde(default = "groups")]
     pub ordering_groups: u16,
+    /// Number of Raft groups that store subscription positions. Default: 64.
     #[serde(default = "groups")]
     pub position_groups: u16,
+    /// The datacenters and the round-trip times between them.
     pub datacenters: Vec<Datacenter>,
+    /// The stateful nodes of all datacenters.
     pub nodes: Vec<FirstNode>,
 }
 
-/// One of the first nodes.
+/// A node as listed in the map file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct FirstNode {
+    /// The human-readable name, such as `nyc-store-1`.
     pub name: String,
+    /// The service that the node runs. It must be a stateful role.
     pub role: Role,
+    /// The datacenter that the node runs in.
     pub datacenter: DatacenterName,
     /// `HOST:PORT` of its internal listener.
     pub address: String,
@@ -55,20 +66,24 @@ fn groups() -> u16 {
 }
 
 impl MapFile {
+    /// Reads and validates a TOML map file.
+    ///
     /// # Errors
-    /// One line with the file and what is wrong in it.
+    /// Fails if the file cannot be read or parsed, or describes an invalid cluster.
     pub fn read(path: &Path) -> Result<Self, Refusal> {
         let refused = |why: &dyn std::fmt::Display| Refusal::new(format!("{}: {why}", path.display()));
         let text = std::fs::read_to_string(path).map_err(|error| refused(&error))?;
         let file: Self = toml::from_str(&text).map_err(|error| refused(&first_line(&error)))?;
-        // Ids are not known yet: all that can be wrong without them is said before anyone is asked.
+        // Validate with placeholder IDs, so that mistakes are reported before any node is contacted.
         let ids: Vec<NodeId> = (1..).map(NodeId).take(file.nodes.len()).collect();
         file.map(&ids).validate().map_err(|error| refused(&error))?;
         Ok(file)
     }
 
-    /// The first version of the map. The cluster's id follows from the nodes' ids, which are random: whoever makes the
-    /// map of the same nodes, and however often, makes the same one.
+    /// Builds version 1 of the cluster map. `ids` holds the ID of each node, in file order.
+    ///
+    /// The cluster ID is a hash of the name and the random node IDs, so the same nodes always produce the
+    /// same map.
     pub fn map(&self, ids: &[NodeId]) -> ClusterMap {
         let nodes = self.nodes.iter().zip(ids).map(|(node, id)| Node {
             id: *id,
@@ -98,7 +113,7 @@ impl MapFile {
     }
 }
 
-/// toml's errors draw the place over several lines; the line number and what is wrong are enough.
+/// Reduces a multi-line TOML error to its position and message.
 fn first_line(error: &toml::de::Error) -> String {
     let text = error.to_string();
     let place = text.lines().next().unwrap_or_default();

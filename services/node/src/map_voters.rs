@@ -1,4 +1,4 @@
-//! Those who hold the cluster map: any voter of group 0 will do.
+//! Calls to the voters of group 0, which stores the cluster map.
 
 use trunkline_placement::voters;
 use trunkline_ports::{CallOptions, Class, Network, Peer};
@@ -7,7 +7,8 @@ use trunkline_wire::method::Unary;
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Message, Status};
 
-/// Asks one after the other, until one answers or says what no other would say otherwise.
+/// Calls the voters in turn until one succeeds or returns an error for which `is_final` is true. Otherwise
+/// returns the last error.
 pub(crate) async fn ask<Q: Message, A: Message + Default>(
     network: &Network,
     map: &ClusterMap,
@@ -16,7 +17,7 @@ pub(crate) async fn ask<Q: Message, A: Message + Default>(
     options: impl Fn() -> CallOptions,
     is_final: impl Fn(&Status) -> bool,
 ) -> Result<A, Status> {
-    let mut last = status::unavailable(reason::NO_QUORUM, "no voter of group 0 could be asked");
+    let mut last = status::unavailable(reason::NO_QUORUM, "no voter of group 0 is reachable");
     for node in voters(map, GroupId::MAP) {
         let peer = Peer::new(node.address.as_str(), Class::Calls);
         match network.call(&peer, method, request, options()).await {

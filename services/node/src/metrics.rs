@@ -1,4 +1,4 @@
-//! What all nodes of a process have to show: their figures, as one Prometheus text, and their boards.
+//! Collects the metrics and status pages of all nodes in a process.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,11 +9,11 @@ use prometheus_client::registry::Registry;
 
 use crate::boards::Boards;
 
-/// A registry per node: it goes when the node is stopped.
+/// One Prometheus registry per node. A node's registry is removed when it stops.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     registries: Mutex<BTreeMap<String, Registry>>,
-    /// They go with the registries.
+    /// The nodes' status pages, which are removed together with their registries.
     pub(crate) boards: Boards,
 }
 
@@ -27,7 +27,7 @@ impl Metrics {
         self.registries.lock().unwrap_or_else(PoisonError::into_inner).remove(node);
     }
 
-    /// OpenMetrics text, and `more` families of the process itself.
+    /// Encodes all registries, plus the process-wide metrics in `extra`, as OpenMetrics text.
     pub(crate) fn text(&self, more: Registry) -> String {
         let registries = self.registries.lock().unwrap_or_else(PoisonError::into_inner);
         let texts = registries.values().chain([&more]).filter_map(|registry| {
@@ -38,7 +38,7 @@ impl Metrics {
     }
 }
 
-/// One text of several: each family stands once, with the samples of all.
+/// Merges OpenMetrics texts so that each metric family appears once, with the samples from all texts.
 fn merge(texts: impl Iterator<Item = String>) -> String {
     let mut families: BTreeMap<String, (String, String)> = BTreeMap::new();
     for text in texts {

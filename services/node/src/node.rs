@@ -1,4 +1,5 @@
-//! One running node: its identity, its directory, its listener, and from the first map on its service.
+//! One running node: its identity, data directory and internal listener, and the service that starts once it
+//! has a cluster map.
 
 mod open;
 mod services;
@@ -23,21 +24,22 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::refusal::Refusal;
 
-/// What one node is to be.
+/// The settings that are specific to one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) role: Role,
     pub(crate) datacenter: DatacenterName,
-    /// For people: `nyc-store-1`.
+    /// The human-readable name, such as `nyc-store-1`.
     pub(crate) name: String,
-    /// Where its internal listener is, as bound and as other nodes reach it.
+    /// The address that the internal listener binds to.
     pub(crate) listen: String,
+    /// The address at which other nodes reach the internal listener.
     pub(crate) advertise: String,
-    /// Of stateful roles.
+    /// The data directory. `None` for stateless roles.
     pub(crate) data: Option<std::path::PathBuf>,
 }
 
-/// What all nodes of a process share.
+/// The settings and resources that all nodes of a process share.
 #[derive(Clone, Debug)]
 pub(crate) struct Surroundings {
     pub(crate) cluster_name: String,
@@ -48,43 +50,45 @@ pub(crate) struct Surroundings {
     pub(crate) wan: Option<Arc<Wan>>,
     pub(crate) neighbors: Neighbors,
     pub(crate) round_trips: Option<RoundTrips>,
-    /// Whether calls make spans.
+    /// Whether calls create trace spans.
     pub(crate) traced: bool,
-    /// What other nodes of the process know already.
+    /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
 }
 
-/// How far a node has come.
+/// The start-up progress of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Waits for a map, or its service is being started.
+    /// The node is waiting for a map or is starting its service.
     Starting,
-    /// There is a map, and it has no work for this node yet: it is new.
+    /// The node is new, and the cluster map does not assign it a role yet.
     Waiting,
     Started,
     Failed(Refusal),
 }
 
-/// Ends with [`Node::stop`] or [`Node::kill`].
+/// A running node. End it with [`Node::stop`] or [`Node::kill`].
 pub(crate) struct Node {
     host: Host,
     process: OsProcess,
-    /// Where a start is refused, the nodes beside it are dropped.
+    /// Cancels the node's tasks if it is dropped, which happens when another node of the process fails to
+    /// start.
     _dropped: KillOnDrop,
     shutdown: Shutdown,
     listener: Listener,
     joined: Joined,
     storage: Option<Arc<RocksStorage>>,
-    /// Held until the end: the directory is locked so long.
+    /// Keeps the data directory locked until the node ends.
     directory: Option<Directory>,
     running: Arc<Running>,
     stage: watch::Receiver<Stage>,
     metrics: Arc<Metrics>,
 }
 
+/// A shared callback that returns a current value.
 type Say<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
-/// What the service has handed over, once it is there.
+/// The callbacks and handles that the service provides once it has started.
 #[derive(Default)]
 struct Running {
     status: OnceLock<Say<GetStatusResponse>>,
@@ -130,15 +134,15 @@ impl Node {
         &self.host.identity
     }
 
-    /// The cluster map that it knows.
+    /// Returns the node's current cluster map.
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.host.map()
     }
 
-    /// Resolves once the service is started, or waits until the map has work for it.
+    /// Waits until the service has started, or until the node is waiting to be added to the cluster map.
     ///
     /// # Errors
-    /// Why it could not be.
+    /// Fails if the service cannot start or the node was stopped.
     pub(crate) async fn started(&self) -> Result<(), Refusal> {
         let mut stage = self.stage.clone();
         let reached = stage.wait_for(|stage| *stage != Stage::Starting).await;
@@ -149,7 +153,7 @@ impl Node {
         }
     }
 
-    /// Resolves when the service could not be started; for ever pending otherwise.
+    /// Resolves with the error if the service fails to start. Otherwise never resolves.
     pub(crate) async fn failed(&self) -> Refusal {
         let mut stage = self.stage.clone();
         let has_failed = |stage: &Stage| matches!(stage, Stage::Failed(_));
@@ -159,7 +163,7 @@ impl Node {
         }
     }
 
-    /// Whether it waits until the map has work for it.
+    /// Returns whether the node is waiting to be added to the cluster map.
     pub(crate) fn is_waiting(&self) -> bool {
         *self.stage.borrow() == Stage::Waiting
     }
@@ -168,45 +172,47 @@ impl Node {
         self.running.is_ready(&self.shutdown)
     }
 
-    /// The same for someone who outlives the node.
+    /// Returns a readiness check that can outlive the node.
     pub(crate) fn readiness(&self) -> Say<bool> {
         let (running, shutdown) = (self.running.clone(), self.shutdown.clone());
         Arc::new(move || running.is_ready(&shutdown))
     }
 
-    /// Takes nothing new and finishes what is under way until `deadline`. Harmless to repeat.
+    /// Stops accepting work, and waits until `deadline` for work in flight. Idempotent.
     async fn drain(&self, deadline: Instant) {
         self.shutdown.drain();
         let drained = self.running.drained.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(drained) = drained
             && timeout_at(deadline, drained).await.is_err()
         {
-            tracing::info!(node = self.identity().name, "not everything under way was finished");
+            tracing::info!(node = self.identity().name, "drain timed out with work in flight");
         }
     }
 
-    /// Drains until `deadline`, then ends.
+    /// Drains until `deadline`, then stops the node.
     pub(crate) async fn stop(self, deadline: Instant) {
         self.drain(deadline).await;
         self.shutdown.stop();
         let Self { listener, joined, process, storage, directory, metrics, host, .. } = self;
-        // What still speaks to this node are streams of peers, which resume elsewhere.
+        // The only remaining calls are peer streams, which will reconnect to other nodes.
         let streams_end = deadline.min(Instant::now() + starting::STREAMS_END);
         tokio::join!(listener.drain(streams_end), joined.leave(streams_end));
         end(&process, storage, directory, &metrics, &host.identity.name).await;
     }
 
-    /// Ends as `kill -9` would: nothing is finished, nobody is told.
+    /// Stops the node abruptly, like `kill -9`, without draining or notifying peers.
     pub(crate) async fn kill(self) {
         let Self { listener, joined, process, storage, directory, metrics, host, .. } = self;
         drop((listener, joined));
         end(&process, storage, directory, &metrics, &host.identity.name).await;
     }
 
-    /// Opens everything that can be refused, listens, and starts the service as soon as there is a map.
+    /// Opens the listener and the data directory. The service starts in the background as soon as there is a
+    /// map.
     ///
     /// # Errors
-    /// A taken port, a directory in use or of another version: see [`Refusal`].
+    /// Fails if, for example, the port is taken or the data directory is in use, corrupt or of another
+    /// version.
     pub(crate) async fn start(
         plan: Plan,
         surroundings: &Surroundings,
@@ -235,17 +241,17 @@ async fn end(
     drop(directory);
 }
 
-/// Push and pop first, with the listeners of their clients; then what they ask.
+/// Client-facing roles stop first, followed by the services that they depend on.
 const STOP_ORDER: [&[Role]; 4] = [
     &[Role::Probe, Role::Push, Role::Pop],
     &[Role::MessageStore],
     &[Role::SubscriptionPosition],
     &[Role::MessageId],
 ];
-/// How long clients may take to go once their calls are answered.
+/// How long clients have to disconnect after their calls have completed.
 const CLIENTS_END: Duration = Duration::from_secs(1);
 
-/// Stops nodes in the reverse of the order in which they need each other.
+/// Stops the client listeners and the nodes, in reverse dependency order.
 pub(crate) async fn stop_all(fronts: Vec<Front>, nodes: Vec<Node>, deadline: Instant) {
     let public = nodes.iter().filter(|node| !node.identity().role.is_stateful());
     join_all(public.map(|node| node.drain(deadline))).await;

@@ -1,4 +1,4 @@
-//! What every node answers, whatever its role, from its first moment on.
+//! NodeService, which every node serves from the moment it listens, regardless of its role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::bootstrap::bootstrap;
 use crate::follow_map::encode;
 use crate::known_map::KnownMap;
 
-/// What a node says of itself.
+/// Returns the node's current status.
 pub(crate) type Say = Arc<dyn Fn() -> GetStatusResponse + Send + Sync>;
 
 pub(crate) fn router(host: &Host, known: &Arc<KnownMap>, cluster_name: &str, status: Say) -> Router {
@@ -49,6 +49,7 @@ fn identify(host: &Host, cluster_name: &str) -> IdentifyResponse {
     }
 }
 
+/// Returns the cached map, after waiting up to `wait_ms` for one that is newer than the caller's.
 async fn get_map(
     known: Arc<KnownMap>,
     context: CallContext,

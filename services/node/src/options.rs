@@ -1,4 +1,4 @@
-//! What an operator may tune, by section of the file.
+//! Tuning options, grouped by section of the configuration file.
 
 use std::time::Duration;
 
@@ -7,24 +7,35 @@ use trunkline_transport::ClientOptions;
 use trunkline_types::ByteSize;
 use trunkline_types::limits::{LISTENER_KEEPALIVE_TIMEOUT, SILENCE_MAX};
 
-/// Each service's own options, and those of what the process shares.
+/// The options of each service and of the components that a process shares.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
+    /// The `[push]` section.
     pub push: trunkline_push::Options,
+    /// The `[pop]` section.
     pub pop: trunkline_pop::Options,
+    /// The `[message-id]` section.
     pub message_id: trunkline_message_id::Options,
+    /// The `[message-store]` section.
     pub message_store: trunkline_message_store::Options,
+    /// The `[probe]` section.
     pub probe: trunkline_probe::Options,
+    /// The `[timeouts]` section.
     pub timeouts: Timeouts,
+    /// The `[storage]` section.
     pub storage: trunkline_storage::Options,
+    /// The `[consensus]` section.
     pub consensus: trunkline_consensus::Options,
+    /// The `[clients]` section.
     pub clients: Clients,
 }
 
 impl Options {
+    /// Validates every section.
+    ///
     /// # Errors
-    /// A sentence in the words of the file.
+    /// Returns a message that names the section and key of the first invalid value.
     pub fn validate(&self) -> Result<(), String> {
         fn in_section<E: std::fmt::Display>(name: &'static str) -> impl FnOnce(E) -> String {
             move |why| format!("[{name}] {why}")

@@ -1,4 +1,4 @@
-//! `trunkline probe`.
+//! `trunkline probe`: measures a cluster against its SLOs for a fixed time.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -9,33 +9,33 @@ use trunkline_cli::{Admin, Connection, Context, Exit};
 use trunkline_probe::{Run, Summary, Verdict};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  trunkline probe                          # five minutes; a single minute shows what is badly broken
+  trunkline probe                          # five minutes; one minute is enough to find severe problems
   trunkline probe --duration 1m --json | jq .verdict
-  trunkline probe --large                  # also takes a message of 100 MB from one datacenter to another
+  trunkline probe --large                  # also sends a 100 MB message between datacenters
 
-Messages are pushed at every datacenter at every ack level, four a second in all, to topics of their own that are deleted
-afterwards; they are read and popped in every datacenter. Operations must succeed within 500 ms and messages be readable
-everywhere within 1 s, each in 99 % of cases; and nothing may be lost, doubled, reordered or altered.
-Exit code 0: all of it is so. 1: a promise is broken. 2: that could not be measured.";
+The probe pushes four messages per second to temporary topics, covering every datacenter and ack level, and
+reads and pops them in every datacenter. In 99% of cases, operations must succeed within 500 ms and messages must
+be readable everywhere within 1 s. No message may be lost, duplicated, reordered or altered.
+Exit codes: 0 if all SLOs are met, 1 if one is violated, 2 if the measurement failed.";
 
-/// What `trunkline probe` takes.
+/// The arguments of `trunkline probe`.
 #[derive(Clone, Debug, Args)]
 pub struct Probe {
     /// How long to push
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     duration: Duration,
-    /// Take a message of 100 MB from one datacenter to another too
+    /// Also send a 100 MB message from one datacenter to another
     #[arg(long)]
     large: bool,
     #[command(flatten)]
     connection: Connection,
-    /// For what the probe's topics cover
+    /// Used to find out which parts of the cluster the probe's topics cover
     #[command(flatten)]
     admin: Admin,
 }
 
 impl Probe {
-    /// Says on standard error, in one line, why nothing could be measured.
+    /// Runs the probe and prints its summary. If the measurement fails, prints the reason to standard error.
     pub(crate) async fn run(self, mut context: Context) -> ExitCode {
         let Self { duration, large, connection, admin } = self;
         let endpoints = match connection.chosen() {
@@ -56,7 +56,7 @@ impl Probe {
         };
         match run.until((context.interrupted)()).await {
             Ok(summary) => {
-                // Where nobody reads, the exit code tells.
+                // If standard output is closed, the exit code still reports the result.
                 let _ = print(&mut context, &summary, connection.json);
                 code(summary.verdict())
             }

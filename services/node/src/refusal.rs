@@ -1,6 +1,6 @@
-//! What cannot be begun as asked: one line for the person who asked, and exit code 2.
+//! The error for a command or node that cannot start. It is printed as one line and causes exit code 2.
 //!
-//! `trunkline serve` exits with code 1 instead if the cause is transient, so that its supervisor starts it again.
+//! `trunkline serve` exits with code 1 instead if the cause is transient, so that its supervisor restarts it.
 
 use std::error::Error;
 use std::fmt;
@@ -10,10 +10,11 @@ use std::path::Path;
 use trunkline_ports::{ConsensusError, StorageError};
 use trunkline_storage::{Directory, DirectoryError, OpenError};
 
-/// The exit code.
+/// The exit code for a [`StartupError`].
 pub(crate) const REFUSED: u8 = 2;
 
-/// One line, in the words of the file, flag or directory that is at fault.
+/// The reason why a node or cluster cannot start. The one-line message names the file, flag or directory at
+/// fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     message: String,
@@ -34,12 +35,13 @@ pub(crate) enum Kind {
 }
 
 impl Refusal {
+    /// Creates a permanent error, and collapses the message to a single line.
     pub fn new(why: impl fmt::Display) -> Self {
         let message = why.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         Self { message, kind: Kind::Permanent }
     }
 
-    /// A refusal because of a corrupt file.
+    /// Creates an error that reports a corrupt file.
     pub(crate) fn damaged(why: impl fmt::Display) -> Self {
         Self { kind: Kind::Damaged, ..Self::new(why) }
     }

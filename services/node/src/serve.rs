@@ -1,4 +1,4 @@
-//! `trunkline serve`: some roles of one datacenter as a process of its own.
+//! `trunkline serve`: runs selected roles of one datacenter in one process.
 
 mod config;
 
@@ -25,25 +25,25 @@ use crate::node::{Node, Surroundings, stop_all};
 use crate::refusal::{Kind, Refusal};
 use crate::signals::Signals;
 
-/// Runs roles of one datacenter: push, pop, message-id, subscription-position, message-store, probe.
+/// Run one or more roles of a datacenter: push, pop, message-id, subscription-position, message-store, probe.
 #[derive(Clone, Debug, Args)]
 pub struct Serve {
-    /// For example push,pop
+    /// The roles to run, such as push,pop
     #[arg(value_delimiter = ',', required = true, value_name = "ROLE[,ROLE…]")]
     roles: Vec<Role>,
-    /// The datacenter's file. TRUNKLINE_SECTION__KEY in the environment overrides it.
+    /// The configuration file. Environment variables of the form TRUNKLINE_SECTION__KEY override it.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Overrides file and environment: --set listen.admin=127.0.0.1:7121
+    /// Override a setting from the file or environment: --set listen.admin=127.0.0.1:7121
     #[arg(long, value_name = "SECTION.KEY=VALUE")]
     set: Vec<String>,
 }
 
 impl Serve {
-    /// Runs until a signal, then finishes what is under way and stops.
+    /// Runs until SIGINT or SIGTERM, then drains the work in flight and stops.
     ///
     /// # Errors
-    /// What cannot be begun, in one line.
+    /// Fails if the configuration is invalid or a node cannot start.
     pub async fn run(self) -> anyhow::Result<()> {
         let config = Config::read(&self.config, &self.set)?;
         config.validate(&self.roles).map_err(exit_error)?;
@@ -75,12 +75,13 @@ impl Serve {
     }
 }
 
-/// Converts a transient refusal into a plain error, because supervisors retry exit code 1 but not exit code 2.
+/// Converts a transient start-up error into a plain error, because supervisors retry exit code 1 but not exit
+/// code 2.
 fn exit_error(refusal: Refusal) -> anyhow::Error {
     if refusal.kind() == Kind::Transient { anyhow::anyhow!("{refusal}") } else { refusal.into() }
 }
 
-/// Everything that runs.
+/// The running nodes and listeners of this process.
 struct Process {
     nodes: Vec<Node>,
     front: Option<Front>,
@@ -115,7 +116,7 @@ impl Process {
         Ok(Self { nodes, front, admin })
     }
 
-    /// Resolves when a service could not be started; for ever pending otherwise.
+    /// Resolves with the error if any service fails to start. Otherwise never resolves.
     async fn failed(&self) -> Refusal {
         select_all(self.nodes.iter().map(|node| Box::pin(node.failed()))).await.0
     }
@@ -168,7 +169,7 @@ async fn open_admin(config: &Config, shared: &Surroundings, nodes: &[Node]) -> R
     let network = Network::new(GrpcTransport::new(process.clone(), datacenter.clone(), None));
     let known = Arc::new(KnownMap::open("admin", None, &shared.cluster_name, None)?);
     let map = known.watch();
-    // Its own nodes know the map too.
+    // This process's own nodes are also sources of the map.
     let here: Vec<Known> = nodes.iter().map(Known::from).collect();
     let seeds = here.iter().map(|node| node.address.clone()).chain(shared.seeds.iter().cloned()).collect();
     let follower = Follower {

@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM.
+//! Handling of SIGINT and SIGTERM.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use trunkline_ports::Process;
 
-/// As of a process that SIGINT ended.
+/// The conventional exit code of a process that SIGINT ended.
 const INTERRUPTED: i32 = 130;
 
 /// How long a command may take to finish after SIGTERM. It can be stuck writing to a pipe that nothing reads.
 const TERMINATE_GRACE: Duration = Duration::from_secs(5);
 
-/// Resolves at the first SIGINT or SIGTERM, for a command that has something to finish. A second signal ends the process
-/// at once, even where the command is stuck in writing.
+/// Resolves on the first SIGINT or SIGTERM, so that a command can finish cleanly. A second signal exits
+/// immediately, even if the command is blocked in a write.
 pub(crate) fn interrupted(process: &Process) -> BoxFuture<'static, ()> {
     let mut signals = Signals::listen();
     let (told, first) = oneshot::channel();
@@ -39,7 +39,7 @@ fn listen(kind: SignalKind) -> Signal {
     signal(kind).expect("signal handlers can be installed inside the runtime")
 }
 
-/// Listens from the moment it is made: a signal that comes before anyone waits is not lost.
+/// Listens for signals from its creation on, so a signal that arrives before the first wait is not lost.
 #[derive(Debug)]
 pub(crate) struct Signals {
     interrupt: Signal,
@@ -60,12 +60,13 @@ impl Signals {
         }
     }
 
-    /// Waits for an orderly end, unless a second signal asks for a quick one.
+    /// Waits for a graceful shutdown, but exits immediately on another signal.
     pub(crate) async fn or_at_once(&mut self, end: impl Future<Output = ()>) {
         tokio::select! {
             biased;
             () = end => (),
-            // Not `std::process::exit`: it takes away what RocksDB's threads still use, and they abort.
+            // `std::process::exit` would destroy state that RocksDB's threads still use, and they would
+            // abort.
             () = self.stop() => signal_hook::low_level::exit(INTERRUPTED),
         }
     }

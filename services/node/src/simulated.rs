@@ -1,4 +1,4 @@
-//! NodeService and AdminService on the ports of a [`Host`], without a listener or a data directory.
+//! NodeService and AdminService on the ports of a [`NodeContext`], without a listener or a data directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::refusal::Refusal;
 
 /// Returns the handlers of both services for a node of the cluster `cluster_name`.
 ///
-/// NodeService starts with the host's map, or without a map if its version is 0. `StopNode` and `StartNode` are
-/// rejected, as they are outside `trunkline dev`.
+/// NodeService starts with the context's map, or without a map if its version is 0. `StopNode` and
+/// `StartNode` are rejected, as they are outside `trunkline dev`.
 ///
 /// # Errors
-/// The host's map is invalid or has another name.
+/// Fails if the context's map is invalid or has another cluster name.
 pub async fn router(host: &Host, cluster_name: &str) -> Result<Router, Refusal> {
     let map = host.map();
     let known = Arc::new(KnownMap::open(&host.identity.name, None, cluster_name, None)?);

@@ -1,4 +1,4 @@
-//! Each call in a span of its own, under its caller's: a push and a pop can be followed across services.
+//! Runs each call in a child span of its caller's span, so that a push or pop can be traced across services.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use tracing::{Instrument as _, Span};
 use trunkline_ports::{CallContext, Handler, Router};
 use trunkline_telemetry::{Beginning, current_traceparent, span_from};
 
-/// Handlers see the span's traceparent as their caller's, and pass it on with their own calls.
+/// Wraps every handler of `router` in a span. The handler receives that span's traceparent and propagates it
+/// in its own calls.
 pub(crate) fn traced(router: Router, beginning: Beginning, node: &str) -> Router {
     let node: Arc<str> = node.into();
     router.map(|path, handler| {

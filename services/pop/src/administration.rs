@@ -1,4 +1,7 @@
-//! Seek, UpdateSubscription, DeleteSubscription: committed under what was seen, then told to whoever dispatches.
+//! Seek, UpdateSubscription and DeleteSubscription.
+//!
+//! Each change is a compare-and-set on the subscription's last seen state. After it has committed, the
+//! dispatcher is notified.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +22,13 @@ use crate::subscriptions::public;
 use crate::topics::Topics;
 use crate::validate::Changes;
 
-/// A dispatcher that does not answer within this hears of it at its next commit.
+/// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
+/// the change feed or its next commit.
 const TELL_PATIENCE: Duration = Duration::from_millis(500);
-/// So often is what others have changed meanwhile looked at anew.
+/// Maximum number of compare-and-set attempts while other callers change the same subscription.
 const ATTEMPTS_MAX: usize = 16;
 
+/// Handler of the calls that change an existing subscription.
 pub(crate) struct Administration {
     pub(crate) topics: Arc<Topics>,
     pub(crate) positions: Arc<Positions>,
@@ -32,7 +37,8 @@ pub(crate) struct Administration {
 }
 
 impl Administration {
-    /// `number` names the seek, however often it is tried.
+    /// Moves the subscription to `to`. All retries of one seek must pass the same `seek_id`, so that it is
+    /// applied once.
     pub(crate) async fn seek(
         &self,
         name: &TopicName,
@@ -57,6 +63,8 @@ impl Administration {
         Err(error::contended())
     }
 
+    /// Applies `changes` to the subscription's options. Creates the dead letter topic if it is missing and
+    /// auto-creation is on.
     pub(crate) async fn update(
         &self,
         name: &TopicName,
@@ -83,14 +91,14 @@ impl Administration {
         Err(error::contended())
     }
 
-    /// Returns whether the subscription existed.
+    /// Deletes the subscription. Returns whether it existed.
     pub(crate) async fn delete(
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
     ) -> Result<bool, Status> {
-        // With its topic it has gone already.
+        // Deleting a topic also deletes its subscriptions.
         let Some(topic) = self.topics.find(name, deadline).await? else { return Ok(false) };
         let key = Key { topic, consumer: consumer.clone() };
         let mut seen = self.positions.find(&key, deadline).await?;
@@ -100,12 +108,13 @@ impl Administration {
                 self.tell(&key, deposed, Change::Deleted(instance), deadline).await;
                 return Ok(true);
             }
-            // What was seen is gone; another may have been created since.
+            // That instance no longer exists, but the subscription may have been re-created.
             seen = self.positions.confirmed(&key, deadline).await?;
         }
         Err(error::contended())
     }
 
+    /// Returns the subscription's key and committed state, or `NOT_FOUND`.
     async fn find(
         &self,
         name: &TopicName,
@@ -120,13 +129,15 @@ impl Administration {
         }
     }
 
+    /// Notifies the dispatcher `to` of a committed change, on a best-effort basis.
     async fn tell(&self, key: &Key, to: Option<Dispatcher>, change: Change, deadline: Instant) {
         let until = deadline.min(Instant::now() + TELL_PATIENCE);
         self.dispatch.changed(key, to.as_ref(), change, until).await;
     }
 }
 
-/// What a client calls its seek, as the position group remembers it: never 0.
+/// Returns the non-zero ID under which the position group deduplicates a seek: the hash of the client's
+/// `seek_id`, or a random number if that is empty.
 pub(crate) fn number(seek_id: &str, random: impl FnOnce() -> u64) -> u64 {
     let number = if seek_id.is_empty() { random() } else { hash64(seek_id.as_bytes()) };
     number.max(1)

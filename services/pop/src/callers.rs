@@ -1,4 +1,4 @@
-//! Who waits for an answer of one worker. A caller may be gone at any time.
+//! The calls that are waiting for a reply from one worker.
 
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
@@ -6,34 +6,37 @@ use trunkline_wire::v1;
 
 use crate::reply::Reply;
 
+/// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
+    /// The number of the most recent call.
     calls: u64,
     pops: FxHashMap<u64, oneshot::Sender<Reply<v1::PopResponse>>>,
     acks: FxHashMap<u64, oneshot::Sender<Reply<v1::AckResponse>>>,
 }
 
 impl Callers {
-    /// Returns the call's number.
+    /// Registers a Pop and returns its call number.
     pub(crate) fn pop(&mut self, reply: oneshot::Sender<Reply<v1::PopResponse>>) -> u64 {
         self.calls += 1;
         self.pops.insert(self.calls, reply);
         self.calls
     }
 
-    /// Returns the call's number.
+    /// Registers an ack operation and returns its call number.
     pub(crate) fn ack(&mut self, reply: oneshot::Sender<Reply<v1::AckResponse>>) -> u64 {
         self.calls += 1;
         self.acks.insert(self.calls, reply);
         self.calls
     }
 
-    /// Pops whose callers are gone; they are forgotten.
+    /// Removes the Pops whose callers have cancelled, and returns their call numbers.
     pub(crate) fn abandoned(&mut self) -> Vec<u64> {
         self.pops.extract_if(|_, reply| reply.is_closed()).map(|(pop, _)| pop).collect()
     }
 
-    /// False when the caller is gone; then nothing is made for it.
+    /// Sends the reply to a Pop. Returns `false` if the caller has cancelled; `reply` is then usually not
+    /// evaluated.
     pub(crate) fn answer_pop(&mut self, pop: u64, reply: impl FnOnce() -> Reply<v1::PopResponse>) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.is_closed());
         caller.is_some_and(|caller| caller.send(reply()).is_ok())
@@ -43,7 +46,7 @@ impl Callers {
         drop(self.acks.remove(&ack).map(|caller| caller.send(reply)));
     }
 
-    /// Each is told the same.
+    /// Sends a final reply to every pending call.
     pub(crate) fn dismiss(
         self,
         pop: impl Fn() -> Reply<v1::PopResponse>,

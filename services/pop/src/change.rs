@@ -1,29 +1,31 @@
-//! What has become of a subscription, for its dispatcher.
+//! Committed changes of a subscription, and their effect on its dispatcher.
 
 use trunkline_wire::internal::{StoredSubscription, SubscriptionChangedRequest};
 
 use crate::positions::Tenure;
 
+/// A committed change of a subscription.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
-    /// It is committed like this now.
+    /// The subscription's new committed state.
     Is(Box<StoredSubscription>),
-    /// This instance is no more.
+    /// The subscription instance with this number was deleted.
     Deleted(u64),
 }
 
-/// What a dispatcher does about it.
+/// The effect of a [`SubscriptionChange`] on a dispatcher.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Bearing {
-    /// It is of before its tenure.
+    /// The change predates the dispatcher's epoch and is ignored.
     Old,
-    /// Its tenure goes on, perhaps under other options.
+    /// The dispatcher still owns the subscription, but the options may have changed.
     Options,
-    /// Its tenure is over.
+    /// The dispatcher no longer owns the subscription, because of a seek, deletion or takeover.
     Over,
 }
 
 impl Change {
+    /// Returns the effect of this change on the dispatcher that owns the subscription in `epoch`.
     pub(crate) fn bearing_on(&self, tenure: Tenure) -> Bearing {
         let Tenure { instance, generation, token } = tenure;
         match self {
@@ -40,7 +42,7 @@ impl Change {
         }
     }
 
-    /// Its part of a request to another server.
+    /// Encodes the change as a request. The caller sets the envelope and the target.
     pub(crate) fn to_message(&self) -> SubscriptionChangedRequest {
         let (subscription, deleted) = match self {
             Self::Is(stored) => (Some(StoredSubscription::clone(stored)), 0),

@@ -1,9 +1,12 @@
-//! Consume: a stream that pops for its client, as long as there is credit, and settles what the client says of its
-//! deliveries. To the dispatcher, here or elsewhere, it is one more client; so a move of the dispatch does not end it.
-//! Without a subscription it reads.
+//! The Consume stream. It pops on behalf of its client while the client has credit, and applies the client's
+//! acks, nacks, releases and deadline extensions.
 //!
-//! - `source`: where messages come from; `credit`: how many may come.
-//! - `settling`: what is said of deliveries.
+//! The dispatcher, local or remote, treats the stream as one more client, so the stream survives a change of
+//! dispatcher. A stream without a consumer name reads the topic directly.
+//!
+//! - `source`: fetches the messages.
+//! - `credit`: flow control.
+//! - `acks`: applies operations on deliveries.
 
 mod credit;
 mod settling;
@@ -28,13 +31,13 @@ use credit::Credit;
 use settling::{Settled, Settling};
 use source::{Brought, Source};
 
-/// What may pass is tried again for so long before the stream ends with it.
+/// How long transient pop errors are retried before the stream ends with the error.
 const TROUBLE_MAX: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// When the server shuts down.
+/// How long a stream may take to finish pending acks and responses when the server shuts down.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// Requests whose acks, nacks and extensions are being settled at once.
+/// Maximum number of ack batches in flight before the stream stops reading requests.
 const SETTLING_MAX: usize = 32;
 /// Responses that may wait for the client before the stream stops reading its acks.
 const OUTBOX_MAX: usize = 256;
@@ -69,13 +72,15 @@ pub(crate) async fn consume(
     let mut stream = Stream::new(calls, meter, start)?;
     stream.take(first)?;
     let ended = stream.run(&mut requests, Outbox::new(responses)).await;
-    // What is being processed stays the client's when the server is to blame.
+    // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
+    // stream.
     if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
         stream.source.stays();
     }
     ended
 }
 
+/// The state of one Consume stream.
 struct Stream {
     calls: Arc<Calls>,
     meter: Option<Arc<dyn ResponseMeter>>,
@@ -83,12 +88,14 @@ struct Stream {
     credit: Credit,
     /// Whether the client has sent `stop`, and no credit since.
     is_stopped: bool,
+    /// The pop in flight, if any.
     popping: Option<Popping>,
     /// The size limit of the next pop, unless the credit is lower.
     pop_bytes: usize,
-    /// Since when pops have failed.
+    /// The start of the current run of failed pops.
     trouble: Option<Instant>,
     backoff: Backoff,
+    /// The ack batches in flight.
     settling: FuturesUnordered<Settling>,
 }
 
@@ -136,7 +143,7 @@ impl Stream {
                 sent = outbox.sent() => sent?,
                 () = &mut draining => {
                     self.popping = None;
-                    // What is on its way to the client still gets there.
+                    // Give pending acks and queued responses a chance to reach the client.
                     let _ = timeout(FAREWELL, self.finish(&mut outbox)).await;
                     return Err(error::draining());
                 }
@@ -164,7 +171,7 @@ impl Stream {
         }
     }
 
-    /// Until all that was said is settled and answered.
+    /// Waits until all ack batches have completed and all responses are sent.
     async fn finish(&mut self, outbox: &mut Outbox) -> Result<(), Status> {
         while !self.settling.is_empty() || !outbox.is_empty() {
             tokio::select! {
@@ -178,6 +185,7 @@ impl Stream {
         Ok(())
     }
 
+    /// Applies the credit and `stop` flag of a request, and starts its ack operations.
     fn take(&mut self, request: v1::ConsumeRequest) -> Result<(), Status> {
         if request.start.is_some() {
             return Err(invalid("start", "must be in the first request only"));
@@ -193,7 +201,8 @@ impl Stream {
         Ok(())
     }
 
-    /// After a pause, asks for as much as there is credit for.
+    /// Returns a future that sleeps for `pause` and then pops as much as the credit allows. Returns `None` if
+    /// there is no credit.
     fn pop(&self, pause: Duration) -> Option<Popping> {
         let (messages, bytes) = self.credit.left()?;
         let brings = self.source.pop(self.calls.clone(), messages, bytes.min(self.pop_bytes as u64));
@@ -216,7 +225,8 @@ impl Stream {
         }))
     }
 
-    /// What it brings, if anything. What may pass is tried again.
+    /// Handles the result of a pop, and returns the response to send, if any. Schedules a retry after a
+    /// transient error.
     fn popped(&mut self, popped: Result<Brought, Status>) -> Result<Option<v1::ConsumeResponse>, Status> {
         match popped {
             Ok(Brought { response: v1::PopResponse { deliveries, expired, ack_deadline }, next }) => {
@@ -252,7 +262,7 @@ fn response(settled: Settled) -> v1::ConsumeResponse {
     v1::ConsumeResponse { acked: settled.acked, errors: settled.errors, ..v1::ConsumeResponse::default() }
 }
 
-/// The first result, once; never, while there is nothing to wait for. Cancel safe.
+/// Waits for the pop in flight and clears the slot. Stays pending while the slot is empty. Cancel safe.
 async fn finished(popping: &mut Option<Popping>) -> Result<Brought, Status> {
     let Some(future) = popping else { return std::future::pending().await };
     let result = future.await;

@@ -1,9 +1,12 @@
-//! Messages that nobody could process, on their way to another topic.
+//! Pushes messages that are out of delivery attempts to a dead letter topic.
 //!
-//! A letter is pushed as any message is, to the bucket's coordinator, under a producer id and sequence that were
-//! committed before (`names`): whoever repeats the push, be it another dispatcher, repeats the same one.
-//! It counts as moved when it has its ID, for then it is as safe as it was where it came from. A dead letter topic that
-//! has as many producers as it may have gets letters without one: they must not stop, and may be there twice
+//! A dead letter is appended to the bucket's coordinator like any other message. Its producer ID and sequence
+//! number are committed first (see `dedup_keys`), so a repeated push is deduplicated even if another
+//! dispatcher makes it. The push is complete when the dead letter has a message ID, because it is then as
+//! durable as the original.
+//!
+//! If the dead letter topic has reached its producer limit, dead letters are pushed without a producer ID.
+//! They may then be duplicated, but they are not blocked
 //! (docs/adr/0016-the-name-of-a-dead-letter-is-committed.md).
 
 mod large;
@@ -32,17 +35,23 @@ use crate::nearest::{Candidate, Nearest};
 use crate::positions::Key;
 use crate::topics::Topics;
 
-/// One message to be moved.
+/// A message to push to a dead letter topic.
 pub(crate) struct Letter {
+    /// The dead letter topic.
     pub(crate) to: TopicName,
+    /// The committed producer ID and sequence number that deduplicate the push.
     pub(crate) name: Produced,
+    /// The subscription in which the message failed.
     pub(crate) key: Key,
+    /// The original topic.
     pub(crate) topic: TopicName,
+    /// The message ID in the original topic.
     pub(crate) id: u64,
     pub(crate) counts: Counts,
     pub(crate) message: Held,
 }
 
+/// Pushes the dead letters of all dispatchers on this server.
 pub(crate) struct DeadLetters {
     nearest: Nearest,
     topics: Arc<Topics>,
@@ -54,14 +63,15 @@ impl DeadLetters {
         Arc::new(Self { nearest, topics, names: Mutex::default() })
     }
 
-    /// A name that no other letter has.
+    /// Allocates a unique deduplication key for a dead letter to topic `to`.
     pub(crate) fn name(&self, to: &TopicName) -> Produced {
         let half = || u128::from(self.nearest.host().process.random());
         let draw = || ProducerId((half() << 64 | half()).to_be_bytes());
         self.names.lock().unwrap_or_else(PoisonError::into_inner).next(to, draw)
     }
 
-    /// Resolves when it has its ID in the dead letter topic. After an error it may have it yet.
+    /// Pushes a dead letter and waits until it has an ID in the dead letter topic. After an error, the push
+    /// may still succeed.
     pub(crate) async fn push(&self, letter: &Letter, deadline: Instant) -> Result<(), Status> {
         let topic = match self.topics.resolve(&letter.to, deadline).await? {
             Some(topic) => topic,
@@ -74,13 +84,14 @@ impl DeadLetters {
             outcome = self.push_to(letter, topic, false, deadline).await;
         }
         if outcome.is_err() {
-            // Perhaps the topic is not what it was.
+            // The topic may have been deleted or re-created.
             self.topics.forget(&letter.to);
         }
         outcome
     }
 
-    /// `named`: with a producer id and a sequence.
+    /// Tries the bucket's stores in turn. `deduplicate` selects whether the record has a producer ID and
+    /// sequence number.
     async fn push_to(
         &self,
         letter: &Letter,
@@ -89,7 +100,7 @@ impl DeadLetters {
         deadline: Instant,
     ) -> Result<(), Status> {
         let mut failed = error::no_answer();
-        // As for a push: local replicas by rank; others only when none of them takes it.
+        // Use the same order as a push: local replicas by rank, then remote ones.
         for store in self.nearest.stores(topic.bucket()).iter() {
             match timeout_at(deadline, self.bring(letter, topic, named, store, deadline)).await {
                 Ok(Ok(())) => return Ok(()),
@@ -100,6 +111,7 @@ impl DeadLetters {
         Err(failed)
     }
 
+    /// Pushes the dead letter to one store. A large payload is copied there first.
     async fn bring(
         &self,
         letter: &Letter,
@@ -117,6 +129,8 @@ impl DeadLetters {
         self.append(to, record, copied.upload, deadline).await
     }
 
+    /// Appends `record` to store `to` and waits until it is ordered. `upload` identifies an uploaded payload;
+    /// 0 means none.
     async fn append(
         &self,
         to: &Candidate,
@@ -145,7 +159,7 @@ impl DeadLetters {
                     Some(appended::What::Ordered(ordered)) if ordered.message_id == 0 => {
                         return Err(trunkline_wire::status::not_found("the dead letter topic is deleted"));
                     }
-                    // It, or the same one before it, has its ID.
+                    // This record, or an earlier one with the same deduplication key, has an ID.
                     Some(appended::What::Ordered(_) | appended::What::Duplicate(_)) => return Ok(()),
                     Some(appended::What::Refused(why) | appended::What::Failed(why)) => {
                         return Err(from_message(&why));
@@ -175,6 +189,8 @@ impl DeadLetters {
     }
 }
 
+/// Returns the `trunkline-dead-letter-*` attributes, which record the message's origin and the reason for the
+/// failure.
 fn why(letter: &Letter) -> BTreeMap<String, String> {
     let Counts { deliveries, nacks } = letter.counts;
     let attributes = [

@@ -1,5 +1,7 @@
-//! Brings a call to the dispatcher of its subscription: this server if it is, another if that one is alive, else
-//! this server after acquiring the subscription.
+//! Routes a call to the dispatcher of its subscription.
+//!
+//! The call runs locally if this server is the dispatcher, and is forwarded if another live server is.
+//! Otherwise this server acquires the subscription.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,31 +30,34 @@ use crate::worker::Worker;
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// What a dispatcher needs to answer in time, beside the way.
+/// Time reserved, in addition to the round trip, so that a forwarded call's response arrives before the
+/// deadline.
 const PEER_MARGIN: Duration = Duration::from_millis(20);
-/// Draining waits so long for the last commits.
+/// Maximum wait for the final commits when the server drains.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 
+/// Routes calls to local or remote dispatchers, and acquires subscriptions that have no live dispatcher.
 pub(crate) struct Dispatch {
     tools: Tools,
     peers: Peers,
     routes: Routes,
 }
 
-/// One attempt's outcome.
+/// The outcome of one attempt to reach a remote dispatcher or to acquire the subscription.
 enum Turn<A> {
     Answered(Result<A, Status>),
-    /// Look again, with what was learned.
+    /// Try again, using this route if one is given.
     Again(Option<Route>),
 }
 
-/// What became of forwarding a call.
+/// The outcome of forwarding a call.
 enum Forwarded<A> {
     Answered(Result<A, Status>),
-    /// It does not dispatch; this is who does, if it knows.
+    /// The peer is not the dispatcher. Holds the newer route, if the peer knows one.
     Elsewhere(Option<Route>),
+    /// The peer is considered dead.
     Dead,
-    /// Nothing is known; the same may be tried again.
+    /// The call failed and may be retried on the same peer.
     Failed,
 }
 
@@ -62,7 +67,8 @@ impl Dispatch {
         Arc::new(Self { tools, peers, routes: Routes::default() })
     }
 
-    /// Runs until it is answered or out of time.
+    /// Runs `call` at the subscription's dispatcher. Retries until there is a response or the call's deadline
+    /// has passed.
     pub(crate) async fn run<E: Errand>(
         &self,
         key: &Key,
@@ -84,7 +90,7 @@ impl Dispatch {
                     }
                 },
                 Found::Claimed(mut over) => {
-                    // An error is the end of the claim.
+                    // The channel closes when the acquisition ends, so an error is expected.
                     let _ = timeout_at(until, over.changed()).await;
                 }
                 Found::Nothing => match self.turn(key, topic, known.take(), errand, &mut backoff).await? {
@@ -100,7 +106,9 @@ impl Dispatch {
         }
     }
 
-    /// Of a call that another server has forwarded: only what is dispatched here. `Err` says who it is, if known.
+    /// Returns the local dispatcher for a forwarded call. Never forwards or acquires.
+    ///
+    /// If this server is not the dispatcher, the error holds a route newer than `target`, if one is known.
     pub(crate) async fn dispatched_here(
         &self,
         target: &DispatchTarget,
@@ -112,7 +120,7 @@ impl Dispatch {
             match self.tools.table.find(key) {
                 Found::Dispatched(handle) => return Ok(handle),
                 Found::Claimed(mut over) => {
-                    // An error is the end of the claim.
+                    // The channel closes when the acquisition ends, so an error is expected.
                     let _ = timeout_at(until, over.changed()).await;
                 }
                 Found::Nothing => break,
@@ -122,7 +130,8 @@ impl Dispatch {
         Err(newer.map(|route| route.to_message()).unwrap_or_default())
     }
 
-    /// What the subscription's dispatcher knows beyond what is committed, if it says.
+    /// Returns the dispatcher's in-memory progress, or `None` if there is no dispatcher or it does not
+    /// respond.
     pub(crate) async fn describe(
         &self,
         key: &Key,
@@ -137,14 +146,15 @@ impl Dispatch {
         describe_there(&self.tools.host, &Link::peer(to), target, trace::until(until)).await
     }
 
-    /// Tells the subscription's dispatcher what has become of it. One that does not hear it finds out at its next commit.
+    /// Notifies dispatcher `to` of a change, on a best-effort basis. A dispatcher that misses it finds out at
+    /// its next commit at the latest.
     pub(crate) async fn changed(&self, key: &Key, to: Option<&Dispatcher>, change: Change, until: Instant) {
         self.routes.forget(key);
         let Some(to) = to else { return };
         let target = target(key, to, 0);
         if self.is_me(to) {
             if let Ok(handle) = self.dispatched_here(&target, key, until).await {
-                // An error is a worker that is too busy: it finds out, too.
+                // On a timeout the worker is busy, and learns of the change later.
                 let _ = timeout_at(until, handle.changed(change)).await;
             }
             return;
@@ -154,20 +164,22 @@ impl Dispatch {
         let network = &self.tools.host.network;
         let told = network.call(&Link::peer(to), SUBSCRIPTION_CHANGED, &request, trace::until(until)).await;
         if let Err(error) = told {
-            tracing::debug!(topic = %key.topic, consumer = %key.consumer, %error, "its dispatcher was not told");
+            tracing::debug!(topic = %key.topic, consumer = %key.consumer, %error, "failed to notify the dispatcher of a change");
         }
     }
 
-    /// Gives up every subscription, committing what there is, and resolves when that is done.
+    /// Releases all subscriptions and waits up to [`RELEASE_MAX`] for their final commits.
     pub(crate) async fn release_all(&self) {
         let mut count = self.tools.table.count();
         for handle in self.tools.table.handles() {
             handle.release().await;
         }
-        // Who is not done by then is taken over as from a crash.
+        // A subscription that is not released in time is taken over as if this server had crashed.
         let _ = timeout_at(Instant::now() + RELEASE_MAX, count.wait_for(|count| *count == 0)).await;
     }
 
+    /// Forwards `call` to the remote dispatcher, or tries to acquire the subscription if there is no live
+    /// one.
     async fn turn<E: Errand>(
         &self,
         key: &Key,
@@ -199,7 +211,7 @@ impl Dispatch {
                 Forwarded::Dead => self.tools.metrics.forwarded("dead"),
                 Forwarded::Failed => {
                     self.tools.metrics.forwarded("failed");
-                    // Out of time is found by the caller.
+                    // The caller checks the deadline.
                     let _ = timeout_at(until, backoff.wait(&self.tools.host.process)).await;
                     return Ok(Turn::Again(Some(route)));
                 }
@@ -212,6 +224,7 @@ impl Dispatch {
         self.acquire(key, topic, route.token, until).await.map(Turn::Again)
     }
 
+    /// Looks up the current route in the position group.
     async fn find(&self, key: &Key, topic: &TopicName, until: Instant) -> Result<Route, Status> {
         match self.tools.positions.find(key, until).await? {
             Some(subscription) => Ok(Route::from(subscription)),
@@ -219,7 +232,10 @@ impl Dispatch {
         }
     }
 
-    /// Makes this server the dispatcher if nobody was since the token seen; else says who is.
+    /// Makes this server the dispatcher and starts a worker, if the fencing token is still `token_seen`.
+    ///
+    /// Returns the current route if the token has changed. Returns `None` if the caller should check the
+    /// local table again.
     async fn acquire(
         &self,
         key: &Key,
@@ -290,7 +306,8 @@ impl Dispatch {
             Ok(Reply::Elsewhere(newer)) => Forwarded::Elsewhere(newer),
             Err(error) if !error::is_of_the_way(&error) => Forwarded::Answered(Err(error)),
             Err(error) if errand.may_repeat() || !error::is_silence(&error) => Forwarded::Failed,
-            // It may have been done: only a new dispatcher, which knows nothing of it, may do it again.
+            // The call may have been executed and is not idempotent. Only a new dispatcher, which has no
+            // state from it, may run it again.
             Err(_) => match timeout_at(errand.deadline(), link.verdict()).await {
                 Ok(Pulse::Dead) => Forwarded::Dead,
                 Ok(_) | Err(_) => Forwarded::Answered(Err(error::no_reply())),

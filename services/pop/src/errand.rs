@@ -1,4 +1,5 @@
-//! A call that belongs to a subscription's dispatcher: done here, or forwarded to where it is.
+//! Calls that a subscription's dispatcher must handle. Each can run on a local dispatcher or be forwarded to
+//! a remote one.
 
 use std::future::Future;
 
@@ -17,13 +18,16 @@ use crate::handle::{AckCall, Handle, PopCall, Situation, What};
 use crate::reply::Reply;
 use crate::trace;
 
+/// A call to a subscription's dispatcher.
 pub(crate) trait Errand: Send + Sync {
     type Answer: Send;
 
-    /// Done by this server's dispatcher.
+    /// Runs the call on a dispatcher of this server.
     fn here(&self, handle: &Handle) -> impl Future<Output = Reply<Self::Answer>> + Send;
 
-    /// Done by another server's, which answers within `patience_ms`. Errors are of the way to it.
+    /// Forwards the call to `peer`, which must respond within `timeout_ms`.
+    ///
+    /// An error means that the RPC failed. A rejection by the dispatcher is returned as a [`Reply`].
     fn there(
         &self,
         host: &Host,
@@ -34,17 +38,18 @@ pub(crate) trait Errand: Send + Sync {
 
     fn deadline(&self) -> Instant;
 
-    /// Whether it may be done twice by the same dispatcher. A bare Pop may not: the second would acknowledge what the
-    /// first was given.
+    /// Returns whether the same dispatcher may safely run the call twice. An anonymous Pop is not idempotent:
+    /// the second call would acknowledge the deliveries of the first.
     fn may_repeat(&self) -> bool;
 
-    /// Whether it is worth becoming the dispatcher for it.
+    /// Returns whether this server should acquire the subscription for this call if there is no live
+    /// dispatcher.
     fn may_acquire(&self) -> bool {
         true
     }
 }
 
-/// A Pop, as the client sent it and as this server understood it.
+/// A Pop, both decoded (for a local dispatcher) and as the client sent it (for forwarding).
 pub(crate) struct PopErrand<'a> {
     pub(crate) call: PopCall,
     pub(crate) request: &'a v1::PopRequest,
@@ -85,7 +90,7 @@ impl Errand for PopErrand<'_> {
     }
 }
 
-/// What is done to deliveries.
+/// An operation on outstanding deliveries. See [`AckOp`].
 pub(crate) struct AckErrand {
     pub(crate) call: AckCall,
 }
@@ -123,11 +128,12 @@ impl Errand for AckErrand {
     }
 
     fn may_acquire(&self) -> bool {
-        // Whoever dispatches the subscription next knows nothing of the stream.
+        // A new dispatcher would have no state for the stream.
         !matches!(self.call.what, What::Left(_) | What::Stopped(_))
     }
 }
 
+/// Encodes an operation for forwarding.
 fn forwarded(what: &What) -> forward_ack_request::What {
     let bytes = |token: &Token| match token {
         Token::Delivery(token) => token.encode().into(),
@@ -152,14 +158,14 @@ fn forwarded(what: &What) -> forward_ack_request::What {
     }
 }
 
-/// The reverse, at the dispatcher's server.
+/// Decodes a forwarded operation.
 pub(crate) fn what(forwarded: Option<forward_ack_request::What>) -> Result<What, Malformed> {
     let token = |bytes: &[u8]| Token::decode(bytes).map_err(|_| Malformed("token"));
     let timed = |timed: TimedTokens| {
         let each = timed.tokens.iter();
         each.map(|one| Ok((token(&one.token)?, one.ms))).collect::<Result<Vec<_>, Malformed>>()
     };
-    Ok(match forwarded.ok_or(Malformed("what"))? {
+    Ok(match forwarded.ok_or(Malformed("kind"))? {
         forward_ack_request::What::Ack(ack) => {
             What::Ack(ack.tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>()?)
         }
@@ -173,7 +179,8 @@ pub(crate) fn what(forwarded: Option<forward_ack_request::What>) -> Result<What,
     })
 }
 
-/// Asks another server's dispatcher how far it is; `None` if it does not say.
+/// Returns the in-memory progress of a remote dispatcher, or `None` if the call fails or `peer` is not the
+/// dispatcher.
 pub(crate) async fn describe_there(
     host: &Host,
     peer: &Peer,

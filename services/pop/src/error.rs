@@ -1,4 +1,4 @@
-//! What can go wrong, in the words that callers hear.
+//! The errors that the pop service returns, and the classification of errors from other nodes.
 
 use std::time::Duration;
 
@@ -8,14 +8,15 @@ use trunkline_types::{ConsumerName, TopicName};
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
-/// Why the service cannot start.
+/// An error that prevents the pop service from starting.
 #[derive(Debug, Error)]
 pub enum StartError {
+    /// An option is invalid. The text names the configuration key and its limit.
     #[error("pop: {0}")]
     Options(&'static str),
 }
 
-/// In the `ErrorInfo` of `DELIVERY_EXPIRED`.
+/// The `ErrorInfo` metadata key of `DELIVERY_EXPIRED` that lists the indexes of the expired tokens.
 const EXPIRED: &str = "expired";
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
 
@@ -31,18 +32,19 @@ pub(crate) fn no_topic(topic: &TopicName) -> Status {
     status::not_found(format!("there is no topic {topic}"))
 }
 
-/// Whoever goes by that id keeps positions in the one that is gone.
+/// Returns the error for a reader that passed the ID of a deleted topic. Its message IDs do not apply to the
+/// re-created topic.
 pub(crate) fn another_topic(topic: &TopicName, id: u64) -> Status {
-    status::not_found(format!("topic {topic} of id {id} is deleted: another one has its name"))
+    status::not_found(format!("topic {topic} with ID {id} was deleted and the topic was re-created"))
 }
 
 pub(crate) fn no_subscription(topic: &TopicName, consumer: &ConsumerName) -> Status {
     status::not_found(format!("consumer {consumer} is not subscribed to topic {topic}"))
 }
 
-/// Others change the subscription all the time. Nothing was done by this call.
+/// Returns the error for a change that lost too many races with concurrent changes. The call had no effect.
 pub(crate) fn contended() -> Status {
-    status::unavailable(reason::STALE, "the subscription is being changed by others: try again")
+    status::unavailable(reason::STALE, "the subscription is being changed concurrently; retry")
 }
 
 pub(crate) fn draining() -> Status {
@@ -62,21 +64,24 @@ pub(crate) fn dispatch_full() -> Status {
     status::unavailable(reason::OVERLOADED, problem)
 }
 
+/// Returns `UNAVAILABLE` with the text "`message` within the deadline".
 pub(crate) fn out_of_time(what: &str) -> Status {
     status::unavailable(reason::UNREACHABLE, format!("{what} within the deadline"))
 }
 
-/// Of several nodes that were asked, none has said anything: in words of the caller, who has named no node.
+/// Returns the error for a request that no replica responded to. It names no node, because the client did not
+/// choose one.
 pub(crate) fn no_answer() -> Status {
-    status::unavailable(reason::UNREACHABLE, "none of the nodes that know could be asked")
+    status::unavailable(reason::UNREACHABLE, "no replica is reachable; retry, or use another datacenter")
 }
 
-/// The dispatcher lives and has not answered: it may have done it.
+/// Returns the error for a dispatcher that did not respond. The call may have been executed.
 pub(crate) fn no_reply() -> Status {
-    out_of_time("the subscription's dispatcher gave no answer")
+    out_of_time("the subscription's dispatcher did not respond")
 }
 
-/// What one node said, where another that was asked as well may have done it.
+/// Removes the "not stored" guarantee from one node's error, because another node may have executed the
+/// request.
 pub(crate) fn without_certainty(said: &Status) -> Status {
     match status::reason_of(said) {
         Some(because) if status::is_not_stored(said) => status::unavailable(&because, said.message()),
@@ -84,44 +89,47 @@ pub(crate) fn without_certainty(said: &Status) -> Status {
     }
 }
 
-/// `None`: somebody else dispatches the subscription.
+/// Converts a dispatcher's rejection of a Pop to a status. Returns `None` if another server is now the
+/// dispatcher.
 pub(crate) fn pop(refusal: PopRefusal) -> Option<Status> {
     Some(match refusal {
         PopRefusal::Replaced => {
-            let message = "this client id has begun another Pop: a client has one at a time";
+            let message = "a newer Pop with the same client ID replaced this one; send one Pop at a time per client ID";
             status::failed_precondition(reason::REPLACED, message)
         }
         PopRefusal::Uncommitted => {
-            let message = "a commit must succeed before more is handed out, and no quorum of the subscription's position \
+            let message = "a commit must succeed before more messages are delivered, and no quorum of the subscription's position \
                            group could be reached within the deadline";
             status::unavailable(reason::NO_QUORUM, message)
         }
         PopRefusal::Unreadable => out_of_time("no store could be read"),
         PopRefusal::Damaged(id) => damaged(id),
-        PopRefusal::TooManyWaiting => overloaded("too many pops wait at this subscription"),
+        PopRefusal::TooManyWaiting => overloaded("too many pops are waiting on this subscription"),
         PopRefusal::Elsewhere => return None,
     })
 }
 
-/// `None`: somebody else dispatches the subscription.
+/// Converts a dispatcher's rejection of an ack operation to a status. Returns `None` if another server is now
+/// the dispatcher.
 pub(crate) fn ack(refusal: AckRefusal) -> Option<Status> {
     Some(match refusal {
         AckRefusal::Expired(expired) => delivery_expired(&expired),
         AckRefusal::Uncommitted => {
-            let message = "the acknowledgement was not committed within the deadline; it may be yet";
+            let message = "the acknowledgement was not committed within the deadline; it may still be committed, and a retry is safe";
             status::unavailable(reason::NO_QUORUM, message)
         }
-        AckRefusal::TooManyWaiting => overloaded("too many acks wait at this subscription"),
+        AckRefusal::TooManyWaiting => overloaded("too many acks are waiting on this subscription"),
         AckRefusal::Elsewhere => return None,
     })
 }
 
-/// Which tokens it was stands in the details, too: `expired` = "0,3,7".
+/// Returns `DELIVERY_EXPIRED`. The details list the indexes of the expired tokens, for example `expired` =
+/// "0,3,7".
 fn delivery_expired(Expired { indexes, id }: &Expired) -> Status {
     let (count, first) = (indexes.len(), indexes.first().copied().unwrap_or_default());
     let message = format!(
-        "tokens: {count} do not count any more, for their messages were handed out again or acknowledged, or the \
-         subscription was sought or is another one; the first is tokens[{first}], message {id}. The others count"
+        "{count} ack tokens have expired (first: tokens[{first}], message {id}): the message was redelivered or already \
+         acknowledged, or the subscription was moved by a seek or re-created. The other tokens were accepted"
     );
     let expired = status::failed_precondition(reason::DELIVERY_EXPIRED, message);
     let indexes: Vec<String> = indexes.iter().map(ToString::to_string).collect();
@@ -135,16 +143,16 @@ pub(crate) fn token_expired() -> Status {
     status::failed_precondition(reason::DELIVERY_EXPIRED, message)
 }
 
-/// Which tokens of a call an error is about; `None` for all.
+/// Returns the indexes of the expired tokens in `error`, or `None` if the error applies to the whole call.
 pub(crate) fn expired_tokens(error: &Status) -> Option<Vec<usize>> {
     status::metadata_of(error, EXPIRED)?.split(',').map(|index| index.parse().ok()).collect()
 }
 
-/// Nothing was done.
+/// Returns the error for a token of another subscription. `token` is the field name. The call had no effect.
 pub(crate) fn of_another_subscription(token: &str) -> Status {
     let message = format!(
-        "{token} is of another subscription, or of a topic that was deleted and created again: its message cannot be \
-         acknowledged any more; pop without such tokens"
+        "{token} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
+         longer be acknowledged; pop without this token"
     );
     status::failed_precondition(reason::DELIVERY_EXPIRED, message)
 }
@@ -153,8 +161,8 @@ pub(crate) fn damaged(id: u64) -> Status {
     Status::data_loss(format!("message {id} has no intact copy on any replica"))
 }
 
-/// Whether another node may give the answer that this one could not: it is of the way or of the node's state, not of
-/// the question.
+/// Returns whether another node might succeed, because the error concerns the connection or the node's state
+/// and not the request.
 pub(crate) fn is_of_the_way(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable
@@ -167,7 +175,7 @@ pub(crate) fn is_of_the_way(status: &Status) -> bool {
     }
 }
 
-/// Whether nothing says that the node is alive.
+/// Returns whether the error gives no evidence that the node is alive.
 pub(crate) fn is_silence(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => status::reason_of(status).is_none_or(|said| said == reason::UNREACHABLE),

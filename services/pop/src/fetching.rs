@@ -1,4 +1,5 @@
-//! Fetch: a large payload, chunk by chunk, from the nearest store that has it, and from the next where that one fails.
+//! The Fetch call. Streams a large payload in chunks from the nearest store that has it, and resumes at the
+//! next store after a failure.
 
 use std::sync::Arc;
 
@@ -19,15 +20,17 @@ use crate::outbox::Outbox;
 use crate::topics::Topics;
 use crate::validate;
 
+/// Handler of the Fetch call.
 pub(crate) struct Fetching {
     pub(crate) topics: Arc<Topics>,
     pub(crate) nearest: Nearest,
 }
 
-/// Why one store's part has ended before the last chunk.
+/// The reason that streaming from one store ended before the last chunk.
 enum End {
-    /// The client is gone, or reads no more.
+    /// The client has disconnected or stopped reading.
     Caller(Status),
+    /// The store failed. Another store may succeed.
     Store(Status),
 }
 
@@ -37,15 +40,17 @@ impl From<Status> for End {
     }
 }
 
-/// How far one call has come.
+/// The progress of one Fetch call, across stores.
 struct Progress {
     place: MessagePlace,
+    /// The index of the next chunk to queue for the client.
     next: u32,
+    /// Whether the response that describes the payload has been queued.
     told: bool,
     outbox: Outbox<v1::FetchResponse>,
 }
 
-/// The stream from one store.
+/// A stream of payload chunks from one store.
 pub(crate) struct Source {
     sender: Sender<ReadPayloadRequest>,
     receiver: Receiver<ReadPayloadResponse>,
@@ -75,14 +80,14 @@ impl Fetching {
                 Ok(()) => return Ok(()),
                 Err(failed) => failed,
             };
-            // Whoever has given something may give more.
+            // Try the stores again as long as each pass makes progress.
             if progress.next == before {
                 return Err(failed);
             }
         }
     }
 
-    /// Every store in turn; what the last word of all of them is.
+    /// Tries each store once. If all fail, returns an error that summarizes their failures.
     async fn round(&self, topic: TopicId, progress: &mut Progress) -> Result<(), Status> {
         let (mut absent, mut damaged, mut failed) = (None, None, None);
         for store in self.nearest.stores(topic.bucket()).iter() {
@@ -95,7 +100,7 @@ impl Fetching {
                 Ok(()) => return Ok(()),
                 Err(End::Caller(status)) => return Err(status),
                 Err(End::Store(status)) => {
-                    tracing::debug!(%topic, address = %peer.address, %status, "a payload does not come from there");
+                    tracing::debug!(%topic, address = %peer.address, %status, "failed to read a payload from a store");
                     match status.code() {
                         Code::FailedPrecondition if is_not_large(&status) => return Err(status),
                         Code::NotFound => absent = Some(status),
@@ -130,7 +135,7 @@ impl Fetching {
                 chunk = source.chunk(), if is_requested => chunk?,
             };
             if !source.payload.is_sound(progress.next, &chunk) {
-                return Err(Status::data_loss("a chunk does not fit its checksum").into());
+                return Err(Status::data_loss("a chunk does not match its checksum").into());
             }
             let checksum = source.payload.chunks[progress.next as usize];
             progress.outbox.push(v1::FetchResponse { data: chunk, checksum, ..v1::FetchResponse::default() });
@@ -141,7 +146,7 @@ impl Fetching {
 }
 
 impl Progress {
-    /// What the payload is, before its first chunk.
+    /// Sends the payload's description, which precedes the first chunk. Does nothing if it was already sent.
     async fn tell(&mut self, payload: &ChunkedPayload) -> Result<(), Status> {
         if std::mem::replace(&mut self.told, true) {
             return Ok(());
@@ -154,11 +159,12 @@ impl Progress {
     /// Waits until the transport has taken one response. Cancel safe.
     async fn sent(&mut self) -> Result<(), Status> {
         let sent = timeout(DEADLINE_MAX, self.outbox.sent()).await;
-        sent.unwrap_or_else(|_| Err(Status::cancelled("the caller reads no more")))
+        sent.unwrap_or_else(|_| Err(Status::cancelled("the client has stopped reading")))
     }
 }
 
 impl Source {
+    /// Opens a stream that starts at `first_chunk`, and waits for the payload's description.
     pub(crate) async fn open(
         host: &Host,
         peer: &Peer,
@@ -171,7 +177,7 @@ impl Source {
             let (hello, credit) = (Some(host.envelope()), FETCH_CHUNKS_AHEAD);
             let request = ReadPayloadRequest { hello, of, first_chunk, credit };
             let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
-            // A send that fails says less than what the store answers.
+            // Ignore a send error, because the store's response has the more specific status.
             let _ = source.sender.send(&request).await;
             source.payload = source.hear().await?.payload.unwrap_or_default();
             source.payload.check()?;
@@ -185,6 +191,7 @@ impl Source {
         heard.ok_or_else(|| Status::unavailable("the store has ended the stream"))
     }
 
+    /// Returns the next chunk. Does not verify its checksum.
     pub(crate) async fn chunk(&mut self) -> Result<bytes::Bytes, Status> {
         loop {
             let response = self.hear().await?;
@@ -194,7 +201,7 @@ impl Source {
         }
     }
 
-    /// A store that has sent all hears it no more.
+    /// Requests `credit` more chunks. Ignores errors, because a store closes the stream after the last chunk.
     pub(crate) async fn ask_for(&mut self, credit: u32) {
         let _ = self.sender.send(&ReadPayloadRequest { credit, ..ReadPayloadRequest::default() }).await;
     }
@@ -205,5 +212,5 @@ fn is_not_large(status: &Status) -> bool {
 }
 
 fn silent() -> Status {
-    Status::unavailable("the store does not give the payload")
+    Status::unavailable("timed out waiting for the store to send the payload")
 }

@@ -1,4 +1,4 @@
-//! What clients and other pop servers ask: decode, call, encode.
+//! The gRPC handlers for clients and for other pop servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ use crate::topics::Topics;
 use crate::trace;
 use crate::validate;
 
-/// Everything behind the calls.
+/// The state that all handlers share.
 pub(crate) struct Calls {
     pub(crate) host: Host,
     pub(crate) shutdown: Shutdown,
@@ -48,17 +48,18 @@ pub(crate) struct Calls {
     pub(crate) metrics: Metrics,
 }
 
+/// Wraps a method of `PopService` as a unary handler that runs with the call's trace context.
 macro_rules! on {
     ($calls:expr, $method:ident) => {{
         let calls = $calls.clone();
         move |context: CallContext, request| {
             let calls = calls.clone();
-            trace::under(context.trace.clone(), async move { calls.$method(context, request).await })
+            trace::scope(context.trace.clone(), async move { calls.$method(context, request).await })
         }
     }};
 }
 
-/// For clients.
+/// Returns the router for client calls.
 pub(crate) fn public(calls: &Arc<Calls>) -> Router {
     Router::new()
         .unary(pop_service::SUBSCRIBE, on!(calls, subscribe))
@@ -93,7 +94,7 @@ pub(crate) fn public(calls: &Arc<Calls>) -> Router {
         })
 }
 
-/// For other pop servers.
+/// Returns the router for calls from other pop servers.
 pub(crate) fn internal(calls: &Arc<Calls>) -> Router {
     Router::new()
         .unary(pop_peer_service::FORWARD_POP, on!(calls, forward_pop))
@@ -136,12 +137,14 @@ impl Calls {
         Ok(response)
     }
 
-    /// Releases the deliveries of a response for which the client's connection has no room.
+    /// Releases the deliveries of a response that does not fit the response budget of the client's
+    /// connection.
     ///
-    /// One message can wake many waiting calls at once. Sending all their responses would exceed the response budget and
-    /// close the connection, although the client reads as fast as it can.
+    /// One message can wake many waiting calls at once. Sending all their responses would exceed the response
+    /// budget and close the connection, although the client reads as fast as it can.
     ///
-    /// Returns `false` if the response must be sent: it has no deliveries, or they cannot be released, as in IMMEDIATE.
+    /// Returns `false` if the response must be sent: it has no deliveries, or they cannot be released, as in
+    /// IMMEDIATE.
     pub(crate) async fn release_unsent(
         &self,
         names: &(TopicName, ConsumerName),
@@ -197,6 +200,7 @@ impl Calls {
         self.settle(&names, deadline, extend).await.map(|_| v1::ExtendDeadlineResponse {})
     }
 
+    /// Runs the ack operation that `make_op` builds at the subscription's dispatcher.
     pub(crate) async fn settle(
         &self,
         (topic, consumer): &(TopicName, ConsumerName),
@@ -267,8 +271,10 @@ impl Calls {
         self.reading.read(&request, validate::deadline(&context)).await
     }
 
-    /// Does what belongs to the dispatcher. A topic's id from memory may be one that was deleted meanwhile: "not
-    /// subscribed" is said only of the present one.
+    /// Resolves the topic name, and runs the call that `make_call` builds at the subscription's dispatcher.
+    ///
+    /// A cached topic ID may belong to a deleted topic. After an error that this could explain, the name is
+    /// looked up again, and the call is repeated if the ID has changed.
     pub(crate) async fn dispatched<E: Errand>(
         &self,
         topic: &TopicName,
@@ -394,12 +400,13 @@ pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
     meter.is_some_and(|meter| meter.headroom() == 0)
 }
 
-/// Errors that another id of the topic might not give.
+/// Returns whether an outdated topic ID could have caused the error.
 fn may_be_of_the_topic(error: &Status) -> bool {
     let reason = status::reason_of(error);
     [reason::NOT_SUBSCRIBED, reason::DELIVERY_EXPIRED].map(Some).contains(&reason.as_deref())
 }
 
+/// Returns the deadline of a forwarded call: `timeout_ms` from now, but no later than the RPC's deadline.
 fn within(context: &CallContext, patience_ms: u32) -> Instant {
     context.deadline.min(Instant::now() + Duration::from_millis(patience_ms.into()).min(DEADLINE_MAX))
 }

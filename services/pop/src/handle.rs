@@ -1,4 +1,4 @@
-//! The handle on one dispatched subscription.
+//! The handle through which calls reach the worker of a dispatched subscription.
 
 use std::sync::Arc;
 
@@ -12,56 +12,63 @@ use crate::error;
 use crate::reply::Reply;
 use crate::trace;
 
-/// Calls that wait for the worker's attention.
+/// Capacity of a worker's command queue.
 const COMMANDS_MAX: usize = 2_048;
 
-/// A Pop, checked and decoded.
+/// A validated and decoded Pop.
 #[derive(Clone, Debug)]
 pub(crate) struct PopCall {
     pub(crate) client: Client,
+    /// The tokens from the previous response, which this Pop acknowledges.
     pub(crate) previous: Vec<Token>,
     pub(crate) share: Option<Share>,
-    /// Of a Consume stream: counts its pops from 1. 0: of a client's own Pop.
+    /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
     pub(crate) round: u64,
     pub(crate) messages_max: u64,
     pub(crate) bytes_max: u64,
-    /// An empty answer is given from here on.
+    /// The time at which the Pop returns an empty response if there is still no message.
     pub(crate) wait_until: Instant,
-    /// An answer must be given until here.
+    /// The time by which the Pop must return a response or an error.
     pub(crate) deadline: Instant,
 }
 
-/// What is done to deliveries, checked and decoded.
+/// A validated and decoded operation on outstanding deliveries.
 #[derive(Clone, Debug)]
 pub(crate) struct AckCall {
     pub(crate) what: What,
     pub(crate) deadline: Instant,
 }
 
+/// An operation on outstanding deliveries.
 #[derive(Clone, Debug)]
 pub(crate) enum What {
     Ack(Vec<Token>),
-    /// Each with its delay in milliseconds, else the subscription's.
+    /// Nacks each token with a redelivery delay in milliseconds. `None` uses the subscription's retry policy.
     Nack(Vec<(Token, Option<u32>)>),
-    /// Each with the milliseconds that it gets, else the subscription's ack deadline.
+    /// Sets each token's ack deadline to this many milliseconds from now. `None` uses the subscription's ack
+    /// deadline.
     Extend(Vec<(Token, Option<u32>)>),
-    /// The Consume stream of this name has ended.
+    /// The Consume stream with this name has ended without a clean stop.
     Left(Arc<str>),
+    /// Makes the deliveries available again without counting a failed attempt.
     Release(Vec<Token>),
-    /// The Consume stream of this name has ended after `stop`: its deliveries are released.
+    /// The Consume stream with this name has ended after `stop`. Its deliveries are released.
     Stopped(Arc<str>),
 }
 
-/// What a dispatcher knows beyond what is committed.
+/// A dispatcher's in-memory progress, which may be ahead of the committed state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Situation {
+    /// Every ID up to and including this one is acknowledged.
     pub(crate) position: u64,
+    /// The number of messages that are delivered but not acknowledged.
     pub(crate) outstanding: u64,
-    /// Which both are of.
+    /// The subscription instance that this progress belongs to, together with `generation`.
     pub(crate) instance: u64,
     pub(crate) generation: u64,
 }
 
+/// A request to a worker. See the methods of [`WorkerHandle`].
 #[derive(Debug)]
 pub(crate) enum Command {
     Pop {
@@ -84,26 +91,27 @@ pub(crate) enum Command {
     Release,
 }
 
-/// Cheap to clone.
+/// A handle to the worker of one subscription. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
-    /// Boxed, for a channel keeps room for 32 to 64 of them even while it is empty, and there are tens of thousands.
+    /// Commands are boxed because even an empty channel allocates 32 to 64 slots, and there are tens of
+    /// thousands of workers.
     commands: mpsc::Sender<Box<Command>>,
     gone: Arc<Notify>,
     stale: Arc<Notify>,
 }
 
-/// Where the worker hears of calls.
+/// The worker's end of a [`WorkerHandle`].
 #[derive(Debug)]
 pub(crate) struct Inbox {
     pub(crate) commands: mpsc::Receiver<Box<Command>>,
-    /// Told when a caller is gone before its answer.
+    /// Notified when a caller cancels before it has received its reply.
     pub(crate) gone: Arc<Notify>,
     /// Notified when the subscription or its topic may have changed.
     pub(crate) stale: Arc<Notify>,
 }
 
-/// Tells the worker when its call is dropped.
+/// Notifies the worker if a call's future is dropped before the reply arrives.
 struct Caller<'a>(Option<&'a Notify>);
 
 impl Drop for Caller<'_> {
@@ -129,7 +137,7 @@ impl Handle {
         self.stale.notify_one();
     }
 
-    /// `from_here`: the caller is in this datacenter.
+    /// Runs a Pop. `is_local` is true if the client called a pop server in this datacenter.
     pub(crate) async fn pop(&self, call: PopCall, from_here: bool) -> Reply<v1::PopResponse> {
         self.ask(|reply| Command::Pop { call, from_here, trace: trace::current(), reply }).await
     }
@@ -138,27 +146,28 @@ impl Handle {
         self.ask(|reply| Command::Ack { call, reply }).await
     }
 
-    /// `None` when it has ended or is too busy to say.
+    /// Returns the dispatcher's progress, or `None` if the worker has ended or its queue is full.
     pub(crate) async fn describe(&self) -> Option<Situation> {
         let (reply, situation) = oneshot::channel();
         self.commands.try_send(Box::new(Command::Describe { reply })).ok()?;
         situation.await.ok()
     }
 
-    /// Resolves when nothing is handed out any more but by what the subscription is now.
+    /// Reports a change to the worker, and waits until the worker has applied it or has ended.
     pub(crate) async fn changed(&self, change: Change) {
         let (reply, done) = oneshot::channel();
-        // It has ended already where nobody listens.
+        // An error means that the worker has already ended.
         let _ = self.commands.send(Box::new(Command::Changed { change, reply })).await;
         let _ = done.await;
     }
 
-    /// Commit what there is and end.
+    /// Requests that the worker commit its acknowledgements and end. Does not wait for that.
     pub(crate) async fn release(&self) {
-        // It has ended already where nobody listens.
+        // An error means that the worker has already ended.
         let _ = self.commands.send(Box::new(Command::Release)).await;
     }
 
+    /// Sends a command and waits for its reply. Rejects the call if the queue is full.
     async fn ask<A>(&self, command: impl FnOnce(oneshot::Sender<Reply<A>>) -> Command) -> Reply<A> {
         let (reply, answer) = oneshot::channel();
         match self.commands.try_send(Box::new(command(reply))) {
@@ -169,7 +178,7 @@ impl Handle {
                 answer.unwrap_or(Reply::Elsewhere(None))
             }
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Reply::Refused(error::overloaded("too many calls wait at this subscription"))
+                Reply::Refused(error::overloaded("too many calls are waiting on this subscription"))
             }
             Err(mpsc::error::TrySendError::Closed(_)) => Reply::Elsewhere(None),
         }

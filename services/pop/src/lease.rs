@@ -1,4 +1,4 @@
-//! What the position service says of a subscription, as its dispatcher needs it.
+//! Converts a stored subscription to the initial state of its dispatcher.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use trunkline_wire::v1;
 
 use crate::positions::Key;
 
+/// Returns the state that a dispatcher starts from after it has acquired `subscription`.
 pub(crate) fn lease(key: &Key, subscription: &StoredSubscription) -> Lease {
     let options = subscription.options.clone().unwrap_or_default();
     let counts = subscription.delivery_counts.iter();
@@ -29,7 +30,7 @@ pub(crate) fn lease(key: &Key, subscription: &StoredSubscription) -> Lease {
     }
 }
 
-/// Where messages go that nobody can process.
+/// Returns the subscription's dead letter topic, if it has one.
 pub(crate) fn dead_letter_topic(options: &v1::SubscriptionOptions) -> Option<TopicName> {
     TopicName::new(options.dead_letter.as_ref()?.topic.clone()).ok()
 }

@@ -1,25 +1,28 @@
-//! The pop service: hands messages out of subscriptions, and serves reads.
+//! The pop service: delivers the messages of subscriptions and serves reads.
 //!
-//! A subscription is dispatched by one pop server at a time, which keeps its deliveries in memory and commits
-//! acknowledgements behind the pops. It stores nothing: whoever takes over starts from what was committed.
+//! One pop server at a time dispatches a subscription. It tracks deliveries in memory and commits
+//! acknowledgements asynchronously. It stores nothing on disk, so after a takeover the new dispatcher starts
+//! from the committed state.
 //!
-//! The path of a Pop: `grpc` decodes it, `validate` checks it, `topics` finds the topic's id, `dispatch` finds the
-//! dispatcher: the `worker` here, or by `peers` another server's, or here after acquiring the subscription from
-//! `positions`. The worker asks [`trunkline_delivery::dispatcher`], which decides who gets what; `stores` reads ahead
-//! of it. In the dispatching server a Pop calls nobody, except that a store is asked before it is
-//! said that there is nothing.
+//! # The path of a Pop
 //!
-//! - `table`: the subscriptions dispatched here; `handle`: one of them; `routes`: where others are.
-//! - `errand`: a call that may be done here or forwarded; `reply`: what is said to it.
-//! - `consume`: Consume, a stream that pops for its client. `dead_letters`: what nobody could process, to another topic.
-//! - `invalidation`: notifies dispatchers of metadata changes.
-//! - `lease`: what a dispatcher begins with.
-//! - `callers`, `memory`, `under_way`, `tools`: of a worker, who waits, what it holds, what it waits for, what it uses.
-//! - `read_link`: the stream on which one store is read.
-//! - `nearest`: asks the nearest node that answers.
-//! - `subscriptions`: Subscribe, GetSubscription, ListSubscriptions; `administration`: Seek, UpdateSubscription,
-//!   DeleteSubscription; `change`: what these mean to a dispatcher; `starts`: which ID a start is; `reading`: Read;
-//!   `fetching`: Fetch.
+//! `grpc` decodes the request, `validate` checks it, and `topics` resolves the topic ID. `dispatch` then
+//! passes it to the local `worker`, forwards it to another server, or acquires the subscription through
+//! `positions`. The worker drives the state machine [`trunkline_delivery::dispatcher`], which assigns
+//! messages to clients, and prefetches messages through `stores`. A Pop that finds prefetched messages
+//! usually needs no further RPC. A store is always checked before an empty response is returned.
+//!
+//! # Modules
+//!
+//! - Handlers: `subscriptions` (Subscribe, GetSubscription, ListSubscriptions), `administration` (Seek,
+//!   UpdateSubscription, DeleteSubscription), `consume`, `reading` and `fetching`. `starts` resolves start
+//!   positions to message IDs.
+//! - Routing: `table` and `handle` (local dispatchers), `routes` and `peers` (remote dispatchers),
+//!   `dispatcher_call` and `reply` (the calls and their results).
+//! - Worker state: `ownership`, `callers`, `memory`, `in_flight` and `worker_context`.
+//! - Metadata changes: `invalidation` notifies the workers, and `change` determines the effect on them.
+//! - Clients of other services: `peer_selector` (replica choice and failover), `read_link` (the read stream
+//!   to a store) and `dead_letters`.
 
 mod administration;
 mod callers;
@@ -86,10 +89,10 @@ use table::Table;
 use tools::Tools;
 use topics::Topics;
 
-/// Starts a pop server. It has no state to read.
+/// Starts a pop server. The server has no persistent state to recover.
 ///
 /// # Errors
-/// [`StartError`] when the options are invalid.
+/// Returns [`StartError`] if the options are invalid.
 #[allow(clippy::unused_async, reason = "every service starts the same way")]
 pub async fn start(
     host: Host,
@@ -159,7 +162,7 @@ pub async fn start(
 }
 
 fn status(table: &Table) -> GetStatusResponse {
-    #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
     let dispatched = *table.count().borrow() as f64;
     let figures = [("dispatched".to_owned(), dispatched)].into();
     GetStatusResponse { figures, ..GetStatusResponse::default() }

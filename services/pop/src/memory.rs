@@ -1,4 +1,4 @@
-//! Messages in memory, of all dispatched subscriptions together.
+//! Cached messages, and the memory budget that all dispatchers of a server share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,10 +10,11 @@ use trunkline_wire::v1;
 /// The memory that a decoded attribute needs beside its name and value.
 const ATTRIBUTE_BYTES: u64 = 128;
 
-/// A message in memory; a clone is a reference.
+/// A message in a dispatcher's memory. Clones share the message.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
     message: Arc<v1::ReceivedMessage>,
+    /// The content size, as defined by [`content_bytes`].
     bytes: u64,
 }
 
@@ -45,13 +46,13 @@ impl From<v1::ReceivedMessage> for Held {
     }
 }
 
-/// Of payload, key and attributes.
+/// Returns the total size of the payload, key and attributes, in bytes.
 pub(crate) fn size(content: &v1::Message) -> u64 {
     let attributes: usize = content.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
     (content.payload.len() + content.key.len() + attributes) as u64
 }
 
-/// As a client gets it.
+/// Converts a dispatcher's delivery to the protobuf message for the client.
 pub(crate) fn delivery(handed: &Handed<Held>) -> v1::Delivery {
     v1::Delivery {
         message: Some((*handed.message.message).clone()),
@@ -61,14 +62,15 @@ pub(crate) fn delivery(handed: &Handed<Held>) -> v1::Delivery {
     }
 }
 
-/// What one server's messages take.
+/// The memory used by the cached messages of all dispatchers. The limit is soft: workers check it and evict
+/// messages.
 #[derive(Debug)]
 pub(crate) struct Memory {
     used: AtomicU64,
     bytes_max: u64,
 }
 
-/// What one subscription's messages take of it; given back when dropped.
+/// One subscription's part of the [`MemoryBudget`]. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Share {
     memory: Arc<Memory>,
@@ -84,12 +86,14 @@ impl Memory {
         self.used.load(Ordering::Relaxed) > self.bytes_max
     }
 
+    /// Returns a new reservation of 0 bytes.
     pub(crate) fn share(self: &Arc<Self>) -> Share {
         Share { memory: self.clone(), bytes: 0 }
     }
 }
 
 impl Share {
+    /// Resizes the reservation to `bytes`, even if that exceeds the budget.
     pub(crate) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
             self.memory.used.fetch_add(bytes, Ordering::Relaxed);

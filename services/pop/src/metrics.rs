@@ -1,4 +1,4 @@
-//! What can be measured of this service.
+//! The Prometheus metrics of the pop service.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ pub(crate) struct Outcome {
     pub(crate) outcome: &'static str,
 }
 
+/// The pop service's metrics. [`Metrics::new`] has the description of each.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) pops: Counter,
@@ -53,27 +54,27 @@ impl Metrics {
             commit_seconds: Histogram::new(exponential_buckets(0.001, 2.0, 14)),
         };
         let to = registry.sub_registry_with_prefix("pop");
-        to.register("pops", "Pops dispatched here", metrics.pops.clone());
+        to.register("pops", "Pops handled by dispatchers on this server", metrics.pops.clone());
         to.register(
             "bare_pops",
-            "Pops without client id and tokens, which lose what a lost reply had",
+            "Pops with neither a client ID nor tokens; messages are lost if such a response is lost",
             metrics.bare_pops.clone(),
         );
-        to.register("deliveries", "Messages handed out", metrics.deliveries.clone());
-        to.register("redeliveries", "Messages handed out again", metrics.redeliveries.clone());
-        to.register("nacks", "Deliveries given back by clients", metrics.nacks.clone());
+        to.register("deliveries", "Messages delivered", metrics.deliveries.clone());
+        to.register("redeliveries", "Messages redelivered", metrics.redeliveries.clone());
+        to.register("nacks", "Deliveries nacked by clients", metrics.nacks.clone());
         to.register("releases", "Deliveries that clients released by token", metrics.releases.clone());
-        to.register("streams", "Consume streams open here", metrics.streams.clone());
+        to.register("streams", "Open Consume streams", metrics.streams.clone());
         to.register(
             "dead_letters",
             "Messages moved to dead letter topics, by outcome",
             metrics.dead_letters.clone(),
         );
-        to.register("dispatched", "Subscriptions dispatched here", metrics.dispatched.clone());
-        to.register("damaged", "Records whose checksum was wrong", metrics.damaged.clone());
+        to.register("dispatched", "Subscriptions dispatched by this server", metrics.dispatched.clone());
+        to.register("damaged", "Corrupt records received from stores", metrics.damaged.clone());
         to.register(
             "reads_elsewhere",
-            "Reads that no local store could serve",
+            "Reads served by a store in another datacenter",
             metrics.reads_elsewhere.clone(),
         );
         to.register(
@@ -83,7 +84,7 @@ impl Metrics {
         );
         to.register("acquires", "Subscriptions acquired, by outcome", metrics.acquires.clone());
         to.register("commits", "Commits of acknowledgements, by outcome", metrics.commits.clone());
-        to.register("commit_seconds", "How long commits take", metrics.commit_seconds.clone());
+        to.register("commit_seconds", "Latency of acknowledgement commits", metrics.commit_seconds.clone());
         metrics
     }
 
@@ -99,7 +100,7 @@ impl Metrics {
         self.dead_letters.get_or_create(&Outcome { outcome }).inc();
     }
 
-    /// A Consume stream, for as long as this is held.
+    /// Counts an open Consume stream until the returned guard is dropped.
     pub(crate) fn stream(&self) -> impl Drop + use<> {
         struct Open(Gauge);
         impl Drop for Open {

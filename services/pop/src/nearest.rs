@@ -1,4 +1,4 @@
-//! Asks the nearest node that answers.
+//! Ranks stores and voters by proximity, and fails over between them.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,36 +15,38 @@ use trunkline_wire::{Code, Message, Status, status};
 use crate::error;
 use crate::trace;
 
-/// A node that did not answer is asked last for so long.
+/// How long an unreachable node is ranked last.
 const AVOIDED_FOR: Duration = Duration::from_secs(2);
-/// Nodes remembered; far above what a cluster has.
+/// Maximum number of tracked unreachable nodes. Far above the size of a cluster.
 const AVOIDED_MAX: usize = 4_096;
 
-/// Remembers which nodes do not answer.
+/// Selects the stores or voters to call: the nearest first, and recently unreachable ones last.
 #[derive(Clone)]
 pub(crate) struct Nearest {
     host: Host,
     ranked: Arc<Mutex<Ranked>>,
-    /// And until when.
+    /// Recently unreachable nodes, each with the time until which it is ranked last.
     avoided: Arc<Mutex<FxHashMap<NodeId, Instant>>>,
 }
 
-/// A node that may be asked.
+/// A node that can serve a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) node: NodeId,
     pub(crate) peer: Peer,
+    /// Whether the node is in this server's datacenter.
     pub(crate) is_local: bool,
 }
 
-/// Who may be asked: every call asks for it, and only another map changes it.
+/// Cached rankings. Every call needs one, and they change only with the cluster map.
 #[derive(Default)]
 struct Ranked {
-    /// Of the map.
+    /// The version of the cluster map that the rankings were computed from.
     version: u64,
     known: FxHashMap<Whom, Arc<[Candidate]>>,
 }
 
+/// A set of nodes to rank.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Whom {
     Stores(Bucket),
@@ -60,26 +62,26 @@ impl Nearest {
         &self.host
     }
 
-    /// The stores of a bucket: local replicas by rank, then the others by round trip.
+    /// Returns the stores of a bucket: local replicas by rank, then the others by round-trip time.
     pub(crate) fn stores(&self, bucket: Bucket) -> Arc<[Candidate]> {
         self.ranked(Whom::Stores(bucket))
     }
 
-    /// The voters of a group, by round trip.
+    /// Returns the voters of a group, ordered by round-trip time.
     pub(crate) fn voters(&self, group: GroupId) -> Arc<[Candidate]> {
         self.ranked(Whom::Voters(group))
     }
 
-    /// Those come last that did not answer a moment ago.
+    /// Returns the ranking for `target`, with recently unreachable nodes moved to the end.
     fn ranked(&self, whom: Whom) -> Arc<[Candidate]> {
         let map = self.host.map();
-        let mut ranked = self.ranked.lock().expect("nobody panics while holding it");
+        let mut ranked = self.ranked.lock().expect("the lock is not poisoned");
         if ranked.version != map.version {
             *ranked = Ranked { version: map.version, known: FxHashMap::default() };
         }
         let candidates = ranked.known.entry(whom).or_insert_with(|| self.rank(&map, whom)).clone();
         drop(ranked);
-        let mut avoided = self.avoided.lock().expect("nobody panics while holding it");
+        let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
         let now = Instant::now();
         avoided.retain(|_, until| now < *until);
         if avoided.is_empty() {
@@ -108,15 +110,19 @@ impl Nearest {
         nodes.into_iter().map(candidate).collect()
     }
 
+    /// Ranks `node` last for the next [`AVOIDED_FOR`].
     pub(crate) fn avoid(&self, node: NodeId) {
-        let mut avoided = self.avoided.lock().expect("nobody panics while holding it");
+        let mut avoided = self.avoided.lock().expect("the lock is not poisoned");
         if avoided.len() < AVOIDED_MAX {
             avoided.insert(node, Instant::now() + AVOIDED_FOR);
         }
     }
 
-    /// The first answer; an error that is of the question and not of the way is an answer too. A candidate that is
-    /// silent does not use up the time of the next.
+    /// Calls the candidates in order, and returns the first response or the first error that another node
+    /// would also return.
+    ///
+    /// Every candidate but the last gets at most the default failure timeout, so an unresponsive node does
+    /// not use up the deadline. If all fail, the error is marked "not stored" only if every attempt was (I9).
     pub(crate) async fn ask<Q: Message, A: Message + Default>(
         &self,
         candidates: &[Candidate],
@@ -134,7 +140,7 @@ impl Nearest {
                     if error::is_silence(&error) {
                         self.avoid(candidate.node);
                     } else if !said.as_ref().is_some_and(is_unknown) {
-                        // It says more than silence does.
+                        // A node's own error is more informative than a timeout.
                         said = Some(error);
                     }
                 }
@@ -149,7 +155,8 @@ impl Nearest {
     }
 }
 
-/// The node is of a version that cannot be asked this: there may be another way to ask it.
+/// Returns whether the node's version lacks the method. Such an error is preserved, so that the caller can
+/// fall back to an older method.
 fn is_unknown(error: &Status) -> bool {
     error.code() == Code::Unimplemented
 }

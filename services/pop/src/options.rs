@@ -1,4 +1,4 @@
-//! What an operator can set.
+//! The configuration of a pop server.
 
 use std::time::Duration;
 
@@ -7,19 +7,22 @@ use trunkline_types::ByteSize;
 
 use crate::error::StartError;
 
-/// Settings of a pop server: section `pop`.
+/// The settings of a pop server, from the `pop` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
-    /// Whether Subscribe creates a topic that is missing, with the defaults.
+    /// Whether a missing topic is created with default options when a subscription needs it, including a dead
+    /// letter topic. Default: `true`.
     pub auto_create_topics: bool,
-    /// Subscriptions dispatched here at once; beyond it a new one gets `UNAVAILABLE`. The default is twice the planned total, so
+    /// Maximum number of subscriptions that this server dispatches at once. Beyond it, a call that would
+    /// acquire another one fails with `UNAVAILABLE`. The default, 100,000, is twice the planned total, so
     /// that one server can take over all subscriptions.
     pub dispatched_max: usize,
-    /// Messages of all dispatched subscriptions in memory; beyond it little is read at once, and nothing is kept for
-    /// who does not wait.
+    /// Soft limit on the memory for cached messages of all dispatched subscriptions. Above it, dispatchers
+    /// read in small batches and evict messages that no Pop is waiting for. Default: 512 MiB.
     pub held_bytes_max: ByteSize,
-    /// A subscription that nobody pops and that owes nothing is given up after it.
+    /// How long a dispatcher keeps a subscription that receives no calls and has no pending work. At least 1
+    /// s. Default: 10 minutes.
     #[serde(with = "humantime_serde")]
     pub idle_after: Duration,
 }
@@ -36,8 +39,10 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks that the options are within their limits.
+    ///
     /// # Errors
-    /// [`StartError::Options`] in the words of the file.
+    /// Returns [`StartError::Options`], which names the invalid configuration key.
     pub fn validate(&self) -> Result<(), StartError> {
         if self.dispatched_max == 0 {
             return Err(StartError::Options("dispatched-max: must be at least 1"));

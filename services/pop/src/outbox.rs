@@ -1,4 +1,4 @@
-//! The responses of a stream that wait for a slow client.
+//! The queue of stream responses that a slow client has not read yet.
 
 use std::collections::VecDeque;
 
@@ -42,15 +42,17 @@ impl<A: Message + 'static> Outbox<A> {
         self.responses.headroom()
     }
 
-    /// Resolves when the transport has taken the oldest response; never, while the outbox is empty. Cancel safe.
+    /// Waits until the transport has taken the oldest response. Stays pending while the outbox is empty.
+    /// Cancel safe.
     pub(crate) async fn sent(&mut self) -> Result<(), Status> {
         let Some(sending) = &mut self.sending else { return std::future::pending().await };
         let sent = sending.await;
         self.sending = None;
         self.send();
-        sent.map_err(|_| Status::cancelled("the client is gone"))
+        sent.map_err(|_| Status::cancelled("the client has disconnected"))
     }
 
+    /// Starts sending the next response, unless one is already being sent.
     fn send(&mut self) {
         if self.sending.is_none()
             && let Some(response) = self.waiting.pop_front()

@@ -1,8 +1,9 @@
-//! Other pop servers: whether they are alive, while something is asked of them.
+//! Failure detection for the pop servers that calls are forwarded to.
 //!
-//! A forwarded Pop may wait for a minute without a word, so its silence says nothing. What says something is a ping
-//! beside it: without an answer for two seconds the dispatcher is taken for dead, and the subscription is acquired
-//! (which is safe even if it is not: its token is then old).
+//! A forwarded Pop may wait a minute for messages, so a missing response does not indicate a failure. The
+//! peer is therefore pinged in parallel. After the failure timeout (2 s by default) without a response, it is
+//! considered dead and the subscription is acquired. A false positive is safe, because the acquisition
+//! invalidates the peer's fencing token.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -18,38 +19,41 @@ use trunkline_wire::internal::{Dispatcher, PingRequest};
 
 use crate::error;
 
-/// A link that nobody uses is watched on for so long, so that the next user knows at once.
+/// How long an unused peer is still pinged, so that the next call knows its liveness immediately.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// What is known of a peer.
+/// The liveness of a peer, as determined by pings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pulse {
-    /// Asked and not answered yet, or not for a while.
+    /// The peer has not responded yet, and the failure timeout has not passed.
     Unknown,
-    /// Answered the last ping. Counts the answers.
+    /// The peer responded within the failure timeout. Holds the number of responses so far.
     Alive(u64),
-    /// Silent for two seconds, or another node answers at its address.
+    /// The peer did not respond within the failure timeout, or another node responds at its address.
     Dead,
 }
 
-/// Watches a peer for as long as it is held.
+/// A subscription to one peer's liveness. The peer is pinged while a `LivenessWatch` for it exists.
 #[derive(Clone, Debug)]
 pub(crate) struct Link(Arc<watch::Receiver<Pulse>>);
 
 #[derive(Debug)]
 struct Watched {
     pulse: watch::Receiver<Pulse>,
+    /// Can be upgraded while a [`LivenessWatch`] for the peer exists.
     users: Weak<watch::Receiver<Pulse>>,
 }
 
+/// The failure detector for other pop servers. Runs one ping task per watched peer.
 #[derive(Clone)]
 pub(crate) struct Peers {
     host: Host,
-    /// By node: a pop server that was started again is another.
+    /// Keyed by node ID, because a restarted pop server has the same address but a new ID.
     watched: Arc<Mutex<FxHashMap<u64, Watched>>>,
 }
 
 impl Link {
+    /// Returns the network address of dispatcher `to`.
     pub(crate) fn peer(to: &Dispatcher) -> Peer {
         Peer::new(to.address.as_str(), Class::Calls)
     }
@@ -58,21 +62,21 @@ impl Link {
         *self.0.borrow()
     }
 
-    /// Resolves when the peer is dead.
+    /// Waits until the peer is considered dead.
     pub(crate) async fn dead(&self) {
         let mut pulse = self.0.as_ref().clone();
         if pulse.wait_for(|pulse| *pulse == Pulse::Dead).await.is_err() {
-            // Nobody watches it any more: the process ends.
+            // The ping task has ended, which means that the process is exiting.
             std::future::pending().await
         }
     }
 
-    /// Resolves when the peer has answered a ping that began after this call, or is dead.
+    /// Waits until the peer has responded to a ping sent after this call, or is considered dead.
     pub(crate) async fn verdict(&self) -> Pulse {
         let mut pulse = self.0.as_ref().clone();
         let answered = |pulse: Pulse| if let Pulse::Alive(answers) = pulse { answers } else { 0 };
         let before = answered(*pulse.borrow());
-        // The next answer may be to a ping that was under way already.
+        // Wait for two responses, because the first may belong to a ping that was already in flight.
         let proven = |pulse: &Pulse| *pulse == Pulse::Dead || answered(*pulse) >= before + 2;
         let verdict = pulse.wait_for(proven).await.ok().map(|verdict| *verdict);
         match verdict {
@@ -87,9 +91,9 @@ impl Peers {
         Self { host, watched: Arc::default() }
     }
 
-    /// Begins to watch a peer, or joins those who do.
+    /// Returns a watch on the liveness of `to`. Starts pinging it if necessary.
     pub(crate) fn link(&self, to: &Dispatcher) -> Link {
-        let mut watched = self.watched.lock().expect("nobody panics while holding it");
+        let mut watched = self.watched.lock().expect("the lock is not poisoned");
         if let Some(known) = watched.get_mut(&to.node) {
             let users = known.users.upgrade().unwrap_or_else(|| Arc::new(known.pulse.clone()));
             known.users = Arc::downgrade(&users);
@@ -104,6 +108,7 @@ impl Peers {
         Link(users)
     }
 
+    /// Pings `to` and publishes its liveness, until it has been unused for [`LINGER`].
     async fn watch(self, to: Dispatcher, pulse: watch::Sender<Pulse>) {
         let mut heard = Instant::now();
         let mut used = Instant::now();
@@ -129,25 +134,25 @@ impl Peers {
         }
     }
 
-    /// Whether it is the node that was meant; `None` for no answer.
+    /// Returns whether the expected node responded, or `None` if there was no response.
     async fn ping(&self, to: &Dispatcher, until: Instant) -> Option<bool> {
         let request = PingRequest { envelope: Some(self.host.envelope()) };
         match self.host.network.call(&Link::peer(to), PING, &request, CallOptions::until(until)).await {
             Ok(answer) => Some(answer.node == to.node),
-            // It lives, and refuses this server's map.
+            // The peer is alive, but rejects this server's cluster map.
             Err(error) if !error::is_silence(&error) => Some(true),
             Err(_) => None,
         }
     }
 
     fn is_used(&self, to: &Dispatcher) -> bool {
-        let watched = self.watched.lock().expect("nobody panics while holding it");
+        let watched = self.watched.lock().expect("the lock is not poisoned");
         watched.get(&to.node).is_some_and(|known| known.users.strong_count() > 0)
     }
 
-    /// True unless somebody has begun to use it meanwhile.
+    /// Removes the peer's entry and returns `true`, unless the peer is in use again.
     fn forget(&self, to: &Dispatcher) -> bool {
-        let mut watched = self.watched.lock().expect("nobody panics while holding it");
+        let mut watched = self.watched.lock().expect("the lock is not poisoned");
         if watched.get(&to.node).is_some_and(|known| known.users.strong_count() > 0) {
             return false;
         }

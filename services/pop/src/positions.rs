@@ -1,5 +1,6 @@
-//! What the Subscription Position service is asked. `commits`: acknowledgements; `changes`: to seek, to change options, to
-//! end.
+//! The client of the subscription-position service.
+//!
+//! `commits` batches acknowledgement commits. `changes` has seek, update and delete.
 
 mod changes;
 mod commits;
@@ -28,52 +29,63 @@ use crate::nearest::{Candidate, Nearest};
 pub(crate) use changes::Attempt;
 use commits::Commits;
 
-/// A description does not wait longer for the group's leader.
+/// How long [`PositionClient::find_latest`] waits for a linearizable read before it falls back to the nearest
+/// voter.
 const PRESENT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Names one subscription: a topic that was deleted and created again is another topic.
+/// Identifies a subscription. It uses the topic ID, so a re-created topic has different keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Key {
     pub(crate) topic: TopicId,
     pub(crate) consumer: ConsumerName,
 }
 
-/// Under what a dispatcher commits.
+/// Identifies one dispatcher's ownership of a subscription. A commit succeeds only while all three values are
+/// current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tenure {
+    /// The Raft index that created the subscription.
     pub(crate) instance: u64,
+    /// The number of seeks.
     pub(crate) generation: u64,
+    /// The fencing token.
     pub(crate) token: u64,
 }
 
-/// What a dispatcher commits.
+/// The content of one commit by a dispatcher.
 #[derive(Clone, Debug)]
 pub(crate) struct Done {
     pub(crate) acknowledged: IntervalSet,
+    /// The failed deliveries of unacknowledged messages, by message ID.
     pub(crate) counts: BTreeMap<u64, Counts>,
+    /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
     pub(crate) given_back: IntervalSet,
+    /// The deduplication keys of the messages that are about to be dead-lettered.
     pub(crate) letter_names: LetterNames,
 }
 
-/// What came of a commit.
+/// The outcome of a commit.
 #[derive(Debug)]
 pub(crate) enum Commit {
-    /// The options have been changed so often, as a voter knows it.
+    /// The commit succeeded. `revision` is the voter's count of option updates.
     Committed {
         revision: u64,
     },
-    /// Somebody else dispatches the subscription, or there is none any more.
+    /// The epoch is outdated. Holds the current subscription, or `None` if it was deleted.
     Refused(Option<Box<StoredSubscription>>),
+    /// The commit failed, or its outcome is unknown. It can be retried.
     Failed(Status),
 }
 
-/// What came of an acquisition.
+/// The outcome of an acquisition, with the subscription's current state.
 #[derive(Debug)]
 pub(crate) enum Acquire {
     Acquired(StoredSubscription),
+    /// The fencing token has changed, so this server is not the dispatcher.
     Overtaken(StoredSubscription),
 }
 
+/// The client of the position groups, shared by all handlers and workers.
 pub(crate) struct Positions {
     nearest: Nearest,
     commits: Commits,
@@ -90,7 +102,7 @@ impl Positions {
         self.changes.fresh(self.group(key)).await;
     }
 
-    /// The lowest index at which a read of the subscription is known to be up to date.
+    /// Returns the lowest Raft index at which a read of the subscription is known to be up to date.
     pub(crate) fn required_index(&self, key: &Key) -> u64 {
         self.changes.read(self.group(key), |log| log.required_index(key.topic, key.consumer.as_str()))
     }
@@ -100,7 +112,8 @@ impl Positions {
         self.changes.await_visible(self.group(key), index, deadline).await
     }
 
-    /// A subscription as the nearest voter knows it, or that there certainly is none.
+    /// Returns the subscription from the nearest voter, whose state may lag. `None` is always confirmed by a
+    /// linearizable read.
     pub(crate) async fn find(
         &self,
         key: &Key,
@@ -112,7 +125,7 @@ impl Positions {
         }
     }
 
-    /// The same as it is now.
+    /// Returns the subscription from a linearizable read.
     pub(crate) async fn confirmed(
         &self,
         key: &Key,
@@ -121,7 +134,8 @@ impl Positions {
         self.ask(key, true, deadline).await
     }
 
-    /// The same as it is now where that can be said soon, else as the nearest voter knows it.
+    /// Returns the subscription from a linearizable read if that succeeds quickly, and otherwise from
+    /// [`Self::find`].
     pub(crate) async fn present(
         &self,
         key: &Key,
@@ -150,6 +164,7 @@ impl Positions {
         Ok(answer.subscription.filter(|_| answer.found))
     }
 
+    /// Creates the subscription, or returns the existing one if it has the same options.
     pub(crate) async fn create(
         &self,
         key: &Key,
@@ -195,7 +210,8 @@ impl Positions {
         Ok(if answer.acquired { Acquire::Acquired(subscription) } else { Acquire::Overtaken(subscription) })
     }
 
-    /// Takes as long as it takes until the outcome is known, or known to be unknown.
+    /// Commits `progress` under `epoch`. Has no deadline of its own: it waits for its batch to be sent and to
+    /// complete or time out.
     pub(crate) async fn commit(&self, key: &Key, tenure: Tenure, done: &Done) -> Commit {
         let count = |(&message_id, counts): (&u64, &Counts)| internal::DeliveryCount {
             message_id,
@@ -223,7 +239,8 @@ impl Positions {
         }
     }
 
-    /// Subscriptions of one group above `after`, `limit` of them or all.
+    /// Returns up to `limit` subscriptions of one group that sort after the (topic, consumer) pair `after`.
+    /// An empty `topic` or `consumer` matches all.
     pub(crate) async fn list(
         &self,
         group: GroupId,

@@ -1,9 +1,13 @@
-//! The way to one store: one Reads stream, on which every read of this server is asked and answered by tag.
+//! Multiplexes all of this server's reads from one store over a single Reads stream. Tags match responses to
+//! requests.
 //!
-//! Reads that somebody waits for go out at once, with everything else that is to be said; those that wait for a message
-//! go at common ticks, and so share a frame. Several that wait for the same message share one wait and one answer. When
-//! the stream ends, what has no answer is asked again on the next one (reading twice does no harm); when the store is
-//! silent or there is no next one, it fails, and another store may be asked.
+//! Reads of existing messages are sent immediately, together with everything else that is queued. Long polls
+//! are sent at the batch interval, so that they share a frame. Long polls for the same message share one
+//! request and one response.
+//!
+//! When a stream ends, pending reads are sent again on the next one, which is safe because reads are
+//! idempotent. If the store is unresponsive or reconnecting fails, they fail, and the caller can try another
+//! store.
 
 mod asked;
 mod session;
@@ -23,26 +27,27 @@ use crate::error;
 use asked::Read;
 use session::Session;
 
-/// Reads that wait for a link's task.
+/// Capacity of the queue to a link's task.
 const READS_QUEUED_MAX: usize = 1_024;
 
-/// An answer, for all who share it.
+/// The result of a read. Long polls for the same message share the response.
 pub(crate) type Answer = Result<Arc<ReadResponse>, Status>;
 
-/// What is asked.
+/// The parameters of one read from a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ask {
     pub(crate) topic: TopicId,
+    /// The first message ID to read.
     pub(crate) from: u64,
-    /// The answer may have more where it is shared.
+    /// A shared response may have more messages than this.
     pub(crate) messages_max: u32,
     pub(crate) bytes_max: u64,
-    /// For a message to come, for as long as the caller does.
+    /// Whether this is a long poll, which waits for a first message until the caller cancels it.
     pub(crate) waits: bool,
     pub(crate) traceparent: Option<String>,
 }
 
-/// A handle on the task that owns the stream. The task ends with the last one.
+/// A handle to the task that owns the stream to one store. Dropping the last clone aborts the task.
 #[derive(Clone, Debug)]
 struct Link {
     reads: mpsc::Sender<Read>,
@@ -59,7 +64,8 @@ impl Link {
     }
 }
 
-/// The links to all stores that this server has read from under the present map.
+/// The links to the stores that this server has read from. Links to stores that leave the cluster map are
+/// dropped.
 pub(crate) struct ReadLinks {
     host: Host,
     links: Mutex<Links>,
@@ -76,10 +82,11 @@ impl ReadLinks {
         Self { host, links: Mutex::default() }
     }
 
-    /// Asks a store. The read is given up with the future, and at `until` at the latest.
+    /// Reads from store `node`. The read is cancelled when the future is dropped, or at `until`.
     ///
     /// # Errors
-    /// What the store answers, `UNAVAILABLE` of the way to it, `DEADLINE_EXCEEDED`.
+    /// Returns the store's error, `UNAVAILABLE` if the store is unreachable, or `DEADLINE_EXCEEDED` at
+    /// `until`.
     pub(crate) async fn ask(&self, node: NodeId, peer: &Peer, ask: Ask, until: Instant) -> Answer {
         let link = self.link(node, peer);
         let (caller, answer) = oneshot::channel();
@@ -87,10 +94,11 @@ impl ReadLinks {
             link.reads.send(Read { ask, caller }).await.map_err(|_| error::no_answer())?;
             answer.await.map_err(|_| error::no_answer())?
         };
-        let too_late = |_| Err(Status::deadline_exceeded("the store did not answer in time"));
+        let too_late = |_| Err(Status::deadline_exceeded("the store did not respond in time"));
         timeout_at(until, asking).await.unwrap_or_else(too_late)
     }
 
+    /// Returns the link to `node`. Starts a new one if there is none or the address has changed.
     fn link(&self, node: NodeId, peer: &Peer) -> Link {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let map = self.host.map.borrow();

@@ -1,4 +1,4 @@
-//! Read: from an ID or a time on, without a subscription.
+//! The Read call: reads a topic from a message ID or a time, without a subscription.
 
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use crate::validate::{self, Begin};
 /// many more bytes per message, and the result is cut by its content.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
+/// Handler of the Read call.
 pub(crate) struct Reading {
     pub(crate) topics: Arc<Topics>,
     pub(crate) stores: Arc<Stores>,
@@ -24,6 +25,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
+    /// Validates and serves a Read. Waits up to the request's `wait` for the first message.
     pub(crate) async fn read(
         &self,
         request: &v1::ReadRequest,
@@ -47,7 +49,7 @@ impl Reading {
                 Begin::Id(id) => id,
                 Begin::Time(at_ms) => self.starts.at_time(topic, at_ms, deadline).await?,
             };
-            // What comes while it waits belongs to it.
+            // Resolve a time only once, so that messages that arrive during the wait are included.
             begin = Begin::Id(from);
             let wait = until.saturating_duration_since(Instant::now());
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
@@ -63,9 +65,10 @@ impl Reading {
                 Err(_) => return Err(error::out_of_time("no store could be read")),
             };
             truncate(&mut batch.messages, bytes_max);
-            // What is committed and on its way ends a store's wait early.
+            // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
+            // that case.
             if !batch.is_empty(from) || Instant::now() >= until {
-                // Whoever asks for the earliest there is misses nothing.
+                // A read from the earliest message (`from` = 0) reports no expired range.
                 let asked = if request.from == 0 { from.max(batch.earliest) } else { from };
                 return Ok(response(topic, batch, asked));
             }
@@ -84,6 +87,7 @@ fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
     messages.truncate(count);
 }
 
+/// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
 fn response(topic: TopicId, batch: Batch, from: u64) -> v1::ReadResponse {
     let first = if batch.messages.is_empty() { batch.first_kept(from) } else { batch.first_id };
     let next = first + batch.messages.len() as u64;

@@ -1,4 +1,4 @@
-//! What a dispatcher says to a call, here or to another server.
+//! A dispatcher's reply to a call, and its encoding for forwarded calls.
 
 use trunkline_wire::internal::{forward_ack_response, forward_pop_response};
 use trunkline_wire::status::{from_message, to_message};
@@ -6,35 +6,36 @@ use trunkline_wire::{Status, v1};
 
 use crate::routes::Route;
 
+/// A dispatcher's reply to a call.
 #[derive(Debug)]
 pub(crate) enum Reply<A> {
     Answered(A),
     Refused(Status),
-    /// It does not dispatch the subscription any more; this is who does, if it knows.
+    /// This server is no longer the dispatcher. Holds the newer route, if it is known.
     Elsewhere(Option<Route>),
 }
 
-/// A forwarded call's outcome has a type of its own for each call, and one meaning.
+/// Implements the conversions between [`Reply`] and the protobuf `Outcome` type of a forwarded call.
 macro_rules! outcome {
-    ($outcome:ty, $answer:ty) => {
-        impl From<Option<$outcome>> for Reply<$answer> {
+    ($outcome:ty, $response:ty) => {
+        impl From<Option<$outcome>> for Reply<$response> {
             fn from(outcome: Option<$outcome>) -> Self {
                 type Outcome = $outcome;
                 match outcome {
-                    Some(Outcome::Answered(answer)) => Self::Answered(answer),
-                    Some(Outcome::Refused(refused)) => Self::Refused(from_message(&refused)),
-                    Some(Outcome::NotDispatcher(newer)) => Self::Elsewhere(Route::from_message(newer)),
-                    None => Self::Elsewhere(None),
+                    Some(Outcome::Response(response)) => Self::Response(response),
+                    Some(Outcome::Rejected(status)) => Self::Rejected(from_message(&status)),
+                    Some(Outcome::NotDispatcher(newer)) => Self::NotDispatcher(Route::from_message(newer)),
+                    None => Self::NotDispatcher(None),
                 }
             }
         }
 
-        impl From<Reply<$answer>> for $outcome {
-            fn from(reply: Reply<$answer>) -> Self {
+        impl From<Reply<$response>> for $outcome {
+            fn from(reply: Reply<$response>) -> Self {
                 match reply {
-                    Reply::Answered(answer) => Self::Answered(answer),
-                    Reply::Refused(refused) => Self::Refused(to_message(&refused)),
-                    Reply::Elsewhere(newer) => {
+                    Reply::Response(response) => Self::Response(response),
+                    Reply::Rejected(status) => Self::Rejected(to_message(&status)),
+                    Reply::NotDispatcher(newer) => {
                         Self::NotDispatcher(newer.map(|to| to.to_message()).unwrap_or_default())
                     }
                 }

@@ -1,4 +1,4 @@
-//! Who dispatches what, as far as this server has heard.
+//! A cache of the remote dispatchers of subscriptions.
 
 use std::sync::Mutex;
 
@@ -9,11 +9,11 @@ use crate::positions::Key;
 
 const REMEMBERED_MAX: usize = 200_000;
 
-/// A fencing token and whose it is.
+/// A subscription's dispatcher and its fencing token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) token: u64,
-    /// Nobody yet, or not known.
+    /// `None` if the subscription has no dispatcher.
     pub(crate) dispatcher: Option<Dispatcher>,
 }
 
@@ -28,7 +28,7 @@ impl Route {
         NotDispatcher { dispatcher: self.dispatcher.clone(), fencing_token: self.token }
     }
 
-    /// What a server says that does not dispatch: the newer route, if it knows one.
+    /// Returns the newer route in a `NotDispatcher` response, if it has one.
     pub(crate) fn from_message(message: NotDispatcher) -> Option<Self> {
         message
             .dispatcher
@@ -37,7 +37,7 @@ impl Route {
     }
 }
 
-/// Routes that have worked. Wrong ones are found out where they lead.
+/// A cache of routes that have worked. A stale entry is detected when a call is forwarded along it.
 #[derive(Debug)]
 pub(crate) struct Routes(Mutex<Cache<Key, Route>>);
 
@@ -49,15 +49,15 @@ impl Default for Routes {
 
 impl Routes {
     pub(crate) fn get(&self, key: &Key) -> Option<Route> {
-        self.0.lock().expect("nobody panics while holding it").get(key)
+        self.0.lock().expect("the lock is not poisoned").get(key)
     }
 
     pub(crate) fn put(&self, key: &Key, route: &Route) {
-        let mut routes = self.0.lock().expect("nobody panics while holding it");
+        let mut routes = self.0.lock().expect("the lock is not poisoned");
         routes.insert(key.clone(), route.clone());
     }
 
     pub(crate) fn forget(&self, key: &Key) {
-        self.0.lock().expect("nobody panics while holding it").remove(key);
+        self.0.lock().expect("the lock is not poisoned").remove(key);
     }
 }

@@ -1,4 +1,5 @@
-//! Which ID a start is: resolved once, when a subscription is created or sought; and of a reader that names a time.
+//! Resolves a start position (latest, earliest, an ID or a time) to a message ID, for Subscribe, Seek and
+//! Read.
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use trunkline_wire::{Status, status};
 
 use crate::stores::Stores;
 
+/// Resolves start positions by querying the stores.
 pub(crate) struct Starts {
     stores: Arc<Stores>,
 }
@@ -19,8 +21,10 @@ impl Starts {
         Arc::new(Self { stores })
     }
 
-    /// The first ID to deliver. LATEST is a store's watermark + 1: everything whose push begins after this has a
-    /// higher one. `field` is what the caller wrote it in.
+    /// Returns the first ID to deliver. `field` is the request field to name in errors.
+    ///
+    /// `Latest` resolves to a store's watermark + 1, so it includes every message whose push starts after
+    /// this call. An explicit ID may be at most one above the highest watermark of any reachable store.
     pub(crate) async fn resolve(
         &self,
         topic: TopicId,
@@ -48,12 +52,13 @@ impl Starts {
         }
     }
 
-    /// The first ID that was ordered at this time or later; where all were ordered before, the next one.
+    /// Returns the first ID that was ordered at or after `at_ms`, or the next ID if there is none. See
+    /// [`StoreClient::first_at`] for the precision.
     pub(crate) async fn at_time(&self, topic: TopicId, at_ms: u64, deadline: Instant) -> Result<u64, Status> {
         self.stores.first_at(topic, at_ms, deadline).await
     }
 
-    /// Of a topic that was created just now.
+    /// Returns the first ID to deliver in a topic that was just created, and so is empty.
     pub(crate) fn of_new(at: &At, field: &str) -> Result<u64, Status> {
         match at {
             At::MessageId(id) if *id > 1 => Err(out_of_range(field, *id, 0)),
@@ -63,7 +68,7 @@ impl Starts {
 }
 
 pub(crate) fn not_a_time(field: &str) -> Status {
-    status::invalid(field, "is before 1970, or no time")
+    status::invalid(field, "is before 1970, or is not a valid timestamp")
 }
 
 fn out_of_range(field: &str, id: u64, highest: u64) -> Status {

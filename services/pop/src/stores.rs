@@ -1,6 +1,8 @@
-//! What the message stores are asked: local replicas first, their siblings on failure, other datacenters when no
-//! local one can serve or what is committed stays unreadable here. `late`: how long it does; `times`: which ID was
-//! ordered when.
+//! The client of the message stores.
+//!
+//! A read goes to the local replicas first, in rank order. It goes to another datacenter if no local replica
+//! can serve it, or if an ordered message stays unreadable locally. `lag` tracks such lagging stores. `times`
+//! maps between message IDs and commit times.
 
 mod late;
 mod times;
@@ -25,15 +27,17 @@ use crate::read_link::{Answer, Ask, ReadLinks};
 use crate::trace;
 use late::Late;
 
-/// An ID above every other, and far from overflowing.
+/// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's
+/// bounds.
 const BEYOND: u64 = 1 << 62;
-/// A store that should have waited and did not is not asked again at once.
+/// Minimum pause after a long poll that returned early without messages.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What to read.
+/// The parameters of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     pub(crate) topic: TopicId,
+    /// The first message ID to read.
     pub(crate) from: u64,
     pub(crate) messages_max: u64,
     pub(crate) bytes_max: u64,
@@ -41,52 +45,58 @@ pub(crate) struct Span {
     pub(crate) wait: Duration,
 }
 
-/// What was read: consecutive messages, or none.
+/// The result of a read: zero or more consecutive messages, and the topic's bounds.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
+    /// The ID of the first message in `messages`.
     pub(crate) first_id: u64,
     pub(crate) messages: Vec<v1::ReceivedMessage>,
+    /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: u64,
+    /// The lowest ID that has not expired.
     pub(crate) earliest: u64,
-    /// Message `first_id` is declared lost; there are no others.
+    /// Whether message `first_id` was declared lost. `messages` is then empty.
     pub(crate) lost: bool,
 }
 
 impl Batch {
-    /// The first ID from `from` on that is neither expired nor lost, as far as this tells.
+    /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
     pub(crate) fn first_kept(&self, from: u64) -> u64 {
         if self.lost { self.first_id + 1 } else { from.max(self.earliest) }
     }
 
-    /// Whether it has nothing to tell who reads from there.
+    /// Returns whether the batch has neither messages nor expired or lost IDs for a reader at `from`.
     pub(crate) fn is_empty(&self, from: u64) -> bool {
         self.messages.is_empty() && self.first_kept(from) == from
     }
 }
 
+/// The reason that no store could serve a read.
 #[derive(Debug, Error)]
 pub(crate) enum ReadError {
     #[error("the topic is deleted")]
     Deleted,
     #[error("message {0} is corrupt on every replica")]
     Damaged(u64),
+    /// No store served the read. Holds the last error, if there was one.
     #[error("no store could be read")]
     Unreachable(#[source] Option<Status>),
 }
 
-/// What one store made of a read.
+/// The outcome of a read from one store.
 enum Said {
     Batch(Batch),
-    /// Nothing yet.
+    /// There is no message yet.
     Nothing(Batch),
-    /// It lacks what is ordered, and others may have it.
+    /// The store has lacked an ordered message for too long. Another store may have it.
     Late(Batch),
     UnknownTopic,
     Deleted,
-    /// The first record's checksum is wrong.
+    /// The first record is corrupt.
     Damaged,
 }
 
+/// Reads from the stores, with failover between replicas.
 pub(crate) struct Stores {
     nearest: Nearest,
     links: ReadLinks,
@@ -100,13 +110,15 @@ impl Stores {
         Arc::new(Self { nearest, links, late: Late::default(), metrics })
     }
 
-    /// Messages from an ID on, waiting for a first one. An empty batch after the wait; errors when no store answers.
+    /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
+    /// batch if none arrives.
     pub(crate) async fn read(&self, span: Span) -> Result<Batch, ReadError> {
         let until = Instant::now() + span.wait;
         let (mut damaged, mut failed, mut nothing) = (0, None, None);
         let candidates = self.candidates(span.topic);
         for (index, candidate) in candidates.iter().enumerate() {
-            // Only the nearest that answers is asked to wait; the others may have what it lacks.
+            // Only the nearest responding store is long-polled. The others are only checked for messages that
+            // it lacks.
             let waits = nothing.is_none() && damaged == 0;
             let said = self.read_at(candidate, span, if waits { until } else { Instant::now() }).await;
             match said {
@@ -122,7 +134,7 @@ impl Stores {
                 }
                 Ok(Said::Late(batch)) => drop(nothing.get_or_insert(batch)),
                 Ok(Said::UnknownTopic) => {
-                    // Where no store here knows the topic yet, it is that young.
+                    // If no local store knows the topic yet, it was just created and counts as empty.
                     if !candidates[index + 1..].iter().any(|other| other.is_local) {
                         nothing.get_or_insert(Batch { first_id: span.from, ..Batch::default() });
                     }
@@ -142,8 +154,10 @@ impl Stores {
         }
     }
 
-    /// The watermark and the earliest ID, by the nearest store that knows the topic and lacks nothing of it, or else by
-    /// the one here that lacks the least; zeros where none knows it.
+    /// Returns a batch without messages that has the topic's watermark and earliest ID.
+    ///
+    /// The values come from the nearest store that knows the topic and has all its ordered messages, or else
+    /// from the least lagging local store. Both are 0 if no store knows the topic.
     pub(crate) async fn ends(&self, topic: TopicId, deadline: Instant) -> Result<Batch, Status> {
         let (mut failed, mut answered) = (None, false);
         let mut behind: Option<Batch> = None;
@@ -160,7 +174,8 @@ impl Stores {
                     if watermark >= response.indexed {
                         return Ok(ends);
                     }
-                    // It lacks records that its sibling may have: it may have been away, or be new.
+                    // This store lacks records, for example after downtime or because it is new. Its sibling
+                    // may have them.
                     if behind.as_ref().is_none_or(|other| other.watermark < watermark) {
                         behind = Some(ends);
                     }
@@ -173,14 +188,14 @@ impl Stores {
         }
         match failed {
             Some(error) if !answered && error::is_of_the_way(&error) => {
-                Err(error::out_of_time("no store of the topic could be asked"))
+                Err(error::out_of_time("no store of the topic could be reached"))
             }
             Some(error) if !answered => Err(error),
             _ => Ok(Batch::default()),
         }
     }
 
-    /// The highest watermark that any store knows that answers.
+    /// Returns the highest watermark among all reachable stores of the topic, or 0 if there is none.
     pub(crate) async fn watermark_highest(&self, topic: TopicId, deadline: Instant) -> u64 {
         let until = deadline.min(Instant::now() + SILENCE_MAX);
         let candidates = self.nearest.stores(topic.bucket());
@@ -189,7 +204,8 @@ impl Stores {
         answers.into_iter().flatten().map(|response| response.watermark).max().unwrap_or(0)
     }
 
-    /// Who is asked in turn: of this datacenter's stores, those last that lack messages of the topic.
+    /// Returns the stores in the order to try them. Local stores that lag on this topic come after the other
+    /// local ones.
     fn candidates(&self, topic: TopicId) -> Arc<[Candidate]> {
         let candidates = self.nearest.stores(topic.bucket());
         let is_late = |candidate: &Candidate| self.late.is_late(candidate.node, topic);
@@ -202,10 +218,10 @@ impl Stores {
         candidates.into()
     }
 
-    /// One store: waits until `until` for a first message, unless the store is late.
+    /// Reads from one store. Waits until `until` for a first message, unless the store is lagging.
     async fn read_at(&self, candidate: &Candidate, span: Span, until: Instant) -> Result<Said, Status> {
         let (store, topic) = (candidate.node, span.topic);
-        // Who was late is asked first what it has by now.
+        // A store that was lagging first gets an immediate read, to check whether it has caught up.
         let mut may_wait = !self.late.is_late(store, topic);
         loop {
             let wait =
@@ -213,14 +229,15 @@ impl Stores {
             let (answer, ended_wait) = self.ask(candidate, span, wait).await;
             self.note(candidate, answer.as_ref().err());
             let response = match answer {
-                // The store itself has found the first record corrupt.
+                // The store detected that the first record is corrupt.
                 Err(error) if error.code() == Code::DataLoss => return Ok(Said::Damaged),
                 answer => answer?,
             };
             self.late.can_read(store, topic, response.watermark);
             match self.decode(span, &response, candidate) {
                 Said::Nothing(batch) => {
-                    // Who waits for what is on its way ends the wait only once it is late.
+                    // A store ends a long poll for an ordered but missing message only after the message is
+                    // overdue.
                     let lacks = response.indexed >= span.from;
                     if lacks && self.late.lacks(store, topic, span.from, ended_wait) {
                         return Ok(Said::Late(batch));
@@ -235,7 +252,8 @@ impl Stores {
         }
     }
 
-    /// Asks for what there is, waiting so long for a first message; and whether the store has ended the wait by itself.
+    /// Sends a read that waits up to `wait` for a first message. Also returns whether the store itself ended
+    /// the long poll.
     async fn ask(&self, to: &Candidate, span: Span, wait: Duration) -> (Answer, bool) {
         let ask = |waits, until| {
             let ask = Ask {
@@ -254,11 +272,11 @@ impl Stores {
                 return (answer, true);
             }
         }
-        // Nothing has come; the store says how things stand.
+        // There was no wait, or it timed out. An immediate read returns the store's current bounds.
         (ask(false, Instant::now() + SILENCE_MAX).await, false)
     }
 
-    /// Where a topic ends: it has nothing beyond.
+    /// Reads past the end of the topic, which returns its bounds and no messages.
     async fn beyond(&self, to: &Candidate, topic: TopicId, until: Instant) -> Result<ReadResponse, Status> {
         let host = self.nearest.host();
         let request = ReadRequest {
@@ -273,12 +291,14 @@ impl Stores {
         answer
     }
 
+    /// Ranks store `to` last if `error` shows that it is unreachable.
     fn note(&self, to: &Candidate, failed: Option<&Status>) {
         if failed.is_some_and(error::is_silence) {
             self.nearest.avoid(to.node);
         }
     }
 
+    /// Verifies and decodes a store's response, up to the limits of `range` or the first corrupt record.
     fn decode(&self, span: Span, response: &ReadResponse, from: &Candidate) -> Said {
         if response.topic_deleted {
             return Said::Deleted;
@@ -288,7 +308,7 @@ impl Stores {
         }
         let (watermark, earliest) = (response.watermark, response.earliest);
         let first_id = response.first_id;
-        // Who shares an answer may have asked for less.
+        // A shared response may exceed this caller's limits.
         let most = usize::try_from(span.messages_max).unwrap_or(usize::MAX);
         let (mut messages, mut bytes) = (Vec::with_capacity(response.records.len().min(most)), 0);
         for (id, record) in (first_id..).zip(&response.records).take(most) {
@@ -298,7 +318,7 @@ impl Stores {
             }
             let Some(message) = message(id, record) else {
                 self.metrics.damaged.inc();
-                warn!(topic = %span.topic, id, store = %from.node, "a record is corrupt, another replica is asked");
+                warn!(topic = %span.topic, id, store = %from.node, "corrupt record, trying another replica");
                 if messages.is_empty() {
                     return Said::Damaged;
                 }
@@ -316,13 +336,13 @@ impl Stores {
         }
     }
 
-    /// An empty answer before its time does not make a busy loop.
+    /// Sleeps briefly, so that early empty responses do not cause a busy loop.
     async fn pace(&self, until: Instant) {
         tokio::time::sleep_until(until.min(Instant::now() + PAUSE)).await;
     }
 }
 
-/// `None` where the checksum is wrong.
+/// Decodes a record. Returns `None` if it is corrupt.
 fn message(id: u64, record: &Record) -> Option<v1::ReceivedMessage> {
     if checksum(&record.body) != record.checksum {
         return None;

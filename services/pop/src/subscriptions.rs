@@ -1,4 +1,4 @@
-//! Subscriptions as clients see them: created, described, listed.
+//! Subscribe, GetSubscription and ListSubscriptions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,17 +18,19 @@ use crate::starts::Starts;
 use crate::stores::Stores;
 use crate::topics::Topics;
 
-/// Groups or topics asked at once.
+/// Maximum number of concurrent requests of one listing.
 const CONCURRENT: usize = 16;
-/// A dispatcher that does not say within this is described by what is committed.
+/// Timeout for a dispatcher's progress and for the lag time. Without a response, the committed position is
+/// reported.
 const DESCRIBE_PATIENCE: Duration = Duration::from_millis(500);
 
-/// A list does not wait longer for how far one is behind.
+/// Timeout for collecting the statuses of one page.
 const STATUS_PATIENCE: Duration = Duration::from_secs(4);
 
-/// A list does not wait longer for what is not known to be deleted.
+/// Timeout for checking which topics of a page are deleted.
 const DELETED_PATIENCE: Duration = Duration::from_secs(2);
 
+/// Handler of the calls that create, describe and list subscriptions.
 pub(crate) struct Subscriptions {
     pub(crate) topics: Arc<Topics>,
     pub(crate) positions: Arc<Positions>,
@@ -37,19 +39,20 @@ pub(crate) struct Subscriptions {
     pub(crate) dispatch: Arc<Dispatch>,
 }
 
-/// What is to be listed.
+/// A validated ListSubscriptions request.
 pub(crate) struct List<'a> {
-    /// Of this topic only, unless empty.
+    /// If not empty, lists only subscriptions of this topic.
     pub(crate) topic: &'a str,
-    /// Of this consumer only, unless empty.
+    /// If not empty, lists only subscriptions of this consumer.
     pub(crate) consumer: &'a str,
     pub(crate) size: usize,
-    /// Above this (topic, consumer).
+    /// The page starts after this (topic, consumer), exclusive.
     pub(crate) after: (String, String),
     pub(crate) with_status: bool,
 }
 
 impl Subscriptions {
+    /// Creates the subscription, or returns the existing one if it has the same options.
     pub(crate) async fn subscribe(
         &self,
         name: &TopicName,
@@ -60,12 +63,12 @@ impl Subscriptions {
         let (topic, is_new) = self.topics.wanted(name, deadline).await?;
         let key = Key { topic, consumer: consumer.clone() };
         if !is_new {
-            // As it is now: it may have been deleted, and the nearest voter not know it yet.
+            // Use a linearizable read, because the nearest voter may not have applied a deletion yet.
             match self.positions.confirmed(&key, deadline).await {
                 Ok(Some(existing)) if existing.options.as_ref() == Some(&options) => {
                     return Ok(public(&existing));
                 }
-                // What kept it until now is the reason, not what has no time left after it.
+                // Return the error that used up the deadline. The next step would only report a timeout.
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Ok(_) | Err(_) => {}
             }
@@ -98,7 +101,8 @@ impl Subscriptions {
         Ok(v1::GetSubscriptionResponse { subscription: Some(subscription), status: Some(status) })
     }
 
-    /// How far it is, as its dispatcher says, or else as it is committed; and how far behind.
+    /// Returns the subscription and its lag. The position comes from the dispatcher if it responds, and
+    /// otherwise from the committed state.
     async fn status(
         &self,
         key: &Key,
@@ -111,7 +115,8 @@ impl Subscriptions {
             self.stores.ends(key.topic, deadline)
         );
         let (mut subscription, ends) = (public(stored), ends?);
-        // One of a generation before has nothing to say; one of a later generation says more than this voter.
+        // Ignore a dispatcher of an older generation. One of a newer generation is more current than the
+        // voter.
         let present = (stored.instance, stored.generation);
         let situation = situation.filter(|said| (said.instance, said.generation) >= present);
         if let Some(said) = situation {
@@ -120,7 +125,8 @@ impl Subscriptions {
             subscription.position = said.position.max(committed);
             subscription.generation = said.generation;
         }
-        // Expired messages are not lag, although the position passes them only when a client acknowledges the notice.
+        // Expired messages are not lag, although the position passes them only when a client acknowledges the
+        // expired range.
         let position = subscription.position.max(ends.earliest.saturating_sub(1));
         let lag_messages = ends.watermark.saturating_sub(position);
         let lag_time = if lag_messages == 0 {
@@ -140,7 +146,7 @@ impl Subscriptions {
         Ok((subscription, status))
     }
 
-    /// One page, and where the next one begins.
+    /// Returns one page, merged from all `groups` position groups, and the token of the next page.
     pub(crate) async fn list(
         &self,
         groups: u16,
@@ -149,7 +155,7 @@ impl Subscriptions {
     ) -> Result<v1::ListSubscriptionsResponse, Status> {
         let List { topic, consumer, size, after, with_status } = list;
         let pages = (0..groups).map(|group| {
-            // One more tells whether there is another page.
+            // Request one more, to find out whether there is another page.
             self.positions.list(GroupId::position(group), topic, consumer, after.clone(), size + 1, deadline)
         });
         let pages: Vec<Vec<StoredSubscription>> =
@@ -160,7 +166,7 @@ impl Subscriptions {
         if all.len() > size {
             let last = &all[size - 1];
             next_page_token = format!("{}/{}", last.topic, last.consumer);
-            // Of a topic that was created again, the same name may come once more: it belongs to this page.
+            // A re-created topic can have a second subscription with the same names. Keep both on this page.
             let end = all
                 .iter()
                 .take_while(|one| (&one.topic, &one.consumer) <= (&last.topic, &last.consumer))
@@ -183,7 +189,7 @@ impl Subscriptions {
             });
             let each: Vec<_> = futures::stream::iter(each).buffered(CONCURRENT).collect().await;
             for (subscription, told) in subscriptions.iter_mut().zip(each) {
-                // One that cannot be told leaves the others.
+                // An error in one status does not fail the listing.
                 statuses.push(told.map_or_else(cannot_be_told, |(present, status)| {
                     *subscription = present;
                     status
@@ -193,7 +199,7 @@ impl Subscriptions {
         Ok(v1::ListSubscriptionsResponse { subscriptions, next_page_token, statuses })
     }
 
-    /// How long ago a message was ordered, by order time; `None` where nobody who knows answers.
+    /// Returns how long ago message `id` was ordered, by commit time, or `None` if that cannot be determined.
     async fn age(&self, topic: TopicId, id: u64, deadline: Instant) -> Option<Duration> {
         let until = deadline.min(Instant::now() + DESCRIBE_PATIENCE);
         let (then, now) =
@@ -201,7 +207,7 @@ impl Subscriptions {
         Some(Duration::from_millis(now?.saturating_sub(then?)))
     }
 
-    /// Those topics that are certainly deleted: their subscriptions are of no use to anybody.
+    /// Returns the IDs of the subscriptions' topics that are known to be deleted.
     async fn deleted(&self, of: &[StoredSubscription], deadline: Instant) -> BTreeSet<u64> {
         let until = deadline.min(Instant::now() + DELETED_PATIENCE);
         let topics: BTreeSet<u64> = of.iter().map(|one| one.topic_id).collect();
@@ -212,17 +218,19 @@ impl Subscriptions {
     }
 }
 
+/// Returns the start position in `options`. The default is `Latest`.
 fn asked(options: &v1::SubscriptionOptions) -> v1::start::At {
     let at = options.start.as_ref().and_then(|start| start.at);
     at.unwrap_or(v1::start::At::Latest(v1::Latest {}))
 }
 
-/// The highest ID with all IDs up to it acknowledged.
+/// Returns the highest ID up to which all IDs are acknowledged.
 fn position(stored: &StoredSubscription) -> u64 {
     let first = stored.acknowledged.first().filter(|range| range.from <= stored.start_id);
     first.map_or(stored.start_id, |range| range.to.max(stored.start_id)) - 1
 }
 
+/// Converts the committed state to the public API's message.
 pub(crate) fn public(stored: &StoredSubscription) -> v1::Subscription {
     v1::Subscription {
         topic: stored.topic.clone(),

@@ -1,4 +1,4 @@
-//! The subscriptions that this server dispatches, and those that it is about to.
+//! The subscriptions that this server dispatches or is acquiring.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,20 +11,21 @@ use crate::positions::Key;
 
 #[derive(Debug)]
 enum Slot {
-    /// Somebody is acquiring it; the channel closes when that is over.
+    /// A call is acquiring the subscription. The channel closes when the acquisition ends.
     Claimed(watch::Receiver<()>),
     Dispatched(Handle),
 }
 
-/// What there is for a subscription.
+/// The result of looking up a subscription in the [`DispatcherTable`].
 #[derive(Debug)]
 pub(crate) enum Found {
     Dispatched(Handle),
-    /// Look again when the channel closes.
+    /// The subscription is being acquired. Look it up again when the channel closes.
     Claimed(watch::Receiver<()>),
     Nothing,
 }
 
+/// The local dispatchers and the acquisitions in progress, by subscription.
 #[derive(Debug)]
 pub(crate) struct Table {
     slots: Mutex<FxHashMap<Key, Slot>>,
@@ -33,27 +34,28 @@ pub(crate) struct Table {
     dispatched: Gauge,
 }
 
-/// The right to acquire one subscription. Dropping it gives it up.
+/// The exclusive right, within this server, to acquire one subscription. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim {
     table: Arc<Table>,
     key: Key,
-    /// Its end wakes those who wait for the claim's outcome.
+    /// Dropping it wakes the calls that wait for the acquisition.
     _over: watch::Sender<()>,
 }
 
-/// A subscription's place among those dispatched here. Dropping it, be it because its worker has panicked, gives it up.
+/// A worker's entry in the table. Dropping it removes the entry, even if the worker panics.
 #[derive(Debug)]
 pub(crate) struct Place {
     table: Arc<Table>,
     key: Key,
 }
 
-/// Why there is no claim.
+/// The reason that a subscription cannot be claimed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NoClaim {
-    /// Somebody was faster.
+    /// It is already claimed or dispatched.
     Taken,
+    /// The table has reached `pop.dispatched-max`.
     Full,
 }
 
@@ -63,7 +65,7 @@ impl Table {
     }
 
     pub(crate) fn find(&self, key: &Key) -> Found {
-        match self.slots.lock().expect("nobody panics while holding it").get(key) {
+        match self.slots.lock().expect("the lock is not poisoned").get(key) {
             Some(Slot::Dispatched(handle)) => Found::Dispatched(handle.clone()),
             Some(Slot::Claimed(over)) => Found::Claimed(over.clone()),
             None => Found::Nothing,
@@ -71,7 +73,7 @@ impl Table {
     }
 
     pub(crate) fn claim(self: &Arc<Self>, key: &Key) -> Result<Claim, NoClaim> {
-        let mut slots = self.slots.lock().expect("nobody panics while holding it");
+        let mut slots = self.slots.lock().expect("the lock is not poisoned");
         if slots.contains_key(key) {
             return Err(NoClaim::Taken);
         }
@@ -84,7 +86,7 @@ impl Table {
     }
 
     pub(crate) fn handles(&self) -> Vec<Handle> {
-        let slots = self.slots.lock().expect("nobody panics while holding it");
+        let slots = self.slots.lock().expect("the lock is not poisoned");
         let dispatched = slots.values().filter_map(|slot| match slot {
             Slot::Dispatched(handle) => Some(handle.clone()),
             Slot::Claimed(_) => None,
@@ -92,7 +94,7 @@ impl Table {
         dispatched.collect()
     }
 
-    /// Calls [`Handle::invalidate`] on the dispatched subscriptions that match.
+    /// Calls [`WorkerHandle::invalidate`] on the dispatched subscriptions that match.
     pub(crate) fn invalidate(&self, matches: impl Fn(&Key) -> bool) {
         for (key, slot) in self.slots.lock().expect("the lock is not poisoned").iter() {
             if let Slot::Dispatched(handle) = slot
@@ -103,16 +105,16 @@ impl Table {
         }
     }
 
-    /// How many subscriptions are dispatched.
+    /// Returns a watch on the number of dispatched subscriptions.
     pub(crate) fn count(&self) -> watch::Receiver<usize> {
         self.count.subscribe()
     }
 }
 
 impl Claim {
-    /// It is acquired.
+    /// Registers the worker after a successful acquisition.
     pub(crate) fn dispatch(self, handle: Handle) -> Place {
-        let mut slots = self.table.slots.lock().expect("nobody panics while holding it");
+        let mut slots = self.table.slots.lock().expect("the lock is not poisoned");
         slots.insert(self.key.clone(), Slot::Dispatched(handle));
         self.table.count.send_modify(|count| *count += 1);
         self.table.dispatched.inc();
@@ -122,7 +124,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let mut slots = self.table.slots.lock().expect("nobody panics while holding it");
+        let mut slots = self.table.slots.lock().expect("the lock is not poisoned");
         if matches!(slots.get(&self.key), Some(Slot::Claimed(_))) {
             slots.remove(&self.key);
         }
@@ -131,8 +133,8 @@ impl Drop for Claim {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        // Nobody else can have claimed it meanwhile.
-        self.table.slots.lock().expect("nobody panics while holding it").remove(&self.key);
+        // The slot is still this worker's, because an occupied slot cannot be claimed.
+        self.table.slots.lock().expect("the lock is not poisoned").remove(&self.key);
         self.table.count.send_modify(|count| *count -= 1);
         self.table.dispatched.dec();
     }

@@ -1,4 +1,4 @@
-//! Pop servers of three datacenters, as their callers see them.
+//! Black-box tests of pop servers in three simulated datacenters.
 
 mod commits;
 mod consume;
@@ -37,11 +37,12 @@ const EARLIEST: At = At::Earliest(v1::Earliest {});
 
 const LATEST: At = At::Latest(v1::Latest {});
 
+/// Returns the message IDs of `deliveries`, and asserts that each payload matches its ID.
 fn ids(deliveries: &[v1::Delivery]) -> Vec<u64> {
     let id = |delivery: &v1::Delivery| {
         let received = delivery.message.as_ref().unwrap();
         let payload = String::from_utf8(received.message.as_ref().unwrap().payload.to_vec()).unwrap();
-        assert_eq!(payload, received.message_id.to_string(), "I3: the right message");
+        assert_eq!(payload, received.message_id.to_string(), "I3: the payload belongs to this ID");
         received.message_id
     };
     deliveries.iter().map(id).collect()

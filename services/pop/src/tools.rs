@@ -1,4 +1,4 @@
-//! What all workers of one server work with.
+//! The dependencies that all workers of one server share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use crate::stores::Stores;
 use crate::table::Table;
 use crate::topics::Topics;
 
+/// The clients, limits and metrics that every worker uses. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Tools {
     pub(crate) host: Host,
@@ -26,7 +27,9 @@ pub(crate) struct Tools {
     pub(crate) memory: Arc<Memory>,
     pub(crate) metrics: Metrics,
     pub(crate) shutdown: Shutdown,
-    /// From when dispatchers count their time: all alike, so that what they do now and then they do together.
+    /// The origin of the dispatchers' millisecond clock. It is shared so that their periodic commits coincide
+    /// and can be batched.
     pub(crate) epoch: Instant,
+    /// See `Options::idle_after`.
     pub(crate) idle_after: Duration,
 }

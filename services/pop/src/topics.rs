@@ -23,14 +23,15 @@ use crate::error;
 use crate::nearest::{Candidate, Nearest};
 
 const CACHED_MAX: usize = 131_072;
-/// An answer from this datacenter comes within this, or not.
+/// Timeout for a lookup within this datacenter.
 const LOCAL_PATIENCE: Duration = Duration::from_millis(500);
-/// A voter of this datacenter that has not answered by then may hang: the replicas are asked beside it.
+/// How long to wait for a local voter before the local replicas are queried in parallel.
 const VOTER_PATIENCE: Duration = Duration::from_millis(50);
 
-/// A topic's ID, and an index of its group at which the topic existed.
+/// A topic's ID, and a Raft index of its group at which the topic existed.
 type Known = (TopicId, u64);
 
+/// Resolves topic names to IDs, with a cache.
 pub(crate) struct Topics {
     nearest: Nearest,
     changes: Watcher,
@@ -43,7 +44,7 @@ impl Topics {
         Arc::new(Self { nearest, changes, known: Mutex::new(Cache::new(CACHED_MAX)), auto_create })
     }
 
-    /// The topic's ID, if it is cached and the entry is still valid.
+    /// Returns the topic's ID if it is cached and the entry is still valid.
     pub(crate) async fn cached(&self, name: &TopicName) -> Option<TopicId> {
         let (id, index) = self.cache().get(name)?;
         let group = self.group(name);
@@ -51,7 +52,7 @@ impl Topics {
         self.changes.read(group, |log| index >= log.floor() && !log.is_deleted(id)).then_some(id)
     }
 
-    /// Whether a voter has recently reported the deletion of this topic. Makes no call.
+    /// Returns whether a voter has recently reported the deletion of this topic. Makes no call.
     pub(crate) fn is_known_deleted(&self, id: TopicId) -> bool {
         self.changes.read(self.nearest.host().map().ordering_group(id.bucket()), |log| log.is_deleted(id))
     }
@@ -60,7 +61,7 @@ impl Topics {
         self.cache().remove(name);
     }
 
-    /// A topic's id, or that it certainly does not exist.
+    /// Looks up a topic's ID, bypassing the cache. `None` is always confirmed by a linearizable read.
     pub(crate) async fn find(&self, name: &TopicName, deadline: Instant) -> Result<Option<TopicId>, Status> {
         match self.find_here(name, deadline).await {
             Some(known) if !self.is_known_deleted(known.0) => Ok(Some(self.remember(name, known))),
@@ -68,7 +69,7 @@ impl Topics {
         }
     }
 
-    /// The cached ID, or else the result of [`Topics::find`].
+    /// Returns the cached ID, or else the result of [`Self::find`].
     pub(crate) async fn resolve(
         &self,
         name: &TopicName,
@@ -80,13 +81,14 @@ impl Topics {
         }
     }
 
-    /// Whether the nearest voter that answers knows that it is deleted, which is final. One that is behind, or none that
-    /// answers, does not.
+    /// Returns whether the topic is known to be deleted, which is final. Returns `false` if the nearest voter
+    /// lags or no voter responds.
     pub(crate) async fn is_deleted(&self, id: TopicId, deadline: Instant) -> bool {
         self.is_known_deleted(id) || self.ask_by_id(id, deadline).await.is_ok_and(|answer| answer.deleted)
     }
 
-    /// Where order time stands now, by the nearest voter that answers.
+    /// Returns the current commit time of the topic's group in Unix milliseconds, from the nearest voter that
+    /// responds.
     pub(crate) async fn order_time(&self, id: TopicId, deadline: Instant) -> Option<u64> {
         let answer = self.ask_by_id(id, deadline).await.ok()?;
         (answer.order_time_ms > 0).then_some(answer.order_time_ms)
@@ -103,7 +105,8 @@ impl Topics {
         self.nearest.ask(&voters, FIND_TOPIC, &request, deadline).await
     }
 
-    /// The same of one that is to be there: created if need be, where that is allowed. True if it is new.
+    /// Returns the topic's ID and whether it was just created. A missing topic is created if auto-creation is
+    /// on, and is `NOT_FOUND` otherwise.
     pub(crate) async fn wanted(
         &self,
         name: &TopicName,
@@ -116,7 +119,7 @@ impl Topics {
         }
     }
 
-    /// Creates it with the defaults, or finds it. True if it is new.
+    /// Creates the topic with default options unless it exists. Returns its ID and whether it is new.
     async fn create(&self, name: &TopicName, deadline: Instant) -> Result<(TopicId, bool), Status> {
         let request = OrderCreateTopicRequest {
             envelope: Some(self.nearest.host().envelope()),
@@ -130,8 +133,8 @@ impl Topics {
         Ok((self.remember(name, (TopicId(topic.topic_id), created.index)), created.created))
     }
 
-    /// By a voter or a replica of this datacenter: what they do not know may still exist. One that hangs does not use
-    /// up the other's time.
+    /// Looks the topic up at the voters and replicas of this datacenter. `None` does not prove that the topic
+    /// is absent. An unresponsive voter does not delay the replicas beyond [`VOTER_HEDGE_DELAY`].
     async fn find_here(&self, name: &TopicName, deadline: Instant) -> Option<Known> {
         let until = deadline.min(Instant::now() + LOCAL_PATIENCE);
         let mut voter = pin!(self.find_at_voters(name, until));
@@ -165,7 +168,7 @@ impl Topics {
         let replicas = local(&self.nearest.stores(name.bucket(self.nearest.host().map().buckets)));
         let envelope = Some(self.nearest.host().envelope());
         let request = StoreFindTopicRequest { envelope, name: name.as_str().to_owned() };
-        // All at once: one of them that hangs hides nothing that another knows.
+        // Query all replicas in parallel, so that an unresponsive one does not block the others.
         let ask = |replica| {
             self.nearest.ask(std::slice::from_ref(replica), store_service::FIND_TOPIC, &request, until)
         };
@@ -178,7 +181,7 @@ impl Topics {
         None
     }
 
-    /// By the group's leader, through the nearest voter that can ask it.
+    /// Looks up a topic's ID with a linearizable read, through the nearest voter that can reach the leader.
     pub(crate) async fn confirm(
         &self,
         name: &TopicName,
@@ -207,6 +210,7 @@ impl Topics {
         self.nearest.voters(self.group(name))
     }
 
+    /// Returns the index up to which the change log of the topic's group has been discarded.
     fn floor(&self, name: &TopicName) -> u64 {
         self.changes.read(self.group(name), ChangeLog::floor)
     }
@@ -221,7 +225,7 @@ impl Topics {
     }
 }
 
-/// Those of this datacenter.
+/// Returns the candidates in this datacenter.
 fn local(candidates: &[Candidate]) -> Vec<Candidate> {
     candidates.iter().filter(|candidate| candidate.is_local).cloned().collect()
 }

@@ -1,5 +1,7 @@
-//! The traceparent of the call that is being answered, for the calls that answering it takes. What a worker does is
-//! nobody's call in particular and has none, except for what a Pop gives rise to at once.
+//! Propagates the traceparent of the current call to the calls that it causes.
+//!
+//! A worker's background activity has no traceparent. Only the work that a Pop triggers immediately belongs
+//! to that Pop's trace.
 
 use std::future::Future;
 
@@ -10,22 +12,23 @@ tokio::task_local! {
     static TRACEPARENT: Option<String>;
 }
 
-/// Answers a call under its traceparent.
+/// Runs `future` with `traceparent` as the current trace context.
 pub(crate) async fn under<A>(traceparent: Option<String>, answering: impl Future<Output = A>) -> A {
     TRACEPARENT.scope(traceparent, answering).await
 }
 
-/// What a call gives rise to at once, at the task that takes it from a queue.
+/// Runs `step` with `traceparent` as the current trace context. Used by a task that takes a call from a
+/// queue.
 pub(crate) fn taking<A>(traceparent: Option<String>, step: impl FnOnce() -> A) -> A {
     TRACEPARENT.sync_scope(traceparent, step)
 }
 
-/// That of the present call, for a task that goes on with it.
+/// Returns the traceparent of the current call, if it has one.
 pub(crate) fn current() -> Option<String> {
     TRACEPARENT.try_with(Clone::clone).ok().flatten()
 }
 
-/// Options of an onward call.
+/// Returns the options for an outgoing call: `deadline` and the current traceparent.
 pub(crate) fn until(deadline: Instant) -> CallOptions {
     CallOptions { deadline: Some(deadline), trace: current() }
 }

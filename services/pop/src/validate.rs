@@ -1,5 +1,6 @@
-//! What clients may send: every field checked, errors name the field and the limit. `administration`: Seek and
-//! UpdateSubscription.
+//! Validation of client requests. Errors name the field and the limit.
+//!
+//! `administration` validates Seek and UpdateSubscription.
 
 mod administration;
 
@@ -39,12 +40,13 @@ pub(crate) fn consumer(name: &str) -> Result<ConsumerName, Status> {
     ConsumerName::new(name).map_err(|problem| invalid("consumer", problem.to_string()))
 }
 
-/// Until when an answer must have left.
+/// Returns the time by which the response must be sent to meet the client's deadline.
 pub(crate) fn deadline(context: &CallContext) -> Instant {
     trunkline_runtime::answer_by(context.deadline)
 }
 
-/// What does not depend on the topic's id: found wrong before anything is asked of anybody.
+/// Validates the fields of a Pop that do not depend on the topic ID, so that errors are found before any
+/// lookup.
 pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName), Status> {
     let names = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("client_id", request.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
@@ -56,7 +58,7 @@ pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName),
     Ok(names)
 }
 
-/// Of Ack, Nack and ExtendDeadline.
+/// Validates the names and the token count of an Ack, Nack, Release or ExtendDeadline.
 pub(crate) fn names_and_tokens(
     topic_name: &str,
     consumer_name: &str,
@@ -70,6 +72,7 @@ pub(crate) fn names_and_tokens(
     Ok(names)
 }
 
+/// Validates a key shard selection.
 pub(crate) fn share(field: &str, said: Option<v1::Share>) -> Result<Option<Share>, Status> {
     let Some(v1::Share { member, members }) = said else { return Ok(None) };
     if !(1..=MEMBERS_MAX).contains(&members) {
@@ -84,13 +87,13 @@ pub(crate) fn share(field: &str, said: Option<v1::Share>) -> Result<Option<Share
     Ok(Some(Share { member, members }))
 }
 
-/// A nack's delay in milliseconds.
+/// Validates a nack's delay and returns it in milliseconds.
 pub(crate) fn delay_ms(field: &str, said: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
     let Some(said) = said else { return Ok(None) };
     within_ms(field, duration(field, said)?, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
 }
 
-/// A new ack deadline in milliseconds.
+/// Validates a new ack deadline and returns it in milliseconds.
 pub(crate) fn extension_ms(field: &str, said: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
     let Some(said) = said else { return Ok(None) };
     within_ms(field, duration(field, said)?, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).map(Some)
@@ -102,7 +105,8 @@ fn within_ms(field: &str, said: Duration, allowed: RangeInclusive<Duration>) -> 
     ms.ok_or_else(|| invalid(field, format!("must be {least} s to {most} s")))
 }
 
-/// A checked Pop for its dispatcher. `round`: of a Consume stream, whose name is the client id, from 1; else 0.
+/// Validates and decodes a Pop for its dispatcher. `round` is 0 for a unary Pop. For a Consume stream it
+/// counts from 1, and the client ID is the stream's name.
 pub(crate) fn pop_call(
     request: &v1::PopRequest,
     round: u64,
@@ -134,6 +138,7 @@ fn content_bytes_max(max_bytes: u64) -> u64 {
     if max_bytes == 0 { RESPONSE_CONTENT_BYTES_MAX } else { max_bytes.min(RESPONSE_CONTENT_BYTES_MAX) }
 }
 
+/// Decodes `tokens` and checks that they belong to subscription `key`.
 pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &Key) -> Result<Vec<Token>, Status> {
     if tokens.is_empty() {
         return Ok(Vec::new());
@@ -143,13 +148,13 @@ pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &Key) -> Result<Vec<Tok
     each.map(|(index, bytes)| token(|| format!("{field}[{index}]"), bytes, check)).collect()
 }
 
-/// `check`: of the subscription that the token must be of.
+/// Decodes a token and compares its subscription checksum with `check`.
 pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Result<Token, Status> {
     let token = Token::decode(bytes).map_err(|problem| invalid(field(), problem.to_string()))?;
     if token.check() == check { Ok(token) } else { Err(error::of_another_subscription(&field())) }
 }
 
-/// A checked start. A time is cut to whole milliseconds: order time has no finer ones.
+/// Validates a start position. A time is truncated to milliseconds, the resolution of commit times.
 fn start(field: &str, start: Option<v1::Start>) -> Result<Option<v1::start::At>, Status> {
     match start.and_then(|start| start.at) {
         Some(v1::start::At::MessageId(0)) => {
@@ -163,7 +168,7 @@ fn start(field: &str, start: Option<v1::Start>) -> Result<Option<v1::start::At>,
     }
 }
 
-/// What is not set is said aloud, so that the same options always compare equal.
+/// Validates subscription options and fills in the defaults, so that equivalent options compare equal.
 pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::SubscriptionOptions, Status> {
     let options = options.unwrap_or_default();
     let at = start("options.start", options.start)?.unwrap_or(v1::start::At::Latest(v1::Latest {}));
@@ -178,7 +183,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
     let ack_mode = match v1::AckMode::try_from(options.ack_mode) {
         Ok(v1::AckMode::Unspecified) => v1::AckMode::OnNextPop,
         Ok(mode) => mode,
-        Err(_) => return Err(invalid("options.ack_mode", "is none that is known here")),
+        Err(_) => return Err(invalid("options.ack_mode", "is not a known ack mode")),
     };
     if ack_mode == v1::AckMode::Immediate && options.dead_letter.is_some() {
         return Err(invalid("options.dead_letter", "has no meaning in IMMEDIATE, which delivers once"));
@@ -197,7 +202,7 @@ fn whole_ms(duration: Duration) -> Option<prost_types::Duration> {
     prost_types::Duration::try_from(Duration::from_millis(ms)).ok()
 }
 
-/// None for no delay at all.
+/// Validates a retry policy. Returns `None` if it has no delay.
 fn retry(said: v1::Retry) -> Result<Option<v1::Retry>, Status> {
     let min = duration("options.retry.min", said.min.unwrap_or_default())?;
     let max = said.max.map_or(Ok(min), |max| duration("options.retry.max", max))?;
@@ -223,6 +228,7 @@ fn dead_letter(said: v1::DeadLetter) -> Result<v1::DeadLetter, Status> {
     Ok(v1::DeadLetter { topic: name.as_str().to_owned(), attempts })
 }
 
+/// Rejects options whose dead letter topic is the subscription's own topic.
 pub(crate) fn dead_letters_elsewhere(
     topic: &TopicName,
     options: &v1::SubscriptionOptions,
@@ -243,15 +249,15 @@ pub(crate) fn message_id(field: &str, id: u64) -> Result<u64, Status> {
     Ok(id)
 }
 
-/// Where a Read begins.
+/// The start of a Read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Begin {
     Id(u64),
-    /// Milliseconds since 1970.
+    /// A commit time in Unix milliseconds.
     Time(u64),
 }
 
-/// A checked Read: where it begins, messages, bytes, how long to wait.
+/// Validates a Read. Returns `(topic, start, messages_max, bytes_max, wait)`.
 pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, Begin, u64, u64, Duration), Status> {
     let topic = topic(&request.topic)?;
     at_most("max_messages", request.max_messages as usize, READ_MESSAGES_MAX, "messages")?;
@@ -269,7 +275,8 @@ pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, Begin, u64, 
     Ok((topic, begin, messages_max, bytes_max, wait(request.wait)?.min(DEADLINE_MAX)))
 }
 
-/// A checked page size, and where the page begins: above (topic, consumer).
+/// Validates a ListSubscriptions request. Returns the page size and the (topic, consumer) after which the
+/// page starts.
 pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (String, String)), Status> {
     if !request.topic.is_empty() {
         topic(&request.topic)?;
@@ -283,7 +290,7 @@ pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (St
     if request.page_token.is_empty() {
         return Ok((size, Default::default()));
     }
-    let problem = || invalid("page_token", "is not one of an earlier response");
+    let problem = || invalid("page_token", "is not from an earlier response");
     let (after_topic, after_consumer) = request.page_token.split_once('/').ok_or_else(problem)?;
     topic(after_topic).map_err(|_| problem())?;
     consumer(after_consumer).map_err(|_| problem())?;
@@ -374,7 +381,7 @@ mod tests {
         let foreign = trunkline_delivery::dispatcher::DeliveryToken { check: check ^ 1, ..token }.encode();
         assert!(
             problem(&client("a", vec![foreign]).unwrap_err())
-                .starts_with("previous[0] is of another subscription")
+                .starts_with("previous[0] belongs to another subscription")
         );
     }
 
@@ -409,6 +416,6 @@ mod tests {
         let refused = options(Some(v1::SubscriptionOptions { ack_mode, ..asked })).unwrap_err();
         assert!(problem(&refused).starts_with("options.dead_letter has no meaning in IMMEDIATE"));
         let unknown = options(Some(v1::SubscriptionOptions { ack_mode: 9, ..Default::default() }));
-        assert_eq!(problem(&unknown.unwrap_err()), "options.ack_mode is none that is known here");
+        assert_eq!(problem(&unknown.unwrap_err()), "options.ack_mode is not a known ack mode");
     }
 }

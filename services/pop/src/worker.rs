@@ -1,6 +1,12 @@
-//! The task that owns one dispatched subscription: carries calls to the [`Dispatcher`], and what it wants to stores
-//! and position group. Decides nothing but when to give the subscription up. `changes`: what it hears of it; `letters`:
-//! what goes to the dead letter topic.
+//! The task that owns one dispatched subscription.
+//!
+//! The worker turns calls into events for the [`Dispatcher`] state machine, and executes its effects at the
+//! stores and the position group. It decides only when to evict cached messages and when to release the
+//! subscription.
+//!
+//! - `changes`: detects seeks, updates and deletions.
+//! - `expiry`: detects expired messages.
+//! - `dead_lettering`: pushes dead letters.
 
 mod changes;
 mod expiry;
@@ -42,66 +48,77 @@ use crate::trace;
 use crate::under_way::{UnderWay, finished};
 use expiry::ExpiryCheck;
 
-/// How long one read waits at a store: also how soon it is noticed that the store cannot give what is committed.
+/// How long one long poll waits at a store.
 const POLL: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Without a Pop for so long, nothing is kept in memory.
+/// Cached messages are evicted after this long without a call.
 const SHED_AFTER: Duration = Duration::from_secs(15);
-/// What cannot be tidied away yet is looked at again after so long.
+/// Minimum interval between timer-driven checks for eviction and idleness.
 const TIDY_INTERVAL: Duration = Duration::from_secs(1);
-/// While the server's memory is full, a read brings so much, and at least one message.
+/// The size limit of a read while the server's memory budget is exceeded. A read still returns at least one
+/// message.
 const READ_BYTES_WHEN_FULL: u64 = 64 << 10;
 
 type Read = UnderWay<Result<Batch, ReadError>>;
-/// A message on its way to the dead letter topic: what became of it.
+/// A dead letter push in flight. Resolves to the original message ID and the result.
 type Moving = BoxFuture<'static, (u64, Result<(), Status>)>;
 
+/// The state of the task that drives one subscription's [`Dispatcher`].
 pub(crate) struct Worker {
     tools: Tools,
     key: Key,
     topic: TopicName,
     tenure: Tenure,
-    /// Of the options.
+    /// The revision of the options in use.
     revision: u64,
     dead_letter_topic: Option<TopicName>,
-    /// Given here or by a dispatcher before; kept until the position has passed them.
+    /// The deduplication keys of dead letters, allocated by this or an earlier dispatcher. Each is kept until
+    /// the position passes its message.
     letter_names: LetterNames,
     ack_deadline: Duration,
     inbox: Inbox,
     dispatcher: Dispatcher<Held>,
+    /// Tracks where pops come from, to move the dispatcher to their datacenter.
     locality: Locality,
     callers: Callers,
-    /// At the store, for a first message to come.
+    /// The long poll for new messages.
     waiting_read: Option<Read>,
+    /// The read of existing messages.
     read: Option<Read>,
     expiry: ExpiryCheck,
     commit: Option<UnderWay<Commit>>,
+    /// The linearizable read that checks whether this worker still owns the subscription.
     look: Option<UnderWay<Option<Change>>>,
-    /// When the position group has last said that this tenure goes on.
+    /// When ownership was last confirmed or checked.
     confirmed: Instant,
-    /// The first call since then.
+    /// The time of the first call after `confirmed_at`.
     used: Option<Instant>,
-    /// Whether the topic is deleted.
+    /// The request that checks whether the topic is deleted.
     asking: Option<UnderWay<bool>>,
-    /// When stores, or a voter, have last been heard of the topic.
+    /// When a read last succeeded or a deletion check last completed.
     heard: Instant,
     moving: FuturesUnordered<Moving>,
     read_backoff: Backoff,
     commit_backoff: Backoff,
     move_backoff: Backoff,
+    /// A reusable buffer for the effects of one step.
     effects: Vec<Effect<Held>>,
     last_call: Instant,
-    /// The last call came after [`SHED_AFTER`] or more. So will the next: what is kept until then is kept in vain.
+    /// Whether the last call came [`EVICT_AFTER`] or more after the one before. The next probably will too,
+    /// so caching is pointless.
     is_seldom: bool,
+    /// The memory that this worker's cached messages use.
     share: Share,
+    /// The route to the next dispatcher, if it is known.
     newer: Option<Route>,
-    /// The topic is: nobody else will dispatch the subscription.
+    /// Whether the topic is deleted, in which case there will be no next dispatcher.
     deleted: bool,
     ended: bool,
 }
 
 impl Worker {
+    /// Creates a worker from the state that the acquisition returned.
     pub(crate) fn new(
         tools: Tools,
         key: Key,
@@ -121,7 +138,7 @@ impl Worker {
             tenure,
             revision: acquired.revision,
             dead_letter_topic: acquired.options.as_ref().and_then(dead_letter_topic),
-            // The voter has checked them before they were committed.
+            // The voter validated the keys before they were committed.
             letter_names: letter_names(&acquired.letter_names).unwrap_or_default(),
             ack_deadline: Duration::from_millis(lease.policy.ack_deadline_ms),
             inbox,
@@ -150,7 +167,7 @@ impl Worker {
         }
     }
 
-    /// Until it has given the subscription up, and with it its place.
+    /// Serves the subscription until it is released or lost, or the server stops.
     pub(crate) async fn run(mut self, place: Place) {
         let shutdown = self.tools.shutdown.clone();
         let mut stopped = pin!(shutdown.stopped());
@@ -176,13 +193,13 @@ impl Worker {
                     }
                     None => break,
                 },
-                // Who is gone is found in each step.
+                // Every step checks for cancelled calls.
                 () = self.inbox.gone.notified() => self.step(Event::Time),
                 () = tokio::time::sleep_until(wake) => self.step(Event::Time),
             }
             self.tidy();
         }
-        // Before anybody is told to look for the next dispatcher.
+        // Leave the table before the pending callers retry, so that they do not find this worker again.
         drop(place);
         self.end();
     }
@@ -212,7 +229,7 @@ impl Worker {
                 let (position, outstanding) =
                     (self.dispatcher.position(), self.dispatcher.outstanding() as u64);
                 let Tenure { instance, generation, .. } = self.tenure;
-                // Whoever asked may be gone.
+                // The caller may have cancelled.
                 let _ = reply.send(Situation { position, outstanding, instance, generation });
             }
             Command::Changed { change, reply } => {
@@ -288,7 +305,7 @@ impl Worker {
             }
             Err(ReadError::Deleted) => return self.topic_is_deleted(),
             Err(error) => {
-                debug!(topic = %self.key.topic, %error, "not read, trying again");
+                debug!(topic = %self.key.topic, %error, "read failed, retrying");
                 let damaged = if let ReadError::Damaged(id) = error { Some(id) } else { None };
                 Event::ReadFailed {
                     number,
@@ -315,7 +332,7 @@ impl Worker {
                 ("refused", Event::CommitRefused { number })
             }
             Commit::Failed(error) => {
-                debug!(topic = %self.key.topic, %error, "not committed, trying again");
+                debug!(topic = %self.key.topic, %error, "commit failed, retrying");
                 let retry_ms = delay_ms(&mut self.commit_backoff, &self.tools.host);
                 ("failed", Event::CommitFailed { number, retry_ms })
             }
@@ -327,8 +344,9 @@ impl Worker {
         }
     }
 
+    /// Passes `event` to the state machine and executes the effects, including those of follow-up events.
     fn step(&mut self, event: Event<Held>) {
-        // Who is gone is to get nothing of what the event brings.
+        // Report cancelled Pops first, so that the event delivers nothing to them.
         let pops = self.callers.abandoned();
         let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Abandoned { pops }] };
         while let Some(event) = events.pop() {
@@ -342,7 +360,7 @@ impl Worker {
         }
     }
 
-    /// Returns what came of it, where that is known at once.
+    /// Executes an effect. Returns a follow-up event if the outcome is known immediately.
     fn carry_out(&mut self, effect: Effect<Held>) -> Option<Event<Held>> {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
@@ -370,6 +388,8 @@ impl Worker {
         error::pop(why).map_or_else(|| Reply::Elsewhere(self.newer.clone()), Reply::Refused)
     }
 
+    /// Sends the response to a Pop. If the caller has cancelled, returns the event that takes the deliveries
+    /// back.
     fn deliver(
         &mut self,
         pop: u64,
@@ -419,6 +439,7 @@ impl Worker {
         self.commit = Some(UnderWay::new(number, commit));
     }
 
+    /// Returns the time at which the worker's next timer is due.
     fn wake_at(&self) -> Instant {
         let patience = if self.share.bytes() > 0 { SHED_AFTER } else { self.tools.idle_after };
         let idle_at = (self.last_call + patience).max(Instant::now() + TIDY_INTERVAL);
@@ -428,12 +449,13 @@ impl Worker {
         [wanted_at, expiry_at, self.look_at()].into_iter().flatten().fold(idle_at, Instant::min)
     }
 
-    /// Whether a Pop may be waiting behind a message that has expired.
+    /// Returns whether a Pop may be waiting behind a message that has expired.
     fn may_wait_for_expired(&self) -> bool {
         self.dispatcher.has_waiting() && self.dispatcher.has_pending()
     }
 
-    /// Memory is for who uses it, and so is dispatching.
+    /// Starts the periodic checks that are due, evicts cached messages that are not needed, and releases an
+    /// idle subscription.
     fn tidy(&mut self) {
         self.look_if_due();
         self.ask_if_due();
@@ -451,7 +473,7 @@ impl Worker {
         }
     }
 
-    /// Whoever still waits is to look for the next dispatcher.
+    /// Replies to all pending and queued calls, so that they retry at the next dispatcher.
     fn end(mut self) {
         self.inbox.commands.close();
         while let Ok(command) = self.inbox.commands.try_recv() {
@@ -465,6 +487,7 @@ impl Worker {
         callers.dismiss(|| self.farewell(), || self.farewell());
     }
 
+    /// Returns the reply for calls that are pending when the worker ends.
     fn farewell<A>(&self) -> Reply<A> {
         if self.deleted {
             Reply::Refused(error::not_subscribed(&self.topic, &self.key.consumer))
@@ -473,6 +496,7 @@ impl Worker {
         }
     }
 
+    /// Converts `at` to the state machine's millisecond clock.
     fn at_ms(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.tools.epoch).as_millis()).unwrap_or(u64::MAX)
     }

@@ -1,4 +1,4 @@
-//! What the schedule says: a push at each beat, and another call.
+//! Runs the schedule, which has one push and one other call per tick.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use trunkline_wire::status::is_not_stored;
 use crate::calls;
 use crate::world::World;
 
-/// Until it is dropped. What takes long delays no other beat.
+/// Runs the ticks until the future is dropped. Each call has its own task, so a slow call does not delay
+/// later ticks.
 pub(crate) async fn run(world: Arc<World>) {
     for number in 0.. {
         let beat = world.schedule.beat(number);
@@ -49,7 +50,7 @@ fn level(operation: Operation) -> AckLevel {
     }
 }
 
-/// What did not reach its level may be stored all the same: then it has a receipt.
+/// Converts a push result for the evaluator. A failed push that has a receipt was stored.
 fn answer(outcome: Outcome) -> Answer {
     match outcome {
         Ok(pushed) => {

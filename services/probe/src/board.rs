@@ -1,4 +1,5 @@
-//! Where every task tells what has happened: the judge, with its clock, and what follows from its word.
+//! The shared recorder through which all probe tasks report events. It timestamps them, runs the evaluator
+//! and applies its effects.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use trunkline_slo::{Effect, Event, Heard, Judge, Marks, Report, Schedule};
 
 use crate::metrics::Metrics;
 
-/// Cheap to clone.
+/// A handle to the probe's evaluator, clock and metrics. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Board(Arc<Inner>);
 
@@ -21,7 +22,7 @@ struct Inner {
     begins: Instant,
 }
 
-/// A message of which its receipt must tell what became of it.
+/// A request to look up the receipt of an acknowledged message that readers have not seen.
 #[derive(Debug)]
 pub(crate) struct Asked {
     pub(crate) topic: usize,
@@ -30,7 +31,7 @@ pub(crate) struct Asked {
 }
 
 impl Board {
-    /// The schedule begins at `begins`; what happens before counts as happening then.
+    /// Creates a recorder whose clock starts at `starts_at`. Earlier events are recorded at time zero.
     pub(crate) fn new(
         schedule: &Schedule,
         marks: Marks,
@@ -43,35 +44,38 @@ impl Board {
         Self(Arc::new(Inner { judge, metrics, datacenters, topics, begins }))
     }
 
-    /// The names of all places.
+    /// Returns the names of all clients, by index.
     pub(crate) fn datacenters(&self) -> &[String] {
         &self.0.datacenters
     }
 
+    /// Converts a time on the probe's clock to an instant.
     pub(crate) fn at(&self, time: Duration) -> Instant {
         self.0.begins + time
     }
 
+    /// Returns the time since the schedule started.
     pub(crate) fn now(&self) -> Duration {
         Instant::now().saturating_duration_since(self.0.begins)
     }
 
-    /// What the last `window` shows.
+    /// Returns the SLO status over the last `window`.
     pub(crate) fn report(&self, window: Duration) -> Report {
         self.judge().report(self.now(), window)
     }
 
-    /// The ID of an old message of a topic.
+    /// Returns the ID of an old, unexpired message in `topic`.
     pub(crate) fn old(&self, topic: usize) -> Option<u64> {
         self.judge().old(self.now(), topic)
     }
 
-    /// Whether something that was pushed is still on its way.
+    /// Returns whether any push still awaits its response or a reader.
     pub(crate) fn is_waiting(&self) -> bool {
         self.judge().is_waiting()
     }
 
-    /// Tells what has happened. Who tells of time passing in a topic asks about the messages that are returned.
+    /// Records an event, and returns the receipts that the caller must look up. Only a topic's periodic tick
+    /// returns any.
     pub(crate) fn tell(&self, event: Event) -> Vec<Asked> {
         if let Event::Topic(_, Heard::Pushed { answer, .. }) = &event {
             self.0.metrics.pushed(answer);
@@ -83,6 +87,7 @@ impl Board {
         effects.into_iter().filter_map(|effect| self.apply(effect)).collect()
     }
 
+    /// Updates the gauge of overdue messages.
     pub(crate) fn count_overdue(&self) {
         let overdue = self.judge().overdue(self.now());
         self.0.metrics.overdue(overdue);
@@ -100,7 +105,7 @@ impl Board {
                 None
             }
             Effect::Violated { topic, violation, what, trace } => {
-                tracing::warn!(topic = %topics[topic], %violation, what, trace, "a promise is broken");
+                tracing::warn!(topic = %topics[topic], %violation, what, trace, "a guarantee is violated");
                 metrics.violated(violation);
                 None
             }

@@ -1,4 +1,4 @@
-//! What is called beside the pushes, each at its own time.
+//! The scheduled calls other than pushes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use trunkline_wire::status::failed_precondition;
 use crate::readers::{content, ranges};
 use crate::world::World;
 
-/// There is a message to pop: whoever waits longer does not get it in time.
+/// The long-poll wait of a pop. A message is known to be available, so a longer wait would miss the target
+/// anyway.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// The call of the beat of this number, which was to begin at `at`.
+/// Makes the call of tick `number`, which was scheduled to start at `at`.
 pub(crate) async fn make(world: Arc<World>, call: Call, at: Duration, number: u64) {
     let Call { datacenter, operation } = call;
     let turn = number % world.topics.len() as u64;
@@ -25,7 +26,7 @@ pub(crate) async fn make(world: Arc<World>, call: Call, at: Duration, number: u6
         Operation::Subscribe => subscribe(&world, datacenter, topic, at, number).await,
         Operation::FirstPop => first_pop(&world, datacenter, topic, number).await,
         Operation::ReadOld => read_old(&world, datacenter, topic, at).await,
-        // They follow from messages: `beats` and `consumers` make them.
+        // These operations are driven by messages, in the `ticks` and `consumers` modules.
         Operation::PushNone
         | Operation::PushLocal
         | Operation::PushOrdered
@@ -40,7 +41,7 @@ async fn list_topics(world: &World, datacenter: usize, at: Duration) {
     let timed = world.timed(datacenter, Operation::ListTopics, at, world.trace());
     let found = timed.client().list_topics(&request).await.and_then(|found| {
         let is_all = found.topics.len() >= world.topics.len();
-        if is_all { Ok(()) } else { Err(failed_precondition("TOPICS_MISSING", "the list is not whole")) }
+        if is_all { Ok(()) } else { Err(failed_precondition("TOPICS_MISSING", "the list is incomplete")) }
     });
     timed.ends(found.as_ref());
 }
@@ -53,11 +54,11 @@ async fn subscribe(world: &World, datacenter: usize, topic: usize, at: Duration,
     unsubscribe(&world.clients[datacenter], name, &consumer).await;
 }
 
-/// A consumer pops one message at the next datacenter, and then one here.
+/// Pops one message in the next datacenter, and then times a pop of the same subscription in `datacenter`.
 async fn first_pop(world: &World, datacenter: usize, topic: usize, number: u64) {
     let datacenters = world.schedule.datacenters;
     let before = (datacenter + 1) % datacenters;
-    // A client that may choose has been nowhere else.
+    // This needs a pinned client and a second datacenter.
     if datacenter >= datacenters || before == datacenter {
         return;
     }
@@ -72,13 +73,14 @@ async fn first_pop(world: &World, datacenter: usize, topic: usize, number: u64) 
             timed.ends(popped.as_ref());
         }
         Ok(false) => return,
-        // What happens elsewhere says nothing of this datacenter.
-        Err(why) => tracing::debug!(%why, topic = name, "a consumer of the probe could not begin elsewhere"),
+        // A failure in the other datacenter does not count against this one.
+        Err(why) => tracing::debug!(%why, topic = name, "the probe could not pop in another datacenter"),
     }
     unsubscribe(&world.clients[datacenter], name, &consumer).await;
 }
 
-/// Subscribes from the last but one message on, and pops that. `false`: there are no two messages yet.
+/// Subscribes at the second-to-last message, and pops and acknowledges it. Returns false if the topic has
+/// fewer than two messages.
 async fn begin(client: &Client, topic: &str, consumer: &str) -> Result<bool, Status> {
     let last = client.topic(topic).await?.watermark;
     if last < 2 {
@@ -97,7 +99,7 @@ pub(crate) fn is_empty(popped: &PopResponse) -> bool {
     popped.deliveries.is_empty() && popped.expired.is_empty()
 }
 
-/// A pop that must return something.
+/// Turns an empty pop response into an error.
 pub(crate) fn whole(popped: PopResponse) -> Result<PopResponse, Status> {
     let nothing = || failed_precondition("NOTHING_TO_POP", "a message is missing");
     if is_empty(&popped) { Err(nothing()) } else { Ok(popped) }
@@ -105,11 +107,11 @@ pub(crate) fn whole(popped: PopResponse) -> Result<PopResponse, Status> {
 
 async fn unsubscribe(client: &Client, topic: &str, consumer: &str) {
     if let Err(why) = client.delete_subscription(topic, consumer).await {
-        tracing::debug!(%why, topic, consumer, "a subscription of the probe is left");
+        tracing::debug!(%why, topic, consumer, "the probe could not delete its subscription");
     }
 }
 
-/// A message that stores have on disk only.
+/// Times the read of a message that stores have only on disk.
 async fn read_old(world: &World, datacenter: usize, topic: usize, at: Duration) {
     let Some(id) = world.board.old(topic) else { return };
     let name = &world.topics[topic].name;

@@ -1,5 +1,5 @@
-//! Subscriptions are popped as soon as there is something to pop, and acknowledged; and now and then when there is not, for
-//! then a position that has gone back shows.
+//! The probe's consumers, which pop and acknowledge each message as soon as it is readable. They also pop
+//! occasionally while idle, to detect a position that has moved backward.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +16,14 @@ use crate::calls::{is_empty, whole};
 use crate::readers::{content, pause, ranges};
 use crate::world::{Subscription, World};
 
-/// There is a message to pop: whoever waits longer does not get it in time.
+/// The long-poll wait of a pop. A message is known to be available, so a longer wait would miss the target
+/// anyway.
 const WAIT: Duration = Duration::from_secs(1);
 const MESSAGES_MAX: u32 = 16;
-/// A subscription to which nothing comes for so long is popped all the same.
+/// The idle time after which a subscription is popped although no new message is readable.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// Until it is dropped. Pops whenever more can be read than it has popped.
+/// Pops whenever `readable` is ahead of the consumer's position. Runs until the future is dropped.
 pub(crate) async fn consume(
     world: Arc<World>,
     subscription: Subscription,
@@ -53,8 +54,8 @@ pub(crate) async fn consume(
             Ok(Err(_)) => return,
             Err(_) => None,
         };
-        // A message that could not be popped counts once, however often that is tried: else an outage of a minute would
-        // weigh as much as one of hours.
+        // A message that cannot be popped counts as one failure, however often the pop is retried. Otherwise
+        // a one-minute outage would weigh as much as one of several hours.
         let expects = match last {
             None => Expects::Nothing,
             last if last > failed => Expects::Counted,
@@ -67,7 +68,7 @@ pub(crate) async fn consume(
             }
             Err(why) => {
                 failed = last.max(failed);
-                // Somebody has deleted the subscription, or its topic.
+                // The subscription or its topic was deleted.
                 if reason_of(&why).as_deref() == Some(reason::NOT_SUBSCRIBED) {
                     position = None;
                 }
@@ -77,12 +78,12 @@ pub(crate) async fn consume(
     }
 }
 
-/// What a pop is to return.
+/// The expected result of a pop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expects {
-    /// A message, and whether it does counts.
+    /// A new message. The pop counts toward the SLO.
     Counted,
-    /// One that could not be popped before.
+    /// A message whose pop has already failed once. The pop is not counted again.
     More,
     Nothing,
 }

@@ -1,4 +1,5 @@
-//! Which topics and consumers a probe needs, so that every group and every store takes part in what it sees.
+//! Chooses topic and consumer names so that the probe's traffic passes through every Raft group and every
+//! store.
 
 use std::collections::BTreeSet;
 
@@ -6,42 +7,47 @@ use serde::Serialize;
 use trunkline_placement::replicas_in;
 use trunkline_types::{ClusterMap, Datacenter, GroupId, NodeId, Role, TopicId, TopicName};
 
-/// Topics where the cluster map is not known: their buckets are spread, but nobody can say over what.
+/// The number of topics to use without a cluster map. They spread over buckets, but their coverage is
+/// unknown.
 const TOPICS_WITHOUT_MAP: u32 = 16;
-/// Names that are tried for each bucket, and each position group, until all is covered.
+/// The number of candidate names to try per bucket or position group.
 const TRIES: u32 = 16;
-/// Of what somebody else has named, in a name of ours.
+/// The maximum length of a probe or datacenter name when it is embedded in a topic or consumer name.
 const NAME_BYTES_MAX: usize = 150;
 
-/// What a topic's messages go through.
+/// A component that a topic's messages pass through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
-    /// The group that orders them.
+    /// The ordering group that assigns their IDs.
     Group(GroupId),
-    /// The store that takes those of its datacenter.
+    /// The store that accepts their pushes in one datacenter.
     Coordinator(NodeId),
 }
 
-/// How many parts of one kind a probe's messages go through.
+/// The number of components of one kind that the probe's traffic covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Covered {
+    /// The kind of component, for example "ordering groups".
     pub what: &'static str,
+    /// The number of covered components.
     pub covered: usize,
+    /// The total number of components of this kind.
     pub of: usize,
 }
 
-/// What the names of a probe's topics begin with.
+/// Returns the common prefix of a probe's topic names.
 pub(crate) fn prefix(probe: &str) -> String {
     format!("trunkline-probe.{}.", allowed(probe))
 }
 
-/// As topics and consumers may be called.
+/// Replaces characters that topic and consumer names do not allow, and truncates the result.
 fn allowed(name: &str) -> String {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-');
     name.chars().map(|letter| if is_allowed(letter) { letter } else { '-' }).take(NAME_BYTES_MAX).collect()
 }
 
-/// The names of the topics: the same ones from the same map.
+/// Returns topic names that cover all ordering groups and coordinators. The same map always yields the same
+/// names.
 pub(crate) fn topics(prefix: &str, map: Option<&ClusterMap>) -> Vec<String> {
     let name = |number: u32| format!("{prefix}{number}");
     let Some(map) = map else { return (0..TOPICS_WITHOUT_MAP).map(name).collect() };
@@ -58,7 +64,8 @@ pub(crate) fn topics(prefix: &str, map: Option<&ClusterMap>) -> Vec<String> {
     names
 }
 
-/// The consumer of a datacenter in a topic. `number` counts subscriptions, so that they go round the position groups.
+/// Returns the consumer name for a datacenter and topic. `number` is the index of the subscription, and
+/// spreads subscriptions round-robin over the position groups.
 pub(crate) fn consumer(map: Option<&ClusterMap>, topic: TopicId, datacenter: &str, number: usize) -> String {
     let name = |suffix: u32| format!("{}-{suffix}", allowed(datacenter));
     let Some(map) = map else { return name(0) };
@@ -68,7 +75,7 @@ pub(crate) fn consumer(map: Option<&ClusterMap>, topic: TopicId, datacenter: &st
     names.find(is_wanted).unwrap_or_else(|| name(0))
 }
 
-/// What these topics and subscriptions go through.
+/// Returns the coverage of the given topics and subscriptions.
 pub(crate) fn covered(
     map: &ClusterMap,
     topics: &[String],
@@ -97,7 +104,7 @@ fn all(map: &ClusterMap) -> BTreeSet<Part> {
     groups.chain(stores).collect()
 }
 
-/// What a topic of this name goes through, as long as every store is there.
+/// Returns the components that a topic with this name uses while all stores are up.
 fn parts<'a>(map: &'a ClusterMap, topic: &str) -> impl Iterator<Item = Part> + use<'a> {
     let bucket = TopicName::new(topic).expect("our names have allowed letters only").bucket(map.buckets);
     let first = move |datacenter: &'a Datacenter| {
@@ -113,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    /// As the topic would be created.
+    /// Returns the ID that the topic would get on creation.
     fn id(map: &ClusterMap, name: &str, counter: u64) -> TopicId {
         TopicId::new(counter, TopicName::new(name).expect("valid").bucket(map.buckets))
     }

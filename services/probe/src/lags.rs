@@ -1,4 +1,4 @@
-//! Looks at the subscriptions of all clients, a few at a time, and counts those that are left behind.
+//! Samples the lag of all clients' subscriptions, one page at a time, and counts them by trend.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,17 +10,20 @@ use trunkline_slo::{Look, Pace};
 use crate::metrics::Metrics;
 use crate::world::World;
 
-/// Each takes questions to a dispatcher and a store: four a second are less than 0.1 % of the planned pops.
+/// The number of subscriptions per request. Each one costs a call to a dispatcher and a store; four per
+/// second are less than 0.1% of the planned pops.
 const AT_ONCE: u32 = 20;
 const EVERY: Duration = Duration::from_secs(5);
-/// Between two looks at one: what was acknowledged meanwhile says how it gets on. With very many it takes longer.
+/// The minimum time between two samples of one subscription. A round takes longer if there are many
+/// subscriptions.
 const ROUND_MIN: Duration = Duration::from_secs(600);
-/// What all probes' topics begin with: theirs are not left behind, but left over.
+/// The prefix of all probe topics. Their subscriptions are ignored, because a lagging one is only a leftover
+/// of an earlier probe.
 const OWN: &str = "trunkline-probe.";
 
 type Looks = BTreeMap<(String, String), Look>;
 
-/// Until it is dropped.
+/// Samples all subscriptions and updates the metrics, until the future is dropped.
 pub(crate) async fn look(world: &World, metrics: &Metrics) {
     let mut before = Looks::new();
     loop {
@@ -36,7 +39,7 @@ pub(crate) async fn look(world: &World, metrics: &Metrics) {
     }
 }
 
-/// All of them once.
+/// Samples every subscription once.
 async fn round(world: &World) -> Looks {
     let mut looks = Looks::new();
     let mut ticks = interval(EVERY);
@@ -54,12 +57,12 @@ async fn round(world: &World) -> Looks {
                     return looks;
                 }
             }
-            Err(why) => tracing::debug!(%why, "the probe could not look at subscriptions"),
+            Err(why) => tracing::debug!(%why, "the probe could not list subscriptions"),
         }
     }
 }
 
-/// Those of which somebody knows.
+/// Returns the samples in a page, skipping probe topics and subscriptions with unknown lag.
 fn seen(page: ListSubscriptionsResponse) -> impl Iterator<Item = ((String, String), Look)> {
     page.subscriptions.into_iter().zip(page.statuses).filter_map(|(one, status)| {
         let lag = status.lag_time.and_then(|lag| lag.try_into().ok())?;

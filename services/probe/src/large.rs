@@ -1,4 +1,4 @@
-//! Now and then a message as large as they may be goes from one datacenter to another.
+//! Periodically pushes a maximum-size message in one datacenter and verifies it in another.
 
 use std::io;
 use std::sync::Arc;
@@ -16,20 +16,21 @@ use trunkline_wire::status::failed_precondition;
 use crate::readers;
 use crate::world::{World, create, reason};
 
-/// Whoever has a megabit a second for it needs no longer.
+/// The time limit for one transfer, which is enough at 1 Mbit/s.
 const PATIENCE: Duration = Duration::from_secs(900);
-/// After one that failed the next comes soon, but later and later.
+/// The delay after a failed transfer. It doubles with each further failure.
 const AGAIN: Duration = Duration::from_secs(600);
 const WORD: usize = size_of::<u64>();
 
-/// Until it is dropped, from the first datacenter where operations are timed to each other one in turn.
+/// Runs transfers from the first timed datacenter to each other datacenter in turn, starting at time `first`,
+/// until the future is dropped.
 pub(crate) async fn run(world: Arc<World>, first: Duration) {
     let (mut at, mut pause, datacenters) = (first, AGAIN, world.schedule.datacenters);
     let (from, mut to) = (world.schedule.timed[0], world.schedule.timed[0]);
     loop {
         sleep_until(world.board.at(at)).await;
         if pause == AGAIN {
-            // The way on which one failed is tried again.
+            // Move to the next destination only after a success, so that a failed route is retried.
             to = (to + 1) % datacenters;
             to = if to == from { (to + 1) % datacenters } else { to };
         }
@@ -37,12 +38,13 @@ pub(crate) async fn run(world: Arc<World>, first: Duration) {
         let client = |place: usize| world.clients[place].traced(&world.traceparent(trace));
         let (here, there, topic) = (client(from), client(to), world.large_topic());
         let filling = Filling { seed: world.process.random(), until: Instant::now() + PATIENCE };
-        let late = |_| Err(Status::deadline_exceeded("it takes too long"));
+        let late = |_| Err(Status::deadline_exceeded("the transfer timed out"));
         let going = timeout_at(filling.until, go(&topic, &here, &there, filling));
         let failed = going.await.unwrap_or_else(late).err();
-        // Its space is free at once. A topic that is left expires, and the next one finds it.
+        // Deleting the topic frees its disk space immediately. If that fails, the message expires and the
+        // next transfer reuses the topic.
         if let Err(why) = here.delete_topic(&topic).await {
-            tracing::debug!(%why, topic, "a topic of the probe is left");
+            tracing::debug!(%why, topic, "the probe could not delete its topic");
         }
         let wait = if failed.is_some() { pause } else { LARGEST_EVERY };
         pause = if failed.is_some() { (pause * 2).min(LARGEST_EVERY) } else { AGAIN };
@@ -65,18 +67,20 @@ async fn go(topic: &str, from: &Client, to: &Client, filling: Filling) -> Result
     let (mut fetch, mut at) = (to.fetch(topic, id), 0);
     while let Some(chunk) = fetch.next().await? {
         if filling.part(at, chunk.len()) != chunk {
-            return Err(failed_precondition("ALTERED", "other bytes than were pushed"));
+            return Err(failed_precondition("ALTERED", "the payload differs from the pushed one"));
         }
         at += chunk.len() as u64;
     }
-    if at == LARGEST { Ok(()) } else { Err(failed_precondition("ALTERED", "not as long as it was")) }
+    if at == LARGEST { Ok(()) } else { Err(failed_precondition("ALTERED", "the payload has the wrong length")) }
 }
 
-/// [`LARGEST`] bytes, each made when it is asked for, so that they are never all in memory.
+/// A pseudorandom payload of [`LARGEST`] bytes that is generated on demand, so that it is never in memory as
+/// a whole.
 #[derive(Clone, Copy, Debug)]
 struct Filling {
     seed: u64,
-    /// Nobody sends them any more after that: a push stream goes on when the one who pushed has given up.
+    /// Reads fail after this time. That stops the upload, which would otherwise continue in the background
+    /// after the transfer has timed out.
     until: Instant,
 }
 
@@ -102,7 +106,8 @@ impl PayloadSource for Filling {
     }
 }
 
-/// The finalizer of `SplitMix64` (Steele, Lea and Flood, 2014): neighbors have nothing in common, so nothing can be compressed.
+/// The finalizer of `SplitMix64` (Steele, Lea and Flood, 2014). Adjacent inputs give unrelated outputs, so
+/// the payload is incompressible.
 const fn mixed(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

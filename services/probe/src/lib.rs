@@ -1,16 +1,20 @@
-//! The SLO probe: pushes, reads and pops as clients do, through the public API and nothing else, and says whether every
-//! promise is kept now.
+//! The SLO probe. It pushes, reads and pops through the public API like any client, and reports whether the
+//! SLOs and guarantees are met.
 //!
-//! What it does when, and what that shows, is decided in `trunkline_slo`; here calls are made and times taken, all by
-//! one clock: a message is pushed at one datacenter and read at another by the same process, so no clocks have to agree.
+//! The `trunkline_slo` crate defines the schedule and evaluates the results; this crate makes the calls and
+//! times them. The same process pushes a message in one datacenter and reads it in another, so the
+//! measurements need no synchronized clocks.
 //!
-//! - [`run`]: `trunkline probe`, for some minutes. [`service`]: in each datacenter, for ever; [`options`]: its settings.
-//! - `coverage`: topics for every group and every store. `world`: what all tasks share.
-//! - `probe`: the tasks. `beats`: pushes; `calls`: what is called beside them; `readers`: every topic, in order, in every datacenter;
-//!   `consumers`: pops and acknowledgements; `large`: now and then 100 MB.
-//! - `lags`: how far the subscriptions of others are behind.
-//! - `board`: where all of them tell what has happened.
-//! - `metrics`: for Prometheus; `page`: for people; `summary`: the end of a run.
+//! - `run` implements `trunkline probe`, which runs for a limited time. `service` runs permanently in each
+//!   datacenter, configured by `options`.
+//! - `coverage` chooses topics that cover every group and store. `context` holds the state that all tasks
+//!   share.
+//! - `probe` starts the tasks: `ticks` pushes, `calls` makes the other scheduled calls, `readers` reads every
+//!   topic in every datacenter, `consumers` pops and acknowledges, and `large` transfers 100 MB messages.
+//! - `lags` monitors the subscriptions of other clients.
+//! - `recorder` receives the events of all tasks.
+//! - `metrics`, `page` and `summary` present the results for Prometheus, for browsers, and at the end of a
+//!   run.
 
 mod beats;
 mod board;

@@ -1,4 +1,5 @@
-//! What the probe counts, for Prometheus: deploy/alerts and deploy/dashboards stand on these names.
+//! The probe's Prometheus metrics. The rules in deploy/alerts and the dashboards in deploy/dashboards depend
+//! on their names.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -8,7 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use trunkline_slo::{Answer, Indicator, Measured, Outcome, Pace, Schedule, Violation};
 
-/// Seconds. What is promised is among them: 0.5 for operations, 1 for messages.
+/// Histogram bounds in seconds. They include the targets: 0.5 for operations and 1 for freshness.
 const BUCKETS: [f64; 13] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 1.0, 2.0, 5.0, 30.0];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -59,7 +60,7 @@ struct PaceLabel {
     pace: &'static str,
 }
 
-/// Cheap to clone.
+/// The probe's metrics. Clones share the same series.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     operations: Family<OperationOutcome, Counter>,
@@ -126,8 +127,8 @@ impl Metrics {
         metrics
     }
 
-    /// All that may be counted stands at 0 from the beginning: only so does Prometheus see a first event, or that there
-    /// is none. `places` are the names of those of the schedule.
+    /// Creates the series with a value of 0, so that Prometheus can detect a first event, or the absence of
+    /// events. `clients` contains the names of the schedule's clients.
     pub(crate) fn begin(&self, schedule: &Schedule, places: &[String]) {
         let datacenters = &places[..schedule.datacenters];
         let outcomes = [Outcome::Good, Outcome::Late, Outcome::Failed, Outcome::NotMeasured];

@@ -1,4 +1,4 @@
-//! What an operator can set.
+//! The probe's configuration.
 
 use std::time::Duration;
 
@@ -23,8 +23,10 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks the settings. Empty `endpoints` are accepted, because only the probe role needs them.
+    ///
     /// # Errors
-    /// A sentence in the words of the file.
+    /// Returns a message that names the invalid configuration key.
     pub fn validate(&self) -> Result<(), String> {
         if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.every) {
             return Err("every: must be between 100ms and 60s".to_owned());
@@ -32,8 +34,10 @@ impl Options {
         if self.endpoints.is_empty() { Ok(()) } else { self.addresses().map(drop) }
     }
 
+    /// Parses `endpoints`.
+    ///
     /// # Errors
-    /// A sentence in the words of the file: there are none, or they are written otherwise.
+    /// Returns a message that names the key if the list is empty or malformed.
     pub(crate) fn addresses(&self) -> Result<Endpoints, String> {
         self.endpoints.parse().map_err(|why: InvalidEndpoints| format!("endpoints: {why}"))
     }

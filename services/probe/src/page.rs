@@ -1,4 +1,4 @@
-//! What people see of a probe: one page, without a script, that loads itself anew.
+//! The probe's status page, which is plain HTML that refreshes itself.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -9,7 +9,7 @@ use trunkline_slo::{Indicator, LargeMessages, Line, Operation, Report, Verdict};
 use crate::board::Board;
 use crate::coverage::Covered;
 
-/// What the page judges by. Budgets are of 28 days, or since the probe began.
+/// The window for the verdicts on the page. Error budgets cover 28 days, or the time since the probe started.
 pub(crate) const WINDOW: Duration = Duration::from_secs(300);
 
 const HEAD: &str = "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
@@ -23,18 +23,18 @@ th:first-child,td:first-child{text-align:left}th{font-weight:600}\
 li{margin:.2em 0}small{color:#666}\
 </style></head><body>";
 
-/// A probe that measures.
+/// The data that the page shows for a running probe.
 #[derive(Clone, Debug)]
 pub(crate) struct Shown {
     pub(crate) board: Board,
     pub(crate) covered: Option<[Covered; 3]>,
 }
 
-/// The page of the probe of this name; without `shown` it measures nothing yet.
+/// Renders the page for the probe called `name`. `data` is `None` until the probe has started measuring.
 pub(crate) fn html(name: &str, shown: Option<&Shown>) -> String {
     let mut page = HEAD.to_owned();
     let name = Escaped(name);
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = match shown {
         None => write!(page, "<h1 class=\"not_measured\">{name} cannot measure yet</h1>"),
         Some(shown) => {
@@ -145,7 +145,7 @@ fn never(page: &mut String, report: &Report) -> fmt::Result {
     Ok(())
 }
 
-/// Only those that have lost something: the others are whole.
+/// Writes the table of error budgets. Indicators with a full budget share one row.
 fn budgets(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
     write!(page, "<h2>Error budgets of 28 days</h2><table>")?;
     write!(page, "<tr><th></th><th>left</th><th>burns, this hour</th></tr>")?;
@@ -166,7 +166,7 @@ fn budgets(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::R
     write!(page, "<tr><td>{others} ({whole})</td><td>100 %</td><td></td></tr></table>")
 }
 
-/// What an indicator is called.
+/// Returns the display name of an indicator.
 pub(crate) fn name(indicator: Indicator, datacenters: &[String]) -> String {
     match indicator {
         Indicator::Operation { datacenter, operation } => {
@@ -192,7 +192,7 @@ fn cell(page: &mut String, report: &Report, indicator: Indicator) -> fmt::Result
     }
 }
 
-/// To the largest unit that says something.
+/// Formats a duration in the largest unit of which it has at least two.
 fn ago(time: Duration) -> String {
     match time.as_secs() {
         seconds @ ..120 => format!("{seconds} s"),
@@ -202,7 +202,7 @@ fn ago(time: Duration) -> String {
     }
 }
 
-/// Text of others within HTML.
+/// Displays untrusted text with HTML escaping.
 struct Escaped<'a>(&'a str);
 
 impl fmt::Display for Escaped<'_> {

@@ -1,4 +1,4 @@
-//! A running probe: its tasks.
+//! Starts and owns the tasks of a running probe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::metrics::Metrics;
 use crate::world::{Target, World};
 use crate::{beats, consumers, large, readers};
 
-/// How often it is looked for messages that do not come.
+/// The interval between checks for messages that readers have not seen.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Ends when it is dropped.
+/// A running probe. Dropping it stops its tasks.
 #[derive(Debug)]
 pub(crate) struct Probe {
     world: Arc<World>,
@@ -27,10 +27,10 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Begins to read and to pop, and a little later to push.
+    /// Creates the topics and starts the readers and consumers. Pushes start shortly afterwards.
     ///
     /// # Errors
-    /// The status of what could not be prepared.
+    /// Returns the status of the call that failed to prepare a topic.
     pub(crate) async fn begin(target: &Target, metrics: Metrics) -> Result<Self, Status> {
         let world = Arc::new(World::new(target, metrics).await?);
         let process = &world.process;
@@ -62,12 +62,12 @@ impl Probe {
         &self.world
     }
 
-    /// Ends everything but calls that are under way.
+    /// Stops all tasks except calls that are in flight.
     pub(crate) fn end(self) -> Arc<World> {
         self.world
     }
 
-    /// Pushes no more. What is under way is still read and popped.
+    /// Stops pushing. Messages that were already pushed are still read and popped.
     pub(crate) fn push_no_more(&mut self) {
         self.beats = None;
     }
@@ -75,7 +75,7 @@ impl Probe {
 
 async fn pulse(world: Arc<World>) {
     let mut ticks = interval(PULSE);
-    // After a sleep one beat tells of it; more would say nothing.
+    // One heartbeat is enough to reveal a stall, so missed ticks are skipped.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
@@ -97,12 +97,12 @@ async fn look(world: Arc<World>) {
     }
 }
 
-/// A message was acknowledged and does not come: what became of it?
+/// Looks up the receipt of an acknowledged message that readers have not seen, and records the result.
 async fn ask(world: Arc<World>, asked: Asked) {
     let Asked { topic, number, receipt } = asked;
     let answer = match world.anywhere.receipt(&receipt).await {
         Ok(answer) => answer,
-        Err(why) => return tracing::debug!(%why, "nobody knows a receipt of the probe"),
+        Err(why) => return tracing::debug!(%why, "the probe could not look up a receipt"),
     };
     let fate = match answer.state() {
         ReceiptState::Ordered | ReceiptState::Duplicate if answer.message_id > 0 => {

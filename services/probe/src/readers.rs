@@ -1,4 +1,5 @@
-//! In every datacenter every topic is read in order: when can a message be read there, and is it the right one?
+//! The probe's readers. They read every topic in order in every datacenter, to measure freshness and verify
+//! the contents.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,11 +12,11 @@ use trunkline_slo::{Content, Event, Heard};
 
 use crate::world::World;
 
-/// One read waits so long for a first message. An idle reader costs no more than this.
+/// The long-poll wait of a read. An idle reader makes one call per period.
 pub(crate) const WAIT: Duration = Duration::from_secs(20);
 const MESSAGES_MAX: u32 = 100;
 
-/// Until it is dropped. `readable` hears the last ID that can be read here.
+/// Reads one topic with one client until the future is dropped. Publishes the last ID read to `readable`.
 pub(crate) async fn read(
     world: Arc<World>,
     topic: usize,
@@ -49,13 +50,13 @@ pub(crate) async fn read(
     }
 }
 
-/// After failures. The client has tried again by then, and there are hundreds of readers: a datacenter in trouble must
-/// not get more calls from them than one that is well.
+/// Returns the backoff after failed calls. The client has already retried, and there are hundreds of readers,
+/// so this keeps them from sending more calls to a struggling datacenter than to a healthy one.
 pub(crate) fn pause() -> Backoff {
     Backoff::new(Duration::from_millis(200), Duration::from_secs(5))
 }
 
-/// A message's ID, and what it turns out to be.
+/// Returns the ID of a message and the classification of its payload.
 pub(crate) fn content(world: &World, topic: usize, received: &ReceivedMessage) -> (u64, Content) {
     let payload = received.message.as_ref().map(|message| &message.payload[..]);
     (received.message_id, world.marks.read(topic, payload.unwrap_or_default()))

@@ -1,4 +1,5 @@
-//! `trunkline probe`: a probe that measures for some time, in every datacenter, and leaves nothing behind.
+//! The `trunkline probe` command, which measures all datacenters for a limited time and then deletes its
+//! topics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,40 +20,47 @@ use crate::probe::Probe;
 use crate::summary::Summary;
 use crate::world::{Target, World};
 
-/// Between two pushes: enough for a figure of each ack level at each datacenter within a minute.
+/// The interval between pushes. It yields a result for each ack level in each datacenter within a minute.
 const EVERY: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_millis(250);
-/// Once the others are under way.
+/// The start time of the large transfer, after the other measurements have started.
 const LARGE_AT: Duration = Duration::from_secs(5);
-/// What is on its way at the end is waited for: longer than it takes to count as late.
+/// The time to wait at the end for messages in flight. It is longer than the timeout after which they count
+/// as late.
 const SETTLE_MAX: Duration = Duration::from_secs(35);
-/// A message of 100 MB has so long.
+/// The time to wait at the end if the run includes a 100 MB transfer.
 const LARGE_MAX: Duration = Duration::from_secs(180);
-/// Calls that were interrupted are over by then.
+/// The time to wait for interrupted calls to finish.
 const ENDED_MAX: Duration = Duration::from_secs(6);
-/// An admin listener that takes longer is passed over.
+/// The timeout for a request to an admin listener.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// What to do.
+/// The configuration of a time-limited probe run.
 #[derive(Clone, Debug)]
 pub struct Run {
+    /// The transport for all calls.
     pub network: Network,
+    /// The source of tasks and random numbers.
     pub process: Process,
+    /// The client addresses of the datacenters to probe.
     pub endpoints: Endpoints,
-    /// Admin listeners, one of which knows the cluster map. Without it nobody can say what the probe covers.
+    /// The addresses of admin listeners from which to request the cluster map. Without the map, the probe's
+    /// coverage is unknown.
     pub admin: Vec<String>,
+    /// The time for which the probe pushes messages.
     pub duration: Duration,
-    /// Whether a message of 100 MB is pushed too.
+    /// Whether to also transfer a 100 MB message.
     pub large: bool,
-    /// Shows progress; its position is in milliseconds.
+    /// The progress bar. Its position is the elapsed time in milliseconds.
     pub bar: ProgressBar,
 }
 
 impl Run {
-    /// Ends early when `interrupted` resolves, with what was seen until then.
+    /// Runs the probe and returns its results. If `interrupted` resolves, the run ends early with the results
+    /// so far.
     ///
     /// # Errors
-    /// The status of what could not be prepared: nothing was measured.
+    /// Returns the status of the call that failed to prepare a topic. Nothing was measured in that case.
     pub async fn until(self, interrupted: impl Future<Output = ()>) -> Result<Summary, Status> {
         let target = Target {
             map: self.map().await.map(Arc::new),
@@ -79,7 +87,7 @@ impl Run {
             () = &mut interrupted => {}
             () = pushing => {
                 probe.push_no_more();
-                bar.set_message("waiting for what is on its way");
+                bar.set_message("waiting for messages in flight");
                 tokio::select! {
                     biased;
                     () = &mut interrupted => {}
@@ -96,6 +104,7 @@ impl Run {
         Ok(Summary { report, datacenters, covered: world.covered, left: delete(world).await })
     }
 
+    /// Returns the cluster map from the first admin listener that provides one.
     async fn map(&self) -> Option<ClusterMap> {
         for address in &self.admin {
             let peer = Peer::new(address.as_str(), Class::Calls);
@@ -110,7 +119,7 @@ impl Run {
     }
 }
 
-/// Until the time is over.
+/// Updates the progress bar until `duration` has passed.
 async fn progress(board: &Board, bar: &ProgressBar, duration: Duration) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -123,7 +132,7 @@ async fn progress(board: &Board, bar: &ProgressBar, duration: Duration) {
     }
 }
 
-/// With a large message, also until that has got there.
+/// Waits for the messages in flight, and for the large transfer if `large` is set, up to a time limit.
 async fn settled(board: &Board, bar: &ProgressBar, large: bool) {
     let begun = Instant::now();
     let mut ticks = interval(TICK);
@@ -135,14 +144,15 @@ async fn settled(board: &Board, bar: &ProgressBar, large: bool) {
     }
 }
 
-/// Deletes the topics, once nobody is there any more who would create them again. Why some are left.
+/// Deletes the probe's topics, after waiting for tasks that could create them again. Returns an error message
+/// if any topic remains.
 async fn delete(world: Arc<World>) -> Option<String> {
     let begun = Instant::now();
     let mut ticks = interval(TICK);
     while Arc::strong_count(&world) > 1 && begun.elapsed() < ENDED_MAX {
         ticks.tick().await;
     }
-    // Where there was no large message, there is no such topic either.
+    // This topic exists only if a large transfer was started.
     let _ = world.anywhere.delete_topic(&world.large_topic()).await;
     let deleting = world.topics.iter().map(|topic| world.anywhere.delete_topic(&topic.name));
     let failed = join_all(deleting).await.into_iter().find_map(Result::err)?;

@@ -1,4 +1,4 @@
-//! The probe as a service: one in each datacenter, for ever.
+//! The probe as a long-running service, with one instance per datacenter.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,21 +19,23 @@ use crate::page::{self, Shown};
 use crate::probe::Probe;
 use crate::world::Target;
 
-/// A probe that starts again and again shall not push as many large messages.
+/// The delay before the first large transfer, so that a probe in a restart loop does not push a large message
+/// on every start.
 const LARGE_FIRST: Duration = Duration::from_secs(3_600);
 
-/// Why the service did not start.
+/// The error returned by [`start`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StartError {
-    /// The settings, in the words of the file.
+    /// The configuration is invalid. The message names the key.
     #[error("probe: {0}")]
     Options(String),
 }
 
-/// A started probe.
+/// The handles of a started probe service.
 pub struct Started {
+    /// The hooks through which the node monitors and drains the service.
     pub service: Service,
-    /// What it has seen, as a page of HTML.
+    /// Renders the current status page as HTML.
     pub page: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -43,11 +45,14 @@ impl fmt::Debug for Started {
     }
 }
 
-/// Starts a probe on a cluster map of version 1 or above. It measures as soon as some datacenter lets it create its topics;
-/// until then its page says that nothing is measured.
+/// Starts the probe service. The cluster map must have version 1 or higher.
+///
+/// Measuring starts as soon as the probe has created its topics in any datacenter. Until then, its page shows
+/// that nothing is measured.
 ///
 /// # Errors
-/// [`StartError`] before anything runs.
+/// Returns [`StartError`], before any task is started, if the options are invalid or have no endpoint for
+/// this datacenter.
 #[allow(clippy::unused_async, reason = "every service starts alike")]
 pub async fn start(
     host: Host,
@@ -66,7 +71,8 @@ pub async fn start(
         network: host.network.clone(),
         process: host.process.clone(),
         endpoints,
-        // Not the node's: on Kubernetes that is another one at each start, and each would leave its topics behind.
+        // Use the datacenter's name. On Kubernetes the node's name changes on each start, and each name would
+        // leave topics behind.
         name: home.clone(),
         home: Some(home),
         every: options.every,
@@ -89,8 +95,8 @@ pub async fn start(
     })
 }
 
-/// Until draining begins. The topics stay, for the next start. With each new cluster map it begins anew, for there may be
-/// other nodes to cover.
+/// Runs the probe until the node starts draining. The topics are kept for the next start. A new cluster map
+/// restarts the probe, because there may be new nodes to cover.
 async fn run(
     mut target: Target,
     mut map: watch::Receiver<Arc<ClusterMap>>,
@@ -111,18 +117,18 @@ async fn run(
     }
 }
 
-/// Until it is dropped.
+/// Starts the probe, retrying until that succeeds, and runs it until the future is dropped.
 async fn probe(target: &Target, metrics: &Metrics, shown: &watch::Sender<Option<Shown>>) {
     let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
     let probe = loop {
         match Probe::begin(target, metrics.clone()).await {
             Ok(probe) => break probe,
-            Err(why) => tracing::info!(%why, "the probe cannot begin yet"),
+            Err(why) => tracing::info!(%why, "the probe cannot start yet"),
         }
         backoff.wait(&target.process).await;
     };
     let world = probe.world();
     shown.send_replace(Some(Shown { board: world.board.clone(), covered: world.covered }));
-    // The probe runs as long as it is held here.
+    // The probe's tasks run for as long as `probe` stays in scope.
     lags::look(world, metrics).await;
 }

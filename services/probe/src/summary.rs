@@ -1,4 +1,4 @@
-//! What a run has shown: a table for people, one object for programs.
+//! The results of a probe run, as a human-readable table or as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,13 +12,13 @@ use trunkline_slo::{Incident, Indicator, Line, Operation, Report, Verdict};
 use crate::coverage::Covered;
 use crate::page::name;
 
-/// Displayed as a table.
+/// The results of a probe run. `Display` formats them as a table.
 #[derive(Clone, Debug)]
 pub struct Summary {
     pub(crate) report: Report,
     pub(crate) datacenters: Vec<String>,
     pub(crate) covered: Option<[Covered; 3]>,
-    /// What could not be cleaned up.
+    /// An error message if topics could not be deleted.
     pub(crate) left: Option<String>,
 }
 
@@ -31,13 +31,13 @@ struct Object<'a> {
     stored: u64,
     refused: u64,
     unknown: u64,
-    /// Absent where the cluster map is not known.
+    /// Omitted if the cluster map is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     covered: Option<&'a [Covered; 3]>,
-    /// Of 100 MB.
+    /// The number of 100 MB transfers that arrived intact.
     large_whole: u64,
     large_failed: u64,
-    /// The newest first.
+    /// The most recent incidents, newest first.
     incidents: Vec<Happened<'a>>,
 }
 
@@ -50,9 +50,9 @@ struct Happened<'a> {
 #[derive(Debug, Serialize)]
 struct Row<'a> {
     what: &'static str,
-    /// Where an operation was called, or a message pushed.
+    /// The datacenter in which the operation was called or the message was pushed.
     at: &'a str,
-    /// Where the message was read.
+    /// The datacenter in which the message was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     to: Option<&'a str>,
     verdict: &'static str,
@@ -70,11 +70,12 @@ impl<'a> From<&'a Incident> for Happened<'a> {
 }
 
 impl Summary {
+    /// Returns the worst verdict of the run.
     pub fn verdict(&self) -> Verdict {
         self.report.verdict
     }
 
-    /// One object on one line.
+    /// Returns the results as a JSON object on one line.
     pub fn json(&self) -> String {
         let Report { now, verdict, lines, wrongs, messages, large, incidents, .. } = &self.report;
 
@@ -213,7 +214,7 @@ fn says(verdict: Verdict) -> &'static str {
     }
 }
 
-/// To a tenth.
+/// Converts a duration to milliseconds, rounded to one decimal place.
 fn ms(time: Duration) -> f64 {
     (time.as_secs_f64() * 10_000.0).round() / 10.0
 }

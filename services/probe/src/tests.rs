@@ -1,4 +1,4 @@
-//! A probe among servers that keep every promise, or every one but one.
+//! Tests of the probe against a fake cluster that is either healthy or has one injected fault.
 
 mod cluster;
 mod faults;
@@ -21,7 +21,7 @@ use crate::run::Run;
 use crate::world::Target;
 use cluster::{Cluster, DATACENTERS, Fault};
 
-/// Prometheus is told the same as the page is: deploy/alerts has the burn rates of `trunkline_slo`.
+/// The Prometheus rules in deploy/alerts must use the same burn rates as `trunkline_slo`.
 #[test]
 fn alerts_burn_alike_everywhere() {
     let rules = include_str!("../../../deploy/alerts/trunkline.yml");
@@ -46,7 +46,7 @@ struct World {
     target: Target,
 }
 
-/// The probe is in nyc. It measures as `trunkline probe` does.
+/// Returns a fixture with a probe target in nyc, configured like `trunkline probe`.
 fn world(fault: Fault) -> World {
     let map = MapBuilder::three_datacenters().build();
     let network = SimulatedNetwork::new(&Random::new(5));
@@ -67,7 +67,7 @@ fn world(fault: Fault) -> World {
     World { _network: network, process, cluster, target }
 }
 
-/// A probe that runs all the time.
+/// Returns `target` configured like the long-running service.
 fn service(target: &Target) -> Target {
     Target { home: Some("nyc".to_owned()), every: Duration::from_secs(1), ..target.clone() }
 }
@@ -76,7 +76,7 @@ async fn begin(target: &Target) -> Probe {
     Probe::begin(target, Metrics::new(&mut Registry::default())).await.expect("the cluster answers")
 }
 
-/// What is broken, by name.
+/// Returns the names of the violated SLOs and guarantees.
 fn broken(probe: &Probe, report: &Report) -> Vec<String> {
     let places = probe.world().board.datacenters();
     let lines = report.lines.iter().filter(|line| line.verdict == Verdict::Broken);
@@ -118,7 +118,7 @@ async fn consumers_that_move_and_messages_that_become_old_are_measured_once_ther
     assert_eq!(measured(Operation::ReadOld), Some(Verdict::Kept));
 }
 
-/// Of 90 s.
+/// Returns a 90 s run.
 fn run(target: &Target) -> Run {
     Run {
         network: target.network.clone(),

@@ -1,4 +1,4 @@
-//! What all tasks of a probe share, and how it is made.
+//! The configuration of a probe and the state that its tasks share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,32 +17,32 @@ use crate::board::Board;
 use crate::coverage::{self, Covered};
 use crate::metrics::Metrics;
 
-/// No call takes longer, with all that a client tries: ten times as long as it may.
+/// The deadline of a call including its retries, which is ten times the latency target.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Readers and consumers have so much time to begin before the first push.
+/// The time that readers and consumers get to start before the first push.
 const LEAD: Duration = Duration::from_secs(2);
 
-/// What to probe.
+/// The cluster to probe and the settings for probing it.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) network: Network,
     pub(crate) process: Process,
     pub(crate) endpoints: Endpoints,
-    /// What this probe is called: no other one has topics of this name.
+    /// The unique name of this probe, which is part of its topic names.
     pub(crate) name: String,
-    /// Where operations are timed; in every datacenter, where it is not said.
+    /// The datacenter in which operations are timed. `None` times them in every datacenter.
     pub(crate) home: Option<String>,
-    /// Between two pushes.
+    /// The interval between pushes.
     pub(crate) every: Duration,
-    /// When the first large message is pushed; none ever, where it is not said.
+    /// The time of the first large transfer. `None` disables large transfers.
     pub(crate) large: Option<Duration>,
-    /// Without it nobody knows what the probe's topics cover.
+    /// The cluster map. Without it, the coverage of the probe's topics is unknown.
     pub(crate) map: Option<Arc<ClusterMap>>,
 }
 
 impl Target {
-    /// What is done when, and the names of the places. The last one, where there are several datacenters, is that of a client
-    /// which goes to another when its own does not answer.
+    /// Returns the schedule and the names of its clients. If there are several datacenters, the last client
+    /// is one that can fail over.
     pub(crate) fn schedule(&self, topics: usize) -> (Schedule, Vec<String>) {
         let mut names: Vec<String> = self.endpoints.datacenters().map(str::to_owned).collect();
         let datacenters = names.len();
@@ -56,11 +56,11 @@ impl Target {
         (Schedule { every: self.every, datacenters, places: names.len(), timed, topics }, names)
     }
 
-    /// Deletes the topics of a probe that could not begin: some of them may be there.
+    /// Deletes any topics that a failed start has created.
     pub(crate) async fn clean_up(&self) {
         let names = coverage::topics(&coverage::prefix(&self.name), self.map.as_deref());
         let client = self.client();
-        // Who cannot create topics now may not be able to delete them either.
+        // Ignore errors: the problem that prevented the start may also prevent deletion.
         let _ = join_all(names.iter().map(|name| client.delete_topic(name))).await;
     }
 
@@ -70,7 +70,7 @@ impl Target {
     }
 }
 
-/// An operation that is timed.
+/// An operation that is being timed.
 #[derive(Debug)]
 pub(crate) struct Timed<'a> {
     world: &'a World,
@@ -81,17 +81,17 @@ pub(crate) struct Timed<'a> {
 }
 
 impl Timed<'_> {
-    /// What its calls say of their trace: that it is recorded, wherever traces are.
+    /// Returns the traceparent for the operation's calls. It is marked as sampled.
     pub(crate) fn traceparent(&self) -> String {
         self.world.traceparent(self.trace)
     }
 
-    /// For its calls.
+    /// Returns a client that sends the operation's traceparent.
     pub(crate) fn client(&self) -> Client {
         self.world.clients[self.datacenter].traced(&self.traceparent())
     }
 
-    /// It is over.
+    /// Records the result and latency of the operation.
     pub(crate) fn ends<T>(self, result: Result<T, &Status>) {
         let Self { world, datacenter, operation, since, trace } = self;
         let failed = result.err().map(reason);
@@ -99,7 +99,7 @@ impl Timed<'_> {
     }
 }
 
-/// A subscription that is popped at one place.
+/// A subscription of the probe, and the indexes of its topic and client.
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {
     pub(crate) topic: usize,
@@ -107,18 +107,20 @@ pub(crate) struct Subscription {
     pub(crate) consumer: String,
 }
 
+/// The clients, topics and recorder that all tasks of a probe share.
 #[derive(Debug)]
 pub(crate) struct World {
     pub(crate) process: Process,
-    /// Goes wherever a call can be answered.
+    /// A client that can fail over to any datacenter.
     pub(crate) anywhere: Client,
-    /// By place: one bound to each datacenter, and then perhaps one that is not.
+    /// One pinned client per datacenter, followed by a client that can fail over if there are several
+    /// datacenters.
     pub(crate) clients: Vec<Client>,
     pub(crate) schedule: Schedule,
-    /// What the names of the topics begin with.
+    /// The common prefix of the topic names.
     pub(crate) prefix: String,
     pub(crate) topics: Vec<Topic>,
-    /// By topic: the last ID that was there before.
+    /// The watermark of each topic when the probe started.
     pub(crate) ends: Vec<u64>,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) covered: Option<[Covered; 3]>,
@@ -127,10 +129,10 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates the topics. The schedule begins a little later.
+    /// Creates the topics and clients. The schedule starts shortly afterwards.
     ///
     /// # Errors
-    /// The status of what could not be created in any datacenter.
+    /// Returns the status of the call that failed to prepare a topic.
     pub(crate) async fn new(target: &Target, metrics: Metrics) -> Result<Self, Status> {
         let Target { process, name, map, .. } = target;
         let anywhere = target.client();
@@ -163,22 +165,23 @@ impl World {
         })
     }
 
-    /// Of large messages only: it is deleted after each.
+    /// Returns the name of the topic for large transfers, which is deleted after each one.
     pub(crate) fn large_topic(&self) -> String {
         format!("{}large", self.prefix)
     }
 
-    /// The number of a trace that is not of a push.
+    /// Returns a random trace number. Its top bit is set, so that it cannot collide with the number of a
+    /// push.
     pub(crate) fn trace(&self) -> u64 {
         self.process.random() | 1 << 63
     }
 
-    /// The first span of a trace is the probe's own, and stands nowhere.
+    /// Returns a sampled traceparent. Its parent span stands for the probe and is not recorded anywhere.
     pub(crate) fn traceparent(&self, trace: u64) -> String {
         format!("00-{}-{:016x}-01", self.marks.trace(trace), u64::MAX)
     }
 
-    /// An operation at a place that was to begin at `since`.
+    /// Starts timing an operation of a client, measured from its scheduled start `since`.
     pub(crate) fn timed(
         &self,
         datacenter: usize,
@@ -190,17 +193,18 @@ impl World {
     }
 }
 
-/// Why a call failed, in a word.
+/// Returns the reason code of an error, or the name of its gRPC code if it has none.
 pub(crate) fn reason(status: &Status) -> String {
     reason_of(status).unwrap_or_else(|| format!("{:?}", status.code()))
 }
 
-/// The topic, and the last ID that is there already.
+/// Creates a probe topic if necessary, and returns it with its watermark.
 pub(crate) async fn create(client: &Client, name: &str) -> Result<(Topic, u64), Status> {
     let retention_age = RETENTION.try_into().ok();
     let options = TopicOptions { retention_age, ..TopicOptions::default() };
     let topic = match client.create_topic(name, options.clone()).await {
-        // An earlier version may have had other options, or a push has created it anew with the defaults.
+        // An earlier version may have used other options, or a push may have recreated the topic with the
+        // defaults.
         Err(why) if why.code() == Code::AlreadyExists => {
             client.update_topic(name, options, &["retention_age"]).await
         }
@@ -209,7 +213,7 @@ pub(crate) async fn create(client: &Client, name: &str) -> Result<(Topic, u64), 
     Ok((topic?, client.topic(name).await?.watermark))
 }
 
-/// At each place where operations are timed one of each topic.
+/// Returns one subscription per topic for each timed client.
 fn subscriptions(
     map: Option<&ClusterMap>,
     schedule: &Schedule,

@@ -1,4 +1,4 @@
-//! The door: how much is under way at once, and that nothing new comes in while the server ends.
+//! Admission control: limits the messages and bytes in flight, and rejects new calls while the server drains.
 
 use std::sync::Arc;
 
@@ -21,10 +21,10 @@ const WAITING_CALL_MESSAGES: usize = 8;
 /// Such a push also counts this many bytes for each attribute, as the listener's request budget does until it returns.
 const WAITING_CALL_ATTRIBUTE_BYTES: usize = 128;
 
-/// Counts bytes and messages before anything is queued.
+/// Reserves capacity, in bytes and messages, before a push is queued.
 ///
-/// ORDERED and EVERYWHERE pushes stall when other datacenters are unreachable, so each has a pool of its own and cannot
-/// block LOCAL pushes (I7). Within a pool, one topic cannot take all the room.
+/// ORDERED and EVERYWHERE pushes stall when other datacenters are unreachable, so each has a pool of its own
+/// and cannot block LOCAL pushes (I7). Within a pool, one topic cannot take all the capacity.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
     local: Pool,
@@ -35,11 +35,13 @@ pub(crate) struct Admission {
     shutdown: Shutdown,
 }
 
+/// The budgets of one ack level.
 #[derive(Clone, Debug)]
 struct Pool {
     bytes: Budget,
     messages: Budget,
-    /// Bytes that the listener holds for streams that wait for room: their current request and their receive window.
+    /// Bytes that the listener holds for streams that wait for a permit: their current request and their
+    /// receive window.
     waiting: Budget,
 }
 
@@ -50,7 +52,7 @@ impl Pool {
     }
 }
 
-/// Room for the messages of one request; given back when the last of them is done with.
+/// Capacity reserved for the messages of one request. It is released when the last of them has completed.
 #[derive(Debug)]
 pub(crate) struct Room {
     _bytes: Reservation,
@@ -70,7 +72,8 @@ impl Admission {
         Self { local, ordered, everywhere, bytes_max, calls: TaskTracker::new(), shutdown }
     }
 
-    /// A call begins; draining waits until the token is dropped.
+    /// Registers a call, or fails if the server is draining. Draining waits until the returned token is
+    /// dropped.
     pub(crate) fn enter(&self) -> Result<TaskTrackerToken, Status> {
         if self.shutdown.is_draining() {
             return Err(error::draining());
@@ -78,7 +81,7 @@ impl Admission {
         Ok(self.calls.token())
     }
 
-    /// Takes room for a unary push at once or refuses.
+    /// Acquires a permit for a unary push. Fails instead of waiting if the pool is full.
     pub(crate) fn take(
         &self,
         topic: TopicId,
@@ -94,10 +97,10 @@ impl Admission {
         self.pool(level).try_take(topic, count, bytes).ok_or_else(|| full(level))
     }
 
-    /// Waits for room, which slows down the sender of a stream.
+    /// Waits for a permit, which applies backpressure to the sender of a stream.
     ///
-    /// Fails at once if too many ORDERED or EVERYWHERE streams are waiting, because they would otherwise use up the
-    /// listener's budgets, which LOCAL streams need too.
+    /// Fails at once if too many ORDERED or EVERYWHERE streams are waiting, because they would otherwise use
+    /// up the listener's budgets, which LOCAL streams need too.
     pub(crate) async fn wait(
         &self,
         topic: TopicId,
@@ -131,12 +134,12 @@ impl Admission {
         self.shutdown.is_draining()
     }
 
-    /// Ends when draining begins.
+    /// Resolves when draining begins.
     pub(crate) async fn draining(&self) {
         self.shutdown.draining().await;
     }
 
-    /// Ends when every call that entered is over.
+    /// Resolves when every registered call has finished.
     pub(crate) async fn left(&self) {
         self.calls.close();
         self.calls.wait().await;

@@ -1,4 +1,4 @@
-//! TopicService: what topics there are, and how they come and go.
+//! The handlers of `TopicService`, which list, create, get, update and delete topics.
 
 mod updates;
 
@@ -26,15 +26,15 @@ use crate::handle::Server;
 use crate::trace;
 use crate::validate;
 
-/// Groups that are asked at the same time.
+/// Maximum number of ordering groups that `ListTopics` queries concurrently.
 const GROUPS_AT_ONCE: usize = 16;
-/// A store that takes longer is passed over.
+/// Time to wait for a store's watermark before trying the next replica.
 const WATERMARK_ANSWER_MAX: Duration = Duration::from_millis(500);
-/// Begins every page token: a later version may write another one.
+/// First character of every page token, so that a later version can change the format.
 const TOKEN_VERSION: char = '1';
 
 impl Server {
-    /// By name, bytewise; each group's table is asked from the name where the page begins.
+    /// Returns one page of topics in bytewise name order, merged from the tables of all ordering groups.
     pub(crate) async fn list_topics(
         &self,
         request: ListTopicsRequest,
@@ -55,7 +55,8 @@ impl Server {
         Ok(merge(parts, size))
     }
 
-    /// An existing topic with the same options is answered; with others it is `ALREADY_EXISTS`.
+    /// Creates a topic. Returns an existing topic if it has the same options, and `ALREADY_EXISTS` if its
+    /// options differ.
     pub(crate) async fn create_topic(
         &self,
         request: CreateTopicRequest,
@@ -72,6 +73,7 @@ impl Server {
         Ok(CreateTopicResponse { topic: Some(topic) })
     }
 
+    /// Returns a topic with its watermark and its earliest retained message ID.
     pub(crate) async fn get_topic(
         &self,
         name: String,
@@ -85,7 +87,7 @@ impl Server {
         Ok(GetTopicResponse { topic: Some(topic), watermark, earliest })
     }
 
-    /// The options that the mask names; all of them where it names none.
+    /// Updates the options in the request's mask, or all options if the mask is empty.
     pub(crate) async fn update_topic(
         &self,
         request: UpdateTopicRequest,
@@ -102,7 +104,7 @@ impl Server {
         Ok(UpdateTopicResponse { topic: Some(topic) })
     }
 
-    /// Deleting what is not there is fine.
+    /// Deletes a topic. Succeeds with `deleted: false` if the topic does not exist.
     pub(crate) async fn delete_topic(
         &self,
         name: String,
@@ -114,12 +116,12 @@ impl Server {
     }
 }
 
-/// The highest ID that this datacenter can read, and the first that is still there, by the nearest replica that answers.
+/// Returns the topic's watermark and earliest retained ID, as reported by the nearest replica that responds.
 async fn ends(host: &Host, topic: TopicId, next_id: u64, until: Instant) -> Result<(u64, u64), Status> {
     let map = host.map();
     let mut stores = replicas(&map, topic.bucket());
     stores.sort_by_key(|store| map.round_trip(&host.identity.datacenter, &store.datacenter));
-    // From the next ID on there is nothing to read: only the figures come.
+    // The read starts after the last message, so the response contains only the range of IDs.
     let request = ReadRequest {
         envelope: Some(host.envelope()),
         topic_id: topic.0,
@@ -134,7 +136,7 @@ async fn ends(host: &Host, topic: TopicId, next_id: u64, until: Instant) -> Resu
         match host.network.call(&peer, store_service::READ, &request, options).await {
             Ok(answer) => return Ok((answer.watermark, answer.earliest)),
             Err(why) if error::try_elsewhere(&why) => {}
-            // The replica has not heard of it: there is nothing to read.
+            // The replica does not have the topic yet, so there is nothing to read.
             Err(why) if why.code() == Code::NotFound => return Ok((0, 1)),
             Err(why) => return Err(why),
         }
@@ -142,7 +144,10 @@ async fn ends(host: &Host, topic: TopicId, next_id: u64, until: Instant) -> Resu
     Err(unavailable(reason::UNREACHABLE, format!("no store of topic {topic} can be reached")))
 }
 
-/// The groups' answers as one page. What is beyond the last name of an incomplete part is not known yet.
+/// Merges the groups' responses into one page of at most `size` topics.
+///
+/// The page ends no later than the last name of any truncated response, because that group may have more
+/// topics right after it.
 fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse {
     let as_of = parts.iter().filter_map(|part| part.as_of).min_by_key(|at| (at.seconds, at.nanos));
     let known_until = parts.iter().filter(|part| part.more).filter_map(|part| part.topics.last());
@@ -158,7 +163,7 @@ fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse
         bytes += topic.encoded_len();
         bytes <= PAGE_BYTES_MAX
     });
-    // One topic always comes: a page that is empty would be the last.
+    // Always return at least one topic, because an empty page would end the listing.
     topics.truncate(within.count().max(1));
     let more = known_until.is_some() || topics.len() < before;
     let next_page_token = topics.last().filter(|_| more).map(|last| format!("{TOKEN_VERSION}{}", last.name));
@@ -169,7 +174,7 @@ fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse
     }
 }
 
-/// The name after which a page begins.
+/// Decodes a page token into the name after which the page begins. An empty token selects the first page.
 fn after(token: &str) -> Result<String, Status> {
     if token.is_empty() {
         return Ok(String::new());

@@ -1,7 +1,7 @@
-//! Which store takes a bucket's records: the first-ranked of this datacenter that can be reached.
+//! Selects the coordinator of each bucket: the highest-ranked reachable replica in this datacenter.
 //!
-//! A choice stays until its store is lost or refuses, even when a better-ranked one returns, so that messages that
-//! are sent one after the other do not overtake each other for the sake of balance.
+//! The choice is sticky. It changes only when the store is lost or rejects an append, not when a
+//! higher-ranked store returns, because switching for load balance could reorder consecutive pushes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,12 +20,12 @@ use crate::error;
 use crate::link::{Link, LinkState};
 use crate::progress::Writer;
 
-/// How long a push waits for a first store of its bucket to be reached.
+/// Maximum time that a push waits for a replica of its bucket to become reachable.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 type Links = Arc<BTreeMap<NodeId, Arc<Link>>>;
 
-/// The links to all stores of this datacenter, and which of them each bucket uses. Cheap to clone.
+/// The links to all stores of this datacenter, and the coordinator of each bucket. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinators {
     host: Host,
@@ -34,7 +34,7 @@ pub(crate) struct Coordinators {
     chosen: Arc<Mutex<BTreeMap<Bucket, (NodeId, u64)>>>,
 }
 
-/// A bucket's coordinator and the boot under which it was chosen.
+/// A bucket's coordinator, with the incarnation and stream that were current when it was chosen.
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinator {
     pub(crate) link: Arc<Link>,
@@ -42,7 +42,7 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinators {
-    /// Opens a link to every store of this datacenter, and follows the map.
+    /// Opens a link to every store of this datacenter, and updates the links when the cluster map changes.
     pub(crate) fn start(host: &Host) -> Self {
         let mut map = host.map.clone();
         let first = Arc::new(links(host, &map.borrow_and_update(), &Links::default()));
@@ -59,12 +59,12 @@ impl Coordinators {
         Self { host: host.clone(), links: links_seen, chosen: Arc::default() }
     }
 
-    /// Whether any store can be reached.
+    /// Returns whether any store is reachable and accepts records.
     pub(crate) fn any(&self) -> bool {
         self.links.borrow().values().any(|link| link.writer().is_some())
     }
 
-    /// The coordinator of a bucket, waiting a moment for a first one.
+    /// Returns the coordinator of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.
     pub(crate) async fn of(&self, bucket: Bucket, deadline: Instant) -> Result<Coordinator, Status> {
         if let Some(coordinator) = self.current(bucket) {
             return Ok(coordinator);
@@ -72,7 +72,7 @@ impl Coordinators {
         let until = deadline.min(Instant::now() + WAIT_MAX);
         let mut late = false;
         loop {
-            // Watched before they are looked at: no change is missed.
+            // Subscribe before reading the state, so that no change is missed.
             let mut links = self.links.clone();
             links.mark_unchanged();
             let map = self.host.map();
@@ -93,19 +93,22 @@ impl Coordinators {
         }
     }
 
-    /// Who takes the bucket's records from now on in place of a store that has refused; `None` while it is the only one.
+    /// Moves `bucket` to another coordinator after the store `rejected` has rejected an append. Returns
+    /// `None` if no other replica is reachable.
     pub(crate) fn instead_of(&self, refused: NodeId, bucket: Bucket) -> Option<Coordinator> {
         let map = self.host.map();
         self.choose(&map, bucket, &self.ranked(&map, bucket, Some(refused)), true)
     }
 
-    /// The previous choice, if the map is unchanged and the store is reachable. Avoids ranking on every push.
+    /// Returns the previous choice if the map is unchanged and the store is reachable. This avoids ranking on
+    /// every push.
     fn current(&self, bucket: Bucket) -> Option<Coordinator> {
         let (node, version) = *self.chosen.lock().unwrap_or_else(PoisonError::into_inner).get(&bucket)?;
         let link = self.links.borrow().get(&node).cloned().filter(|_| version == self.host.map().version)?;
         Some(Coordinator { writer: link.writer()?, link })
     }
 
+    /// Returns the links to the bucket's replicas in this datacenter in rank order, without `avoid`.
     fn ranked(&self, map: &ClusterMap, bucket: Bucket, avoid: Option<NodeId>) -> Vec<Arc<Link>> {
         let links = self.links.borrow();
         let replicas = replicas_in(map, bucket, &self.host.identity.datacenter);
@@ -113,6 +116,8 @@ impl Coordinators {
         usable.filter_map(|node| links.get(&node.id).cloned()).collect()
     }
 
+    /// Keeps the previous coordinator if it is reachable, and otherwise selects and records the first
+    /// reachable link of `ranked`.
     fn choose(
         &self,
         map: &ClusterMap,
@@ -126,7 +131,8 @@ impl Coordinators {
             |link: &Arc<Link>| link.writer().map(|writer| Coordinator { link: link.clone(), writer });
         let kept = ranked.iter().find(|link| Some(link.node) == before).and_then(coordinator);
         let found = kept.or_else(|| {
-            // A better-ranked store that was never tried yet is worth the wait; one that is down is not.
+            // Until the timeout, wait for a higher-ranked store whose first connection attempt is still
+            // running. Skip stores that are down.
             let mut worth = ranked.iter().take_while(|link| late || link.state() != LinkState::Untried);
             worth.find_map(coordinator)
         })?;
@@ -135,7 +141,8 @@ impl Coordinators {
     }
 }
 
-/// Keeps the links to stores that are still at their place, and starts those to new ones.
+/// Returns a link for each store of this datacenter in `map`. Reuses the existing link if the store's address
+/// is unchanged.
 fn links(host: &Host, map: &ClusterMap, before: &Links) -> BTreeMap<NodeId, Arc<Link>> {
     let stores = map.nodes_of(Role::MessageStore).filter(|node| node.datacenter == host.identity.datacenter);
     stores

@@ -1,4 +1,4 @@
-//! The public methods: decode, call, encode. Decisions are elsewhere.
+//! Routes the public gRPC methods to their handlers on [`Server`].
 
 use tokio::time::Instant;
 use trunkline_ports::Router;

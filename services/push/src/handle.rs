@@ -1,4 +1,4 @@
-//! What every call of the service works with.
+//! The state that all calls of the service share.
 
 use std::sync::Arc;
 
@@ -24,10 +24,10 @@ use crate::topics::{Topics, Voters};
 use trunkline_types::Receipt;
 use trunkline_wire::v1::AckLevel;
 
-/// Records that are asked for by receipt at the same time.
+/// Maximum number of records whose status is polled from replicas concurrently.
 const FOLLOWED_MAX: usize = 256;
 
-/// Cheap to clone.
+/// The shared state of a push server. The request handlers are its methods. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
     pub(crate) host: Host,
@@ -38,10 +38,11 @@ pub(crate) struct Server {
     pub(crate) metrics: Metrics,
     pub(crate) options: Arc<Options>,
     pub(crate) lanes: Arc<Lanes>,
+    /// Limits the concurrent calls of `poll_receipt`.
     followed: Arc<Semaphore>,
 }
 
-/// A message as stores will keep it.
+/// A message encoded in the form in which stores keep it.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoded {
     pub(crate) checksum: u64,
@@ -73,12 +74,14 @@ impl Server {
         }
     }
 
-    /// Encoded once; the checksum is checked by everyone up to the pop server. The message is valid.
+    /// Encodes a validated message. It is encoded only once, and its checksum is verified along the path to
+    /// the pop server.
     pub(crate) fn encode(&self, message: Message, push_time_ms: u64) -> Encoded {
         self.encode_with(message, None, push_time_ms)
     }
 
-    /// The same of a message whose payload is in chunks at its coordinator, if it is.
+    /// Like [`Self::encode`]. `large` describes a payload that was uploaded to the coordinator in chunks, if
+    /// any.
     pub(crate) fn encode_with(
         &self,
         message: Message,
@@ -86,13 +89,14 @@ impl Server {
         push_time_ms: u64,
     ) -> Encoded {
         let Message { payload, key, attributes, producer_id, producer_sequence } = message;
-        let produced = produced(&producer_id, producer_sequence).expect("whoever encodes it has checked it");
+        let produced = produced(&producer_id, producer_sequence).expect("the caller has validated the message");
         let body = RecordBody { payload, key, attributes, push_time_ms, large };
         let body = Bytes::from(body.encode_to_vec());
         Encoded { checksum: checksum(&body), body, produced }
     }
 
-    /// Asks replicas for a stored record whose coordinator is gone.
+    /// Polls replicas until a stored record reaches `level`, when its coordinator cannot report that. Returns
+    /// `None` at the deadline.
     pub(crate) async fn follow(
         &self,
         receipt: Receipt,
@@ -104,7 +108,7 @@ impl Server {
     }
 }
 
-/// The caller's deadline within bounds.
+/// Caps the caller's deadline at [`DEADLINE_MAX`] from now.
 pub(crate) fn bounded(deadline: Instant) -> Instant {
     deadline.min(Instant::now() + DEADLINE_MAX)
 }

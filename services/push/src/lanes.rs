@@ -1,6 +1,8 @@
-//! Large messages go through logs of their own, in which nothing keeps them behind others of their sender, nor these behind
-//! them. So whoever changes lane waits until what it sent before has its ID (I8). What a PushStream sent, it knows by
-//! itself; which producers sent large messages, this remembers.
+//! Keeps a producer's messages in order when it switches between small and large payloads.
+//!
+//! Large messages use separate logs (lane 1), and there is no order between lanes. A sender that changes
+//! lanes therefore waits at a *barrier* until all its earlier messages have an ID (I8). A PushStream tracks
+//! its own last lane. This module tracks the producers that have sent large messages.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -23,23 +25,25 @@ use crate::push::OUTCOMES_MAX;
 
 type Of = (TopicId, ProducerId);
 
-/// Producers whose last large message may have no ID yet.
+/// The producers whose last large message may not have an ID yet.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Who took it, and which one it was.
+    /// For each producer, the coordinator and the serial number of its last large message.
     producers: BTreeMap<Of, (Writer, u64)>,
+    /// The last serial number that was assigned.
     count: u64,
 }
 
 impl Lanes {
     fn with<T>(&self, what: impl FnOnce(&mut Known) -> T) -> T {
-        what(&mut self.0.lock().expect("nobody panics while holding it"))
+        what(&mut self.0.lock().expect("the lock is not poisoned"))
     }
 
-    /// Returns one that has to give up its place to it.
+    /// Records that a producer sends a large message. If the table is over its limit, returns the oldest
+    /// entry, which the caller must settle.
     fn went_large(&self, of: Of, writer: Writer) -> Option<(Of, (Writer, u64))> {
         self.with(|known| {
             known.count += 1;
@@ -50,7 +54,7 @@ impl Lanes {
         })
     }
 
-    /// One of these records' producers that sent a large message to this coordinator.
+    /// Returns the entry of the first producer in `records` whose large message may not have an ID yet.
     fn before(&self, topic: TopicId, records: &[Encoded]) -> Option<(Of, (Writer, u64))> {
         self.with(|known| {
             if known.producers.is_empty() {
@@ -65,7 +69,7 @@ impl Lanes {
         })
     }
 
-    /// What it had sent has its ID, or another coordinator takes what follows: then no order is promised.
+    /// Removes a producer's entry, unless the producer has sent another large message since `serial`.
     fn settled(&self, of: Of, count: u64) {
         self.with(|known| {
             if known.producers.get(&of).is_some_and(|(_, last)| *last == count) {
@@ -75,21 +79,22 @@ impl Lanes {
     }
 }
 
-/// All that was taken into a lane.
+/// Returns a barrier that covers every record accepted into `lane` of `bucket`.
 pub(crate) fn all_of(bucket: Bucket, lane: Lane) -> Barrier {
     Barrier { bucket: bucket.0.into(), lane: lane.0.into(), ..Barrier::default() }
 }
 
+/// Returns a barrier that covers one producer's records in `lane`.
 fn of_producer((topic, producer): Of, lane: Lane) -> Barrier {
     let (topic_id, producer_id) = (topic.0, producer.0.to_vec().into());
     Barrier { topic_id, producer_id, ..all_of(topic.bucket(), lane) }
 }
 
 impl Server {
-    /// Resolves once what the producers of these records sent in the other lane has its ID.
+    /// Waits until all messages that the producers of `records` sent in the other lane have an ID.
     ///
     /// # Errors
-    /// Nothing of these was stored.
+    /// Fails if a barrier fails or times out. None of `records` was stored.
     pub(crate) async fn in_lane(
         &self,
         lane: Lane,
@@ -116,6 +121,8 @@ impl Server {
         Ok(())
     }
 
+    /// Waits until a producer's last large message has an ID, and removes its entry. Does not wait if the
+    /// coordinator has changed, because order is not guaranteed across coordinators.
     async fn settle(
         &self,
         to: &Coordinator,
@@ -131,10 +138,11 @@ impl Server {
         Ok(())
     }
 
-    /// Resolves once the coordinator has ordered what the barrier names.
+    /// Waits until the coordinator reports that all records covered by `barrier` are ordered.
     ///
     /// # Errors
-    /// It has not, in time: what was to follow is certainly not stored.
+    /// Fails if the coordinator rejects the barrier, is lost, or does not respond in time. The error is
+    /// marked "not stored", because the records behind the barrier were not sent.
     pub(crate) async fn ordered(
         &self,
         to: &Coordinator,
@@ -167,6 +175,6 @@ impl Server {
             }
         };
         let asked = timeout_at(until, asking).await;
-        asked.unwrap_or_else(|_| Err(error::no_time_left("ordering what was sent before")))
+        asked.unwrap_or_else(|_| Err(error::no_time_left("ordering the earlier messages")))
     }
 }

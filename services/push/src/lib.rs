@@ -1,21 +1,22 @@
-//! The push service: takes messages and topic calls from clients and brings each record to its coordinator.
+//! The push service accepts messages and topic calls from clients, and sends each record to its coordinator.
 //!
-//! It has no disk and no state that must survive it. It never crosses the WAN to store a message; topics that are
-//! neither remembered nor known nearby are what it asks voters elsewhere for.
+//! It is stateless and has no disk. It never crosses the WAN to store a message. It contacts voters in other
+//! datacenters only about topics, such as one that is neither cached nor known locally.
 //!
-//! The path of a push, file by file:
-//! - [`grpc`]: the public methods.
-//! - [`validate`]: what a client may send.
-//! - [`admission`]: how much is under way at once; the door while draining.
-//! - [`topics`]: from a name to a topic.
-//! - [`coordinator`]: which store takes the bucket's records.
-//! - [`push`] and [`stream`]: one request, and many in order.
-//! - [`upload`]: a large payload, chunk by chunk, before its record. [`lanes`]: who waits because of it.
-//! - [`link`]: the stream of appends to one store.
-//! - [`progress`]: how far a message has come (pure).
-//! - [`replicas`] and [`receipt`]: what became of it, once its coordinator is gone.
+//! The modules on the path of a push:
+//! - [`grpc`] routes the public methods.
+//! - [`validate`] checks requests.
+//! - [`admission`] limits the messages in flight and rejects calls while the server drains.
+//! - [`topics`] resolves and caches topic names.
+//! - [`coordinator`] selects the store that takes a bucket's records.
+//! - [`push`] and [`stream`] handle Push and PushStream.
+//! - [`upload`] sends a large payload in chunks before its record, and [`lanes`] keeps large and small
+//!   messages in order.
+//! - [`link`] maintains the Append stream to one store.
+//! - [`progress`] tracks the ack level that a message has reached, without I/O.
+//! - [`replicas`] and [`receipt`] look up a record's status by its receipt.
 //!
-//! [`catalog`] is TopicService.
+//! [`catalog`] implements `TopicService`.
 
 mod admission;
 mod catalog;
@@ -54,19 +55,19 @@ use coordinator::Coordinators;
 use handle::Server;
 use metrics::Metrics;
 
-/// Why the service did not start.
+/// The reason why the push service failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StartError {
-    /// The settings, in the words of the file.
+    /// The options are invalid. The message names the configuration key.
     #[error("push: {0}")]
     Options(String),
 }
 
-/// Starts a push server on a cluster map of version 1 or above.
+/// Starts a push server. The cluster map must have version 1 or above.
 ///
 /// # Errors
-/// [`StartError`] before anything runs.
-#[allow(clippy::unused_async, reason = "every service starts alike")]
+/// Returns [`StartError::Options`] if `options` is invalid. No task has been started in that case.
+#[allow(clippy::unused_async, reason = "all services share this signature")]
 pub async fn start(
     host: Host,
     options: Options,
@@ -94,7 +95,7 @@ pub async fn start(
     })
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+#[allow(clippy::cast_precision_loss, reason = "the value is informational")]
 fn as_f64(value: u64) -> f64 {
     value as f64
 }

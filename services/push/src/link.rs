@@ -1,8 +1,10 @@
-//! The way to one store: one Append stream, shared by every push, opened again when it breaks.
+//! The connection to one store: a single Append stream that all pushes share and that is reopened when it
+//! breaks.
 //!
-//! Records go out in the order in which batches are given; those readily waiting share a frame, and nothing waits for
-//! more to come. Answers are given to whoever waits for their tag. When the stream breaks, what was in a frame is
-//! lost to sight, and what was not is refused with certainty.
+//! Records are sent in the order in which their batches were queued. Batches that are already queued share a
+//! frame, but there is no linger. Responses are matched to callers by tag. When the stream breaks, the
+//! outcome of records already put into a frame is unknown, and all other records are rejected as "not
+//! stored".
 
 mod pending;
 mod session;
@@ -23,50 +25,52 @@ use crate::error;
 use crate::progress::{Outcome, Writer};
 use session::Session;
 
-/// Batches that wait for a link's task. Their bytes are bounded by admission.
+/// Maximum number of batches queued for a link's task. Admission control bounds their bytes.
 const BATCHES_QUEUED_MAX: usize = 1_024;
 
-/// One record on its way.
+/// A record to be appended.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
-    /// The caller's own number for it.
+    /// A number chosen by the caller, which is returned in each [`AppendUpdate`].
     pub(crate) index: u64,
     pub(crate) topic: TopicId,
     pub(crate) checksum: u64,
     pub(crate) body: Bytes,
     pub(crate) produced: Option<Produced>,
-    /// By which its payload came; 0 where it has it with it.
+    /// The ID of the upload that carried the payload, or 0 if the payload is inline.
     pub(crate) upload: u64,
 }
 
-/// What became of one record, by the caller's own number.
+/// An outcome of the record with the caller's `index`.
 #[derive(Debug)]
 pub(crate) struct Told {
     pub(crate) index: u64,
     pub(crate) outcome: Outcome,
 }
 
-/// Records that one caller gives at once, in order.
+/// Records that one caller appends together, in order.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) records: Vec<Outgoing>,
-    /// Instead of records: told `Ordered`, under index 0, once what it names is.
+    /// Set instead of `records`. The caller receives `Ordered` with index 0 once the records covered by the
+    /// barrier are ordered.
     pub(crate) barrier: Option<Barrier>,
     pub(crate) level: AckLevel,
-    /// Nobody listens after it.
+    /// The time after which the caller no longer waits for outcomes.
     pub(crate) until: Instant,
-    /// Has room for every outcome of every record under way, so that telling never waits.
+    /// Must have capacity for every outcome of every record in flight, because the link never waits to send
+    /// one.
     pub(crate) reply: mpsc::Sender<Told>,
-    /// Held until the last record of the batch is done with.
+    /// Held until the last record of the batch has completed.
     pub(crate) room: Arc<Room>,
-    /// Refused with certainty unless this writer takes it.
+    /// The stream that must carry the batch. If it has been replaced, the batch is rejected as "not stored".
     pub(crate) writer: Writer,
-    /// Of the batch, while it is recorded.
+    /// The batch's span, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }
 
 impl Batch {
-    /// Refuses all of it: nothing was sent.
+    /// Rejects every record of the batch as not sent.
     fn refuse(&self) {
         for index in self.records.iter().map(|record| record.index).chain(self.barrier.iter().map(|_| 0)) {
             let outcome = Outcome::Refused(error::not_handed_over());
@@ -75,19 +79,20 @@ impl Batch {
     }
 }
 
-/// What a store is good for at the moment.
+/// The state of the connection to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkState {
-    /// The first attempt to reach it is not over yet.
+    /// The first connection attempt has not finished.
     Untried,
-    /// The store's boot, and which of the link's streams this is.
+    /// The stream is open. Holds the store's incarnation and the stream's number within this link.
     Open(Boot, u64),
-    /// Open, and it takes nothing more: it is shutting down.
+    /// The stream is open, but the store is shutting down and rejects new records.
     Refusing,
+    /// The store is unreachable, and the link is reconnecting.
     Down,
 }
 
-/// A handle on the task that owns the stream. The task ends with it.
+/// A handle to the task that owns a store's Append stream. Dropping it aborts the task.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) node: NodeId,
@@ -111,12 +116,12 @@ impl Link {
         *self.state.borrow()
     }
 
-    /// Changes of the state after the call.
+    /// Returns a receiver of the link's state.
     pub(crate) fn watch(&self) -> watch::Receiver<LinkState> {
         self.state.clone()
     }
 
-    /// The writer behind the link, while it can be reached and takes records.
+    /// Returns the identity of the open stream, or `None` if the store is unreachable or draining.
     pub(crate) fn writer(&self) -> Option<Writer> {
         match self.state() {
             LinkState::Open(boot, stream) => Some(Writer { node: self.node, boot, stream }),
@@ -124,7 +129,7 @@ impl Link {
         }
     }
 
-    /// Queues a batch. Every record gets an outcome through `reply`, unless the deadline comes first.
+    /// Queues a batch. Every record gets an outcome through `reply`, unless the deadline passes first.
     pub(crate) async fn append(&self, batch: Batch) {
         if let Err(refused) = self.batches.send(batch).await {
             refused.0.refuse();

@@ -1,4 +1,4 @@
-//! What the server counts.
+//! The push server's metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -15,7 +15,7 @@ use trunkline_wire::v1::{AckLevel, PushResult};
 
 use crate::progress;
 
-/// Seconds, from well below a local fsync to the longest deadline.
+/// Histogram buckets in seconds, from well below a local fsync to the longest deadline.
 const BUCKETS: [f64; 14] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5, 10.0, 60.0];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -29,7 +29,7 @@ struct Level {
     level: &'static str,
 }
 
-/// Cheap to clone.
+/// Handles to the push server's metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     messages: Family<Push, Counter>,
@@ -39,7 +39,7 @@ pub(crate) struct Metrics {
     figures: Arc<Figures>,
 }
 
-/// The same for `trunkline status`.
+/// Totals over all labels, for `trunkline status`.
 #[derive(Debug, Default)]
 struct Figures {
     messages: AtomicU64,
@@ -74,7 +74,7 @@ impl Metrics {
         metrics
     }
 
-    /// One message was answered.
+    /// Records the result of one message that arrived at `since`.
     pub(crate) fn answered(&self, level: AckLevel, result: &PushResult, since: Instant) {
         let outcome = outcome(result);
         self.messages.get_or_create(&Push { level: progress::name(level), outcome }).inc();
@@ -85,24 +85,25 @@ impl Metrics {
         }
     }
 
-    /// So many messages were refused before they were sent anywhere.
+    /// Counts messages that were rejected before they were sent to a store.
     pub(crate) fn refused(&self, level: AckLevel, messages: usize) {
         let label = Push { level: progress::name(level), outcome: "not_stored" };
         self.messages.get_or_create(&label).inc_by(messages as u64);
         self.count(false, messages as u64);
     }
 
+    /// Counts the bytes of admitted messages.
     pub(crate) fn took(&self, bytes: usize) {
         self.bytes.inc_by(bytes as u64);
     }
 
-    /// Counted while the guard lives.
+    /// Counts an open PushStream until the returned guard is dropped.
     pub(crate) fn stream(&self) -> OpenStream {
         self.streams.inc();
         OpenStream(self.streams.clone())
     }
 
-    /// By metric name.
+    /// Returns the totals for `trunkline status`, by metric name.
     pub(crate) fn figures(&self) -> [(&'static str, u64); 3] {
         let load = |figure: &AtomicU64| figure.load(std::sync::atomic::Ordering::Relaxed);
         [
@@ -118,6 +119,7 @@ impl Metrics {
     }
 }
 
+/// A guard that decrements the gauge of open streams when it is dropped.
 #[derive(Debug)]
 pub(crate) struct OpenStream(Gauge);
 

@@ -1,4 +1,4 @@
-//! What an operator can set.
+//! The push server's configuration.
 
 use std::time::Duration;
 
@@ -13,23 +13,25 @@ use trunkline_types::limits::{
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Options {
-    /// Whether Push and Subscribe create a topic that is missing, with the defaults.
+    /// Whether a push to a missing topic creates it with default options. Defaults to true.
     pub auto_create_topics: bool,
-    /// Bytes of messages in flight, counted separately for LOCAL (with NONE), ORDERED and EVERYWHERE. One topic may use
-    /// three quarters. Beyond it a Push is refused and a PushStream waits.
+    /// Maximum bytes of messages in flight, counted separately for LOCAL (with NONE), ORDERED and EVERYWHERE.
+    /// One topic may use three quarters. At the limit, a Push is rejected and a PushStream waits. Defaults to
+    /// 64 MiB.
     pub inflight_bytes_max: ByteSize,
-    /// The same in messages.
+    /// Maximum number of messages in flight, counted like `inflight_bytes_max`. Defaults to 65,536.
     pub inflight_messages_max: usize,
-    /// Messages of one PushStream that are under way at once.
+    /// Maximum number of messages in flight on one PushStream. Defaults to 8,192.
     pub stream_messages_max: usize,
-    /// How long a message of a PushStream may take to reach its level.
+    /// Maximum time for a message of a PushStream to reach its ack level, from 1 s to 60 s.
     #[serde(with = "humantime_serde")]
     pub stream_deadline: Duration,
-    /// The largest payload that comes inline; only larger ones come in chunks. Equal everywhere.
+    /// Maximum size of an inline payload. Only larger payloads may be sent in chunks. Must be the same on all
+    /// servers.
     pub inline_bytes_max: ByteSize,
-    /// Of every chunk of a larger one but the last. Equal everywhere.
+    /// Size of every chunk of a large payload except the last. Must be the same on all servers.
     pub chunk_bytes: ByteSize,
-    /// Topics whose id and options are remembered.
+    /// Maximum number of topics whose ID and options are cached. Defaults to 65,536.
     pub topics_cached_max: usize,
 }
 
@@ -53,8 +55,10 @@ impl Options {
         u32::try_from(self.chunk_bytes.bytes()).unwrap_or(PAYLOAD_CHUNK_BYTES)
     }
 
+    /// Checks that every option is within its range.
+    ///
     /// # Errors
-    /// A sentence in the words of the file, about the first thing that is wrong.
+    /// Returns a message that names the first invalid configuration key and its range.
     pub fn validate(&self) -> Result<(), String> {
         let bytes = self.inflight_bytes_max.as_usize();
         if bytes < BATCH_BYTES_MAX || u32::try_from(bytes).is_err() {

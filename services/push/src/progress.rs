@@ -1,4 +1,4 @@
-//! How far one message has come: pure, outcomes in, a result out.
+//! A pure state machine that turns the outcomes of one record into the client's `PushResult`.
 
 use trunkline_types::{Boot, ClusterId, LogName, MessageId, NodeId, Receipt, Sequence, TopicId};
 use trunkline_wire::v1::{AckLevel, PushResult};
@@ -6,38 +6,41 @@ use trunkline_wire::{Status, status};
 
 use crate::error;
 
-/// What is heard of one record after it was given to the link of a store.
+/// An event reported for a record after it was queued on a store's link.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
-    /// In the coordinator's memory.
+    /// The record is in the coordinator's memory.
     Accepted,
-    /// On disk on two stores; whether it is known to be a duplicate.
+    /// The record is durable in this datacenter (I1). The flag is set if it is already known to be a
+    /// duplicate.
     Stored(LogName, Sequence, bool),
-    /// `MessageId(0)`: decided without one, for the topic was deleted.
+    /// The record got this ID. `MessageId(0)` means that it was discarded because the topic was deleted.
     Ordered(MessageId),
-    /// Decided: a duplicate of a message with this ID. `None`: which one, replicas tell.
+    /// The record is a duplicate of the message with this ID. `None` means that the ID must be requested from
+    /// replicas.
     Duplicate(Option<MessageId>),
-    /// On disk in all of these datacenters, which are all there are.
+    /// The record is durable in every datacenter. Holds their names.
     Everywhere(Vec<String>),
-    /// Certainly not stored.
+    /// The record was certainly not stored.
     Refused(Status),
-    /// May have been stored; nothing more will be heard.
+    /// The append failed, but the record may have been stored. No further outcome follows.
     Failed(Status),
-    /// The coordinator is gone and its answers with it.
+    /// The stream to the coordinator broke, so it reports no further outcome.
     Lost,
 }
 
-/// What is to be done after an outcome.
+/// The caller's next action after an outcome.
 #[derive(Debug)]
 pub(crate) enum Step {
+    /// Wait for the next outcome.
     Wait,
-    /// The last word.
+    /// Return this final result to the client.
     Done(PushResult),
-    /// It is stored; what more it has reached, other replicas know by this receipt.
+    /// The record is stored. Poll the replicas with this receipt for its further progress.
     Ask(Receipt),
 }
 
-/// One message on its way to its level.
+/// The progress of one message towards its requested ack level.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     cluster: ClusterId,
@@ -52,7 +55,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// `level` is never `UNSPECIFIED`.
+    /// Starts tracking a message. `level` must not be `UNSPECIFIED`.
     pub(crate) fn new(cluster: ClusterId, topic: TopicId, checksum: u64, level: AckLevel) -> Self {
         Self {
             cluster,
@@ -67,6 +70,7 @@ impl Progress {
         }
     }
 
+    /// Applies an outcome and returns the next action.
     pub(crate) fn step(&mut self, outcome: Outcome) -> Step {
         match outcome {
             Outcome::Accepted => self.reach(AckLevel::None),
@@ -89,7 +93,7 @@ impl Progress {
                         self.reach(AckLevel::Ordered)
                     }
                     (None, Some(receipt)) => Step::Ask(receipt),
-                    (None, None) => Step::Wait, // A store says first that it is stored.
+                    (None, None) => Step::Wait, // A store always reports `Stored` first.
                 }
             }
             Outcome::Everywhere(datacenters) => {
@@ -105,7 +109,7 @@ impl Progress {
         }
     }
 
-    /// The result when the deadline comes first.
+    /// Returns the result for a message whose deadline has passed.
     pub(crate) fn overdue(&self) -> PushResult {
         let so_far = match self.reached {
             AckLevel::Unspecified => "and the message may have been stored",
@@ -141,17 +145,18 @@ impl Progress {
     }
 }
 
-/// A result for what never came to a store.
+/// Returns the result for a message that failed before any store confirmed it.
 pub(crate) fn refused(why: &Status) -> PushResult {
     PushResult { error: Some(status::to_message(why)), ..PushResult::default() }
 }
 
-/// A failure after which nothing is certain does not say otherwise, whatever a store wrote into it.
+/// Removes the "not stored" mark from a store's error, because a failed append may have stored the record
+/// (I9).
 fn uncertain(error: &Status) -> Status {
     if status::is_not_stored(error) { Status::new(error.code(), error.message()) } else { error.clone() }
 }
 
-/// A level as the API spells it.
+/// Returns the name of an ack level in the API.
 pub(crate) fn name(level: AckLevel) -> &'static str {
     match level {
         AckLevel::Unspecified => "UNSPECIFIED",
@@ -162,13 +167,15 @@ pub(crate) fn name(level: AckLevel) -> &'static str {
     }
 }
 
-/// A coordinator under one of its boots, over one stream: another boot writes other logs, and what goes over another
-/// stream may overtake what went before.
+/// Identifies one Append stream to one incarnation of a coordinator.
+///
+/// Order is guaranteed only while it stays the same: a new incarnation writes to new logs, and records on a
+/// new stream may overtake those on the old one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Writer {
     pub(crate) node: NodeId,
     pub(crate) boot: Boot,
-    /// Counts the link's streams.
+    /// The stream's number within its link.
     pub(crate) stream: u64,
 }
 

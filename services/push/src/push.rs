@@ -1,4 +1,4 @@
-//! Push: one request of messages to one topic, in order.
+//! The handler of the unary Push call, which appends a request's messages to one topic in order.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -19,12 +19,12 @@ use crate::topics::Topic;
 use crate::trace;
 use crate::validate;
 
-/// A push that nothing was stored of is brought to its coordinator so often.
+/// Maximum number of attempts to append a request's messages.
 const ATTEMPTS_MAX: usize = 3;
-/// Outcomes that one record can have: stored, ordered, everywhere, and the end.
+/// Maximum number of outcomes per record: stored, ordered, everywhere, and a final error.
 pub(crate) const OUTCOMES_MAX: usize = 4;
 
-/// What is pushed, checked and encoded.
+/// The validated and encoded records of one append attempt.
 struct Pushed<'a> {
     topic: Topic,
     level: AckLevel,
@@ -34,7 +34,8 @@ struct Pushed<'a> {
 }
 
 impl Server {
-    /// Fails as a whole only when none of it was stored.
+    /// Returns one result per message. The call as a whole fails only if it is certain that no message was
+    /// stored.
     pub(crate) async fn push(&self, request: PushRequest, deadline: Instant) -> Result<PushResponse, Status> {
         let _inside = self.admission.enter()?;
         let since = Instant::now();
@@ -73,7 +74,7 @@ impl Server {
                     Ok(route) => route,
                     Err(why) => return attempts.end(&why),
                 };
-            // Large messages of the same producers come first.
+            // Earlier large messages of the same producers must be ordered first.
             let in_lane = self.in_lane(Lane::SMALL, &coordinator, topic.id, open, &room, until);
             if let Err(why) = in_lane.await {
                 return attempts.end(&why);
@@ -94,7 +95,8 @@ impl Server {
         Ok((attempts.level, attempts.done))
     }
 
-    /// The topic, and who takes its records.
+    /// Returns the topic and its coordinator, looking up those that the caller does not supply. Also checks
+    /// the topic's payload limit.
     async fn route(
         &self,
         name: &TopicName,
@@ -117,7 +119,8 @@ impl Server {
         Ok((topic, coordinator))
     }
 
-    /// Whether another attempt may go better than one that failed.
+    /// Returns whether a failed attempt should be retried. Prepares the retry by evicting a deleted topic
+    /// from the cache or by selecting another coordinator.
     fn worth_another(
         &self,
         name: &TopicName,
@@ -140,7 +143,8 @@ impl Server {
         }
     }
 
-    /// Gives the records to their coordinator and waits for each to reach the level, until the deadline.
+    /// Sends the records to the coordinator and waits until each reaches the ack level or the deadline
+    /// passes.
     async fn bring(&self, coordinator: &Coordinator, pushed: Pushed<'_>) -> Vec<PushResult> {
         let count = pushed.records.len();
         let (reply, mut told) = mpsc::channel(count * OUTCOMES_MAX);
@@ -184,21 +188,26 @@ impl Server {
     }
 }
 
-/// What became of a request's messages: at the end those that may be brought to a coordinator again.
+/// The results of a request's messages across attempts.
 struct Attempts {
     level: AckLevel,
+    /// Final results, for a prefix of the request.
     done: Vec<PushResult>,
-    /// Of the last attempt, those behind `done`.
+    /// The last attempt's results for the remaining messages, which may be retried.
     failed: Vec<PushResult>,
 }
 
 impl Attempts {
-    /// Takes the results of an attempt; why it failed, if it may be made again for what is not done: nothing of that was
-    /// stored, or it has a producer, so that it counts once. Never for what others of the request were stored behind.
+    /// Records the results of an attempt. Returns the first error of the retryable suffix, or `None` if
+    /// nothing can be retried.
+    ///
+    /// A failed message is retryable if it was certainly not stored, or if it has a producer ID and is
+    /// therefore deduplicated. It is never retried if a later message of the request was stored, because that
+    /// would reorder them.
     fn take(&mut self, mut results: Vec<PushResult>, records: &[Encoded]) -> Option<Status> {
         for (now, before) in results.iter_mut().zip(&self.failed) {
             if error_of(now).is_some_and(|why| is_not_stored(&why)) && !is_certain(before) {
-                // This attempt stored nothing; the one before may have.
+                // This attempt stored nothing, but the previous one may have.
                 now.clone_from(before);
             }
         }
@@ -216,7 +225,7 @@ impl Attempts {
         self.failed.first().and_then(error_of)
     }
 
-    /// No further attempt is made. Fails as a whole if nothing at all was stored.
+    /// Returns the final results, or fails with `cause` if it is certain that nothing was stored.
     fn end(mut self, why: &Status) -> Result<(AckLevel, Vec<PushResult>), Status> {
         self.done.append(&mut self.failed);
         let nothing_stored = self.done.iter().all(|result| result.error.is_some() && is_certain(result));
@@ -228,19 +237,19 @@ fn error_of(result: &PushResult) -> Option<Status> {
     result.error.as_ref().map(from_message)
 }
 
-/// Whether it is certain that nothing was stored.
+/// Returns whether it is certain that the message was not stored.
 fn is_certain(result: &PushResult) -> bool {
     error_of(result).is_some_and(|why| is_not_stored(&why))
 }
 
-/// The messages of one push that are on their way.
+/// The messages of one attempt, each with its result once it has completed.
 struct Waiting {
     open: usize,
     entries: Vec<(Progress, Option<PushResult>)>,
 }
 
 impl Waiting {
-    /// Returns the receipt by which replicas are to be asked, if that is what comes next.
+    /// Applies an outcome to message `index`. Returns a receipt if the replicas must be polled next.
     fn step(&mut self, index: u64, outcome: Outcome) -> Option<trunkline_types::Receipt> {
         let entry = usize::try_from(index).ok().and_then(|index| self.entries.get_mut(index));
         let Some((progress, result @ None)) = entry else { return None };
@@ -262,7 +271,7 @@ impl Waiting {
     }
 }
 
-/// Records as they go to a link, numbered from `first`.
+/// Converts records to the form that a link takes, with indexes starting at `first`.
 pub(crate) fn outgoing(topic: Topic, first: u64, records: &[Encoded]) -> Vec<Outgoing> {
     let one = |(index, record): (u64, &Encoded)| Outgoing {
         index,
@@ -275,20 +284,24 @@ pub(crate) fn outgoing(topic: Topic, first: u64, records: &[Encoded]) -> Vec<Out
     (first..).zip(records).map(one).collect()
 }
 
-/// The message with the largest payload and its place: the only one that a topic's own limit must be checked for.
+/// Returns the index and payload of the largest message, the only one that must be checked against the
+/// topic's limit.
 fn largest(messages: &[Message]) -> Option<(usize, Message)> {
     let (index, message) = messages.iter().enumerate().max_by_key(|(_, message)| message.payload.len())?;
     Some((index, Message { payload: message.payload.clone(), ..Message::default() }))
 }
 
-/// What a failure means for the next attempt.
+/// The class of a failed attempt, which decides how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
+    /// The topic was deleted. Look up its name again.
     TopicEnded,
-    /// This store cannot take it; its sibling may.
+    /// This store is full or has a stale map. Its sibling may accept the records.
     StoreUnfit,
-    /// The link knows it already.
+    /// The store is unreachable or draining. The link's state already reflects that, so a retry selects
+    /// another store.
     StoreGone,
+    /// The failure must not be retried.
     Final,
 }
 
@@ -346,7 +359,7 @@ mod tests {
         let lost = || progress::refused(&error::coordinator_lost());
         let late = || PushResult { receipt: "r".to_owned(), ..lost() };
         let ok = PushResult::default;
-        // (with a producer, results, how many are done then, whether the rest is pushed again)
+        // (has a producer ID, results, expected number of final results, whether the rest is retried)
         for (produced, results, done, again) in [
             (false, vec![no(), no()], 0, true),
             (false, vec![no(), lost()], 2, false),

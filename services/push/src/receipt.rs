@@ -1,4 +1,4 @@
-//! GetReceipt: what became of a push, through any datacenter.
+//! The handler of GetReceipt, which returns the status of an earlier push from any datacenter.
 
 use tokio::time::Instant;
 use trunkline_ports::Host;
@@ -11,7 +11,7 @@ use trunkline_wire::v1::{GetReceiptResponse, ReceiptState};
 use crate::replicas::{self, Known};
 use crate::topics::{LOCAL_ANSWER_MAX, Voters};
 
-/// Reads a receipt's text and says what its replicas know of it.
+/// Parses a receipt and returns the status that the bucket's replicas report for it.
 pub(crate) async fn get(
     host: &Host,
     voters: &Voters,
@@ -21,17 +21,17 @@ pub(crate) async fn get(
     let receipt = Receipt::from_text(text).map_err(|error| invalid("receipt", error.to_string()))?;
     let map = host.map();
     if receipt.cluster != map.cluster {
-        return Err(invalid("receipt", "is of another cluster"));
+        return Err(invalid("receipt", "belongs to another cluster"));
     }
     if u32::from(receipt.log.bucket.0) >= map.buckets {
-        return Err(invalid("receipt", "names a bucket that is not there"));
+        return Err(invalid("receipt", "names a bucket that does not exist"));
     }
     let until = answer_by(deadline);
     let (mut known, is_deleted) = futures::join!(
         replicas::ask(host, &receipt, until),
         voters.was_deleted(receipt.topic, until.min(Instant::now() + LOCAL_ANSWER_MAX))
     );
-    // Stores keep reporting what became of a record until they have purged its deleted topic.
+    // Stores keep reporting a record's old status until they have purged its deleted topic.
     if is_deleted && !known.never_stored {
         (known.duplicate, known.expired) = (false, false);
         known.decided = Some(MessageId(0));
@@ -39,6 +39,8 @@ pub(crate) async fn get(
     answer(&receipt, &known)
 }
 
+/// Converts the replicas' combined reports to a response. Fails if the record was not found and some replicas
+/// did not respond.
 fn answer(receipt: &Receipt, known: &Known) -> Result<GetReceiptResponse, Status> {
     let state = match known.decided {
         _ if known.duplicate => ReceiptState::Duplicate,
@@ -46,11 +48,12 @@ fn answer(receipt: &Receipt, known: &Known) -> Result<GetReceiptResponse, Status
         Some(id) if id.0 == 0 => ReceiptState::TopicDeleted,
         Some(_) => ReceiptState::Ordered,
         None if known.never_stored => ReceiptState::NeverStored,
-        // Those that do not answer may know of its ID; what is on some disk has an ID to come all the same.
+        // A replica that did not respond may know the ID. A record that is on any disk will get one in any
+        // case.
         None if !known.on_disk.is_empty() || known.answered == known.asked => ReceiptState::Pending,
         None => {
             let message = format!(
-                "only {} of {} replicas answer, and none of them has it",
+                "only {} of {} replicas responded, and none of them has the record",
                 known.answered, known.asked
             );
             return Err(unavailable(reason::UNREACHABLE, message));

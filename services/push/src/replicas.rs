@@ -1,4 +1,4 @@
-//! What replicas know of a record, by its receipt: this datacenter's first, then everyone's.
+//! Looks up a record's status by its receipt, on the bucket's replicas in all datacenters.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,27 +17,31 @@ use trunkline_wire::v1::AckLevel;
 use crate::progress::Outcome;
 use crate::trace;
 
-/// A replica that takes longer is passed over for this time.
+/// Time to wait for the replicas in one round of requests.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// Once the decision is known, the answers about other disks are waited for no longer than this.
+/// Time to wait for the remaining replicas once one has reported that the record is sequenced.
 const LINGER: Duration = Duration::from_millis(300);
 const ASK_AGAIN_FIRST: Duration = Duration::from_millis(50);
 const ASK_AGAIN_MAX: Duration = Duration::from_millis(500);
 
-/// What all replicas that answered say together.
+/// A record's status, merged from the responses of its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
-    /// Decided: with this ID, or its topic is deleted (0), and who says so may not know any more what it had; a duplicate: the first message has this ID.
+    /// Set once the record is sequenced: its ID or, for a duplicate, the ID of the original. 0 means that the
+    /// topic was deleted, in which case the replica may have forgotten an earlier ID.
     pub(crate) decided: Option<MessageId>,
     pub(crate) duplicate: bool,
-    /// Its log is closed and ended before it.
+    /// The record's log was closed before the record's sequence.
     pub(crate) never_stored: bool,
-    /// It had an ID, and is kept no more.
+    /// The record had an ID and has since been trimmed.
     pub(crate) expired: bool,
-    /// Where it is on disk; of those who know that it is a duplicate, where the first message is.
+    /// The datacenters in which the record itself is durable.
     pub(crate) on_disk: BTreeSet<DatacenterName>,
+    /// For a duplicate, the datacenters in which the original message is durable.
     pub(crate) first_on_disk: BTreeSet<DatacenterName>,
+    /// The number of replicas that responded.
     pub(crate) answered: usize,
+    /// The number of replicas that were queried.
     pub(crate) asked: usize,
 }
 
@@ -49,7 +53,7 @@ impl Known {
             let of = if answer.duplicate { &mut self.first_on_disk } else { &mut self.on_disk };
             of.insert(datacenter);
         }
-        // Who does not know the first message (any more) leaves that to others.
+        // Ignore a duplicate's ID if this replica does not know the original message.
         if answer.decided && (!answer.duplicate || answer.message_id > 0) {
             self.decided = self.decided.max(Some(MessageId(answer.message_id)));
         }
@@ -57,7 +61,7 @@ impl Known {
         self.expired |= answer.expired;
     }
 
-    /// Where the message is on disk that has, or will have, the ID.
+    /// Returns the datacenters that store the message which has, or will get, the ID.
     fn holders(&self) -> &BTreeSet<DatacenterName> {
         if self.duplicate { &self.first_on_disk } else { &self.on_disk }
     }
@@ -67,7 +71,7 @@ impl Known {
     }
 }
 
-/// Asks every replica of the receipt's bucket at once and puts together what they say.
+/// Queries all replicas of the receipt's bucket concurrently and merges their responses.
 pub(crate) async fn ask(host: &Host, receipt: &Receipt, deadline: Instant) -> Known {
     let map = host.map();
     let mut until = deadline.min(Instant::now() + ANSWER_MAX);
@@ -86,7 +90,7 @@ pub(crate) async fn ask(host: &Host, receipt: &Receipt, deadline: Instant) -> Kn
             async move {
                 let options = trace::until(until);
                 let mut answer = host.network.call(&peer, store_service::RESOLVE, request, options).await?;
-                // A datacenter that only copies yet is none that a message survives in.
+                // A new datacenter that is still copying does not count for durability.
                 answer.on_disk &= map.datacenter(&node.datacenter).is_some_and(Datacenter::counts);
                 Ok::<_, Status>((node.datacenter.clone(), answer))
             }
@@ -94,7 +98,7 @@ pub(crate) async fn ask(host: &Host, receipt: &Receipt, deadline: Instant) -> Kn
         .collect();
     let mut known = Known { asked: asking.len(), ..Known::default() };
     while let Ok(Some(answer)) = timeout_at(until, asking.next()).await {
-        // A replica that does not answer is not counted, and that is what it means.
+        // A replica that fails is not counted as having responded.
         let Ok((datacenter, answer)) = answer else { continue };
         known.take(datacenter, &answer);
         if known.decided.is_some() {
@@ -107,8 +111,8 @@ pub(crate) async fn ask(host: &Host, receipt: &Receipt, deadline: Instant) -> Kn
     known
 }
 
-/// Asks until a stored record has reached its level; `None` when the deadline comes first.
-/// What it returns is what its coordinator would have answered last.
+/// Polls the replicas until a stored record has reached `level`, and returns the final outcomes that its
+/// coordinator would have sent. Returns `None` at the deadline.
 pub(crate) async fn follow(
     host: &Host,
     receipt: &Receipt,
@@ -127,13 +131,14 @@ pub(crate) async fn follow(
     None
 }
 
+/// Returns the final outcomes, or `None` if the record has not reached `level` yet.
 fn outcomes(known: &Known, level: AckLevel, datacenters: usize) -> Option<Vec<Outcome>> {
     let id = known.decided?;
     let ordered = if known.duplicate { Outcome::Duplicate(Some(id)) } else { Outcome::Ordered(id) };
     if id.0 == 0 || level <= AckLevel::Ordered {
         return Some(vec![ordered]);
     }
-    // What has expired was in every datacenter before it went.
+    // A message is trimmed only after it has reached every datacenter.
     let is_everywhere = known.expired || known.holders().len() == datacenters;
     is_everywhere.then(|| vec![ordered, Outcome::Everywhere(known.datacenters())])
 }

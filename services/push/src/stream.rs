@@ -1,8 +1,9 @@
-//! PushStream: messages in, in order; results out, as they are reached.
+//! The handler of PushStream, which appends messages in order and returns each result as soon as it is final.
 //!
-//! Two halves in one task. The reader takes requests while there is room, and gives their records to the coordinator;
-//! the writer waits for outcomes and answers. The stream ends with `ORDER_NOT_KEPT` when the coordinator of a bucket
-//! it uses changes, by loss or by refusal: nothing is moved silently. Large payloads come in chunks ([`large`]).
+//! A reader and a writer run in one task. The reader takes requests while there is capacity and sends their
+//! records to the coordinator. The writer waits for outcomes and responds. If the coordinator of a bucket in
+//! use changes, because it was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of
+//! moving silently. Large payloads arrive in chunks ([`large`]).
 
 mod large;
 mod reader;
@@ -25,43 +26,45 @@ use crate::upload::Upload;
 use reader::Reader;
 use writer::Writer;
 
-/// Notes from the reader to the writer that wait at once.
+/// Maximum number of events queued from the reader to the writer.
 const NOTES_MAX: usize = 1_024;
-/// Bytes of one stream that are under way at once.
+/// Maximum bytes in flight on one stream.
 const STREAM_BYTES_MAX: usize = 16 << 20;
 
-/// What the reader tells the writer, before a link could tell anything of the same message.
+/// An event from the reader to the writer. It is sent before the link can report an outcome for the same
+/// message.
 #[derive(Debug)]
 enum Note {
-    /// A message is on its way.
+    /// A message is about to be sent to its coordinator.
     Begun {
         index: u64,
         topic: (TopicName, TopicId),
-        /// Who takes it.
+        /// The coordinator.
         node: NodeId,
         progress: Progress,
         since: Instant,
         until: Instant,
         place: Place,
-        /// Of the batch that it travels in; ends with the last of them.
+        /// The span of the message's batch, which ends with the batch's last message.
         span: Option<Span>,
-        /// What its payload came by: until it is answered, the store keeps it for its record.
+        /// The upload of a large payload. The store keeps the chunks while it is open, so it is held until
+        /// the message completes.
         upload: Option<Box<Upload>>,
     },
-    /// A message was answered without being sent anywhere.
+    /// A message was rejected without being sent to a store.
     Refused { index: u64, result: PushResult },
-    /// Nothing follows. The stream ends with this once what is under way is answered.
+    /// The reader has stopped. The stream ends with this status once all messages in flight have completed.
     Ended(Result<(), Status>),
 }
 
-/// A message's place among those of its stream that are under way.
+/// The capacity that one message occupies in its stream's window.
 #[derive(Clone, Debug)]
 struct Place {
     _message: Arc<OwnedSemaphorePermit>,
     _bytes: Arc<OwnedSemaphorePermit>,
 }
 
-/// How much of one stream is under way.
+/// Limits the messages and bytes in flight on one stream.
 #[derive(Clone, Debug)]
 struct Places {
     messages: Arc<Semaphore>,
@@ -78,7 +81,7 @@ impl Places {
         }
     }
 
-    /// Waits until so much has been answered that these fit.
+    /// Waits until the window has capacity for one more message of `bytes` bytes.
     async fn take(&self, bytes: usize) -> Place {
         let bytes = u32::try_from(bytes.min(STREAM_BYTES_MAX)).unwrap_or(u32::MAX);
         let message = self.messages.clone().acquire_owned().await.expect("never closed");
@@ -86,14 +89,16 @@ impl Places {
         Place { _message: Arc::new(message), _bytes: Arc::new(bytes) }
     }
 
-    /// Whether every message that was taken is answered, apart from `held` places that are not given out yet.
+    /// Returns whether no message is in flight, apart from `held` permits whose messages have not been sent
+    /// yet.
     fn idle(&self, held: usize) -> bool {
         self.messages.available_permits() + held >= self.messages_max
     }
 }
 
 impl Server {
-    /// Runs until the caller's half has ended and everything is answered, or order is lost.
+    /// Serves a stream until the client has closed its side and every message has a result, or until order
+    /// can no longer be guaranteed.
     pub(crate) async fn push_stream(
         &self,
         deadline: Instant,
@@ -104,7 +109,8 @@ impl Server {
         let _open = self.metrics.stream();
         let places = Places::new(self.options.stream_messages_max);
         let (notes, noted) = mpsc::channel(NOTES_MAX);
-        // Twice what can be under way, for what is still told after its deadline.
+        // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their
+        // deadline.
         let (reply, told) = mpsc::channel(self.options.stream_messages_max * OUTCOMES_MAX * 2);
         let broken = CancellationToken::new();
         let reader = Reader::new(self, deadline, places, notes, reply, broken.clone());

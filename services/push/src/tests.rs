@@ -1,4 +1,4 @@
-//! A push server among stores and voters that do as they are told.
+//! Test fixture: a real push server with fake stores and voters on a simulated network.
 
 mod backlogs;
 mod fakes;
@@ -26,7 +26,7 @@ use trunkline_wire::{Code, Status};
 use crate::{Options, start};
 use fakes::{FakeStore, Table, listen_voter};
 
-/// Three datacenters; the push server and its client are in nyc.
+/// A cluster of three datacenters. The push server and its client are in nyc.
 struct Cluster {
     map: ClusterMap,
     network: SimulatedNetwork,
@@ -67,7 +67,7 @@ impl Cluster {
         let client = network.network(&process);
         let drained = service.drained;
         let cluster = Self { map, network, stores, table, voters, server, client, traces, shutdown, drained };
-        // Until the links are up.
+        // Wait until the links are up.
         while !(service.ready)() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -96,7 +96,7 @@ impl Cluster {
         self.client.call(&self.peer(), push_service::PUSH, &request, options).await
     }
 
-    /// The stores of the topic's bucket in nyc, the first-ranked first.
+    /// Returns the replicas of the topic's bucket in nyc, in rank order.
     fn ranked(&self, topic: &str) -> [&FakeStore; 2] {
         let bucket = TopicName::new(topic).expect("a valid name").bucket(self.map.buckets);
         let ranked = replicas_in(&self.map, bucket, &"nyc".into());
@@ -113,7 +113,7 @@ impl Cluster {
     }
 }
 
-/// The only result of a push, and its error.
+/// Returns the only result of a push, and its error.
 fn only(response: &PushResponse) -> (&trunkline_wire::v1::PushResult, Option<Status>) {
     let [result] = &response.results[..] else { panic!("one result") };
     (result, result.error.as_ref().map(trunkline_wire::status::from_message))

@@ -1,7 +1,8 @@
-//! Finds topics by name: remembered, else by a voter's table, else by a local replica, else created.
+//! Resolves topic names. It tries the cache, a local voter and a local replica, and finally creates the
+//! topic.
 //!
-//! A name is looked up once at a time, however many pushes wait for it. Cache entries do not expire: each use checks
-//! them against the changes that the voters report (see [`trunkline_runtime::metadata`]).
+//! Concurrent pushes to the same name share one lookup. Cache entries do not expire: each use checks them
+//! against the changes that the voters report (see [`trunkline_runtime::metadata`]).
 
 mod voters;
 
@@ -26,18 +27,18 @@ use crate::options::Options;
 use crate::trace;
 pub(crate) use voters::Voters;
 
-/// A replica or voter of this datacenter that takes longer is passed over.
+/// Time to wait for a replica or voter in this datacenter.
 pub(crate) const LOCAL_ANSWER_MAX: Duration = Duration::from_millis(300);
-/// A voter of this datacenter that has not answered by then may be cut off: replicas are asked beside it.
+/// Time after which replicas are queried in addition to the local voter, which may be unreachable.
 const VOTER_ALONE_MAX: Duration = Duration::from_millis(50);
-/// Ended topics that are remembered, for the moment in which not everyone knows it.
+/// Maximum number of deleted topic IDs that are remembered while the deletion propagates.
 const ENDED_MAX: usize = 1_024;
 
-/// What a push needs to know of its topic.
+/// The ID and the settings of a topic that the push path needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Topic {
     pub(crate) id: TopicId,
-    /// Never `UNSPECIFIED`.
+    /// The ack level of pushes that do not specify one. Never `UNSPECIFIED`.
     pub(crate) default_level: AckLevel,
     pub(crate) message_bytes_max: u64,
 }
@@ -74,20 +75,23 @@ struct Known {
 #[derive(Debug)]
 struct State {
     cache: Cache<TopicName, Known>,
+    /// The lookups in flight, by name.
     lookups: BTreeMap<TopicName, Lookup>,
-    /// Topics that a coordinator said have ended, the latest last: a voter or replica that has not heard of it yet
-    /// is not believed.
+    /// Topics that a coordinator has reported as deleted, oldest first. A voter or replica that still returns
+    /// one of them is ignored.
     ended: VecDeque<TopicId>,
 }
 
-/// Cheap to clone.
+/// Resolves topic names to [`TopicInfo`], with a cache. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Topics {
     host: Host,
     voters: Voters,
     state: Arc<Mutex<State>>,
-    /// Room for lookups nearby, and for those that ask further: the latter may hang, and must not keep out the former.
+    /// Limits the lookups in this datacenter.
     nearby: Arc<Semaphore>,
+    /// Limits the lookups that need a quorum. They have their own limit because they can hang, and must not
+    /// block local lookups.
     afar: Arc<Semaphore>,
     auto_create: bool,
 }
@@ -106,7 +110,7 @@ impl Topics {
         }
     }
 
-    /// The topic of this name, created if need be. Every error is certain: nothing was stored.
+    /// Returns the topic with this name, creating it if that is enabled. Every error is marked "not stored".
     pub(crate) async fn find_or_create(&self, name: &TopicName, deadline: Instant) -> Found {
         let topic = self.resolve(name, deadline).await?;
         // This call may have joined a lookup that started before the topic was deleted.
@@ -141,7 +145,7 @@ impl Topics {
         found.unwrap_or_else(|| Err(error::topic_not_found_in_time(name)))
     }
 
-    /// A coordinator said that this topic has ended: the name is looked up anew.
+    /// Evicts a topic that a coordinator has reported as deleted, so that its name is looked up again.
     pub(crate) fn forget(&self, name: &TopicName, id: TopicId) {
         let mut state = self.state();
         if state.cache.get(name).is_some_and(|known| known.topic.id == id) {
@@ -159,7 +163,7 @@ impl Topics {
         self.state().ended.contains(&id)
     }
 
-    /// Keeps what another call has learned.
+    /// Caches a topic that another call has returned, as of the group's `index`.
     pub(crate) fn remember(&self, name: &TopicName, topic: &v1::Topic, index: u64) {
         let known = Known { topic: Topic::of(topic), index };
         self.state().cache.insert(name.clone(), known);
@@ -169,6 +173,7 @@ impl Topics {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Checks the cache, and starts or joins a lookup if the entry is missing or may be stale.
     fn begin(&self, name: &TopicName) -> Begun {
         let mut state = self.state();
         let known = state.cache.get(name).filter(|known| !self.voters.is_deleted(known.topic.id));
@@ -199,7 +204,7 @@ impl Topics {
         })
     }
 
-    /// `None`: too many are under way.
+    /// Starts a lookup task. Returns `None` if too many are in flight.
     fn spawn_look_up(&self, state: &mut State, name: &TopicName) -> Option<Lookup> {
         let turn = self.nearby.clone().try_acquire_owned().ok()?;
         let (told, lookup) = watch::channel(None);
@@ -234,7 +239,7 @@ impl Topics {
             return Ok(found);
         }
         let afar = self.afar.try_acquire();
-        let _afar = afar.map_err(|_| error::too_much_under_way("topics that are not known nearby"))?;
+        let _afar = afar.map_err(|_| error::too_much_under_way("lookups of unknown topics"))?;
         drop(turn);
         if self.auto_create && !ended {
             return self.create(name, deadline).await;
@@ -255,8 +260,9 @@ impl Topics {
             .map_err(|error| error::before_storing(&error))
     }
 
-    /// A voter's word goes first, for it is the newest. A replica knows its topics from the facts, also in a datacenter
-    /// that is cut off without a voter.
+    /// Looks a topic up in this datacenter. The voter is preferred because its data is the most recent.
+    /// Replicas learn topics from order events, so they can also respond in a partitioned datacenter without
+    /// a voter.
     async fn find_nearby(&self, name: &TopicName) -> Option<(Topic, u64)> {
         let mut asking = std::pin::pin!(self.find_at_voter(name));
         let at_voter = timeout(VOTER_ALONE_MAX, &mut asking).await;
@@ -282,6 +288,7 @@ impl Topics {
         Some((Topic::of(topic), answer.index))
     }
 
+    /// Returns the index below which the change log of the name's group is incomplete.
     fn floor(&self, name: &TopicName) -> u64 {
         self.voters.changes.read(self.voters.group(name), ChangeLog::floor)
     }
@@ -295,7 +302,7 @@ impl Topics {
                 name: name.as_str().to_owned(),
             };
             let options = trace::until(Instant::now() + LOCAL_ANSWER_MAX);
-            // "Not known here" and no answer are the same: the next one is asked.
+            // Try the next replica, whether this one failed or does not have the topic.
             let answer = self.host.network.call(&peer, store_service::FIND_TOPIC, &request, options).await;
             if let Some(answer) = answer.ok().filter(|answer| answer.found) {
                 let options = TopicOptions::decode(answer.options).unwrap_or_default();
@@ -306,10 +313,12 @@ impl Topics {
     }
 }
 
+/// The result of checking the cache for a name.
 enum Begun {
     Known(Topic),
     /// The cache entry is older than the change log, so it may be stale.
     Old(Topic, Lookup),
     Lookup(Lookup),
+    /// The name is not cached, and too many lookups are in flight.
     Full,
 }

@@ -1,5 +1,5 @@
-//! The traceparent of the call that is being answered, for the calls that answering it takes; and the span of a
-//! batch's way through its coordinator, which shares a stream with all others and so has no call of its own.
+//! Trace propagation: passes the current call's `traceparent` to outgoing calls, and creates a span for each
+//! appended batch. Batches need their own spans because they share one Append stream.
 
 use std::future::Future;
 
@@ -10,22 +10,23 @@ tokio::task_local! {
     static TRACEPARENT: Option<String>;
 }
 
-/// Answers a call under its traceparent.
+/// Runs `handler` with `traceparent` as the current trace context.
 pub(crate) async fn under<A>(traceparent: Option<String>, answering: impl Future<Output = A>) -> A {
     TRACEPARENT.scope(traceparent, answering).await
 }
 
-/// That of the present call, for a task that goes on with it.
+/// Returns the current call's `traceparent`, for example to pass it to a spawned task.
 pub(crate) fn current() -> Option<String> {
     TRACEPARENT.try_with(Clone::clone).ok().flatten()
 }
 
-/// Options of an onward call.
+/// Returns the options for an outgoing call, with `deadline` and the current trace context.
 pub(crate) fn until(deadline: Instant) -> CallOptions {
     CallOptions { deadline: Some(deadline), trace: current() }
 }
 
-/// From giving a batch to a store to its last answer, where the present call is recorded.
+/// Starts the span that lasts from sending a batch to its last response. Returns `None` if the current call
+/// is not sampled.
 pub(crate) fn append(host: &Host, store: &str, level: &'static str, records: usize) -> Option<Span> {
     let span = host.traces.under(current().as_deref(), "append")?;
     span.attribute("store", store.to_owned());

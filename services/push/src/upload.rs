@@ -1,5 +1,6 @@
-//! A large payload on its way to its coordinator: chunk by chunk, never more than a few ahead of its disk. Until its
-//! record is given to the coordinator, nothing of it is stored: every error here is certain.
+//! Uploads a large payload to its coordinator in chunks, at most a few chunks ahead of the store's disk.
+//!
+//! The message is not stored until its record is appended, so every error here is marked "not stored".
 
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
@@ -13,7 +14,7 @@ use trunkline_wire::v1::PayloadChunk;
 
 use crate::error;
 
-/// Ends what no record has named when it is dropped.
+/// An open upload stream. Dropping it discards the chunks unless a record refers to them.
 #[derive(Debug)]
 pub(crate) struct Upload {
     sender: Sender<UploadRequest>,
@@ -21,15 +22,19 @@ pub(crate) struct Upload {
     number: u64,
     bytes: u64,
     chunk_bytes: u32,
-    /// Of those that were sent.
+    /// The checksums of the chunks sent so far.
     chunks: Vec<u64>,
+    /// The running checksum of the whole payload.
     whole: Checksum,
+    /// The number of chunks that the store has written to disk.
     written: u32,
 }
 
 impl Upload {
-    /// The store has said that it takes it. One that knows a newer map is asked again once this server knows it too: it is as
-    /// good a coordinator as before, and whoever uses another one ends the streams of its bucket.
+    /// Opens an upload and waits until the store accepts it.
+    ///
+    /// If the store has a newer cluster map, this waits for the map and retries on the same store. The store
+    /// is still a valid coordinator, and failing over would end the bucket's streams.
     pub(crate) async fn begin(
         host: &Host,
         address: &str,
@@ -60,7 +65,7 @@ impl Upload {
             let (sender, mut receiver) = opening.await?;
             let (hello, topic_id) = (Some(host.envelope()), topic.0);
             let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
-            // A send that fails says less than what the store answers.
+            // Ignore a send error, because the store's response has the more precise status.
             let _ = sender.send(&first).await;
             let welcome = receiver.next().await?.ok_or_else(ended)?;
             let (number, chunks, whole) = (welcome.upload, Vec::new(), Checksum::default());
@@ -70,12 +75,13 @@ impl Upload {
         begun.map_err(|why| error::before_storing(&why))
     }
 
-    /// Names it in its record, to the boot of the store that took it.
+    /// Returns the ID by which the record refers to this upload. It is valid only for the store's current
+    /// incarnation.
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
 
-    /// All chunks were sent.
+    /// Returns whether all chunks have been sent.
     pub(crate) fn is_sent(&self) -> bool {
         self.chunks.len() as u64 == u64::from(self.count())
     }
@@ -88,7 +94,7 @@ impl Upload {
         u32::try_from(self.chunks.len()).unwrap_or(u32::MAX)
     }
 
-    /// Sends the next chunk, once the store has written enough of those before.
+    /// Validates the next chunk, and sends it once the store has written enough of the earlier ones.
     pub(crate) async fn send(&mut self, chunk: PayloadChunk) -> Result<(), Status> {
         let at = self.sent();
         let expected = length(self.bytes, self.chunk_bytes, at);
@@ -114,7 +120,7 @@ impl Upload {
         if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(error::before_storing(&self.why().await)) }
     }
 
-    /// All of it is on disk at the store.
+    /// Waits until all chunks are durable at the store, and returns the payload's description for the record.
     pub(crate) async fn finish(&mut self) -> Result<ChunkedPayload, Status> {
         while self.written < self.count() {
             self.hear().await?;
@@ -123,6 +129,7 @@ impl Upload {
         Ok(ChunkedPayload { bytes, chunk_bytes, checksum, chunks: self.chunks.clone() })
     }
 
+    /// Waits for the store's next progress report.
     async fn hear(&mut self) -> Result<(), Status> {
         let heard = timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.unwrap_or_else(|_| Err(silent()));
         match heard {
@@ -135,7 +142,7 @@ impl Upload {
         }
     }
 
-    /// What the store said before it ended the stream.
+    /// Returns the error with which the store ended the stream.
     async fn why(&mut self) -> Status {
         let until = Instant::now() + CONNECT_TIMEOUT;
         while let Ok(said) = timeout_at(until, self.receiver.next()).await {
@@ -154,5 +161,5 @@ fn ended() -> Status {
 }
 
 fn silent() -> Status {
-    Status::unavailable("the store does not take the payload")
+    Status::unavailable("the store does not respond to the upload")
 }

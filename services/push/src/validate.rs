@@ -1,4 +1,4 @@
-//! What a client may send. Every refusal names the field and its limit, and nothing was stored.
+//! Request validation. Every error names the field and its limit, and is marked "not stored".
 
 use trunkline_types::TopicName;
 use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
@@ -8,27 +8,27 @@ pub(crate) use trunkline_wire::check::{batch, large, message, messages, size, to
 use trunkline_wire::status::invalid;
 use trunkline_wire::v1::{AckLevel, Message};
 
-/// A topic's name, from the field `topic`.
+/// Parses the field `topic` as a topic name.
 pub(crate) fn topic(name: String) -> Result<TopicName, Status> {
     TopicName::new(name).map_err(|error| invalid("topic", error.to_string()))
 }
 
-/// An ack level that this version knows; `UNSPECIFIED` leaves it to the topic.
+/// Parses an ack level. `UNSPECIFIED` selects the topic's default.
 pub(crate) fn ack_level(field: &str, level: i32) -> Result<AckLevel, Status> {
-    AckLevel::try_from(level).map_err(|_| invalid(field, format!("is {level}, which is no ack level")))
+    AckLevel::try_from(level).map_err(|_| invalid(field, format!("is {level}, which is not an ack level")))
 }
 
-/// One message against its topic's own limit.
+/// Checks a message's payload against the topic's size limit.
 pub(crate) fn payload_of_topic(index: usize, message: &Message, bytes_max: u64) -> Result<(), Status> {
     check::payload(index, message, bytes_max, "are allowed in this topic")
 }
 
-/// A payload that is announced, against its topic's own limit.
+/// Checks the announced size of a large payload against the topic's size limit.
 pub(crate) fn large_of_topic(bytes: u64, bytes_max: u64) -> Result<(), Status> {
     check::payload_bytes(bytes, bytes_max, "are allowed in this topic")
 }
 
-/// The size of a page: 0 is the largest.
+/// Checks a page size. 0 selects the maximum.
 pub(crate) fn page_size(size: u32) -> Result<usize, Status> {
     match usize::try_from(size).unwrap_or(usize::MAX) {
         0 => Ok(PAGE_SIZE_MAX),
@@ -37,7 +37,7 @@ pub(crate) fn page_size(size: u32) -> Result<usize, Status> {
     }
 }
 
-/// A prefix of names; one that no name begins with finds none.
+/// Checks the length of a name prefix. Invalid characters are allowed, and match no topic.
 pub(crate) fn prefix(prefix: &str) -> Result<(), Status> {
     if prefix.len() > NAME_BYTES_MAX {
         let problem = format!("is {} bytes long, at most {NAME_BYTES_MAX} are allowed", prefix.len());

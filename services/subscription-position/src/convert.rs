@@ -1,4 +1,4 @@
-//! Between messages and [`trunkline_delivery::position`].
+//! Conversions between protobuf messages and the types of [`trunkline_delivery::position`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use trunkline_types::{ConsumerName, IntervalSet, NodeId, TopicName};
 use trunkline_wire::convert::{Malformed, duration, from_letter_names, timestamp};
 use trunkline_wire::{internal, v1};
 
-/// `HOST:PORT`: a DNS name and a port.
+/// Maximum length of a `HOST:PORT` address: a DNS name and a port.
 const ADDRESS_BYTES_MAX: usize = 262;
 
 pub(crate) fn topic(name: String) -> Result<TopicName, Malformed> {
@@ -26,7 +26,7 @@ pub(crate) fn consumer(name: String) -> Result<ConsumerName, Malformed> {
     ConsumerName::new(name).map_err(|_| Malformed("consumer"))
 }
 
-/// What is not set has its default, so that it compares equal to the default said aloud.
+/// Decodes and validates options. Unset fields get their defaults, so that equivalent options compare equal.
 pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Options, Malformed> {
     let options = options.unwrap_or_default();
     let start = match options.start.and_then(|start| start.at) {
@@ -72,7 +72,7 @@ fn dead_letter(said: v1::DeadLetter) -> Result<DeadLetter, Malformed> {
     Ok(DeadLetter { topic: topic(said.topic)?, attempts_max: said.attempts })
 }
 
-/// As clients write them.
+/// Formats options for an error message, in the terms of the public API.
 pub(crate) fn in_words(options: &Options) -> String {
     let start = match options.start {
         Start::Latest => "latest".to_owned(),
@@ -134,7 +134,7 @@ fn said_counts(counts: &BTreeMap<u64, Counts>) -> Vec<internal::DeliveryCount> {
     counts.iter().map(said).collect()
 }
 
-/// All that is remembered.
+/// Encodes the complete state of a subscription.
 pub(crate) fn stored(subscription: &Subscription) -> internal::StoredSubscription {
     let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
     let acknowledged = subscription.acknowledged.iter().map(range).collect();
@@ -147,7 +147,8 @@ pub(crate) fn stored(subscription: &Subscription) -> internal::StoredSubscriptio
     }
 }
 
-/// For lists: acknowledged IDs only up to the position.
+/// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts or
+/// deduplication keys.
 pub(crate) fn listed(subscription: &Subscription) -> internal::StoredSubscription {
     let (from, to) = (subscription.start_id, subscription.position() + 1);
     let acknowledged = if from < to { vec![internal::Range { from, to }] } else { Vec::new() };

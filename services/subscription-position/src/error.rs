@@ -1,4 +1,4 @@
-//! What can go wrong, and how callers hear of it.
+//! The errors of the subscription-position service, and their gRPC statuses.
 
 use std::time::Duration;
 
@@ -8,21 +8,25 @@ use trunkline_types::GroupId;
 use trunkline_wire::Status;
 use trunkline_wire::status::{self, reason};
 
-/// Why the service cannot start.
+/// An error that prevents the service from starting.
 #[derive(Debug, Error)]
 pub enum StartError {
+    /// A Raft group failed to start.
     #[error("{group} cannot be started")]
     Group {
+        /// The group that failed.
         group: GroupId,
+        /// The error from the consensus layer.
         #[source]
         source: ConsensusError,
     },
 }
 
-/// A refused caller may come again after so long.
+/// The retry delay that is suggested to a caller during overload.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(200);
 
-/// A proposal that came to nothing, or of which that is not known.
+/// Converts a failed proposal to a status. It is marked "not stored" only if the entry certainly was not
+/// committed (I9).
 pub(crate) fn propose(error: &ProposeError) -> Status {
     match error {
         ProposeError::NoQuorum(_) => {
@@ -37,8 +41,9 @@ pub(crate) fn propose(error: &ProposeError) -> Status {
     }
 }
 
-/// This node does not vote in the group: caller and node have different maps, or the caller is wrong.
+/// Returns the error for a request to a group that this node is not a voter of, usually because the caller
+/// has a different cluster map.
 pub(crate) fn not_a_voter(group: GroupId) -> Status {
-    let message = format!("this node is no voter of {group}");
+    let message = format!("this node is not a voter of {group}");
     status::not_stored(&status::failed_precondition(reason::STALE, message))
 }

@@ -1,4 +1,4 @@
-//! This node's members of the groups that it votes in.
+//! This node's members of the position groups that it is a voter of.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,10 +21,12 @@ use crate::metrics::Metrics;
 /// Maximum wait for this voter to reach the index that a read requires.
 const CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
-/// One group: propose here, read there.
+/// This node's member of one position group.
 #[derive(Clone)]
 pub(crate) struct Member {
+    /// The Raft handle, for proposals and linearizable reads.
     pub(crate) group: Arc<dyn Group>,
+    /// The applied state, for reads.
     pub(crate) state: State,
 }
 
@@ -40,13 +42,16 @@ impl Member {
     }
 }
 
+/// All of this node's members of position groups.
 pub(crate) struct Groups {
     members: BTreeMap<GroupId, Member>,
     pub(crate) metrics: Metrics,
+    /// The feed of subscription changes that pop servers watch.
     pub(crate) feed: Feed,
 }
 
 impl Groups {
+    /// Starts a member of each group that this node is a voter of, in the current or the target cluster map.
     pub(crate) async fn start(
         host: &Host,
         consensus: &dyn Consensus,
@@ -79,18 +84,18 @@ impl Groups {
         self.members.values()
     }
 
-    /// The group, if this node votes in it.
+    /// Returns the member of group `id`. Fails if this node is not a voter of it or its state has diverged.
     pub(crate) fn get(&self, id: GroupId) -> Result<&Member, Status> {
         let member = self.members.get(&id).ok_or_else(|| error::not_a_voter(id))?;
         if member.group.has_diverged() { Err(status::diverged(id)) } else { Ok(member) }
     }
 
-    /// The group of a subscription, if this node votes in it.
+    /// Like [`Self::get`], for the group that stores the given subscription.
     pub(crate) fn of(&self, host: &Host, topic: TopicId, consumer: &ConsumerName) -> Result<&Member, Status> {
         self.get(host.map().position_group(topic, consumer.as_str()))
     }
 
-    /// Commits an entry; returns what came of it.
+    /// Commits an entry and returns the result of applying it. `call` is the metrics label.
     pub(crate) async fn propose(
         &self,
         member: &Member,
@@ -117,7 +122,7 @@ impl Groups {
         Ok((committed.index, answer.map_err(|unreadable| Status::internal(unreadable.to_string()))?))
     }
 
-    /// Every group has a leader, by what this node knows.
+    /// Returns whether this node knows a leader of every group.
     pub(crate) fn are_led(&self) -> bool {
         self.iter().all(|member| member.group.leadership().borrow().leader.is_some())
     }
@@ -134,7 +139,7 @@ impl Groups {
             }
         };
         let subscriptions: usize = self.iter().map(|member| member.state.read().len()).sum();
-        #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+        #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
         let figures = [("subscriptions".to_owned(), subscriptions as f64)].into();
         GetStatusResponse {
             groups: self.iter().map(group).collect(),

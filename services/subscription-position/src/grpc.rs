@@ -1,4 +1,4 @@
-//! What pop servers ask: decode, call, encode. `commits`: acknowledgements.
+//! The gRPC handlers of `PositionService`. `commits` has those for acknowledgements.
 
 mod commits;
 
@@ -31,7 +31,7 @@ use crate::convert;
 use crate::error;
 use crate::groups::Groups;
 
-/// An answer leaves so long before its caller's deadline, so that it arrives with its reason.
+/// How long before the caller's deadline a handler gives up, so that its specific error arrives in time.
 const ANSWER_MARGIN: Duration = Duration::from_millis(20);
 
 struct Calls {
@@ -78,7 +78,7 @@ pub(crate) fn router(host: Host, groups: Arc<Groups>) -> Router {
         )
 }
 
-/// A handler that has the service and the time until which it may take.
+/// Wraps `handler` as a unary handler. It receives the shared state and the time by which it must respond.
 fn on<Q, R>(
     calls: &Arc<Calls>,
     handler: fn(Arc<Calls>, Instant, Q) -> R,
@@ -115,7 +115,7 @@ impl Calls {
             Answer::Existing(subscription) => (subscription, false),
             Answer::Differs(existing) => return Err(self.refuse("create", differs(&existing))),
             Answer::Full => {
-                let message = format!("{} has as many subscriptions as it may have", member.group.id());
+                let message = format!("{} has reached its limit of subscriptions; delete unused ones", member.group.id());
                 let full = status::overloaded(message, Duration::from_secs(60));
                 return Err(self.refuse("create", full));
             }
@@ -238,7 +238,8 @@ impl Calls {
         Ok(DeleteSubscriptionResponse { index, deposed: deposed.as_ref().map(convert::to_dispatcher) })
     }
 
-    /// As the group's leader knows it now: a subscription that was there when this was asked is not passed over.
+    /// Returns the lowest position of each topic. The read is linearizable, so it includes every subscription
+    /// that existed when the call began.
     async fn lowest(
         &self,
         request: LowestPositionsRequest,
@@ -282,6 +283,7 @@ impl Calls {
         Ok(PositionListResponse { subscriptions, more, scanned_topic, scanned_consumer })
     }
 
+    /// Counts a rejected proposal and returns `error`.
     fn refuse(&self, call: &'static str, refusal: Status) -> Status {
         self.groups.metrics.proposed(call, "refused");
         refusal
@@ -302,5 +304,5 @@ fn not_found() -> Status {
 }
 
 fn unexpected(answer: &Answer) -> Status {
-    Status::internal(format!("the group answered another question: {answer:?}"))
+    Status::internal(format!("the state machine returned an unexpected result: {answer:?}"))
 }

@@ -1,12 +1,12 @@
-//! The Subscription Position service: Raft groups that remember what each subscription has acknowledged, and which
-//! pop server dispatches it.
+//! The subscription-position service: Raft groups that store each subscription's acknowledgements and its
+//! current dispatcher.
 //!
-//! It decides nothing itself: [`trunkline_delivery::position`] does, on every voter alike. It hands out no messages
-//! and knows none. The path of a commit: `grpc` decodes it, `groups` proposes it to the group, `machine` applies it
-//! on every voter, `grpc` answers with what came of it.
+//! The logic is in the state machine [`trunkline_delivery::position`], which every voter runs. This service
+//! never sees messages. The path of a commit: `grpc` decodes it, `groups` proposes it, `machine` applies it
+//! on every voter, and `grpc` returns the result.
 //!
-//! - `sweep`: subscriptions of deleted topics end.
-//! - `groups`: this node's members of the groups that it votes in.
+//! - `groups`: this node's members of the position groups.
+//! - `sweep`: removes the subscriptions of deleted topics.
 
 mod convert;
 mod error;
@@ -29,10 +29,10 @@ pub use error::StartError;
 use groups::Groups;
 use metrics::Metrics;
 
-/// Starts this node's member of every position group that it votes in.
+/// Starts this node's member of every position group that it is a voter of.
 ///
 /// # Errors
-/// [`StartError`] when a group cannot be started from what is on disk.
+/// Returns [`StartError`] if a group cannot be started from its state on disk.
 pub async fn start(
     host: Host,
     consensus: Arc<dyn Consensus>,

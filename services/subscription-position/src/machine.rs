@@ -1,4 +1,4 @@
-//! [`Positions`] as a group's state machine, readable from outside.
+//! Adapts the position state to a Raft state machine, and shares that state with the request handlers.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -11,16 +11,17 @@ use trunkline_runtime::metadata::Feed;
 use trunkline_types::GroupId;
 use trunkline_wire::internal::MetadataChange;
 
-/// One group's state: written by its machine only, read by whoever answers calls.
+/// One group's applied state. Only the state machine writes it; request handlers read it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State(Arc<Mutex<Positions>>);
 
 impl State {
     pub(crate) fn read(&self) -> MutexGuard<'_, Positions> {
-        self.0.lock().expect("nobody panics while holding it")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }
 
+/// The Raft state machine of one position group.
 pub(crate) struct Machine {
     state: State,
     process: Process,
@@ -40,6 +41,7 @@ impl Machine {
         Self { state, process, subscriptions, group, feed }
     }
 
+    /// Runs `change` on the state and updates the gauge of subscriptions.
     fn change(&self, change: impl FnOnce(&mut Positions) -> Bytes) -> Bytes {
         let mut positions = self.state.read();
         let before = positions.len();
@@ -67,7 +69,7 @@ impl StateMachine for Machine {
                 answer
             }
             Err(unreadable) => {
-                // To skip it would be another state than the other voters have.
+                // Skipping the entry would make this voter's state diverge from the others.
                 self.process.refuse(&unreadable.to_string());
                 Bytes::new()
             }
@@ -89,7 +91,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// The change that a subscription's dispatcher must check, if the entry can cause one.
+/// Returns the change that the subscription's dispatcher must check, if the entry can cause one.
 fn subscription_change(index: u64, entry: &Entry) -> Option<MetadataChange> {
     let (topic, consumer) = match entry {
         Entry::Seek(seek) => (seek.topic_id, &seek.consumer),

@@ -1,4 +1,4 @@
-//! What can be measured of this service.
+//! The Prometheus metrics of the subscription-position service.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -6,13 +6,14 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// What came of a proposal.
+/// The labels of the `proposals` counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Outcome {
     pub(crate) call: &'static str,
     pub(crate) outcome: &'static str,
 }
 
+/// The service's metrics. [`Metrics::new`] has the description of each.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     pub(crate) proposals: Family<Outcome, Counter>,

@@ -1,5 +1,7 @@
-//! Subscriptions end with their topic. Whoever pops one hears so from the stores at once; here what is remembered of it goes,
-//! once a voter of the topic's group says that the topic is deleted, which is final.
+//! Removes the subscriptions of deleted topics in the background.
+//!
+//! Pop servers detect a topic's deletion on their own, so this only frees state. Subscriptions are removed
+//! once a voter of the topic's ordering group reports the deletion, which is final.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +17,14 @@ use trunkline_wire::internal::order_service::FIND_TOPIC;
 
 use crate::groups::{Groups, Member};
 
-/// How often a leader asks after some of its group's topics.
+/// How often a group's leader checks a batch of its topics.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Topics of a group that are asked after at a time, in turn.
+/// The number of topics that are checked per group and interval, round-robin.
 const TOPICS_AT_ONCE: usize = 16;
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 const PROPOSAL_MAX: Duration = Duration::from_secs(5);
 
+/// Checks the topics of the groups that this node leads. Never returns.
 pub(crate) async fn run(host: Host, groups: Arc<Groups>) {
     let mut after: BTreeMap<GroupId, TopicId> = BTreeMap::new();
     loop {
@@ -39,7 +42,8 @@ pub(crate) async fn run(host: Host, groups: Arc<Groups>) {
     }
 }
 
-/// Whether a voter of its group says so. No answer says nothing.
+/// Returns whether the nearest responding voter reports the topic as deleted. Returns `false` if none
+/// responds.
 async fn is_deleted(host: &Host, topic: TopicId) -> bool {
     let map = host.map();
     let group = map.ordering_group(topic.bucket());
@@ -60,8 +64,8 @@ async fn is_deleted(host: &Host, topic: TopicId) -> bool {
 
 async fn end(groups: &Groups, member: &Member, topic: TopicId) {
     let until = Instant::now() + PROPOSAL_MAX;
-    // If it fails, the topic is asked after again.
+    // If the proposal fails, a later round checks the topic again.
     if groups.propose(member, "end", &Entry::TopicDeleted(topic), until).await.is_ok() {
-        tracing::debug!(%topic, "subscriptions have ended with their topic");
+        tracing::debug!(%topic, "removed the subscriptions of a deleted topic");
     }
 }

@@ -29,7 +29,7 @@ struct Voter {
     service: Service,
 }
 
-/// Three datacenters with one subscription-position node each, and somebody who calls them.
+/// Three datacenters with one subscription-position node each, and a client.
 struct Cluster {
     map: ClusterMap,
     memory: MemoryCluster,
@@ -49,6 +49,7 @@ impl Cluster {
         Self { map, memory, network, voters: Vec::new(), caller }
     }
 
+    /// Starts all nodes and waits until they are ready.
     async fn all() -> Self {
         let mut cluster = Self::new();
         for node in cluster.nodes() {
@@ -78,7 +79,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("it never holds");
+        panic!("timed out waiting for the condition");
     }
 
     async fn call<Q: Message, A: Message + Default>(
@@ -244,7 +245,7 @@ async fn a_subscription_is_sought_updated_and_deleted_through_any_voter() {
     let updated = cluster.call(1, UPDATE_SUBSCRIPTION, &cluster.update(instance, 30, 5)).await.unwrap();
     let options = updated.subscription.as_ref().unwrap().options.clone().unwrap();
     assert_eq!((updated.updated, options.ack_deadline.unwrap().seconds), (true, 5));
-    assert_eq!(options.start.unwrap().at, Some(latest()), "where it was asked to begin stays");
+    assert_eq!(options.start.unwrap().at, Some(latest()), "an update keeps the start option");
     assert_eq!(updated.subscription.unwrap().revision, 1);
     let late = cluster.call(1, UPDATE_SUBSCRIPTION, &cluster.update(instance, 30, 9)).await.unwrap();
     assert!(!late.updated);
@@ -256,7 +257,7 @@ async fn a_subscription_is_sought_updated_and_deleted_through_any_voter() {
         instance,
     };
     let deleted = cluster.call(2, DELETE_SUBSCRIPTION, &delete).await.unwrap();
-    assert_eq!(deleted.deposed, None, "nobody has dispatched it since the seek");
+    assert_eq!(deleted.deposed, None, "there is no dispatcher since the seek");
     let gone = cluster.call(2, DELETE_SUBSCRIPTION, &delete).await.unwrap_err();
     assert_eq!(gone.code(), Code::NotFound);
     assert!(!cluster.call(0, FIND_SUBSCRIPTION, &cluster.find(true)).await.unwrap().found);
@@ -280,7 +281,7 @@ async fn without_a_quorum_nothing_is_stored_and_the_local_state_still_answers() 
     assert_eq!(
         unconfirmed.code(),
         Code::Unavailable,
-        "a negative answer needs a confirmation that cannot be had"
+        "a linearizable read needs a quorum"
     );
 }
 
@@ -328,7 +329,7 @@ async fn many_commits_are_answered_one_by_one_and_together_only_where_there_is_n
     assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "commits are 257, at most 256"));
     cluster.memory.lead(cluster.group(), None);
     let nobody = cluster.call(0, COMMIT_ALL, &all(vec![commit(1, 5, 9); 2])).await.unwrap_err();
-    assert_eq!(status::reason_of(&nobody).as_deref(), Some(reason::NO_QUORUM), "another voter may have one");
+    assert_eq!(status::reason_of(&nobody).as_deref(), Some(reason::NO_QUORUM), "another voter may have a quorum");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,1 +1,2 @@
-//! Each port's contract, held against every implementation. See `tests/`.
+//! Conformance tests that check every implementation of a port against the port's contract. The tests are in
+//! `tests/`.

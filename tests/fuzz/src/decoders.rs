@@ -75,7 +75,7 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
     let apply = |state: &mut Positions, index, bytes: &[u8]| {
         if let Ok(entry) = position::Entry::decode(bytes) {
             let answer = state.apply(index, entry).encode();
-            position::Answer::decode(&answer).expect("a proposer can read the answer");
+            position::Answer::decode(&answer).expect("a proposer can read the result");
         }
     };
     let mut indexes = 1..;

@@ -1,14 +1,16 @@
-//! Finds and builds `trunkline`: it is another package, so cargo does not tell its path.
+//! Builds and locates the `trunkline` binary. Cargo does not provide its path because it belongs to another
+//! package.
 
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// The binary, up to date. `TRUNKLINE_BIN` names another one.
+/// Returns the path of the binary, building it on the first call. `TRUNKLINE_BIN` overrides the path and
+/// skips the build.
 ///
 /// # Panics
-/// If it cannot be built.
+/// Panics if the build fails.
 pub fn trunkline() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| match env::var_os("TRUNKLINE_BIN") {

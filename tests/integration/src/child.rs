@@ -1,4 +1,4 @@
-//! One process of the binary: its log in a file, its end.
+//! Runs `trunkline` as a child process whose output goes to a log file.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -11,9 +11,9 @@ use trunkline_testkit::eventually;
 
 use crate::binary::trunkline;
 
-/// How long a process may take to drain and end.
+/// Time that a process may take to drain and exit.
 const DRAIN_MAX: Duration = Duration::from_secs(30);
-/// Lines of a log that a failure shows.
+/// Number of log lines that a failure message shows.
 const LINES_SHOWN: usize = 40;
 
 /// A running `trunkline`. Killed when dropped.
@@ -30,18 +30,18 @@ impl fmt::Debug for Child {
 }
 
 impl Child {
-    /// Starts it with its output appended to `log`.
+    /// Starts the process and appends its output to `log`.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// Panics if the process cannot be started.
     pub fn start<A: AsRef<OsStr>>(name: &str, args: impl IntoIterator<Item = A>, log: &Path) -> Self {
         Self::start_with(name, args, [], log)
     }
 
-    /// The same, with this in its environment.
+    /// Like [`Child::start`], with additional environment variables.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// Panics if the process cannot be started.
     pub fn start_with<A: AsRef<OsStr>>(
         name: &str,
         args: impl IntoIterator<Item = A>,
@@ -57,62 +57,66 @@ impl Child {
         Self { name: name.to_owned(), process, log: log.to_owned() }
     }
 
+    /// Asserts that the process is still running.
+    ///
     /// # Panics
-    /// With the end of its log, if it has ended.
+    /// Panics with the tail of the log if the process has exited.
     pub fn assert_running(&mut self) {
         if let Ok(Some(status)) = self.process.try_wait() {
             panic!("{} has ended with {status}:\n{}", self.name, tail(&self.log));
         }
     }
 
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.process.id()
     }
 
-    /// SIGKILL, as a machine that vanishes.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
 
-    /// SIGKILL, without waiting for the end.
+    /// Sends SIGKILL without waiting.
     pub fn kill_soon(&self) {
         self.signal("KILL");
     }
 
-    /// Sends SIGTERM and waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Panics
-    /// If it does not end, or not with success.
+    /// Panics if the process does not exit successfully in time.
     pub async fn terminate(&mut self) {
         self.signal("TERM");
         let status = self.ended().await;
         assert!(status.success(), "{} has ended with {status}:\n{}", self.name, tail(&self.log));
     }
 
-    /// It gets no processor time until it is told to go on.
+    /// Suspends the process with SIGSTOP.
     pub fn pause(&self) {
         self.signal("STOP");
     }
 
+    /// Resumes the process with SIGCONT.
     pub fn go_on(&self) {
         self.signal("CONT");
     }
 
-    /// Ctrl-C.
+    /// Sends SIGINT, like Ctrl-C.
     pub fn interrupt(&self) {
         self.signal("INT");
     }
 
-    /// How it ended.
+    /// Waits for the process to exit and returns its status.
     pub async fn ended(&mut self) -> ExitStatus {
         eventually(DRAIN_MAX, "the end of a process", async || self.process.try_wait().ok().flatten()).await
     }
 
     fn signal(&self, name: &str) {
-        // Of the shell, which has one of its own: the program is not on every machine.
+        // Use the shell's built-in `kill`, because some machines lack the program.
         let sent = Command::new("sh").arg("-c").arg(format!("kill -{name} {}", self.process.id())).status();
-        assert!(sent.is_ok_and(|status| status.success()), "{} cannot be told {name}", self.name);
+        assert!(sent.is_ok_and(|status| status.success()), "failed to signal {} with SIG{name}", self.name);
     }
 }
 
@@ -122,7 +126,7 @@ impl Drop for Child {
     }
 }
 
-/// The binary, without what the environment of the test says to it.
+/// Returns a command for the binary, without the test's `TRUNKLINE_*` and `RUST_LOG` variables.
 pub fn command() -> Command {
     let mut command = Command::new(trunkline());
     for (name, _) in std::env::vars_os() {
@@ -134,25 +138,27 @@ pub fn command() -> Command {
     command
 }
 
-/// The last lines of a log.
+/// Returns the last lines of `log`.
 pub fn tail(log: &Path) -> String {
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n")
 }
 
+/// Asserts that `log` reports no problems.
+///
 /// # Panics
-/// If a log has a WARN or ERROR line, or a panic.
+/// Panics if the log contains a WARN line, an ERROR line or a panic.
 pub fn assert_clean(log: &Path) {
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
     let found = complaints(&text);
-    assert!(found.is_empty(), "complaints in {}:\n{}", log.display(), found.join("\n"));
+    assert!(found.is_empty(), "warnings or errors in {}:\n{}", log.display(), found.join("\n"));
 }
 
 fn complaints(log: &str) -> Vec<&str> {
     let is_bad = |line: &str| {
         let level = |level: &str| {
-            // After the time, in text; a field, in JSON.
+            // The level is the second word of a text line, or a field of a JSON line.
             line.split_whitespace().nth(1) == Some(level) || line.contains(&format!("\"level\":\"{level}\""))
         };
         level("WARN") || level("ERROR") || line.contains("panicked at")

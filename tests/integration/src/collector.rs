@@ -1,4 +1,4 @@
-//! A collector of traces: who is sent spans by OTLP.
+//! An OTLP collector that keeps the received spans in memory.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,20 +16,24 @@ use trunkline_wire::method::Unary;
 const EXPORT: Unary<ExportTraceServiceRequest, ExportTraceServiceResponse> =
     Unary::new("/opentelemetry.proto.collector.trace.v1.TraceService/Export");
 
-/// A span, as far as tests look at it.
+/// The fields of a span that tests check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
+    /// The trace ID.
     pub trace: Vec<u8>,
+    /// The span ID.
     pub id: Vec<u8>,
-    /// Empty where the trace begins.
+    /// The parent's span ID. Empty for a root span.
     pub parent: Vec<u8>,
+    /// The span name.
     pub name: String,
-    /// The node that made it: `nyc-push`.
+    /// The node that created the span, such as `nyc-push`.
     pub node: String,
+    /// The names of the span's events.
     pub events: Vec<String>,
 }
 
-/// Listens until it is dropped.
+/// An OTLP trace collector. It listens until it is dropped.
 #[derive(Debug)]
 pub struct Collector {
     address: SocketAddr,
@@ -38,8 +42,10 @@ pub struct Collector {
 }
 
 impl Collector {
+    /// Starts a collector on a free loopback port.
+    ///
     /// # Panics
-    /// If there is no port.
+    /// Panics if no port is available.
     pub async fn start() -> Self {
         let spans: Arc<Mutex<Vec<Span>>> = Arc::default();
         let taken = spans.clone();
@@ -56,12 +62,12 @@ impl Collector {
         Self { address, _listener: listener, spans }
     }
 
-    /// For `--otlp-endpoint`.
+    /// Returns the URL to pass to `--otlp-endpoint`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// All that came so far.
+    /// Returns all spans received so far.
     pub fn spans(&self) -> Vec<Span> {
         self.spans.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -1,4 +1,4 @@
-//! Clients over gRPC, and a load on them.
+//! Creates gRPC clients and background load for tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use trunkline_runtime::OsProcess;
 use trunkline_testkit::{Client, Load};
 use trunkline_transport::GrpcTransport;
 
-/// Between two pushes of one publisher: enough for a load, little enough for two cores.
+/// Interval between the pushes of one publisher. Two cores can sustain this rate.
 const PACE: Duration = Duration::from_millis(5);
 
 fn process() -> OsProcess {
     OsProcess::new(|why| panic!("the client's process ends: {why}"))
 }
 
-/// A client of the datacenter `name`; see [`Client::new`].
+/// Returns a test client for the datacenter `name`. See [`Client::new`].
 pub fn client(name: &str, push: &str, pop: &str) -> Client {
     let network = Network::new(GrpcTransport::new(process().process(), name.into(), None));
     Client::new(name, network, push, pop)
 }
 
-/// The Rust client of these datacenters, with their addresses for pushes.
+/// Returns an SDK client that connects to the push addresses of `clients`.
 pub fn rust_client(clients: &[Client], options: Options) -> trunkline_client::Client {
     rust_client_at(clients, Client::address, options)
 }
 
-/// The same with those for pops, where these are others.
+/// Returns an SDK client that connects to the pop addresses of `clients`.
 pub fn rust_pop_client(clients: &[Client], options: Options) -> trunkline_client::Client {
     rust_client_at(clients, Client::pop_address, options)
 }
@@ -45,7 +45,7 @@ fn rust_client_at(
     trunkline_client::Client::new(network, process, &endpoints, options)
 }
 
-/// A publisher and a consumer at each of `clients`, until it is dropped.
+/// Runs a publisher and a consumer on each of `clients` until the returned load is dropped.
 pub async fn load(topic: &str, clients: &[Client]) -> Load {
     Load::start(&process().process(), topic, clients, PACE, Arc::new(|_| ())).await
 }

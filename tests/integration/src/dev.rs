@@ -1,4 +1,4 @@
-//! `trunkline dev` on ports of its own.
+//! Runs `trunkline dev` on free ports in a temporary directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -12,14 +12,15 @@ use crate::child::{Child, assert_clean, command, tail};
 use crate::ports;
 use crate::{connect, http};
 
-/// On a machine with two busy cores.
+/// Startup timeout, sized for a machine with two busy cores.
 const START_MAX: Duration = Duration::from_secs(90);
-/// Between the ports of two datacenters.
+/// Distance between the ports of two datacenters.
 const STEP: u16 = 100;
 const ADMIN: u16 = 20;
 const MESSAGE_ID: u16 = 4;
 
-/// A running `trunkline dev`. Killed when dropped; a test ends with [`Dev::stop`], which reads the log.
+/// A running `trunkline dev` cluster, which is killed when dropped. Tests end with [`Dev::stop`], which
+/// checks the log.
 #[derive(Debug)]
 pub struct Dev {
     directory: TempDir,
@@ -31,12 +32,13 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// A new cluster, healthy. `wan` is `real`, `150ms` or `none`.
+    /// Starts a new cluster and waits until it is healthy. `wan` is the value of `--wan`, such as `real`,
+    /// `150ms` or `none`.
     pub async fn start(wan: &'static str) -> Self {
         Self::start_with(wan, &[]).await
     }
 
-    /// The same, with more arguments.
+    /// Like [`Dev::start`], with additional command-line arguments.
     pub async fn start_with(wan: &'static str, more_args: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let base_port = ports::free(STEP * 3);
@@ -54,7 +56,7 @@ impl Dev {
         dev
     }
 
-    /// Starts it on the data that is there and waits until it is healthy.
+    /// Starts the cluster on its existing data and waits until it is healthy.
     pub async fn begin(&mut self) {
         self.child = Some(Child::start("trunkline dev", self.args(), &self.log()));
         self.wait_until_healthy().await;
@@ -71,45 +73,50 @@ impl Dev {
         }
     }
 
-    /// The command line's arguments.
+    /// Returns the command-line arguments that start this cluster.
     pub fn args(&self) -> Vec<String> {
         let (data, port) = (self.data().display().to_string(), self.base_port.to_string());
         let args = ["dev", "--base-port", &port, "--data", &data, "--wan", self.wan].map(str::to_owned);
         args.into_iter().chain(self.more_args.clone()).collect()
     }
 
-    /// Of the process.
+    /// Returns the process ID.
     ///
     /// # Panics
-    /// If it does not run.
+    /// Panics if the cluster is not running.
     pub fn pid(&self) -> u32 {
         self.child.as_ref().expect("it runs").pid()
     }
 
+    /// Returns the cluster's data directory.
     pub fn data(&self) -> PathBuf {
         self.directory.path().join("data")
     }
 
+    /// Returns the path of the cluster's log file.
     pub fn log(&self) -> PathBuf {
         self.directory.path().join("log")
     }
 
+    /// Returns the temporary directory that contains the data and the log.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
+    /// Returns the client for `datacenter`.
     pub fn at(&self, datacenter: &str) -> &Client {
         self.clients.iter().find(|client| client.name() == datacenter).expect("a datacenter of DATACENTERS")
     }
 
+    /// Returns one client per datacenter.
     pub fn clients(&self) -> &[Client] {
         &self.clients
     }
 
-    /// Runs a client command to its end.
+    /// Runs a CLI command against the cluster and waits for it to exit.
     ///
     /// # Panics
-    /// If it cannot be run.
+    /// Panics if the command cannot be started.
     pub fn run(&self, args: &[&str]) -> Output {
         command()
             .args(args)
@@ -119,16 +126,16 @@ impl Dev {
             .expect("trunkline can be run")
     }
 
-    /// Starts a client command, with its output in `log`.
+    /// Starts a CLI command in the background and appends its output to `log`.
     pub fn begin_command(&self, name: &str, args: &[&str], log: &Path) -> Child {
         let environment = [("TRUNKLINE_ENDPOINTS", self.endpoints()), ("TRUNKLINE_ADMIN", self.admins())];
         Child::start_with(name, args, environment, log)
     }
 
-    /// The same, for a command that succeeds; what it printed.
+    /// Runs a CLI command and returns its standard output.
     ///
     /// # Panics
-    /// If it does not succeed.
+    /// Panics if the command fails.
     pub fn cli(&self, args: &[&str]) -> String {
         let output = self.run(args);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -136,39 +143,40 @@ impl Dev {
         out.into_owned()
     }
 
-    /// As in `TRUNKLINE_ENDPOINTS`.
+    /// Returns the value for `TRUNKLINE_ENDPOINTS`.
     pub fn endpoints(&self) -> String {
         let endpoint = |client: &Client| format!("{}={}", client.name(), client.address());
         self.clients.iter().map(endpoint).collect::<Vec<_>>().join(",")
     }
 
-    /// As in `TRUNKLINE_ADMIN`.
+    /// Returns the value for `TRUNKLINE_ADMIN`.
     fn admins(&self) -> String {
         (0..3).map(|index| self.admin(index)).collect::<Vec<_>>().join(",")
     }
 
-    /// The admin address of the datacenter at this place. Each tells the metrics of all.
+    /// Returns the admin address of the datacenter at `index`. Every admin address serves the metrics of all
+    /// datacenters.
     pub fn admin(&self, index: u16) -> String {
         format!("127.0.0.1:{}", self.base_port + STEP * index + ADMIN)
     }
 
-    /// For nodes that are to join it, as in `cluster.seeds`.
+    /// Returns the `cluster.seeds` addresses for nodes that join this cluster.
     pub fn seeds(&self) -> Vec<String> {
         (0..3).map(|index| format!("127.0.0.1:{}", self.base_port + STEP * index + MESSAGE_ID)).collect()
     }
 
-    /// What a browser gets at the admin address of the first datacenter, with the head of the answer.
+    /// Fetches `path` from the first datacenter's admin address. Returns the response, including its headers.
     ///
     /// # Panics
-    /// If nobody answers.
+    /// Panics if the request fails.
     pub fn page(&self, path: &str) -> String {
         http::get(&self.admin(0), path).expect("the admin listener answers")
     }
 
-    /// Ctrl-C, and the end.
+    /// Sends SIGINT and waits for the cluster to exit.
     ///
     /// # Panics
-    /// If it does not end with success, or its log has a WARN or ERROR.
+    /// Panics if the exit status is a failure, or the log contains a warning or an error.
     pub async fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         child.interrupt();
@@ -177,7 +185,7 @@ impl Dev {
         assert_clean(&self.log());
     }
 
-    /// kill -9.
+    /// Kills the cluster with SIGKILL.
     pub fn kill(&mut self) {
         self.child.take().expect("it runs").kill();
     }

@@ -1,12 +1,12 @@
-//! What a browser gets, in one request.
+//! A minimal blocking HTTP client.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-/// The answer with its head; `None` where nobody listens.
+/// Sends a GET request. Returns the response including its headers, or `None` if the connection fails.
 ///
 /// # Panics
-/// If it is no text.
+/// Panics if the response is not UTF-8.
 pub fn get(address: &str, path: &str) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
@@ -15,7 +15,7 @@ pub fn get(address: &str, path: &str) -> Option<String> {
     Some(String::from_utf8(answer).expect("it answers with text"))
 }
 
-/// As it may stand in a query.
+/// Percent-encodes `text` for use in a query string.
 pub fn escaped(text: &str) -> String {
     let byte = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => char::from(byte).to_string(),

@@ -1,15 +1,15 @@
-//! The real binary, three datacenters, real gRPC.
+//! Support for tests that run the real binary in three datacenters over real gRPC.
 //!
-//! - [`binary`]: finds and builds `trunkline`.
-//! - [`child`]: one process of it, its log, its end.
-//! - [`ports`]: ports that are free.
-//! - [`dev`]: `trunkline dev` on ports of its own.
-//! - [`processes`]: every role as a process of its own, made a cluster.
-//! - [`connect`]: clients over gRPC, and a load on them.
-//! - [`collector`]: where traces go.
-//! - [`lines`]: lines of real text.
-//! - [`http`]: what a browser gets. [`prometheus`]: a real one.
-//! - [`meddler`]: does to calls what must never happen.
+//! - [`binary`] builds and locates `trunkline`.
+//! - [`child`] runs one process and checks its log.
+//! - [`ports`] allocates free ports.
+//! - [`dev`] runs `trunkline dev`.
+//! - [`processes`] runs a cluster with one process per node.
+//! - [`connect`] creates clients and background load.
+//! - [`collector`] receives traces.
+//! - [`lines`] provides real text for payloads.
+//! - [`http`] fetches pages, and [`prometheus`] runs a real Prometheus.
+//! - [`fault_proxy`] injects faults between clients and a cluster.
 //!
 //! Each test starts its own cluster. A cluster is idle most of the time, so one per core can run at once.
 
@@ -31,15 +31,14 @@ pub use processes::Processes;
 pub use prometheus::Prometheus;
 pub use trunkline_testkit::{Client, Load, eventually};
 
-/// The datacenters of every cluster here, in the order of their ports.
+/// The datacenters of every test cluster, in port order.
 pub const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 
-/// Says why a test cannot run on this machine.
+/// Prints the reason why a test cannot run on this machine.
 ///
 /// # Panics
-///
-/// Where `TRUNKLINE_SKIP_NOTHING` is set, as in the gate: it installs what tests need.
-#[allow(clippy::print_stderr, reason = "for who runs the tests")]
+/// Panics if `TRUNKLINE_SKIP_NOTHING` is set. CI sets it because it installs everything that the tests need.
+#[allow(clippy::print_stderr, reason = "test output")]
 pub fn skip(why: &str) {
     assert!(std::env::var_os("TRUNKLINE_SKIP_NOTHING").is_none(), "this test cannot run: {why}");
     eprintln!("skipped: {why}");

@@ -1,22 +1,26 @@
-//! Lines of real text: the changelogs that Debian's packages bring along.
+//! Provides real text for payloads, taken from the changelogs of the installed Debian packages.
 
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
-/// How many lines a test takes, where `TRUNKLINE_TEST_LINES` does not say.
+/// Number of lines to use if `TRUNKLINE_TEST_LINES` is not set.
 const LINES_DEFAULT: usize = 200_000;
 const LINE_BYTES_MAX: usize = 4_096;
 
-/// A line and where it comes from.
+/// A line of text and its source.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Line {
+    /// The path of the source file.
     pub file: String,
+    /// The line number, starting at 1.
     pub number: usize,
+    /// The text, truncated to 1,024 characters.
     pub text: String,
 }
 
-/// The lines of /usr/share/doc/*/changelog*, file by file, as many as asked for; generated ones where there are none.
+/// Returns the configured number of lines from `/usr/share/doc/*/changelog*`, grouped by file. Generated
+/// lines make up any shortfall.
 pub fn changelogs() -> Vec<Vec<Line>> {
     let wanted =
         env::var("TRUNKLINE_TEST_LINES").ok().and_then(|text| text.parse().ok()).unwrap_or(LINES_DEFAULT);

@@ -1,4 +1,5 @@
-//! Stands between clients and a cluster, and does to their calls what must never happen, or takes too long.
+//! A proxy between clients and a cluster that injects delays and guarantee violations, to test that the probe
+//! detects them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,46 +20,48 @@ use trunkline_wire::v1::{
 };
 use trunkline_wire::{Message, Status};
 
-/// The receipt of what was thrown away.
+/// The receipt that the proxy returns for a dropped message.
 const LOST: &str = "lost";
-/// Where a payload of a probe is only filling.
+/// An offset that lies in the padding of a probe's payload.
 const FLIPPED: usize = 40;
 
-/// What is wrong. What happens to one message happens once.
+/// A fault that the proxy can inject. Faults that affect a single message fire once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trouble {
-    /// What is read at sea comes 1.2 s later.
+    /// Delays reads at sea by 1.2 s.
     SlowLink,
-    /// A LOCAL push at nyc takes 600 ms more.
+    /// Delays LOCAL pushes at nyc by 600 ms.
     SlowStore,
-    /// nyc takes no LOCAL push.
+    /// Rejects LOCAL pushes at nyc.
     Refuses,
-    /// A message is acknowledged and thrown away.
+    /// Acknowledges a message and drops it.
     Loses,
-    /// A message is pushed twice.
+    /// Pushes a message twice.
     Doubles,
-    /// Two messages are read the other way round at sea.
+    /// Swaps two messages in a read at sea.
     Swaps,
-    /// A byte of a message is another at sea.
+    /// Flips a bit of a message in a read at sea.
     Flips,
-    /// A message is popped again after its acknowledgement.
+    /// Delivers a message again after it was acknowledged.
     GoesBack,
 }
 
-/// In front of each datacenter, until it is dropped.
+/// One fault-injecting proxy per datacenter. The proxies run until this value is dropped.
 #[derive(Debug)]
 pub struct Meddler {
     troubles: Arc<Mutex<BTreeSet<Trouble>>>,
-    /// As in `TRUNKLINE_ENDPOINTS`.
+    /// The proxies' addresses, in the format of `TRUNKLINE_ENDPOINTS`.
     pub endpoints: String,
     _listeners: Vec<Listener>,
 }
 
 impl Meddler {
+    /// Starts a proxy in front of the datacenter of each client.
+    ///
     /// # Panics
-    /// If there is no port.
+    /// Panics if no port is available.
     pub async fn start(clients: &[Client]) -> Self {
-        let process = OsProcess::new(|why| panic!("the meddler ends: {why}")).process();
+        let process = OsProcess::new(|why| panic!("the fault proxy stopped: {why}")).process();
         let troubles: Arc<Mutex<BTreeSet<Trouble>>> = Arc::default();
         let (mut endpoints, mut listeners) = (Vec::new(), Vec::new());
         for client in clients {
@@ -79,22 +82,24 @@ impl Meddler {
         Self { troubles, endpoints: endpoints.join(","), _listeners: listeners }
     }
 
+    /// Activates `fault`.
     pub fn begin(&self, trouble: Trouble) {
         self.troubles.lock().unwrap_or_else(PoisonError::into_inner).insert(trouble);
     }
 
+    /// Deactivates `fault`.
     pub fn end(&self, trouble: Trouble) {
         self.troubles.lock().unwrap_or_else(PoisonError::into_inner).remove(&trouble);
     }
 }
 
-/// To one datacenter.
+/// The proxy for one datacenter.
 struct Way {
     network: Network,
     to: Peer,
     datacenter: String,
     troubles: Arc<Mutex<BTreeSet<Trouble>>>,
-    /// By topic and consumer: what was popped last.
+    /// The last popped message, by topic and consumer.
     popped: Mutex<BTreeMap<(String, String), ReceivedMessage>>,
 }
 
@@ -127,7 +132,7 @@ fn router(way: &Arc<Way>) -> Router {
     forward(router, way, topic_service::LIST_TOPICS)
 }
 
-/// No test waits here: a call does.
+/// Delays a proxied call. Tests must not use this to wait for a condition.
 async fn late(by: Duration) {
     sleep_until(Instant::now() + by).await;
 }
@@ -159,7 +164,7 @@ impl Way {
         self.datacenter == datacenter && troubles.contains(&trouble)
     }
 
-    /// The same, for the first time.
+    /// Like `is_active`, but also deactivates the fault so that it fires once.
     fn takes(&self, datacenter: &str, trouble: Trouble) -> bool {
         let mut troubles = self.troubles.lock().unwrap_or_else(PoisonError::into_inner);
         self.datacenter == datacenter && troubles.remove(&trouble)

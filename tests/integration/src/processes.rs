@@ -1,4 +1,4 @@
-//! Every role as a process of its own, in three datacenters, made a cluster with `trunkline cluster init`.
+//! Runs a three-datacenter cluster with one process per node, initialized with `trunkline cluster init`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,12 +14,13 @@ use crate::child::{Child, assert_clean, command, tail};
 use crate::connect;
 use crate::ports;
 
-/// On a machine with two busy cores.
+/// Startup timeout, sized for a machine with two busy cores.
 const START_MAX: Duration = Duration::from_secs(120);
-/// Between the ports of two datacenters; admin listeners are half of it above.
+/// Distance between the ports of two datacenters.
 const STEP: u16 = 100;
+/// Distance from a node's internal port to its admin port.
 const ADMIN: u16 = 50;
-/// What runs in each datacenter: name, role, internal port, client port.
+/// The nodes of each datacenter: name, role, internal port offset and client port offset.
 const NODES: [(&str, &str, u16, u16); 6] = [
     ("push", "push", 2, 1),
     ("pop", "pop", 3, 11),
@@ -33,12 +34,13 @@ struct Process {
     role: &'static str,
     config: PathBuf,
     log: PathBuf,
-    /// Health by its internal address.
+    /// A client for health checks on the internal address.
     health: Client,
     child: Option<Child>,
 }
 
-/// The processes, by names as `nyc-store-1`. Killed when dropped; a test ends with [`Processes::stop`].
+/// A cluster of processes with names such as `nyc-store-1`, which are killed when it is dropped. Tests end
+/// with [`Processes::stop`].
 pub struct Processes {
     directory: TempDir,
     processes: BTreeMap<String, Process>,
@@ -52,7 +54,7 @@ impl std::fmt::Debug for Processes {
 }
 
 impl Processes {
-    /// A new cluster, healthy.
+    /// Starts a new cluster and waits until it is healthy.
     pub async fn start() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let base = ports::free(STEP * 3);
@@ -102,7 +104,7 @@ impl Processes {
         self.processes.insert(name, process);
     }
 
-    /// Makes the nodes a cluster; twice, since it is safe to repeat.
+    /// Runs `cluster init` twice, which also checks that it is idempotent.
     fn init(&self, map: &PathBuf) {
         for _ in 0..2 {
             let output =
@@ -112,7 +114,7 @@ impl Processes {
         }
     }
 
-    /// Starts all that do not run, without waiting for them.
+    /// Starts all stopped processes without waiting for them.
     pub async fn start_all(&mut self) {
         let stopped = self.processes.iter().filter(|(_, process)| process.child.is_none());
         let names: Vec<String> = stopped.map(|(name, _)| name.clone()).collect();
@@ -121,7 +123,7 @@ impl Processes {
         }
     }
 
-    /// Starts one, without waiting for it.
+    /// Starts the process `name` without waiting for it.
     pub fn begin(&mut self, name: &str) {
         let process = self.process(name);
         let args =
@@ -129,7 +131,7 @@ impl Processes {
         process.child = Some(Child::start(name, args, &process.log));
     }
 
-    /// Waits until every process that runs is healthy.
+    /// Waits until every running process is healthy.
     pub async fn wait_until_healthy(&mut self) {
         for (name, process) in &mut self.processes {
             let Some(child) = &mut process.child else { continue };
@@ -141,45 +143,47 @@ impl Processes {
         }
     }
 
-    /// kill -9.
+    /// Kills the process `name` with SIGKILL.
     pub fn kill(&mut self, name: &str) {
         self.process(name).child.take().expect("it runs").kill();
     }
 
-    /// kill -9 of all, at once as far as that can be done.
+    /// Kills all processes with SIGKILL, as close to simultaneously as possible.
     pub fn kill_all(&mut self) {
         let children: Vec<Child> =
             self.processes.values_mut().filter_map(|process| process.child.take()).collect();
         children.iter().for_each(Child::kill_soon);
     }
 
-    /// SIGTERM, and the end.
+    /// Sends SIGTERM to the process `name` and waits for it to exit.
     pub async fn terminate(&mut self, name: &str) {
         self.process(name).child.take().expect("it runs").terminate().await;
     }
 
-    /// Those that run, with their process ids.
+    /// Returns the names and IDs of the running processes.
     pub fn pids(&self) -> Vec<(&str, u32)> {
         let running =
             self.processes.iter().filter_map(|(name, process)| Some((name, process.child.as_ref()?)));
         running.map(|(name, child)| (name.as_str(), child.pid())).collect()
     }
 
+    /// Returns the client for `datacenter`.
     pub fn at(&self, datacenter: &str) -> &Client {
         self.clients.iter().find(|client| client.name() == datacenter).expect("a datacenter of DATACENTERS")
     }
 
+    /// Returns one client per datacenter.
     pub fn clients(&self) -> &[Client] {
         &self.clients
     }
 
-    /// Drains all, push and pop first, and reads the logs.
+    /// Drains all processes, starting with push and pop, and checks their logs.
     ///
     /// # Panics
-    /// If one does not end with success, or its log has a WARN or ERROR.
+    /// Panics if a process exits with a failure, or its log contains a warning or an error.
     pub async fn stop(&mut self) {
         for (_, role, _, _) in NODES {
-            // Two of the nodes are of one role: whatever has ended is gone from here.
+            // The store role is listed twice. Its second pass finds no running process.
             let processes = self.processes.values_mut().filter(|process| process.role == role);
             for mut child in processes.filter_map(|process| process.child.take()) {
                 child.terminate().await;
@@ -216,7 +220,7 @@ struct Config<'a> {
 }
 
 impl Config<'_> {
-    /// As `trunkline serve` reads it.
+    /// Returns the configuration file for `trunkline serve`.
     fn text(&self, data: &str) -> String {
         let Self { datacenter, name, role, seeds, listen, clients, admin } = self;
         format!(
@@ -227,7 +231,7 @@ impl Config<'_> {
     }
 }
 
-/// As `trunkline cluster init` reads it.
+/// Returns the map file for `trunkline cluster init`.
 fn map_file(address: impl Fn(usize, u16) -> String) -> String {
     let mut text = "name = \"test\"\nbuckets = 256\nordering-groups = 4\nposition-groups = 4\n".to_owned();
     let trips = ["{ mci = 33, sea = 70 }", "{ sea = 72 }", "{}"];

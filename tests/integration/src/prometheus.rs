@@ -1,4 +1,4 @@
-//! A real Prometheus (Debian's package of that name) that scrapes nodes every second.
+//! Runs a real Prometheus (from the Debian package) that scrapes nodes every second.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,7 +13,7 @@ use crate::{http, ports};
 
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// Killed when dropped.
+/// A running Prometheus server, which is killed when dropped.
 #[derive(Debug)]
 pub struct Prometheus {
     process: Child,
@@ -22,10 +22,11 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Scrapes these admin addresses, with these rules. `None` where it is not installed.
+    /// Starts Prometheus with the admin addresses `targets` and the alert `rules`. Returns `None` if it is
+    /// not installed.
     ///
     /// # Panics
-    /// If it does not start.
+    /// Panics if Prometheus does not become ready.
     pub async fn start(targets: &[String], rules: &str) -> Option<Self> {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let config = directory.path().join("prometheus.yml");
@@ -53,10 +54,10 @@ impl Prometheus {
         Some(prometheus)
     }
 
-    /// The values of an expression now, without those that are no number.
+    /// Runs an instant query and returns its values, except NaNs.
     ///
     /// # Panics
-    /// If it is refused.
+    /// Panics if Prometheus rejects the query.
     pub fn query(&self, expression: &str) -> Vec<f64> {
         let path = format!("/api/v1/query?query={}", http::escaped(expression));
         let answer = http::get(&self.address, &path).expect("Prometheus answers");
@@ -68,12 +69,12 @@ impl Prometheus {
         series.iter().filter_map(value).filter(|value| !value.is_nan()).collect()
     }
 
-    /// Whether an alert with these labels fires.
+    /// Returns whether `alert` is firing with these labels.
     pub fn fires(&self, alert: &str, labels: &[(&str, &str)]) -> bool {
         !self.query(&firing(alert, labels)).is_empty()
     }
 
-    /// The same, or whether it has fired before.
+    /// Returns whether `alert` has fired with these labels in the last hour.
     pub fn has_fired(&self, alert: &str, labels: &[(&str, &str)]) -> bool {
         !self.query(&format!("count_over_time({}[1h])", firing(alert, labels))).is_empty()
     }
@@ -94,7 +95,7 @@ fn firing(alert: &str, labels: &[(&str, &str)]) -> String {
     format!("ALERTS{{{selector}}}")
 }
 
-/// Rules in which everything takes a sixtieth of the time: minutes are seconds there.
+/// Divides all durations in `rules` by 60, so that minutes become seconds.
 pub fn hastened(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.split_once("for: ") {
         Some((before, time)) if before.trim().is_empty() => format!("{before}for: {}", a_sixtieth(time)),
@@ -103,7 +104,7 @@ pub fn hastened(rules: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// The same of all `[5m]` in a line.
+/// Divides all range selectors in `line`, such as `[5m]`, by 60.
 fn windows(line: &str) -> String {
     let mut parts = line.split('[');
     let mut all = parts.next().unwrap_or_default().to_owned();

@@ -1,5 +1,6 @@
-//! One check per invariant, named after the constants in `crates/types/src/invariants.rs`. Further checks cover the
-//! guarantees G1 to G3 below. Each check reads the record, and each has a test that shows that it can fail.
+//! One checker per invariant, named after the constants in `crates/types/src/invariants.rs`, plus checkers
+//! for the guarantees G1 to G3 below. Each checker reads the oracle's record, and each has a test that shows
+//! that it can fail.
 
 mod g1_read_your_writes;
 mod g2_stale_voter_stops;
@@ -24,10 +25,12 @@ use trunkline_types::invariants::{self, Invariant};
 
 use crate::oracle::Record;
 
-/// A promise that was not kept.
+/// A violation of an invariant or guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
+    /// The invariant that was violated.
     pub invariant: Invariant,
+    /// A human-readable description of the evidence.
     pub what: String,
 }
 
@@ -37,7 +40,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a check says, one sentence per finding.
+/// The result of a checker: one sentence per violation.
 type Findings = Vec<String>;
 type Check = fn(&Record) -> Findings;
 
@@ -80,7 +83,7 @@ const CHECKS: [(Invariant, Check); 14] = [
     (TIME_RECOVERS, g3_time_recovers::check),
 ];
 
-/// All that is wrong with a record.
+/// Runs all checkers on `record` and returns the violations.
 pub fn all(record: &Record) -> Vec<Violation> {
     let found = CHECKS.iter().flat_map(|(invariant, check)| {
         check(record).into_iter().map(|what| Violation { invariant: *invariant, what })

@@ -1,4 +1,4 @@
-//! A whole cluster: every service in every datacenter, on memory disks that survive a crash.
+//! A whole simulated cluster: every service in every datacenter, on in-memory disks that survive crashes.
 
 mod growth;
 mod maps;
@@ -23,7 +23,7 @@ use crate::simulation::World;
 const START_MAX: Duration = Duration::from_secs(60);
 const SYNC: Duration = Duration::from_millis(1);
 
-/// All nodes of a map, and a push and a pop server in each datacenter.
+/// All nodes of a cluster map, plus one push server and one pop server per datacenter.
 pub struct Cluster {
     world: World,
     map: ClusterMap,
@@ -32,7 +32,7 @@ pub struct Cluster {
     nodes: BTreeMap<String, Node>,
     disks: BTreeMap<String, Disk>,
     running: BTreeMap<String, Running>,
-    /// Where clients run; it never ends.
+    /// The process in which client tasks run. It never crashes.
     clients: SimulatedProcess,
 }
 
@@ -41,13 +41,13 @@ struct Disk {
     random: Random,
     starts: u32,
     map: KnownMap,
-    /// How often it was lost.
+    /// Number of times that this disk was lost.
     lost: u32,
     /// Stands in for the fingerprint file: set by a restore, and cleared when a voter leaves its quarantine.
     is_copy: watch::Sender<bool>,
 }
 
-/// A copy of a node's directory, with the boots that it knows of.
+/// A copy of a node's data directory, including its incarnation counter.
 #[derive(Debug)]
 pub struct Backup {
     storage: MemoryStorage,
@@ -55,7 +55,7 @@ pub struct Backup {
 }
 
 impl Disk {
-    /// An empty one, but for a map.
+    /// Creates a disk that contains only a cluster map.
     fn new(world: &World, name: &str, map: &ClusterMap) -> Self {
         Self {
             storage: MemoryStorage::new().with_sync_latency(SYNC),
@@ -68,7 +68,7 @@ impl Disk {
     }
 }
 
-/// Those of the map, and a push and a pop server in each datacenter.
+/// Returns the nodes of `map`, plus one push server and one pop server per datacenter.
 fn all_nodes(map: &ClusterMap) -> Vec<Node> {
     let stateless = map
         .datacenters
@@ -79,7 +79,7 @@ fn all_nodes(map: &ClusterMap) -> Vec<Node> {
 
 struct Running {
     node: SimulatedNode,
-    /// `None` until it has started.
+    /// `None` until the service has started.
     service: Arc<Mutex<Option<Service>>>,
 }
 
@@ -97,17 +97,17 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Starts every node, as production has it, and waits until all are ready.
+    /// Starts every node with the unmodified services and default options, and waits until all are ready.
     ///
     /// # Panics
-    /// If one does not start.
+    /// Panics if a node does not start.
     pub async fn start(world: &World, map: &ClusterMap) -> Self {
         let mut cluster = Self::of(world, map, Arc::new(AsTheyAre), Options::default());
         cluster.begin_all().await;
         cluster
     }
 
-    /// A cluster of which nothing runs yet.
+    /// Creates a cluster without starting any node.
     pub fn of(world: &World, map: &ClusterMap, parts: Arc<dyn Parts>, options: Options) -> Self {
         world.network.follow(map);
         let nodes = all_nodes(map);
@@ -124,10 +124,10 @@ impl Cluster {
         }
     }
 
-    /// Starts every node that does not run, and waits until all are ready.
+    /// Starts every node that is not running, and waits until all are ready.
     ///
     /// # Panics
-    /// If one does not start.
+    /// Panics if a node does not start.
     pub async fn begin_all(&mut self) {
         let names: Vec<String> = self.nodes.keys().cloned().collect();
         for name in names.iter().filter(|name| !self.running.contains_key(*name)).collect::<Vec<_>>() {
@@ -136,43 +136,44 @@ impl Cluster {
         self.wait_until_ready().await;
     }
 
-    /// The newest that is known to be in force.
+    /// Returns the newest cluster map that the test knows to be committed.
     pub fn map(&self) -> &ClusterMap {
         &self.map
     }
 
+    /// Replaces the map that [`Cluster::map`] returns. Running nodes are not affected.
     pub fn set_map(&mut self, map: ClusterMap) {
         self.map = map;
     }
 
-    /// A node that does not run loses its disk: with an empty one it is another node, which is returned.
+    /// Replaces a stopped node's disk with an empty one. This gives the node a new ID. Returns the new node.
     ///
     /// # Panics
-    /// If it runs.
+    /// Panics if the node is running.
     pub fn lose_disk(&mut self, name: &str) -> Node {
-        assert!(!self.running.contains_key(name), "{name} runs");
+        assert!(!self.running.contains_key(name), "{name} must not be running");
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         (disk.storage, disk.starts) = (MemoryStorage::new().with_sync_latency(SYNC), 0);
         (disk.map, disk.lost) = (KnownMap::new(ClusterMap::default()), disk.lost + 1);
         disk.is_copy.send_replace(false);
-        let node = self.nodes.get_mut(name).expect("it is there");
+        let node = self.nodes.get_mut(name).expect("every disk belongs to a node");
         node.id = NodeId(hash64(format!("{name}, disk {}", disk.lost).as_bytes()));
         self.world.tell(format_args!("{name} has lost its disk"));
         node.clone()
     }
 
-    /// A copy of a node's directory as it is now.
+    /// Returns a copy of a node's current data directory.
     pub fn backup(&self, name: &str) -> Backup {
         let disk = &self.disks[name];
         Backup { storage: disk.storage.duplicate(), starts: disk.starts }
     }
 
-    /// A node that does not run gets this directory instead of its own.
+    /// Replaces a stopped node's data directory with `backup`.
     ///
     /// # Panics
-    /// If it runs.
+    /// Panics if the node is running.
     pub fn restore(&mut self, name: &str, backup: Backup) {
-        assert!(!self.running.contains_key(name), "{name} runs");
+        assert!(!self.running.contains_key(name), "{name} must not be running");
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         (disk.storage, disk.starts) = (backup.storage, backup.starts);
         disk.is_copy.send_replace(true);
@@ -183,42 +184,44 @@ impl Cluster {
         self.disks[name].is_copy.subscribe()
     }
 
-    /// A figure of a node that runs and has begun its work.
+    /// Returns a value from a node's status, or `None` if its service is not running or has no such value.
     pub fn figure(&self, name: &str, figure: &str) -> Option<f64> {
         let service = self.running.get(name)?.service.lock().unwrap_or_else(PoisonError::into_inner);
         (service.as_ref()?.status)().figures.get(figure).copied()
     }
 
-    /// Of all nodes, whether they run or not.
+    /// Returns the names of all nodes, running or not.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().map(String::as_str)
     }
 
+    /// Returns the node with this name. Panics if there is none.
     pub fn node(&self, name: &str) -> &Node {
         &self.nodes[name]
     }
 
+    /// Returns whether the node has been started and has not been crashed since.
     pub fn is_running(&self, name: &str) -> bool {
         self.running.contains_key(name)
     }
 
-    /// The boot counter of a node that runs.
+    /// Returns the incarnation counter of a node, or `None` if it is not running.
     pub fn boot_of(&self, node: NodeId) -> Option<u32> {
         let identity = |running: &Running| (running.node.host.identity.node, running.node.host.identity.boot);
         self.running.values().map(identity).find(|(id, _)| *id == node).map(|(_, boot)| boot.counter)
     }
 
-    /// What a node has on its disk.
+    /// Returns a node's storage.
     pub fn disk(&self, name: &str) -> &MemoryStorage {
         &self.disks[name].storage
     }
 
-    /// Starts a node on what is on its disk. If its service does not start, the run fails.
+    /// Starts a node from the data on its disk. If its service fails to start, the run fails.
     ///
     /// # Panics
-    /// If it runs.
+    /// Panics if the node is already running.
     pub fn begin(&mut self, name: &str) {
-        assert!(!self.running.contains_key(name), "{name} runs");
+        assert!(!self.running.contains_key(name), "{name} is already running");
         let node = &self.nodes[name];
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         disk.starts += 1;
@@ -228,7 +231,7 @@ impl Cluster {
         let learner = disk.map.learner(started.maps());
         storage.belongs_to(&started.process, disk.random.clone());
         let (service, is_copy) = (Arc::new(Mutex::new(None)), disk.is_copy.clone());
-        // In a task of the node's process, as in production.
+        // Start the service in a task of the node's process, as production does.
         let (host, parts, options) = (started.host.clone(), self.parts.clone(), self.options.clone());
         let (node, running) = (started.listener(), service.clone());
         let voters = self.map.nodes_of(Role::MessageId).map(|node| node.address.clone()).collect();
@@ -252,7 +255,7 @@ impl Cluster {
         self.running.insert(name.to_owned(), Running { node: started, service });
     }
 
-    /// Starts one more push or pop server.
+    /// Adds and starts another push or pop server.
     pub fn add_server(&mut self, node: Node) {
         let name = node.name.clone();
         self.disks.insert(name.clone(), Disk::new(&self.world, &name, &self.map));
@@ -260,7 +263,7 @@ impl Cluster {
         self.begin(&name);
     }
 
-    /// Waits until all that runs says it is ready.
+    /// Waits until every running node reports that it is ready.
     pub async fn wait_until_ready(&self) {
         for (name, running) in &self.running {
             let ready = async || running.is_ready().then_some(());
@@ -269,52 +272,56 @@ impl Cluster {
         self.world.tell("all are ready");
     }
 
-    /// kill -9 of the machine: what was not synced may be lost.
+    /// Crashes a node's machine. Unsynced writes may be lost.
     ///
     /// # Panics
-    /// If it does not run.
+    /// Panics if the node is not running.
     pub fn crash(&mut self, name: &str) {
-        let running = self.running.remove(name).unwrap_or_else(|| panic!("{name} does not run"));
+        let running = self.running.remove(name).unwrap_or_else(|| panic!("{name} is not running"));
         running.node.process.crash();
         self.world.tell(format_args!("{name} crashes"));
     }
 
-    /// The process of a node that runs, to be paused and the like.
+    /// Returns the process of a running node, for example to pause it.
     pub fn process(&self, name: &str) -> Option<&SimulatedProcess> {
         self.running.get(name).map(|running| &running.node.process)
     }
 
+    /// Asserts that no running node has exited on its own.
+    ///
     /// # Panics
-    /// If a process has ended by itself.
+    /// Panics if one has.
     pub fn assert_alive(&self) {
         for (name, running) in &self.running {
-            assert_eq!(running.node.process.why_ended(), None, "{name} has ended itself");
+            assert_eq!(running.node.process.why_ended(), None, "{name} exited unexpectedly");
         }
     }
 
+    /// Cuts all links between `datacenter` and the other datacenters.
     pub fn cut_off(&self, datacenter: &str) {
         self.world.network.cut(&Side::datacenter(datacenter), &Side::Others);
         self.world.tell(format_args!("{datacenter} is cut off"));
     }
 
+    /// Removes all network faults.
     pub fn heal(&self) {
         self.world.network.heal_all();
         self.world.tell("healed");
     }
 
-    /// Where clients' tasks run.
+    /// Returns the process in which client tasks run.
     pub fn clients(&self) -> &SimulatedProcess {
         &self.clients
     }
 
-    /// A client at each datacenter, in the map's order, beside its servers: a cut between datacenters does not part
-    /// them.
+    /// Returns one client per datacenter, in map order. Each runs in the same datacenter as its servers, so
+    /// cuts between datacenters do not affect its connections.
     pub fn clients_everywhere(&self) -> Vec<Client> {
         let client = |datacenter: &DatacenterName| self.client(datacenter, datacenter);
         self.map.datacenters.iter().map(|datacenter| client(&datacenter.name)).collect()
     }
 
-    /// A client that runs in one datacenter and calls the servers of another, or of its own.
+    /// Returns a client that runs in datacenter `from` and calls the servers of datacenter `to`.
     pub fn client(&self, from: &DatacenterName, to: &DatacenterName) -> Client {
         let process = self.world.network.process(&format!("{from}-client"), from);
         let address = |role| fixture::node(role, to, 1).address;
@@ -322,7 +329,7 @@ impl Cluster {
         Client::new(&to.0, network, &address(Role::Push), &address(Role::Pop))
     }
 
-    /// The nodes that run.
+    /// Returns the names of the running nodes.
     pub fn live(&self) -> BTreeSet<&str> {
         self.running.keys().map(String::as_str).collect()
     }

@@ -1,4 +1,4 @@
-//! What goes wrong: the kinds of faults, and who makes them.
+//! The kinds of faults, and the injector that applies them to a cluster.
 
 mod disk_lost;
 mod holder_lost;
@@ -14,54 +14,55 @@ pub use inject::Injector;
 
 use crate::plan::Topology;
 
-/// A kind of fault. Each is undone after a while.
+/// A kind of fault. Every fault is undone after some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A node crashes, with any suffix of what it had not synced, and starts again.
+    /// A node crashes, loses a random suffix of its unsynced writes, and restarts.
     Crash,
-    /// A node stands still.
+    /// A node is suspended.
     Pause,
-    /// Nothing goes between two nodes.
+    /// The link between two nodes is cut.
     CutNodes,
-    /// Nothing goes between a datacenter and another, or all others.
+    /// A datacenter is cut off from one other datacenter or from all others.
     CutDatacenters,
-    /// Nothing goes one way, from a node or datacenter.
+    /// Traffic from or to a node or datacenter is blocked in one direction.
     OneWay,
-    /// A link takes longer.
+    /// A link has extra latency.
     Slow,
     /// A link loses messages.
     Lost,
-    /// a sees b, b sees c, a does not see c.
+    /// Two datacenters are cut off from each other, but both can reach a third.
     Bridge,
-    /// All nodes of a datacenter crash, and start again.
+    /// All nodes of a datacenter crash and restart.
     Outage,
-    /// The same datacenter again, soon after it has returned.
+    /// A datacenter has a second outage soon after the first.
     OutageTwice,
-    /// The same, or another, while the first catches up.
+    /// A second outage hits the same or another datacenter while the first is catching up.
     OutageInCatchUp,
-    /// A voter is away until only a snapshot helps.
+    /// A voter is down for so long that it needs a snapshot.
     VoterAway,
-    /// A store is away until facts are forgotten.
+    /// A store is down until the voters have dropped the order events that it needs.
     StoreAway,
-    /// The relay of buckets crashes or stands still, in mid-stream.
+    /// The relay of some buckets crashes, pauses or is cut off while it replicates.
     RelaySwitch,
-    /// The leader of an ordering group crashes, stands still or is cut off.
+    /// The leader of an ordering group crashes, pauses or is cut off.
     LeaderChange,
     /// The wall clocks of one or more nodes jump.
     Clock,
-    /// A store's disk has no room for new messages.
+    /// A store's disk is full.
     DiskFull,
-    /// A node's disk is gone; a new node takes its place.
+    /// A node's disk is lost, and a new node replaces it.
     DiskLost,
-    /// A store begins with an older copy of its directory.
+    /// A store restarts from an older copy of its directory.
     DirectoryRestored,
-    /// The only store that has what another datacenter takes loses its disk.
+    /// The only store that replicates another datacenter's messages loses its disk.
     HolderLost,
     /// A voter starts on a copy of its directory, which is usually stale.
     VoterRestored,
 }
 
 impl Kind {
+    /// All kinds of faults.
     pub const ALL: [Self; 21] = [
         Self::Crash,
         Self::Pause,
@@ -86,6 +87,7 @@ impl Kind {
         Self::VoterRestored,
     ];
 
+    /// Returns the human-readable name that reports use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Crash => "crash",
@@ -112,12 +114,12 @@ impl Kind {
         }
     }
 
-    /// Whether such a topology can have it.
+    /// Returns whether this fault can be injected into `topology`.
     pub fn fits(self, topology: &Topology) -> bool {
         let datacenters = topology.datacenters.len();
         match self {
             Self::Bridge | Self::HolderLost => datacenters >= 3,
-            // A bucket of one store has no other copy.
+            // With one datacenter, a bucket may have no other copy.
             Self::CutDatacenters | Self::DiskLost | Self::DirectoryRestored => datacenters >= 2,
             Self::RelaySwitch => datacenters >= 2 && topology.stores >= 2,
             Self::VoterRestored => topology.can_lose_a_voter(),

@@ -1,5 +1,7 @@
-//! What services tell through tracing: warnings and errors into the history, and every event at debug level, with
-//! its fields, to who listens (`rare`, and those who want to know who leads).
+//! Captures the tracing events of the services.
+//!
+//! Warnings and errors go into the history. All events at debug level and above are also queued with their
+//! fields, so the simulator can count rare states and track leaders.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -22,41 +24,48 @@ use trunkline_testkit::process;
 
 use crate::history::History;
 
-/// One event that a service has told.
+/// A tracing event emitted by a service.
 #[derive(Clone, Debug)]
 pub struct Said {
-    /// After the start.
+    /// Simulated time since the start of the run.
     pub at: Duration,
-    /// The node's name; empty outside of every node.
+    /// The name of the emitting node, or an empty string outside any node.
     pub node: String,
+    /// The event's level.
     pub level: Level,
+    /// The event's message.
     pub message: String,
+    /// All other fields, formatted as text.
     pub fields: BTreeMap<&'static str, String>,
 }
 
 impl Said {
+    /// Returns a field's value, or an empty string if it is missing.
     pub fn field(&self, name: &str) -> &str {
         self.fields.get(name).map_or("", String::as_str)
     }
 
+    /// Returns a field as a number, or 0 if it is missing or not a number.
     pub fn number(&self, name: &str) -> u64 {
         self.field(name).parse().unwrap_or(0)
     }
 }
 
-/// Events that nobody has taken yet. Cheap to clone.
+/// A queue of captured events. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Heard(Arc<Mutex<Vec<Said>>>);
 
 impl Heard {
-    /// What was told since the last call.
+    /// Removes and returns all queued events.
     pub fn take(&self) -> Vec<Said> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// From now on, until the guard is dropped, this thread's events are heard. `TRUNKLINE_LOG` (`debug`,
-/// `trunkline_pop=trace`, …) writes what it asks for to standard error, with simulated times.
+/// Captures this thread's events until the guard is dropped.
+///
+/// If `TRUNKLINE_LOG` is set to a filter such as `debug` or `trunkline_pop=trace`, matching events go to
+/// standard error with simulated timestamps, and none go into the history.
 pub(crate) fn listen(start: Instant, history: &History, heard: &Heard) -> DefaultGuard {
     let ears = Ears { start, heard: heard.clone() };
     let ears = ears.with_filter(Targets::new().with_targets(SERVICES.map(|name| (name, LevelFilter::DEBUG))));
@@ -122,7 +131,7 @@ impl FormatTime for Elapsed {
     }
 }
 
-/// Each event is written at once.
+/// Appends each formatted event to the history. Every `write` call carries one whole event.
 struct Told {
     start: Instant,
     history: History,

@@ -1,4 +1,4 @@
-//! What happened in a simulation: as lines for people, as one hash to compare runs.
+//! The log of a simulation run, as human-readable lines and as a hash for comparing runs.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use trunkline_types::hash64;
 
-/// How many of the last lines a failure shows.
+/// Number of trailing lines that a failure prints.
 const LINES_SHOWN: usize = 100;
 
-/// Appended to by whoever has something to tell. Cheap to clone.
+/// The append-only log of one run. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct History(Arc<Mutex<Told>>);
 
@@ -20,7 +20,7 @@ struct Told {
 }
 
 impl History {
-    /// One more line, at `at` after the start.
+    /// Appends a line with the timestamp `at`, measured from the start of the run.
     pub fn tell(&self, at: Duration, line: impl std::fmt::Display) {
         let line = format!("{:>8} ms  {line}", at.as_millis());
         let mut told = self.told();
@@ -28,25 +28,27 @@ impl History {
         told.lines.push(line);
     }
 
-    /// Equal for equal histories.
+    /// Returns a hash over all lines.
     pub fn hash(&self) -> u64 {
         self.told().hash
     }
 
+    /// Returns the number of lines.
     pub fn len(&self) -> usize {
         self.told().lines.len()
     }
 
+    /// Returns whether there are no lines.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// All lines, in order.
+    /// Calls `read` for every line, in order.
     pub fn each(&self, mut read: impl FnMut(&str)) {
         self.told().lines.iter().for_each(|line| read(line));
     }
 
-    /// The last lines.
+    /// Returns the last 100 lines as one string.
     pub fn tail(&self) -> String {
         let told = self.told();
         let mut text = String::new();
@@ -56,12 +58,12 @@ impl History {
         text
     }
 
-    /// The lines that contain `text`.
+    /// Returns the lines that contain `text`.
     pub fn lines_with(&self, text: &str) -> Vec<String> {
         self.told().lines.iter().filter(|line| line.contains(text)).cloned().collect()
     }
 
-    /// The first line at which two histories differ, from both.
+    /// Returns the first pair of lines that differ between the two histories, or `None` if they are equal.
     pub fn first_difference(&self, other: &Self) -> Option<(String, String)> {
         let (a, b) = (self.told().lines.clone(), other.told().lines.clone());
         let end = "(the end)".to_owned();

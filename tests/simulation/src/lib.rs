@@ -1,23 +1,29 @@
-//! The production services on a simulated network, clock and disk: a seed decides everything.
+//! Deterministic simulation tests. The production services run on a simulated network, clock and disk, and
+//! one seed determines the whole run.
 //!
-//! The machinery:
-//! - [`simulation`]: one seed, one paused runtime, one history; seeds run on threads of their own.
-//! - [`history`]: what happened, as lines and as one hash; [`heard`]: what services told.
-//! - [`raft`]: Raft nodes alone, with a state machine that remembers what it was given.
-//! - [`pipes`]: byte pipes under the real HTTP/2, for the `over_http2` tests.
-//! - [`cluster`]: whole clusters: every service in every datacenter, on memory disks that survive a crash.
-//! - [`parts`]: where a deliberately broken build replaces a port.
+//! Infrastructure:
+//! - [`simulation`]: runs a scenario with one seed on a runtime with a paused clock.
+//! - [`history`]: the log of a run and its hash.
+//! - [`log_capture`]: captures the tracing events of the services.
+//! - [`raft`]: a cluster of bare Raft nodes with a recording state machine.
+//! - [`pipes`]: simulated TCP under the real HTTP/2 stack, for the `over_http2` tests.
+//! - [`cluster`]: a whole cluster, on in-memory disks that survive crashes.
+//! - [`services`]: starts a node's service and applies a mutant's hooks.
 //!
-//! A seed, in the order in which it goes:
-//! - [`run`]: a phase with faults, a phase without new ones, the return of all, the checks.
-//! - [`plan`]: what the seed has chosen: topology, load, faults.
-//! - [`faults`]: what goes wrong; [`load`]: clients at work.
-//! - [`oracle`]: what clients were told; [`check`]: one file per invariant; [`rare`]: states that are rarely reached.
-//! - [`report`]: a line per seed, and the table of a campaign (`src/bin/sim.rs`, `make sim`).
+//! The randomized fault scenario:
+//! - [`run`]: runs a phase with faults, a phase without new faults, a full recovery, and the checks.
+//! - [`plan`]: the topology, workload and faults that a seed selects.
+//! - [`faults`]: fault injection.
+//! - [`load`]: the simulated clients.
+//! - [`oracle`]: records what the clients observed.
+//! - [`check`]: one checker per invariant.
+//! - [`rare`]: counts how often hard-to-reach states occur.
+//! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
+//!   sim`).
 //!
 //! [`slow_clients`] is a separate scenario, because it needs the real transport.
 //!
-//! A failure prints the command that replays it. A seed replays only on the same binary.
+//! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
 #[cfg(not(tokio_unstable))]
 compile_error!(
@@ -41,7 +47,7 @@ pub mod run;
 pub mod simulation;
 pub mod slow_clients;
 
-/// A tenth of a run's time is memory, in small pieces: this one takes half as long as the system's.
+/// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,5 +1,5 @@
-//! Clients at work: publishers by Push and by PushStream, producers that push again, subscribers by Pop and by Consume, in
-//! all ack modes, readers. All that they see goes to the oracle.
+//! The simulated clients: unary and streaming publishers, retrying producers, Pop and Consume subscribers in
+//! all ack modes, and readers. They record everything that they observe in the oracle.
 
 mod brief;
 mod consumer;
@@ -30,16 +30,16 @@ use crate::simulation::World;
 
 pub use brief::FIRST;
 
-/// A push's own deadline.
+/// Timeout of one push.
 pub(crate) const PUSH: Duration = Duration::from_secs(5);
 const AFTER_ERROR: Duration = Duration::from_millis(200);
 const CREATE_MAX: Duration = Duration::from_secs(60);
-/// Times that everything is read at the end.
+/// Maximum number of passes over all topics in the final read.
 const PASSES_MAX: usize = 20;
-/// Receipts that are resolved at the end.
+/// Number of receipts sampled and resolved at the end of a run.
 const RECEIPTS: usize = 30;
 
-/// All clients of a run, until it is dropped.
+/// The clients of a run. They stop when this is dropped.
 pub struct Load {
     shared: Arc<Shared>,
     _tasks: Vec<TaskGuard>,
@@ -51,11 +51,11 @@ impl fmt::Debug for Load {
     }
 }
 
-/// What every client has.
+/// State shared by all clients.
 struct Shared {
     plan: Arc<Plan>,
     oracle: Oracle,
-    /// By where a client runs, and whom it calls.
+    /// Indexed by the datacenter where the client runs, then by the datacenter that it calls.
     clients: Vec<Vec<Client>>,
     pushing: AtomicBool,
     world: World,
@@ -72,10 +72,10 @@ impl Shared {
 }
 
 impl Load {
-    /// Creates the topics and begins.
+    /// Creates the topics and starts all clients.
     ///
     /// # Panics
-    /// If a topic cannot be created.
+    /// Panics if a topic cannot be created.
     pub async fn start(world: &World, cluster: &Cluster, plan: &Arc<Plan>, oracle: &Oracle) -> Self {
         let datacenters = &cluster.map().datacenters;
         let clients_of = |from: &trunkline_types::Datacenter| -> Vec<Client> {
@@ -140,17 +140,20 @@ impl Load {
         Self { shared, _tasks: tasks }
     }
 
-    /// No push begins any more; what is under way comes to its end by itself.
+    /// Stops new pushes. Pushes in flight run to completion.
     pub fn stop_pushing(&self) {
         self.shared.pushing.store(false, Ordering::Relaxed);
     }
 
+    /// Resumes pushing after [`Load::stop_pushing`].
     pub fn push_again(&self) {
         self.shared.pushing.store(true, Ordering::Relaxed);
     }
 
-    /// Reads every topic in every datacenter from ID 1 to the highest that was seen, until no higher one appears: what
-    /// was never acknowledged may still get its ID.
+    /// Reads every topic in every datacenter from ID 1 to the highest observed ID, then resolves a sample of
+    /// receipts.
+    ///
+    /// Repeats the reads while higher IDs appear, because unacknowledged messages may still be ordered.
     pub async fn read_everything(&self, within: Duration) {
         let shared = &self.shared;
         for _ in 0..PASSES_MAX {
@@ -168,7 +171,7 @@ impl Load {
         self.resolve_receipts().await;
     }
 
-    /// The highest ID seen so far.
+    /// Returns the highest ID of `topic` observed so far.
     fn highest(&self, topic: usize) -> u64 {
         self.shared.oracle.with(|record| {
             let ids = record.named.keys().filter(|name| name.topic == topic).map(|name| name.id);
@@ -176,7 +179,7 @@ impl Load {
         })
     }
 
-    /// What a datacenter reads of a topic, given time to come to `highest`.
+    /// Reads a topic in one datacenter up to ID `highest`, retrying until `timeout` has passed.
     async fn read(
         &self,
         datacenter: usize,

@@ -1,7 +1,8 @@
-//! What clients were told, and what was on the simulated disks when they were told it.
+//! The oracle records what clients observed, and what was on the simulated disks at that moment.
 //!
-//! Only what a client has seen counts as seen; a call that timed out, or failed without saying that nothing was stored,
-//! is unknown: its message may appear or not. The checks (`check`) look at this record and at nothing else.
+//! Only responses that reached a client count. If a push times out, or fails without a "not stored"
+//! guarantee, its outcome is unknown and its message may or may not appear. The checkers in `check` use only
+//! this record.
 
 mod brief;
 mod deletions;
@@ -26,12 +27,12 @@ pub use record::{
 
 use crate::simulation::World;
 
-/// Payloads begin with their message's number, in so many digits.
+/// Number of digits of the message number at the start of each payload.
 const DIGITS: usize = 10;
-/// One message in so many has no key, the others have so many less one.
+/// One in `KEYS` messages has no key. The others share `KEYS - 1` keys.
 const KEYS: u64 = 5;
 
-/// Writes the record. Cheap to clone.
+/// The handle through which clients record their observations. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Oracle {
     world: World,
@@ -39,28 +40,37 @@ pub struct Oracle {
     record: Arc<Mutex<Record>>,
 }
 
-/// A push that is under way, of one message.
+/// The parameters of a push of one message.
 #[derive(Clone, Debug)]
 pub struct Sending {
+    /// Index of the push server's datacenter.
     pub datacenter: usize,
+    /// Index of the topic in the plan.
     pub topic: usize,
+    /// Name of the publisher.
     pub publisher: String,
+    /// The publisher's stream number, or `None` for a unary push.
     pub stream: Option<u64>,
+    /// The requested ack level.
     pub level: AckLevel,
+    /// The producer ID and sequence number, if any.
     pub produced: Option<Produced>,
+    /// Whether the publisher pushes through any datacenter, out of order and repeatedly.
     pub roams: bool,
 }
 
 impl Oracle {
+    /// Creates an oracle with an empty record.
     pub fn new(world: &World, deployment: Deployment, disks: Disks) -> Self {
         Self { world: world.clone(), disks, record: Arc::new(Mutex::new(Record::new(deployment))) }
     }
 
+    /// Returns the simulated time since the start of the run.
     pub fn now(&self) -> Duration {
         self.world.network.elapsed()
     }
 
-    /// What was seen so far.
+    /// Calls `f` with exclusive access to the record.
     pub fn with<T>(&self, look: impl FnOnce(&mut Record) -> T) -> T {
         look(&mut self.record())
     }
@@ -69,7 +79,7 @@ impl Oracle {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A push begins: the message's number.
+    /// Records the start of a push and returns the new message's number.
     pub fn sends(&self, sending: &Sending) -> Message {
         let mut record = self.record();
         let number = record.pushes.len() as u64;
@@ -88,7 +98,7 @@ impl Oracle {
         Message(number)
     }
 
-    /// What a push server has said of one message.
+    /// Records the result that a push server returned for `message`.
     pub fn answered(&self, message: Message, result: &PushResult) {
         let reached =
             if result.error.is_some() { result.reached() } else { AckLevel::None.max(result.reached()) };
@@ -113,7 +123,8 @@ impl Oracle {
         }
     }
 
-    /// Where, of the messages with the same name, the one is on disk that is in most datacenters.
+    /// Returns the copies of the best-replicated message among those with the same deduplication key as
+    /// `message`.
     fn copies_of_name(&self, message: Message) -> Copies {
         let record = self.record();
         let name = record.push(message).and_then(|push| push.produced.map(|of| (push.topic, of)));
@@ -123,7 +134,7 @@ impl Oracle {
         copies.max_by_key(|copies| (copies.datacenters(), copies.stores())).unwrap_or_default()
     }
 
-    /// A push failed as a whole, or nobody will hear of it any more.
+    /// Records that the call or stream carrying `message` failed.
     pub fn failed(&self, message: Message, status: &Status) {
         self.end(message, failure(status));
     }
@@ -140,7 +151,7 @@ impl Oracle {
         topic
     }
 
-    /// A client has seen a message under an ID.
+    /// Records that a client saw `message` under `id`. `by` describes the source for violation messages.
     pub fn sees(&self, topic: usize, id: u64, message: Message, by: &str) {
         let mut record = self.record();
         let seen = record.named.entry(Name { topic, id }).or_default();
@@ -150,7 +161,7 @@ impl Oracle {
         }
     }
 
-    /// The same, as it is in a response of Pop or Read.
+    /// Records a message from a Pop or Read response, or an unexpected message if its content is not valid.
     pub fn receives(&self, topic: usize, received: &ReceivedMessage, by: &str) {
         match Message::of_received(received) {
             Some(message) => self.sees(topic, received.message_id, message, by),
@@ -158,10 +169,12 @@ impl Oracle {
         }
     }
 
+    /// Records the result of resolving a message's receipt in the datacenter with index `at`.
     pub fn resolved(&self, message: Message, state: ReceiptState, id: u64, at: usize) {
         self.record().receipts.push(ResolvedReceipt { message, state, id, datacenter: at });
     }
 
+    /// Returns the observer of the stores' disks.
     pub fn disks(&self) -> &Disks {
         &self.disks
     }
@@ -174,7 +187,8 @@ fn failure(status: &Status) -> Outcome {
 }
 
 impl Message {
-    /// The key of one that is large: its payload is elsewhere.
+    /// Returns the key for a large message. The key carries the message number because the payload is stored
+    /// separately.
     pub fn key(self) -> String {
         format!("large {}", self.0)
     }
@@ -183,31 +197,31 @@ impl Message {
         key.strip_prefix("large ")?.parse().ok().map(Self)
     }
 
-    /// As Pop and Read give it.
+    /// Extracts the message number from a Pop or Read result. Returns `None` if the content is not valid.
     pub fn of_received(received: &ReceivedMessage) -> Option<Self> {
         let message = received.message.as_ref()?;
         if received.large.is_some() { Self::of_key(&message.key) } else { number_of(&message.payload) }
     }
 }
 
-/// A payload of at least so many bytes that names its message.
+/// Returns a payload of at least `bytes` bytes that encodes the message number.
 pub fn payload(message: Message, bytes: usize) -> Vec<u8> {
     let mut payload = format!("{:0DIGITS$} ", message.0).into_bytes();
     payload.resize(bytes.max(payload.len()), filler(message));
     payload
 }
 
-/// The number of a message's key; some have none.
+/// Returns the number of a message's key, or `None` if it has no key.
 pub fn key_of(message: Message) -> Option<u64> {
     Some(message.0 % KEYS).filter(|&key| key > 0)
 }
 
-/// What fills a message's payload.
+/// Returns the byte that pads a message's payload.
 fn filler(message: Message) -> u8 {
     u8::try_from(message.0 % 251).unwrap_or(0)
 }
 
-/// The message that a payload belongs to, if it is whole.
+/// Returns the message that a payload belongs to, or `None` if the payload is corrupt.
 pub fn number_of(body: &[u8]) -> Option<Message> {
     let (digits, rest) = body.split_at_checked(DIGITS)?;
     let (b' ', rest) = rest.split_first()? else { return None };

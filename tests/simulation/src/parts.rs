@@ -1,4 +1,4 @@
-//! What the nodes of a cluster are made of: the production services, their options, and what a broken build replaces.
+//! Starts the production service of a simulated node, with its options and any mutant hooks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,21 +12,28 @@ use trunkline_types::{ClusterMap, Role};
 /// The options of all services of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
+    /// Options of the Raft layer.
     pub consensus: trunkline_consensus::Options,
+    /// Options of the message-id service.
     pub message_id: trunkline_message_id::Options,
+    /// Options of the message stores.
     pub message_store: trunkline_message_store::Options,
+    /// Options of the push servers.
     pub push: trunkline_push::Options,
+    /// Options of the pop servers.
     pub pop: trunkline_pop::Options,
 }
 
 pub use trunkline_testkit::{AsTheyAre, Parts};
 
-/// A service, and all that its node answers.
+/// A service that has started.
 #[derive(Debug)]
 pub struct Started {
+    /// The service's handle.
     pub service: Service,
+    /// All request handlers of the node, including those of Raft.
     pub router: Router,
-    /// Of message-id nodes: the cluster map as group 0 has committed it.
+    /// The cluster map as committed by group 0. `None` except on message-id nodes.
     pub map_committed: Option<watch::Receiver<Option<Arc<ClusterMap>>>>,
 }
 
@@ -63,7 +70,7 @@ pub async fn start(
             let consensus = open(parts, &host, storage, options.consensus, is_copy, &mut raft).await?;
             trunkline_subscription_position::start(host, consensus, &mut metrics).await.map_err(as_text)?
         }
-        Role::Probe => return Err("a simulated cluster has no probe: the oracle sees more".to_owned()),
+        Role::Probe => return Err("the probe role is not supported in a simulated cluster".to_owned()),
         Role::MessageId => {
             let consensus = open(parts, &host, storage, options.consensus, is_copy, &mut raft).await?;
             let started =
@@ -98,7 +105,7 @@ async fn open(
     Ok(parts.consensus(&host.identity, node))
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "it stands where map_err wants a function of the error")]
+#[allow(clippy::needless_pass_by_value, reason = "map_err passes the error by value")]
 fn as_text(error: impl fmt::Display) -> String {
     error.to_string()
 }

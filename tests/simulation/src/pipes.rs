@@ -1,15 +1,19 @@
-//! Byte pipes below HTTP/2: what TCP does to bytes between hosts, and what goes wrong with it.
+//! Simulated TCP connections and their failures, for running the real HTTP/2 stack.
 //!
-//! Bytes arrive in order, later by the way's delay, a seeded jitter and what its rate takes. A writer has a bounded
-//! send buffer and gets room back when its bytes were read and the word of it could come back. A way that stalls loses
-//! nothing: once it is open again, bytes go on after a retransmission. Where a way stalls in one direction only, the
-//! acknowledgements of the other are lost, so that one stands still as well, a retransmission timeout later; unless
-//! something in between acknowledges for the host ([`Pipes::set_middlebox`]). A host that vanishes sends no end: its
-//! peers hear nothing, until it is back and does not know their connections any more.
+//! Bytes arrive in order, after the link's delay, a seeded jitter and the transmission time. A writer has a
+//! bounded send buffer. Its space is freed once the bytes have been read and the acknowledgement has had time
+//! to return.
 //!
-//! - [`connect`]: how a connection comes to be.
-//! - [`half`]: one direction of one connection.
-//! - [`end`]: one end of it, as a socket.
+//! A stalled link loses nothing: after it heals, bytes flow again following a retransmission delay. A stall
+//! in one direction also drops the acknowledgements of the other direction, which therefore stops one
+//! retransmission timeout later, unless a middlebox acknowledges for the host ([`Pipes::set_middlebox`]).
+//!
+//! A host that loses power sends no FIN. Its peers notice nothing until it returns and resets their
+//! connections.
+//!
+//! - [`connect`]: connection setup.
+//! - [`half`]: one direction of a connection.
+//! - [`end`]: one end of a connection, as a socket.
 
 mod connect;
 mod end;
@@ -29,19 +33,20 @@ use trunkline_types::hash64;
 use connect::{Dialer, Waiting};
 use half::Half;
 
-/// What the kernel keeps for one direction of a connection.
+/// Size of the kernel's buffer for one direction of a connection.
 pub const SEND_BUFFER_BYTES: usize = 256 * 1024;
-/// Without an acknowledgement for so long, TCP sends nothing new.
+/// TCP stops sending new data after this long without an acknowledgement.
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(300);
 const WAITING_TO_BE_ACCEPTED_MAX: usize = 128;
 
-/// One direction between two hosts.
+/// The properties of one direction of the link between two hosts.
 #[derive(Clone, Copy, Debug)]
 pub struct Way {
+    /// The one-way latency.
     pub delay: Duration,
-    /// Each chunk takes up to so much longer, in order all the same.
+    /// Maximum random extra delay of a chunk. Chunks stay in order.
     pub jitter: Duration,
-    /// What one connection gets through; `None` is as much as comes.
+    /// The bandwidth of each connection, or `None` for unlimited.
     pub bytes_per_second: Option<u64>,
 }
 
@@ -51,7 +56,7 @@ impl Default for Way {
     }
 }
 
-/// All hosts and the connections between them. Cheap to clone.
+/// A simulated TCP network of hosts and their connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Pipes(Arc<Mutex<State>>);
 
@@ -69,13 +74,14 @@ struct State {
     bytes: u64,
 }
 
-/// From the host that dialed to the one that took it, and back.
+/// A connection. Index 0 is the dialing host and the direction in which it writes. Index 1 is the accepting
+/// host.
 struct Connection {
     hosts: [String; 2],
     halves: [Arc<Mutex<Half>>; 2],
-    /// Nothing of it passes any more, in this direction.
+    /// Whether each direction silently drops everything.
     forgotten: [bool; 2],
-    /// The host that has lost it.
+    /// The host that lost its state for this connection in a power failure.
     lost_by: Option<String>,
     ends: usize,
 }
@@ -87,7 +93,7 @@ impl fmt::Debug for Pipes {
 }
 
 impl Pipes {
-    /// Must be called on the runtime that the simulation runs on.
+    /// Creates a network. Must be called on the simulation's runtime.
     pub fn new(random: &Random) -> Self {
         let state = State {
             random: random.fork("pipes"),
@@ -105,34 +111,37 @@ impl Pipes {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// What the host `from` dials with.
+    /// Returns the dialer for host `from`.
     pub fn dialer(&self, from: &str) -> Arc<dyn Dial> {
         Arc::new(Dialer::new(self.clone(), from))
     }
 
-    /// `address` is `HOST:PORT`; what listened there before does no more.
+    /// Listens at `address`, which has the form `HOST:PORT`, replacing any earlier listener.
     pub fn listen(&self, address: &str) -> impl Accept {
         let (sender, waiting) = mpsc::channel(WAITING_TO_BE_ACCEPTED_MAX);
         self.state().listeners.insert(address.to_owned(), sender);
         Waiting::new(waiting)
     }
 
+    /// Sets the properties of the link from host `from` to host `to`.
     pub fn set_way(&self, from: &str, to: &str, way: Way) {
         self.state().ways.insert(pair(from, to), way);
     }
 
-    /// Whether something between the hosts acknowledges bytes for them: then a way that stalls leaves the other alone.
+    /// Sets whether a middlebox acknowledges bytes on behalf of the hosts. If so, a stall does not affect the
+    /// opposite direction.
     pub fn set_middlebox(&self, middlebox: bool) {
         self.state().middlebox = middlebox;
     }
 
-    /// Nothing passes from `from` to `to` until [`Pipes::heal`].
+    /// Blocks all bytes from `from` to `to` until [`Pipes::heal`] is called.
     pub fn stall(&self, from: &str, to: &str) {
         let mut state = self.state();
         state.stalled.entry(pair(from, to)).or_insert_with(Instant::now);
         state.wake();
     }
 
+    /// Ends a stall. Bytes flow again after a random retransmission delay.
     pub fn heal(&self, from: &str, to: &str) {
         let mut state = self.state();
         if let Some(since) = state.stalled.remove(&pair(from, to)) {
@@ -141,7 +150,8 @@ impl Pipes {
         state.wake();
     }
 
-    /// The host is without power: its ends are gone, and nobody is told.
+    /// Simulates a power failure of `host`. Its connections and listeners disappear without notifying the
+    /// peers.
     pub fn vanish(&self, host: &str) {
         let mut state = self.state();
         state.gone.insert(host.to_owned());
@@ -153,7 +163,7 @@ impl Pipes {
         state.wake();
     }
 
-    /// The host is back. It answers bytes of connections that it had before with a reset.
+    /// Brings `host` back. It responds with a reset to bytes on its old connections.
     pub fn come_back(&self, host: &str) {
         let mut state = self.state();
         state.gone.remove(host);
@@ -167,7 +177,8 @@ impl Pipes {
         state.wake();
     }
 
-    /// What the connections between two hosts send, from `from` to `to`, goes nowhere from now on. New ones are well.
+    /// Makes the existing connections silently drop all bytes from `from` to `to`. New connections are
+    /// unaffected.
     pub fn forget(&self, from: &str, to: &str) {
         let mut state = self.state();
         for connection in state.connections.values_mut() {
@@ -180,14 +191,14 @@ impl Pipes {
         state.wake();
     }
 
-    /// Connections of which neither end is gone, between these two.
+    /// Returns the number of connections between hosts `a` and `b` whose sockets are both still open.
     pub fn connections(&self, a: &str, b: &str) -> usize {
         let between =
             |connection: &&Connection| connection.ends == 2 && connection.is_of(a) && connection.is_of(b);
         self.state().connections.values().filter(between).count()
     }
 
-    /// Bytes that were delivered, and a hash over them with their times.
+    /// Returns the number of delivered bytes and a hash over their content and times.
     pub fn delivered(&self) -> (u64, u64) {
         let state = self.state();
         (state.bytes, state.fingerprint)
@@ -207,7 +218,7 @@ impl State {
         !self.stalled.contains_key(&pair(from, to)) && !self.gone.contains(from) && !self.gone.contains(to)
     }
 
-    /// TCP sends again what was lost in a stall, the later the longer it has taken.
+    /// Schedules the retransmission after a stall. A longer stall allows a longer delay.
     fn retransmit(&mut self, way: &(String, String), since: Instant) {
         let stalled = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
         for connection in self.connections.values() {
@@ -221,7 +232,7 @@ impl State {
         }
     }
 
-    /// Whether bytes that were written at `written` get through now.
+    /// Returns whether bytes written at `written` can be delivered now.
     fn carries(&self, number: u64, direction: usize, written: Instant) -> bool {
         let Some(connection) = self.connections.get(&number) else { return false };
         let (from, to) = connection.way(direction);
@@ -234,7 +245,7 @@ impl State {
                 && silent.is_none_or(|since| written <= *since + RETRANSMISSION_TIMEOUT))
     }
 
-    /// Whether the word that bytes of this direction have arrived gets back.
+    /// Returns whether acknowledgements for this direction reach the writer.
     fn acknowledges(&self, number: u64, direction: usize) -> bool {
         let Some(connection) = self.connections.get(&number) else { return false };
         let (to, from) = connection.way(1 - direction);
@@ -246,7 +257,7 @@ impl State {
         way.map(|(from, to)| self.way(&from, &to)).unwrap_or_default()
     }
 
-    /// Whether both of its hosts still know it.
+    /// Returns `false` if the connection is closed, or if a host has lost it and is still down.
     fn is_open(&self, number: u64) -> bool {
         let known =
             |connection: &Connection| connection.lost_by.as_ref().is_none_or(|by| !self.gone.contains(by));
@@ -281,7 +292,7 @@ impl Connection {
         self.hosts.iter().any(|of| of == host)
     }
 
-    /// Direction 0 is that of the one who dialed.
+    /// Returns the source and destination hosts of a direction. Direction 0 starts at the dialing host.
     fn way(&self, direction: usize) -> (String, String) {
         pair(&self.hosts[direction], &self.hosts[1 - direction])
     }

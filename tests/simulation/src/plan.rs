@@ -1,4 +1,4 @@
-//! What a seed has chosen: topology, load, faults, who stays dead.
+//! The plan of a run: the topology, workload and faults that a seed selects.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,112 +11,147 @@ use crate::faults::Kind;
 use crate::oracle::Mode;
 use crate::parts::Options;
 
-/// The least time with faults.
+/// Minimum duration of the fault phase.
 const FAULTS_MIN: Duration = Duration::from_secs(60);
 const FAULTS_MORE_MS: u64 = 20_000;
-/// Nine voters of each group cost two to three times the processor time of three: so seldom, they take a seventh of a campaign.
+/// Nine voters per group take two to three times the CPU time of three. At this frequency they take a seventh
+/// of a campaign's time.
 const MANY_VOTERS_ONE_IN: u64 = 16;
 const KINDS_MIN: u64 = 3;
 const KINDS_MORE: u64 = 4;
 
-/// Payloads above it go in chunks, of so many bytes.
+/// Payloads larger than this are sent in chunks of `CHUNK_BYTES`.
 pub(crate) const INLINE_BYTES_MAX: u64 = 100;
 pub(crate) const CHUNK_BYTES: u64 = 300;
 
+/// The random choices that define one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
+    /// The shape of the cluster.
     pub topology: Topology,
+    /// Number of regular topics.
     pub topics: usize,
+    /// The clients that push in order.
     pub publishers: Vec<Publisher>,
+    /// The clients that push duplicates.
     pub producers: Vec<Producer>,
+    /// The clients of regular subscriptions.
     pub subscribers: Vec<Subscriber>,
+    /// The subscriptions that are rewound or recreated.
     pub replayers: Vec<Replayer>,
+    /// The kinds of faults to inject.
     pub kinds: Vec<Kind>,
+    /// Duration of the fault phase.
     pub with_faults: Duration,
-    /// Who stays dead in the phase without new faults.
+    /// The failure that persists during the phase without new faults.
     pub stays_dead: StaysDead,
-    /// Small limits, so that snapshots and copies of the index are needed within the run.
+    /// Whether to use small limits, so that snapshots and index copies are needed within the run.
     pub soon: bool,
-    /// How long the topic that keeps briefly keeps messages.
+    /// The retention of the short-retention topic.
     pub kept_for: Duration,
 }
 
+/// The shape of a simulated cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
+    /// Names of the datacenters.
     pub datacenters: Vec<&'static str>,
+    /// Number of stores per datacenter.
     pub stores: u16,
+    /// Number of voters of each group per datacenter.
     pub voters: u16,
-    /// That order messages, and that keep positions.
+    /// The numbers of ordering groups and position groups.
     pub groups: (u16, u16),
-    /// 150 ms between any two datacenters, instead of the measured round trips.
+    /// Whether all round trips between datacenters take 150 ms instead of the measured times.
     pub far: bool,
+    /// Maximum random extra delay of a network message.
     pub jitter: Duration,
 }
 
+/// A failure that persists after the fault phase, to check that the cluster makes progress despite it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StaysDead {
+    /// All nodes and links recover.
     Nothing,
+    /// One store stays down.
     Store,
+    /// One datacenter stays down.
     Datacenter,
-    /// All live, but two datacenters see each other only through the third.
+    /// All nodes run, but two datacenters can reach each other only through the third.
     Bridge,
 }
 
+/// The plan of a client that pushes messages in order.
 #[derive(Clone, Debug)]
 pub struct Publisher {
+    /// A unique name.
     pub name: String,
-    /// Index in the topology.
+    /// Index of its datacenter in the topology.
     pub datacenter: usize,
+    /// Index of its topic.
     pub topic: usize,
+    /// The ack level of its pushes.
     pub level: AckLevel,
-    /// By PushStream, so many under way; else by Push, so many in one call.
+    /// Whether it uses `PushStream` instead of `Push`.
     pub by_stream: bool,
+    /// Maximum number of messages in flight on a stream, or in one unary call.
     pub at_once: usize,
-    /// From one call to the next, or from one burst of a stream to the next.
+    /// Time between two calls, or between two bursts on a stream.
     pub pace: Duration,
-    /// One message in so many has many bytes with it.
+    /// One in this many messages has a 20 kB payload.
     pub large_one_in: u64,
-    /// By PushStream, one in so many has its payload in chunks; `None`: all are in one lane.
+    /// On a stream, one in this many messages is sent in chunks. With `None`, all messages use one lane.
     pub chunked_one_in: Option<u64>,
 }
 
-/// Pushes under a producer id, and again.
+/// The plan of a client that pushes with a producer ID and repeats its pushes.
 #[derive(Clone, Debug)]
 pub struct Producer {
+    /// A unique name.
     pub name: String,
-    /// Index in the topology: where it runs.
+    /// Index of the datacenter in which it runs.
     pub datacenter: usize,
+    /// Index of its topic.
     pub topic: usize,
+    /// Average pause before each new sequence number.
     pub pace: Duration,
 }
 
+/// The plan of one client of a subscription.
 #[derive(Clone, Debug)]
 pub struct Subscriber {
+    /// Name of the subscription.
     pub consumer: String,
+    /// The client's ID within the subscription.
     pub client_id: String,
+    /// Index of the datacenter in which it runs.
     pub datacenter: usize,
+    /// Index of its topic.
     pub topic: usize,
-    /// Subscribes so long after the begin, at LATEST; else at the begin, at EARLIEST.
+    /// If set, it subscribes at LATEST after this delay. Otherwise it subscribes immediately at EARLIEST.
     pub latest_after: Option<Duration>,
+    /// The subscription's ack mode.
     pub mode: Mode,
-    /// By Consume; else by Pop.
+    /// Whether it uses `Consume` instead of `Pop`.
     pub by_stream: bool,
-    /// Acknowledges by Ack; else by echoing tokens.
+    /// Whether it acknowledges with `Ack` instead of the tokens in `previous`.
     pub acks: bool,
-    /// One response in so many is lost on its way.
+    /// If set, one in this many responses is treated as lost.
     pub loses_one_in: Option<u64>,
 }
 
-/// A subscription that is taken back to earlier places, or deleted and created again, while a client pops it.
+/// The plan of a subscription that is rewound, or deleted and recreated, while a client pops it.
 #[derive(Clone, Debug)]
 pub struct Replayer {
+    /// Name of the subscription.
     pub consumer: &'static str,
+    /// Index of its topic.
     pub topic: usize,
-    /// Of the client that pops.
+    /// Index of the popping client's datacenter.
     pub datacenter: usize,
-    /// Deleted and created again; else sought.
+    /// Whether it is deleted and recreated instead of rewound by seeks.
     pub deletes: bool,
-    /// In EXPLICIT; else in ON_NEXT_POP.
+    /// Whether its ack mode is EXPLICIT instead of ON_NEXT_POP.
     pub explicit: bool,
 }
 
@@ -129,6 +164,7 @@ impl Plan {
         Self::new(&crate::simulation::scenario_random(seed))
     }
 
+    /// Generates a plan from `random`.
     pub fn new(random: &Random) -> Self {
         let topology = Topology::new(&random.fork("topology"));
         let load = random.fork("load");
@@ -144,7 +180,7 @@ impl Plan {
         while kinds.len() > wanted {
             kinds.remove(index(&random, kinds.len()));
         }
-        // They take long, and seldom leave room for much else.
+        // Add at most one disk-loss fault, because these take long and leave little time for others.
         let lost = index(&random.fork("disk lost"), 8);
         kinds.extend(LOSE_A_DISK.get(lost).filter(|kind| kind.fits(&topology)));
         let stays_dead = match random.below(4) {
@@ -171,10 +207,12 @@ impl Plan {
         }
     }
 
+    /// Returns the cluster map for the plan's topology.
     pub fn map(&self) -> ClusterMap {
         self.topology.map()
     }
 
+    /// Returns the service options for the run.
     pub fn options(&self) -> Options {
         let mut options = Options::default();
         options.push.inline_bytes_max = ByteSize(INLINE_BYTES_MAX);
@@ -187,6 +225,7 @@ impl Plan {
         options
     }
 
+    /// Returns the name of the topic with this index.
     pub fn topic(&self, topic: usize) -> String {
         format!("topic-{topic}")
     }
@@ -248,7 +287,8 @@ fn publishers(random: &Random, topology: &Topology, topics: usize) -> Vec<Publis
                 _ => AckLevel::Everywhere,
             };
             let by_stream = random.one_in(2);
-            // The first is always there, whatever is dead elsewhere: it makes the least number of acknowledgments.
+            // Each datacenter's first publisher uses LOCAL, so the run gets its minimum of acknowledgements
+            // despite remote failures.
             let level = if number == 0 { AckLevel::Local } else { level };
             publishers.push(Publisher {
                 name: format!("{name}-{number}"),
@@ -276,8 +316,8 @@ fn producers(random: &Random, topology: &Topology, topics: usize) -> Vec<Produce
     (0..between(random, 1, 3)).map(producer).collect()
 }
 
-/// Two per topic from the begin, of which one is shared by two clients; one that comes later; and one of another ack
-/// mode, or by Consume.
+/// Plans four subscriptions per topic: one with a single client, one shared by two clients, one that starts
+/// late, and one with another ack mode or with Consume.
 fn subscribers(random: &Random, topology: &Topology, topics: usize) -> Vec<Subscriber> {
     let mut subscribers = Vec::new();
     for topic in 0..topics {
@@ -315,7 +355,7 @@ fn subscribers(random: &Random, topology: &Topology, topics: usize) -> Vec<Subsc
     subscribers
 }
 
-/// One that is sought and one that is deleted.
+/// Plans one subscription that is rewound and one that is recreated.
 fn replayers(random: &Random, topology: &Topology, topics: usize) -> Vec<Replayer> {
     let replayer = |(consumer, deletes)| Replayer {
         consumer,
@@ -327,12 +367,12 @@ fn replayers(random: &Random, topology: &Topology, topics: usize) -> Vec<Replaye
     [("sought", false), ("fickle", true)].map(replayer).into()
 }
 
-/// From `least` to `most`, both included.
+/// Returns a random number in `min..=max`.
 pub(crate) fn between(random: &Random, least: usize, most: usize) -> usize {
     least + index(random, most - least + 1)
 }
 
-/// From 0 up to, not including, `end`.
+/// Returns a random number in `0..end`.
 pub(crate) fn index(random: &Random, end: usize) -> usize {
     usize::try_from(random.below(end as u64)).unwrap_or(0)
 }

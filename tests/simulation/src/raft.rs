@@ -1,4 +1,4 @@
-//! Raft nodes alone, with a state machine that remembers what it was given.
+//! A cluster of bare Raft nodes, with a state machine that records every applied entry.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,17 +12,17 @@ use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role};
 
 use crate::simulation::World;
 
-/// A proposal's deadline.
+/// Timeout of a proposal.
 const PATIENCE: Duration = Duration::from_secs(2);
 const SYNC: Duration = Duration::from_millis(1);
-/// Small, so that a node that was away catches up by snapshot.
+/// Kept small, so that a node that was down catches up from a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 60;
 const ENTRIES_KEPT: u64 = 20;
 
-/// What a member has applied, in order.
+/// The entries that a member has applied, with their indexes, in order.
 type Applied = Arc<Mutex<Vec<(u64, String)>>>;
 
-/// One voter in each of three datacenters, and one group.
+/// A single Raft group with one voter in each of three datacenters.
 #[derive(Debug)]
 pub struct RaftCluster {
     world: World,
@@ -45,7 +45,7 @@ impl std::fmt::Debug for Running {
     }
 }
 
-/// What proposers were told.
+/// The results that proposers have received.
 #[derive(Debug, Default)]
 struct Told {
     committed: BTreeMap<String, u64>,
@@ -54,8 +54,10 @@ struct Told {
 }
 
 impl RaftCluster {
+    /// Starts all three voters.
+    ///
     /// # Panics
-    /// If a node does not start.
+    /// Panics if a node does not start.
     pub async fn start(world: &World) -> Self {
         let map = MapBuilder::three_datacenters().build();
         world.network.follow(&map);
@@ -77,22 +79,22 @@ impl RaftCluster {
         cluster
     }
 
-    /// In the map's order of datacenters.
+    /// Returns the voters in the map's datacenter order.
     pub fn voters(&self) -> Vec<Node> {
         self.map.nodes_of(Role::MessageId).cloned().collect()
     }
 
-    /// kill -9 of the machine: what was not synced may be lost.
+    /// Crashes a node's machine. Unsynced writes may be lost.
     pub fn crash(&mut self, node: &Node) {
-        let running = self.running.remove(&node.id).expect("it runs");
+        let running = self.running.remove(&node.id).expect("the node is running");
         running.node.process.crash();
         self.world.tell(format_args!("{} crashes", node.name));
     }
 
-    /// Starts a node on what is on its disk, and lets it propose.
+    /// Starts a node from the data on its disk, with a task that proposes entries continuously.
     ///
     /// # Panics
-    /// If it does not start.
+    /// Panics if the node does not start.
     pub async fn begin(&mut self, node: &Node) {
         let (disk, starts) = self.disks.get_mut(&node.id).expect("every voter has a disk");
         *starts += 1;
@@ -134,11 +136,11 @@ impl RaftCluster {
         });
     }
 
-    /// Waits until every node that runs has applied a proposal that begins now, then checks that all have applied
-    /// the same, and that it holds all that was committed, at its index, once, and nothing that was refused.
+    /// Waits until every running node has applied a new marker entry, and then verifies the logs.
     ///
     /// # Panics
-    /// If that is not so.
+    /// Panics if the logs differ, if a committed entry is not at its reported index, if a rejected entry was
+    /// applied, or if too few entries were committed.
     pub async fn check(&self) {
         let first = self.running.values().next().expect("a node runs");
         let mut end = Err(ProposeError::NoQuorum(self.group));
@@ -193,7 +195,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Remembers every entry with its index.
+/// A state machine that records every entry with its index.
 struct Remembers {
     applied: Applied,
 }
@@ -220,7 +222,7 @@ impl StateMachine for Remembers {
             Some((index.parse().ok()?, entry.to_owned()))
         };
         let rows: Option<Vec<(u64, String)>> = text.lines().map(row).collect();
-        *lock(&self.applied) = rows.ok_or("a line that is none")?;
+        *lock(&self.applied) = rows.ok_or("malformed snapshot line")?;
         Ok(())
     }
 }

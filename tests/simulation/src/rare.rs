@@ -1,4 +1,5 @@
-//! States that are rarely reached: whether a run has been in them, from what services tell and the oracle knows.
+//! Coverage of hard-to-reach states. Detects from the services' log events and the oracle's record whether a
+//! run reached them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,30 +12,52 @@ use crate::cluster::Cluster;
 use crate::heard::Said;
 use crate::oracle::{Message, Mode, Oracle, Push, Record, Subscription};
 
+/// A hard-to-reach state that a campaign must cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
+    /// A store switched a log's source from a local replica to one across the WAN.
     RelaySwitched,
+    /// A store that was down copied the index from another store.
     IndexCopied,
+    /// The log of a dead coordinator was replicated from its sibling.
     DeadOriginFinished,
+    /// A message from a failed or isolated datacenter was ordered after messages that were pushed later
+    /// elsewhere.
     StragglerOrdered,
+    /// A leader stepped down with proposals in flight.
     LeaderChangedInFlight,
+    /// A subscription changed dispatchers with unacknowledged deliveries.
     DispatcherMoved,
+    /// Reports reached the leader through a third datacenter.
     ThirdDatacenter,
+    /// A voter installed a Raft snapshot.
     SnapshotInstalled,
+    /// A reader received an expired range.
     Expired,
+    /// A store skipped records that were trimmed while it was down.
     PassedOver,
+    /// The recreated topic was deleted while it was in use.
     TopicBornAgain,
+    /// A duplicate that was pushed through another datacenter got no ID.
     DuplicateElsewhere,
+    /// A message was moved to the dead-letter topic.
     DeadLetter,
+    /// A large payload was pushed and fetched in chunks.
     LargeFetched,
+    /// A subscription was rewound while a client popped it.
     Sought,
+    /// A key moved from one client to another.
     KeyPassedOn,
+    /// A subscription in IMMEDIATE mode delivered messages.
     AtMostOnce,
+    /// A voter with a lost disk was replaced.
     VoterReplaced,
+    /// A store with a lost disk was replaced.
     StoreReplaced,
 }
 
 impl State {
+    /// All rare states.
     pub const ALL: [Self; 19] = [
         Self::RelaySwitched,
         Self::IndexCopied,
@@ -57,6 +80,7 @@ impl State {
         Self::StoreReplaced,
     ];
 
+    /// Returns the human-readable name that reports use.
     pub fn name(self) -> &'static str {
         match self {
             Self::RelaySwitched => "relay switched in mid-stream",
@@ -88,23 +112,24 @@ impl fmt::Display for State {
     }
 }
 
-/// How often a run was in which state, and who leads. Cheap to clone.
+/// Counts the rare states of one run and tracks the group leaders. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Rare(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
     times: BTreeMap<State, u64>,
-    /// By group, who was the last to say so.
+    /// Per group, the node that most recently logged that it became the leader.
     leaders: BTreeMap<String, String>,
 }
 
 impl Rare {
-    /// Nodes that lead an ordering group, as far as was heard.
+    /// Returns the last known leaders of the ordering groups.
     pub fn leaders(&self) -> BTreeSet<String> {
         self.seen().leaders.values().cloned().collect()
     }
 
+    /// Returns how often each state was reached.
     pub fn times(&self) -> BTreeMap<State, u64> {
         self.seen().times.clone()
     }
@@ -113,14 +138,14 @@ impl Rare {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hears one event.
+    /// Processes one log event of a service.
     pub fn hear(&self, said: &Said, cluster: &Cluster, oracle: &Oracle) {
         let state = match said.message.as_str() {
-            "leads" => {
+            "became leader" => {
                 self.seen().leaders.insert(said.field("group").to_owned(), said.node.clone());
                 None
             }
-            "leads no more" => (said.number("in_flight") > 0).then_some(State::LeaderChangedInFlight),
+            "stepped down as leader" => (said.number("in_flight") > 0).then_some(State::LeaderChangedInFlight),
             "a log comes another way" => another_way(said, cluster),
             "the index was copied" => Some(State::IndexCopied),
             "dispatches" => has_outstanding(said, oracle).then_some(State::DispatcherMoved),
@@ -139,7 +164,7 @@ impl Rare {
         self.count(state);
     }
 
-    /// A new node has taken the place of one whose disk is lost.
+    /// Counts the replacement of a node whose disk was lost.
     pub fn replaced(&self, role: Role) {
         self.count(Some(if role == Role::MessageStore {
             State::StoreReplaced
@@ -148,7 +173,7 @@ impl Rare {
         }));
     }
 
-    /// What only the whole record shows.
+    /// Counts the states that can be detected only from the complete record.
     pub fn look_back(&self, record: &Record) {
         let stragglers = stragglers(record);
         self.count((stragglers > 0).then_some(State::StragglerOrdered));
@@ -174,7 +199,7 @@ impl Rare {
     }
 }
 
-/// A log whose records came from a near store comes over the WAN now, or from a sibling of its origin, which is dead.
+/// Classifies a change of a log's source: to a sibling of its dead origin, or from a local store to the WAN.
 fn another_way(said: &Said, cluster: &Cluster) -> Option<State> {
     let origin = node_id(said.field("origin"), cluster)?;
     let holder = node_id(said.field("holder"), cluster)?;
@@ -221,7 +246,7 @@ fn has_passed_on_a_key(subscription: &Subscription) -> bool {
     })
 }
 
-/// One message of a name has the ID, and another was acknowledged in another datacenter.
+/// Returns whether a message got an ID while its duplicate was acknowledged in another datacenter.
 fn has_duplicate_elsewhere(record: &Record) -> bool {
     let ids = record.ids();
     record.by_name().into_values().any(|messages| {
@@ -234,8 +259,8 @@ fn has_duplicate_elsewhere(record: &Record) -> bool {
     })
 }
 
-/// Acknowledged in a datacenter that was cut off or lost its power, and ordered behind what was pushed elsewhere later,
-/// while that lasted.
+/// Counts the messages that were acknowledged in a failed or isolated datacenter, and ordered after a later
+/// message that was pushed elsewhere during the fault.
 fn stragglers(record: &Record) -> usize {
     let ids = record.ids();
     let id_of = |message| ids.get(&message).and_then(|ids: &Vec<u64>| ids.first().copied());
@@ -243,7 +268,8 @@ fn stragglers(record: &Record) -> usize {
     for fault in record.faults.iter().filter(|fault| !fault.datacenters.is_empty()) {
         let until = fault.until.unwrap_or(Duration::MAX);
         let inside = |datacenter: usize| fault.datacenters.contains(&record.deployment.names[datacenter]);
-        // By topic, what was pushed elsewhere meanwhile: when, and the lowest ID of it and of all later ones.
+        // Per topic, the pushes in other datacenters during the fault: the start time, and the lowest ID of
+        // that push and all later ones.
         let mut fresh: BTreeMap<usize, Vec<(Duration, u64)>> = BTreeMap::new();
         for (message, push) in record.messages().collect::<Vec<_>>().into_iter().rev() {
             if let (false, true, Some(id)) =

@@ -1,4 +1,4 @@
-//! What a campaign says: a line per seed, and at the end a table with what must have happened often enough.
+//! Formats the results of a campaign: one line per seed, and a final table of fault and rare-state coverage.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,13 +8,13 @@ use crate::faults::Kind;
 use crate::rare::State;
 use crate::run::{ACKED_MIN, Outcomes};
 
-/// From so many seeds on, each fault and each rare state must have come often enough.
+/// The coverage thresholds apply to campaigns with at least this many seeds.
 const SEEDS_MIN: usize = 200;
 const FAULT_TIMES_MIN: u64 = 20;
 const RARE_TIMES_MIN: u64 = 5;
 const WITH_FAULTS_MIN: Duration = Duration::from_secs(60);
 
-/// All seeds of a campaign that came to their end.
+/// The aggregated results of all finished seeds of a campaign.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     seeds: usize,
@@ -23,14 +23,14 @@ pub struct Report {
     unknown: usize,
     failed: usize,
     faults: BTreeMap<Kind, u64>,
-    /// In how many seeds.
+    /// Number of seeds that reached each rare state.
     rare: BTreeMap<State, u64>,
     settled_in: Duration,
-    /// Seeds that were too short or acknowledged too little.
+    /// Seeds whose fault phase was too short or that acknowledged too few messages.
     small: Vec<u64>,
 }
 
-/// One line: simulated seconds, pushes, faults by kind, rare states, and what is wrong.
+/// Returns the summary line of one seed: simulated time, push counts, history hash, faults and rare states.
 pub fn line(seed: u64, outcomes: &Outcomes, hash: u64) -> String {
     let mut line = format!(
         "seed {seed:>5}: {:>3} s, {:>5} acked, {:>4} unknown, {:>4} failed, settled in {:>4.1} s, hash {hash:016x}",
@@ -50,7 +50,7 @@ pub fn line(seed: u64, outcomes: &Outcomes, hash: u64) -> String {
 }
 
 impl Report {
-    /// `runs`: how often the seed was run.
+    /// Adds the results of a seed that was run `runs` times.
     pub fn add(&mut self, seed: u64, outcomes: &Outcomes, runs: u32) {
         self.seeds += 1;
         self.simulated += outcomes.simulated * runs;
@@ -69,11 +69,12 @@ impl Report {
         }
     }
 
+    /// Returns the total simulated time.
     pub fn simulated(&self) -> Duration {
         self.simulated
     }
 
-    /// The table.
+    /// Returns the summary table.
     pub fn text(&self) -> String {
         let mut text = format!(
             "{} seeds, {} simulated seconds, {} acked, {} unknown, {} failed; settled in at most {:.1} s\n",
@@ -93,7 +94,8 @@ impl Report {
         text
     }
 
-    /// What was seen too rarely to have been tried, once there are enough seeds to tell.
+    /// Returns the coverage problems: undersized runs and, given enough seeds, faults and rare states that
+    /// occurred too seldom.
     pub fn too_rare(&self) -> Vec<String> {
         let mut rare: Vec<String> = self
             .small

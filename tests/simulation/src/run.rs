@@ -1,4 +1,5 @@
-//! One seed: a cluster under load, a phase with faults, a phase without new ones, the return of all, the checks.
+//! Runs one seed: a cluster under load goes through a phase with faults, a phase without new faults, a full
+//! recovery, and the checks.
 
 mod liveness;
 
@@ -22,48 +23,56 @@ use crate::plan::{Plan, StaysDead, Topology, index};
 use crate::rare::{Rare, State};
 use crate::simulation::World;
 
-/// How often what services tell is looked at.
+/// Interval for polling log events and pushes in flight.
 const LISTEN: Duration = Duration::from_millis(100);
 /// How often the checks run, so that a run ends soon after its first violation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// For the answers of pushes that are under way when pushing ends: what they tell belongs to the record.
+/// Maximum time to wait for pushes in flight after pushing stops, so that their results are recorded.
 const LAST_ANSWERS: Duration = Duration::from_secs(10);
-/// The last faults are undone within this.
+/// Maximum time for the last faults to be undone.
 const UNDONE_WITHIN: Duration = Duration::from_secs(300);
-/// Load goes on for so long after the last fault.
+/// How long the load continues after the last fault.
 const AFTER_FAULTS: Duration = Duration::from_secs(4);
-/// Messages that a run has acknowledged at least, if that is possible within some more time.
+/// The load is extended, by at most `MORE_LOAD_MAX`, until this many messages are acknowledged.
 pub(crate) const ACKED_MIN: usize = 500;
 const MORE_LOAD_MAX: Duration = Duration::from_secs(180);
 
-/// What nobody waits for any more still gets its ID within this.
+/// Time for abandoned pushes to get their IDs.
 const COMES_TO_REST: Duration = Duration::from_secs(8);
-/// What is older than its topic keeps messages leaves all disks within this.
+/// Maximum time for expired messages to be removed from all disks.
 const LEAVES_WITHIN: Duration = Duration::from_secs(30);
 
-/// What became of a seed.
+/// The results of one seed.
 #[derive(Clone, Debug, Default)]
 pub struct Outcomes {
+    /// A description of the run's plan.
     pub plan: String,
+    /// The total simulated time.
     pub simulated: Duration,
-    /// With faults, of that.
+    /// The simulated time at which the faults had ended, or zero if a violation stopped the run early.
     pub with_faults: Duration,
+    /// Number of acknowledged pushes.
     pub acked: usize,
+    /// Number of pushes with an unknown outcome.
     pub unknown: usize,
+    /// Number of pushes that were rejected as not stored.
     pub failed: usize,
+    /// Number of injected faults by kind.
     pub faults: BTreeMap<Kind, u64>,
+    /// How often each rare state was reached.
     pub rare: BTreeMap<State, u64>,
-    /// How long it took, at most, until all was ordered and delivered.
+    /// The longest wait for all messages to be ordered and delivered.
     pub settled_in: Duration,
+    /// The invariant violations and logged errors. Empty if the seed passed.
     pub wrong: Vec<String>,
 }
 
-/// Runs the production services under what the seed has chosen.
+/// Runs the production services with the plan that the seed selects.
 pub async fn explore(world: World) -> Outcomes {
     explore_with(world, Arc::new(AsTheyAre)).await
 }
 
-/// The same with something replaced: what is wrong is in the outcome.
+/// Like [`explore`], but with `hooks` applied to every node. Violations are returned in the result.
 pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Outcomes {
     let plan = Arc::new(Plan::new(&world.random));
     world.tell(&*plan);
@@ -111,7 +120,7 @@ impl Run {
                 for said in ears.heard.take() {
                     if said.level == Level::ERROR {
                         let line =
-                            format!("{} says at {} ms: {}", said.node, said.at.as_millis(), said.message);
+                            format!("{} logged an error at {} ms: {}", said.node, said.at.as_millis(), said.message);
                         told.lock().unwrap_or_else(PoisonError::into_inner).push(line);
                     }
                     heard.hear(&said, &cluster, &eyes);
@@ -164,7 +173,8 @@ impl Run {
         begun
     }
 
-    /// What is on disk at the end, once what is kept no more has left; what has not within the bound is noted.
+    /// Waits for expired messages to be removed and returns the copies of all messages. Records how many
+    /// expired messages remain at the timeout.
     async fn all_that_is_kept(&self) -> BTreeMap<Message, Copies> {
         let until = Instant::now() + self.plan.kept_for + LEAVES_WITHIN;
         loop {
@@ -186,14 +196,15 @@ impl Run {
         }
     }
 
-    /// The phase with faults; all are undone at its end.
+    /// Runs the fault phase. All faults are undone at its end.
     async fn faults(&self) {
         let first = Injector::new(&self.world, &self.cluster, &self.oracle, &self.rare, &self.plan);
         let second = first.another("second injector");
         let until = Instant::now() + self.plan.with_faults;
         let all =
             async { tokio::join!(first.run(until), second.run(until), tokio::time::sleep_until(until)) };
-        // A node that takes another's place may wait for ever for what is lost: the run goes on, so that the checks say what.
+        // A replacement node may wait forever for lost data. Continue the run, so that the checks can report
+        // the loss.
         if tokio::time::timeout_at(until + UNDONE_WITHIN, all).await.is_err() {
             let said = format!("the faults are not undone after {} s", UNDONE_WITHIN.as_secs());
             self.errors.lock().unwrap_or_else(PoisonError::into_inner).push(said);
@@ -202,7 +213,7 @@ impl Run {
         self.world.tell("no new faults");
     }
 
-    /// Where faults left little time for it, the load goes on: what too few messages went through shows little.
+    /// Continues the load if faults left too few acknowledged messages for a meaningful test.
     async fn pushes_enough(&self) {
         let until = Instant::now() + MORE_LOAD_MAX;
         let is_acked = |push: &Push| matches!(push.outcome, Outcome::Acked(_));
@@ -213,7 +224,8 @@ impl Run {
         }
     }
 
-    /// What stays wrong, from now on: those that stay dead, of a bridge nobody; `None` where nothing does.
+    /// Injects the plan's lasting failure. Returns the crashed nodes (none for a bridge), or `None` if the
+    /// plan has no such failure.
     async fn stand(&self) -> Option<Vec<String>> {
         let random = self.world.random.fork("who stays dead");
         let names_of = |wanted: &dyn Fn(&Node) -> bool| -> Vec<String> {
@@ -246,7 +258,8 @@ impl Run {
         Some(dead)
     }
 
-    /// The store's datacenter is cut off for a while, so that what the store takes with it only its sibling has.
+    /// Isolates the store's datacenter for a while, so that only its sibling has its latest messages when it
+    /// crashes.
     async fn alone_before_it_dies(&self, random: &Random, store: &str) {
         let datacenter = self.cluster().node(store).datacenter.0.clone();
         self.world.network.cut(&Side::datacenter(datacenter.as_str()), &Side::Others);
@@ -257,7 +270,7 @@ impl Run {
         self.oracle.with(|record| record.faults[at].until = Some(now));
     }
 
-    /// Two datacenters see each other no more, and both see the third.
+    /// Cuts the link between two datacenters that can both still reach the third.
     fn bridge(&self, random: &Random) {
         let mut datacenters = self.plan.topology.datacenters.clone();
         datacenters.remove(index(random, datacenters.len()));
@@ -267,7 +280,7 @@ impl Run {
         self.note(Kind::Bridge, BTreeSet::new(), datacenters.into_iter().map(str::to_owned).collect());
     }
 
-    /// Writes a fault down that has begun; its place in the record.
+    /// Records the start of a fault and returns its index in the record.
     fn note(&self, kind: Kind, nodes: BTreeSet<String>, datacenters: BTreeSet<String>) -> usize {
         let fault = Fault { kind, from: self.oracle.now(), until: None, nodes, datacenters };
         self.oracle.with(|record| {
@@ -328,7 +341,7 @@ fn faults(record: &Record) -> BTreeMap<Kind, u64> {
     times
 }
 
-/// Who the stores are, and a watch on their disks.
+/// Lists the stores of each datacenter and starts observing their disks.
 fn eyes(topology: &Topology, cluster: &Cluster) -> (Deployment, Disks) {
     let (mut names, mut stores, mut disks) = (Vec::new(), Vec::new(), Vec::new());
     for (at, datacenter) in topology.datacenters.iter().enumerate() {

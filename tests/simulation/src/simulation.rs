@@ -1,4 +1,4 @@
-//! One seed, one paused runtime, one history.
+//! Runs a scenario with one seed on a runtime with a paused clock, and records its history.
 
 use std::env;
 use std::future::Future;
@@ -12,32 +12,36 @@ use trunkline_testkit::{Random, SimulatedNetwork, process};
 use crate::heard::{Heard, listen};
 use crate::history::History;
 
-/// Simulated time after which a scenario has failed.
+/// A scenario fails after this much simulated time.
 const SIMULATED_MAX: Duration = Duration::from_secs(1_200);
 const LOOK_FOR_PANICS: Duration = Duration::from_millis(100);
-/// Real seconds without simulated time passing, after which a scenario hangs. Others may have the processor for long, but
-/// a scenario that runs at all gets on.
+/// A scenario is considered hung after this many real seconds without simulated progress. The limit is
+/// generous because the machine may be overloaded.
 const REAL_SECONDS_MAX: u32 = 300;
 
-/// What a scenario has to play with. Cheap to clone.
+/// The simulated environment that a scenario runs in. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct World {
+    /// The seed of this run.
     pub seed: u64,
-    /// For the scenario's own choices.
+    /// The random number generator for the scenario's own choices.
     pub random: Random,
+    /// The simulated network.
     pub network: SimulatedNetwork,
+    /// The log of this run.
     pub history: History,
+    /// The tracing events captured from the services.
     pub heard: Heard,
 }
 
 impl World {
-    /// Adds a line to the history, with the time.
+    /// Appends a line to the history with the current simulated time.
     pub fn tell(&self, line: impl std::fmt::Display) {
         self.history.tell(self.network.elapsed(), line);
     }
 }
 
-/// One run of a scenario under one seed.
+/// The settings for running a scenario with one seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulation {
     seed: u64,
@@ -46,27 +50,29 @@ pub struct Simulation {
 }
 
 impl Simulation {
+    /// Creates a simulation that prints the end of its history and a replay command if it fails.
     pub fn new(seed: u64) -> Self {
         Self { seed, quiet: false, tells_all: false }
     }
 
-    /// Says nothing when it fails: failing is what it is for.
+    /// Prints nothing on failure. Use it for runs that are expected to fail.
     #[must_use]
     pub fn quietly(self) -> Self {
         Self { quiet: true, ..self }
     }
 
-    /// A failure shows the whole history, not only its end.
+    /// Prints the full history on failure instead of only its end.
     #[must_use]
     pub fn telling_all(self) -> Self {
         Self { tells_all: true, ..self }
     }
 
-    /// Runs `scenario` on this thread until it returns, and returns what happened; its last line is a hash of every
-    /// message that was delivered.
+    /// Runs `scenario` to completion on this thread, and returns its history and output. The history's last
+    /// line contains a hash of all delivered messages.
     ///
     /// # Panics
-    /// If the scenario or any task of it does, or takes more than twenty minutes of simulated time.
+    /// Panics if the scenario or any of its tasks panics, or if it takes more than 20 minutes of simulated
+    /// time.
     pub fn run<F: Future>(self, scenario: impl FnOnce(World) -> F) -> (History, F::Output) {
         let history = History::default();
         process::panicked();
@@ -100,11 +106,11 @@ impl Simulation {
         (history, output)
     }
 
-    /// Runs `scenario` under each of the seeds asked for, twice, and compares the histories. `TRUNKLINE_SEED` names
-    /// the only seed; `TRUNKLINE_SEEDS` says how many, instead of `count`.
+    /// Runs `scenario` twice with each seed from 1 to `count` and compares the histories. `TRUNKLINE_SEED`
+    /// selects a single seed, and `TRUNKLINE_SEEDS` overrides `count`.
     ///
     /// # Panics
-    /// If any run does, or two runs under one seed differ.
+    /// Panics if a run panics or if two runs with the same seed differ.
     pub fn check<F: Future<Output = ()>>(count: u64, scenario: impl Fn(World) -> F + Sync) {
         let seeds = seeds(count);
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(seeds.len());
@@ -123,7 +129,7 @@ pub(crate) fn scenario_random(seed: u64) -> Random {
     Random::new(seed).fork("scenario")
 }
 
-/// Resolves when a task has panicked, or too much time has passed.
+/// Waits until a task panics or the simulated time limit is reached, and returns the reason.
 async fn goes_wrong(watchdog: &Watchdog) -> String {
     let begun = Instant::now();
     while begun.elapsed() < SIMULATED_MAX {
@@ -153,7 +159,7 @@ fn seeds(count: u64) -> Vec<u64> {
     }
 }
 
-/// Says how to see a failure again.
+/// Prints the history and the replay command when dropped during a panic.
 struct PrintsReplay {
     of: Simulation,
     history: History,
@@ -178,9 +184,10 @@ impl Drop for PrintsReplay {
     }
 }
 
-/// Ends the test run where a scenario spins without time passing, which no timer of its own could notice.
+/// Aborts the process if a scenario spins without simulated time advancing. A simulated timer cannot detect
+/// that.
 struct Watchdog {
-    /// Dropped when the run is over.
+    /// Signals progress to the watchdog thread, which exits when this is dropped.
     passes: mpsc::Sender<()>,
 }
 
@@ -204,7 +211,7 @@ impl Watchdog {
     }
 
     fn time_passes(&self) {
-        // The thread ends after this does.
+        // The thread exits only after this sender is dropped.
         let _ = self.passes.send(());
     }
 }

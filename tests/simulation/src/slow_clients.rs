@@ -39,10 +39,10 @@ const CALL_MAX: Duration = Duration::from_millis(500);
 /// Deliveries to a stalled stream come again after the ack deadline of 30 s.
 const DELIVERED_WITHIN: Duration = Duration::from_secs(90);
 
-/// Runs the scenario and returns its violations. Of `parts`, only [`Parts::router`] is used.
+/// Runs the scenario and returns its violations. Only the `router` method of `hooks` is used.
 ///
 /// # Panics
-/// If the cluster fails before the slow clients connect.
+/// Panics if the cluster fails before the slow clients connect.
 pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Vec<String> {
     let pipes = Pipes::new(&world.random);
     let way =

@@ -1,11 +1,11 @@
-//! Alerts: whoever is woken finds what to do.
+//! Checks that every alert has a runbook.
 
 use std::collections::BTreeSet;
 
 use crate::Complaint;
 use crate::tree::File;
 
-/// Each alert has a section in the runbooks and names it, and each section has its alert.
+/// Checks that each alert links to its section in `runbooks`, and that each section has an alert.
 pub fn check(rules: &File, runbooks: &File) -> Vec<Complaint> {
     let mut alerts = BTreeSet::new();
     let mut complaints = Vec::new();
@@ -14,14 +14,14 @@ pub fn check(rules: &File, runbooks: &File) -> Vec<Complaint> {
             alerts.insert(name);
             let runbook = format!("runbook: {}#{}", runbooks.path, name.to_lowercase());
             if !rules.text.lines().any(|line| line.trim() == runbook) {
-                complaints.push(format!("{}: {name} must say {runbook}", rules.path));
+                complaints.push(format!("{}: {name} must have the annotation {runbook}", rules.path));
             }
         }
     }
     let sections: BTreeSet<&str> =
         runbooks.text.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     for name in alerts.symmetric_difference(&sections) {
-        complaints.push(format!("{name} stands in one of {} and {} only", rules.path, runbooks.path));
+        complaints.push(format!("{name} appears in only one of {} and {}", rules.path, runbooks.path));
     }
     complaints
 }

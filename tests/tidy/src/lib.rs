@@ -1,15 +1,15 @@
-//! House rules that are executed: floors, file lengths, banned names and words.
+//! Checks of the repository's conventions, such as crate layers, file lengths, banned names and spelling.
 //!
-//! Each checker is a function from what it looks at to its complaints, so that it can be tested on small bad inputs
-//! (`tests` in each module). `tests/house.rs` holds them against this repository.
+//! Each check is a function from its input to a list of violations, so it can be tested on small examples.
+//! `tests/house.rs` runs the checks on this repository.
 //!
-//! - [`alerts`]: each has a runbook.
-//! - [`manifests`]: which crate may depend on which, and who may name what.
-//! - [`sources`]: Rust files.
-//! - [`promises`]: each names tests that exist.
-//! - [`protos`]: protocol files.
-//! - [`words`]: all text.
-//! - [`tree`]: the files of this repository.
+//! - [`alerts`] checks that every alert has a runbook.
+//! - [`manifests`] checks the dependencies between crates.
+//! - [`sources`] checks Rust files.
+//! - [`guarantees`] checks that the documented guarantees link to existing tests.
+//! - [`protos`] checks protobuf files.
+//! - [`spelling`] checks for American spelling.
+//! - [`tree`] lists the repository's files and packages.
 
 pub mod alerts;
 pub mod manifests;
@@ -19,5 +19,5 @@ pub mod sources;
 pub mod tree;
 pub mod words;
 
-/// One line: where, and what is wrong.
+/// A one-line description of a rule violation and its location.
 pub type Complaint = String;

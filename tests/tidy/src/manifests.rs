@@ -1,4 +1,5 @@
-//! Which crate may depend on which, and who may name what.
+//! Checks Cargo manifests: crate layers, restricted dependencies, workspace inheritance and unused
+//! dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,24 +8,34 @@ use toml::{Table, Value};
 
 use crate::Complaint;
 
+/// The manifest section that declares a dependency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// `[dependencies]`.
     Normal,
+    /// `[build-dependencies]`.
     Build,
+    /// `[dev-dependencies]`.
     Development,
 }
 
+/// A direct dependency of a package.
 #[derive(Clone, Debug)]
 pub struct Dependency {
+    /// The name of the package that is depended on.
     pub name: String,
+    /// The section that declares the dependency.
     pub kind: Kind,
 }
 
-/// A package as cargo knows it.
+/// A workspace member, as reported by `cargo metadata`.
 #[derive(Clone, Debug)]
 pub struct Package {
+    /// The package name.
     pub name: String,
+    /// The layer, from the `floor` key in `[package.metadata]`. `None` if the key is missing.
     pub floor: Option<u64>,
+    /// The direct dependencies.
     pub dependencies: Vec<Dependency>,
 }
 
@@ -36,7 +47,7 @@ const BUILD_ONLY: [&str; 3] = [WORKSPACE_HACK, "librocksdb-sys", "lz4-sys"];
 /// The crates of one build, each as its name and version, and its enabled features.
 pub type Features = BTreeSet<(String, String)>;
 
-/// Beginnings of dependency names, and the only packages that may name them outside their tests.
+/// Prefixes of dependency names, each with the only packages that may use them outside tests.
 const OWNERS: [(&str, &[&str]); 10] = [
     ("rocksdb", &["trunkline-storage"]),
     ("librocksdb", &["trunkline-storage"]),
@@ -47,13 +58,13 @@ const OWNERS: [(&str, &[&str]); 10] = [
     // Only the binary plugs these into the ports.
     ("trunkline-storage", &["trunkline-node", "trunkline-fuzz"]),
     ("trunkline-consensus", &["trunkline-node", "trunkline-simulation", "trunkline-fuzz"]),
-    // Only the binary reads configuration; the tests of examples read them as it does.
+    // Only the binary reads configuration.
     ("figment", &["trunkline-node"]),
-    // Doubles are for tests.
+    // Test doubles stay out of production code.
     ("trunkline-testkit", &["trunkline-simulation", "trunkline-integration", "trunkline-fuzz"]),
 ];
 
-/// A crate depends only on crates of a strictly lower floor, except in its tests.
+/// Checks that each crate depends only on crates of a strictly lower layer. Dev-dependencies are exempt.
 pub fn floors(packages: &[Package]) -> Vec<Complaint> {
     let floors: BTreeMap<&str, u64> =
         packages.iter().filter_map(|package| Some((package.name.as_str(), package.floor?))).collect();
@@ -68,7 +79,7 @@ pub fn floors(packages: &[Package]) -> Vec<Complaint> {
         {
             match floors.get(dependency.name.as_str()) {
                 Some(below) if *below >= floor => complaints.push(format!(
-                    "{} (floor {floor}) depends on {} (floor {below}): arrows point down only",
+                    "{} (layer {floor}) depends on {} (layer {below}): depend only on lower layers",
                     package.name, dependency.name
                 )),
                 _ => {}
@@ -78,7 +89,7 @@ pub fn floors(packages: &[Package]) -> Vec<Complaint> {
     complaints
 }
 
-/// What only one crate may name, no other names.
+/// Checks that restricted dependencies, such as RocksDB, are used only by their owning crates.
 pub fn owners(packages: &[Package]) -> Vec<Complaint> {
     let mut complaints = Vec::new();
     for package in packages {
@@ -89,7 +100,7 @@ pub fn owners(packages: &[Package]) -> Vec<Complaint> {
                 if !owners.contains(&package.name.as_str()) {
                     let owners = owners.join(" and ");
                     complaints
-                        .push(format!("{} names {}, which only {owners} may", package.name, dependency.name));
+                        .push(format!("{} depends on {}, which only {owners} may use", package.name, dependency.name));
                 }
             }
         }
@@ -97,11 +108,11 @@ pub fn owners(packages: &[Package]) -> Vec<Complaint> {
     complaints
 }
 
-/// Versions and features stand once, in the root; a member says `workspace = true`, and takes lints and package keys
-/// from there too. (A member may add features: tests need more of tokio.)
+/// Checks that a member inherits its dependencies, lints and package keys from the workspace. A member may
+/// add features, for example those of tokio that its tests need.
 ///
 /// # Errors
-/// A manifest that is no TOML.
+/// Fails if `text` is not valid TOML.
 pub fn member(path: &str, text: &str) -> Result<Vec<Complaint>> {
     let manifest: Table = text.parse().with_context(|| path.to_owned())?;
     let mut complaints = Vec::new();
@@ -133,10 +144,10 @@ fn is_of_workspace(value: &Value) -> bool {
     table.get("workspace").and_then(Value::as_bool) == Some(true) && !elsewhere
 }
 
-/// What the root names, some member uses.
+/// Checks that every workspace dependency in the `root` manifest is used by a member.
 ///
 /// # Errors
-/// A manifest that is no TOML.
+/// Fails if `root` is not valid TOML.
 pub fn unused(root: &str, packages: &[Package]) -> Result<Vec<Complaint>> {
     let manifest: Table = root.parse().context("Cargo.toml")?;
     let named = manifest.get("workspace").and_then(|workspace| workspace.get("dependencies"));
@@ -148,7 +159,7 @@ pub fn unused(root: &str, packages: &[Package]) -> Result<Vec<Complaint>> {
     Ok(unused.map(|name| format!("Cargo.toml: no member uses the workspace dependency {name}")).collect())
 }
 
-/// What a package declares, its sources name. `sources` is all of its Rust text.
+/// Checks that every dependency of `package` appears in `sources`, the concatenation of its Rust files.
 pub fn idle_dependencies(package: &Package, sources: &str) -> Vec<Complaint> {
     let is_named = |name: &str| {
         let name = name.replace('-', "_");
@@ -161,7 +172,7 @@ pub fn idle_dependencies(package: &Package, sources: &str) -> Vec<Complaint> {
     };
     let is_idle = |name: &str| !BUILD_ONLY.contains(&name) && !is_named(name);
     let idle = package.dependencies.iter().filter(|dependency| is_idle(&dependency.name));
-    idle.map(|dependency| format!("{} declares {} and does not name it", package.name, dependency.name))
+    idle.map(|dependency| format!("{} declares {} but does not use it", package.name, dependency.name))
         .collect()
 }
 
@@ -202,8 +213,8 @@ mod tests {
         ];
         let complaints = floors(&packages);
         assert_eq!(complaints.len(), 3, "{complaints:?}");
-        assert!(complaints[0].starts_with("low (floor 1) depends on high (floor 2)"));
-        assert!(complaints[1].starts_with("high (floor 2) depends on beside (floor 2)"));
+        assert!(complaints[0].starts_with("low (layer 1) depends on high (layer 2)"));
+        assert!(complaints[1].starts_with("high (layer 2) depends on beside (layer 2)"));
         assert!(complaints[2].starts_with("nowhere names no floor"));
     }
 
@@ -220,9 +231,9 @@ mod tests {
         ];
         let complaints = owners(&packages);
         assert_eq!(complaints.len(), 3, "{complaints:?}");
-        assert!(complaints[0].starts_with("trunkline-push names rocksdb"));
-        assert!(complaints[1].starts_with("trunkline-push names openraft-rt"));
-        assert!(complaints[2].starts_with("trunkline-pop names protox"));
+        assert!(complaints[0].starts_with("trunkline-push depends on rocksdb"));
+        assert!(complaints[1].starts_with("trunkline-push depends on openraft-rt"));
+        assert!(complaints[2].starts_with("trunkline-pop depends on protox"));
     }
 
     const GOOD: &str = r#"
@@ -267,6 +278,6 @@ mod tests {
         );
         let package = package("one", Some(1), &[("some-crate", Kind::Normal), ("idle", Kind::Normal)]);
         let complaints = idle_dependencies(&package, "use some_crate::Thing; // idleness");
-        assert_eq!(complaints, ["one declares idle and does not name it"]);
+        assert_eq!(complaints, ["one declares idle but does not use it"]);
     }
 }

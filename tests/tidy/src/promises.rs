@@ -1,9 +1,9 @@
-//! Promises: a test that is renamed or removed does not go on standing for one.
+//! Checks that the documented guarantees do not cite tests that were renamed or removed.
 
 use crate::Complaint;
 use crate::tree::File;
 
-/// Each link of a page in docs/ whose text is code leads to a file that has a function of that name.
+/// Checks that each link in `page` whose text is code points to a file that defines a function of that name.
 pub fn check(page: &File, sources: &[File]) -> Vec<Complaint> {
     let links = page.text.split("[`").filter_map(|link| link.split_once(')')?.0.split_once("`](../"));
     let is_there = |name: &str, path: &str| {

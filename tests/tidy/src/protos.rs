@@ -1,8 +1,9 @@
-//! Protocol files: what buf's STANDARD rules would say, as far as it matters to readers.
+//! Checks protobuf files against the rules of buf's STANDARD set that affect readability.
 
 use crate::Complaint;
 use crate::tree::File;
 
+/// Returns the style violations in a `.proto` file.
 pub fn check(file: &File) -> Vec<Complaint> {
     let mut complaints = package(file);
     let mut before = "";
@@ -15,7 +16,7 @@ pub fn check(file: &File) -> Vec<Complaint> {
                 complain(format!("service {name} must end in Service"));
             }
             if !before.starts_with("//") {
-                complain(format!("service {name} must say who serves it"));
+                complain(format!("service {name} needs a comment that names the role that serves it"));
             }
         } else if is_public(file) && line.starts_with("rpc ") {
             method(line).into_iter().for_each(&mut complain);
@@ -38,7 +39,7 @@ fn is_public(file: &File) -> bool {
     file.path.contains("trunkline/v1/")
 }
 
-/// The package is the folder, as the generated code and reflection expect it.
+/// Checks that the package matches the directory, as the generated code and reflection expect.
 fn package(file: &File) -> Vec<Complaint> {
     let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);
     let expected = folder.trim_start_matches("proto/").replace('/', ".");
@@ -51,7 +52,7 @@ fn named<'a>(line: &'a str, what: &str) -> Option<&'a str> {
     line.strip_prefix(what)?.strip_prefix(' ')?.split([' ', '{']).next()
 }
 
-/// One request and one response message per method, named after it.
+/// Checks that a method's request and response messages are named after it.
 fn method(line: &str) -> Option<Complaint> {
     let (name, rest) = line.strip_prefix("rpc ")?.split_once('(')?;
     let (request, rest) = rest.split_once(')')?;

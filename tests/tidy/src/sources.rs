@@ -1,18 +1,19 @@
-//! Rust files: their length, their names, and what tests may not do.
+//! Checks Rust files for excessive length, vague names, ignored tests, sleeps and unfinished work.
 
 use std::collections::BTreeSet;
 
 use crate::Complaint;
 use crate::tree::File;
 
+/// Maximum number of lines in a file that is not a test.
 pub const LINES_MAX: usize = 500;
-/// Names that say nothing about what is inside.
+/// File and directory names that do not describe their contents.
 const BANNED_NAMES: [&str; 10] =
     ["utils", "util", "common", "helpers", "helper", "manager", "managers", "misc", "core", "mod"];
-/// Put together here, so that this file does not find itself.
+/// The patterns are split so that this file does not match them.
 const IGNORED: &str = concat!("#[", "ignore");
 const SLEEP: &str = concat!("sleep", "(");
-/// Where time is paused, sleeping is how it passes.
+/// Markers of paused time, in which sleeping is allowed because it advances the clock.
 const PAUSED: [&str; 2] = ["start_paused", "tokio::time::pause("];
 const UNFINISHED: [&str; 5] = [
     concat!("TO", "DO"),
@@ -22,6 +23,7 @@ const UNFINISHED: [&str; 5] = [
     concat!("unimplemented", "!("),
 ];
 
+/// Returns the violations in one Rust file. [`sleeps`] is a separate check.
 pub fn check(file: &File) -> Vec<Complaint> {
     let checks = [name, length, ignored, unfinished];
     checks.iter().flat_map(|check| check(file)).collect()
@@ -33,11 +35,11 @@ fn name(file: &File) -> Vec<Complaint> {
     banned.map(|part| format!("{}: {part:?} does not say what is inside", file.path)).collect()
 }
 
-/// Tests may be long: they are tables.
+/// Checks the length of a file. Test files are exempt because they are mostly tables.
 fn length(file: &File) -> Vec<Complaint> {
     let lines = file.text.lines().count();
     let is_long = lines > LINES_MAX && !is_test(&file.path);
-    let complaint = || format!("{}: {lines} lines, more than {LINES_MAX}: give its parts names", file.path);
+    let complaint = || format!("{}: {lines} lines, more than {LINES_MAX}: split it into modules", file.path);
     is_long.then(complaint).into_iter().collect()
 }
 
@@ -45,9 +47,10 @@ fn ignored(file: &File) -> Vec<Complaint> {
     in_lines(file, code(&file.text), &[IGNORED], "a test that is not run proves nothing")
 }
 
-/// Tests that run in real time. Packages whose tests pause time, and the simulator, are left out.
+/// Reports sleeps in tests that run in real time. The simulator and packages whose tests pause time are
+/// exempt.
 pub fn sleeps(files: &[File]) -> Vec<Complaint> {
-    let reason = "a test waits for a value (watch it, or ask again at each tick of a tokio::time::interval)";
+    let reason = "wait for a condition instead (watch it, or poll it with a tokio::time::interval)";
     let paused: BTreeSet<&str> = files
         .iter()
         .filter(|file| PAUSED.iter().any(|word| file.text.contains(word)))
@@ -64,7 +67,7 @@ pub fn sleeps(files: &[File]) -> Vec<Complaint> {
     complaints.collect()
 }
 
-/// `crates/storage` of `crates/storage/src/lib.rs`.
+/// Returns the package directory: `crates/storage` for `crates/storage/src/lib.rs`.
 fn package(path: &str) -> &str {
     path.match_indices('/').nth(1).map_or(path, |(at, _)| &path[..at])
 }
@@ -73,18 +76,18 @@ fn unfinished(file: &File) -> Vec<Complaint> {
     in_lines(file, file.text.lines().enumerate(), &UNFINISHED, "finish it, or file an issue")
 }
 
-/// Whether all of a file is tests.
+/// Returns whether the file at `path` contains only tests.
 pub fn is_test(path: &str) -> bool {
     path.split('/').any(|part| part == "tests" || part == "tests.rs") && !path.starts_with("tests/tidy/src/")
 }
 
-/// Where the tests within a file begin; its end where there are none.
+/// Returns the index of the line on which the tests start, or `usize::MAX` if there are none.
 fn tests_begin(text: &str) -> usize {
     let mut lines = text.lines();
     lines.position(|line| line.trim() == "#[cfg(test)]").unwrap_or(usize::MAX)
 }
 
-/// Lines that are not comments, with their places from 0.
+/// Returns the lines that are not comments, with their zero-based indexes.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//"))
 }

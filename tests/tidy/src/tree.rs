@@ -1,4 +1,4 @@
-//! The files of this repository, and its packages.
+//! Lists the files and packages of this repository.
 
 use std::env;
 use std::fs;
@@ -10,13 +10,15 @@ use cargo_metadata::MetadataCommand;
 
 use crate::manifests::{Dependency, Features, Kind, Package};
 
-/// What is not ours, or not source.
+/// Directories with generated or third-party files.
 const SKIPPED: [&str; 5] = ["target", "data", "node_modules", "__pycache__", "venv"];
 
-/// A file of this repository: its path from the root, with `/`, and its text.
+/// A text file of this repository.
 #[derive(Clone, Debug)]
 pub struct File {
+    /// The path from the repository root, separated by `/`.
     pub path: String,
+    /// The contents.
     pub text: String,
 }
 
@@ -29,10 +31,10 @@ pub fn root() -> PathBuf {
     here.ancestors().nth(2).expect("tests/tidy stands two folders below the root").to_owned()
 }
 
-/// All files whose names end so, in order.
+/// Returns all files whose names end in one of `endings`, sorted by path.
 ///
 /// # Errors
-/// Of the disk.
+/// Fails if a file or directory cannot be read.
 pub fn files(root: &Path, endings: &[&str]) -> Result<Vec<File>> {
     let mut found = Vec::new();
     collect(root, root, endings, &mut found)?;
@@ -58,10 +60,10 @@ fn collect(root: &Path, folder: &Path, endings: &[&str], found: &mut Vec<File>) 
     Ok(())
 }
 
-/// The packages of the workspace whose manifest this is. Asks cargo, without the network.
+/// Returns the members of the workspace with this `manifest`. Does not use the network.
 ///
 /// # Errors
-/// What cargo says.
+/// Fails if `cargo metadata` fails.
 pub fn packages(manifest: &Path) -> Result<Vec<Package>> {
     let metadata = MetadataCommand::new().manifest_path(manifest).no_deps().exec()?;
     Ok(metadata.packages.iter().map(package).collect())

@@ -1,9 +1,9 @@
-//! All text: American spelling, so that one search finds everything.
+//! Enforces American spelling, so that one search finds every use of a word.
 
 use crate::Complaint;
 use crate::tree::File;
 
-/// British stems, each put together so that this file does not find itself, and what we write.
+/// British stems and their American forms. The stems are split so that this file does not match them.
 const STEMS: [(&str, &str); 19] = [
     (concat!("behav", "iour"), "behavior"),
     (concat!("col", "our"), "color"),
@@ -26,6 +26,7 @@ const STEMS: [(&str, &str); 19] = [
     (concat!("catal", "ogue"), "catalog"),
 ];
 
+/// Returns the British spellings in `file`.
 pub fn check(file: &File) -> Vec<Complaint> {
     let mut complaints = Vec::new();
     for (at, line) in file.text.lines().enumerate() {
@@ -38,7 +39,7 @@ pub fn check(file: &File) -> Vec<Complaint> {
     complaints
 }
 
-/// In lower case; `RecentRecords` are two.
+/// Splits `line` into lowercase words. `RecentRecords` counts as two.
 fn words(line: &str) -> impl Iterator<Item = String> {
     let mut words = vec![String::new()];
     let mut was_lower = false;
@@ -54,7 +55,7 @@ fn words(line: &str) -> impl Iterator<Item = String> {
     words.into_iter()
 }
 
-/// "organism" and "optimistic" are not British.
+/// Returns whether `word` only looks British, like "organism" and "optimistic".
 fn is_something_else(word: &str, stem: &str) -> bool {
     let rest = word.split_once(stem).map_or("", |(_, rest)| rest);
     stem.ends_with("is") && (rest.starts_with('m') || rest.starts_with('t'))

@@ -1,4 +1,4 @@
-//! The house rules, held against this repository.
+//! Runs the convention checks on this repository.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -141,7 +141,8 @@ fn documents_keep_their_length() {
     assert_none(lengths.into_iter().flatten().collect());
 }
 
-/// Tables are looked up, not read through; `make bench` writes README's.
+/// Returns whether `line` is a table row. Tables are reference material and do not count toward the length
+/// limit.
 fn is_table_row(line: &str) -> bool {
     line.starts_with('|')
 }

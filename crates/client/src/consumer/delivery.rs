@@ -1,4 +1,4 @@
-//! A handle on one message.
+//! The handle through which an application settles one delivered message.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,20 +12,24 @@ use trunkline_wire::{Status, status};
 
 use super::worker::Command;
 
-/// One message, the program's until it says what became of it. Dropped without a word it is given back.
+/// A delivered message. Settle it with [`Delivery::ack`], [`Delivery::nack`] or [`Delivery::release`].
+/// Dropping it without settling it nacks it.
 #[derive(Debug)]
 pub struct Delivery {
     received: Box<ReceivedMessage>,
     attempt: u32,
+    /// The delivery token, or `None` once the delivery is settled.
     nacks: u32,
     /// `None` once it is settled.
     token: Option<Bytes>,
-    /// Whether the program has received it. Until then, dropping it releases it instead of nacking it.
+    /// Whether the application has received the delivery. Until then, dropping it releases it instead of
+    /// nacking it.
     is_started: bool,
     worker: mpsc::Sender<Command>,
 }
 
-/// Resolves when an acknowledgement is committed. It is on its way whether or not anybody waits.
+/// A future that resolves when an acknowledgement is committed. The acknowledgement is sent even if the
+/// future is dropped.
 #[derive(Debug)]
 pub struct Acked(oneshot::Receiver<Result<(), Status>>);
 
@@ -36,33 +40,35 @@ impl Delivery {
         Self { received, attempt, nacks, token, is_started: false, worker }
     }
 
-    /// Marks it as received by the program.
+    /// Marks the delivery as received by the application.
     pub(super) fn start(mut self) -> Self {
         self.is_started = true;
         self
     }
 
-    /// Its place in the topic.
+    /// Returns the ID of the message in its topic.
     pub fn id(&self) -> u64 {
         self.received.message_id
     }
 
-    /// Without its payload where [`Delivery::received`] says that it is `large`: [`Client::fetch`](crate::Client::fetch) gets that.
+    /// Returns the message. If `large` is set in [`Delivery::received`], the payload is empty and must be
+    /// downloaded with [`Client::fetch`](crate::Client::fetch).
     pub fn message(&self) -> &Message {
         static NOTHING: std::sync::LazyLock<Message> = std::sync::LazyLock::new(Message::default);
         self.received.message.as_ref().unwrap_or(&NOTHING)
     }
 
+    /// Returns the message together with its ID, push time and large-payload reference.
     pub fn received(&self) -> &ReceivedMessage {
         &self.received
     }
 
-    /// 1 the first time.
+    /// Returns the number of this delivery attempt, starting at 1.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// How often it was given back.
+    /// Returns how often the message has been nacked.
     pub fn nacks(&self) -> u32 {
         self.nacks
     }
@@ -77,13 +83,16 @@ impl Delivery {
         Acked(answer)
     }
 
-    /// It could not be done: it comes again, to anyone, after the subscription's retry delay. Later ones of its key wait
-    /// for it, but not those that are here already: give them back, too, where the order matters.
+    /// Reports that processing failed. The message is delivered again, to any client, after the
+    /// subscription's retry delay.
+    ///
+    /// Later messages with the same key wait for it, unless they have already been delivered. If order
+    /// matters, nack those too.
     pub fn nack(mut self) {
         self.give_back(None);
     }
 
-    /// The same, after a delay of one's own.
+    /// Like [`Delivery::nack`], but uses `delay` instead of the subscription's retry delay.
     pub fn nack_after(mut self, delay: Duration) {
         self.give_back(Some(delay));
     }
@@ -101,7 +110,8 @@ impl Delivery {
     }
 
     fn tell(&self, command: Command) {
-        // There is room for as many as there are handles. A worker that has ended has left them all to their deadline.
+        // The channel has capacity for one command per delivery. If the worker has stopped, the ack deadline
+        // expires instead.
         let _ = self.worker.try_send(command);
     }
 }
@@ -118,7 +128,7 @@ impl Future for Acked {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let told = ready!(Pin::new(&mut self.0).poll(context));
         Poll::Ready(told.unwrap_or_else(|_| {
-            Err(status::unavailable(status::reason::UNREACHABLE, "the consumer has ended before the answer"))
+            Err(status::unavailable(status::reason::UNREACHABLE, "the consumer stopped before the ack was confirmed"))
         }))
     }
 }

@@ -1,4 +1,5 @@
-//! What the program has, and what it has said of it and no server has answered yet.
+//! Tracks a consumer's unsettled deliveries, and the acks, nacks and releases that are still to be sent or
+//! confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,25 +11,28 @@ use trunkline_types::limits::TOKENS_MAX;
 use trunkline_wire::Status;
 use trunkline_wire::v1::{ConsumeExtension, ConsumeNack, ConsumeRequest};
 
-/// So many fit into an ack deadline.
+/// The number of renewals per ack deadline period.
 const RENEWALS: u32 = 3;
 
+/// Reports the result of an ack to the application.
 type Told = oneshot::Sender<Result<(), Status>>;
 
-/// With the program.
+/// A delivery that the application has not settled yet.
 #[derive(Debug)]
 struct Held {
     bytes: u64,
     since: Instant,
 }
 
+/// The unsettled deliveries and pending operations of one consumer, keyed by delivery token.
 #[derive(Debug, Default)]
 pub(super) struct Outstanding {
     held: BTreeMap<Bytes, Held>,
     held_bytes: u64,
-    /// Until it is answered; `true`: on its way in the present stream.
+    /// Acks that the server has not confirmed. The flag is true if the ack has been sent on the current
+    /// stream.
     acks: BTreeMap<Bytes, (Option<Told>, bool)>,
-    /// Acks that a server had no room for are said again from then on, and others with them.
+    /// The time until which all acks are paused, after the server rejected one with a retryable error.
     acks_from: Option<Instant>,
     nacks: Vec<ConsumeNack>,
     releases: Vec<Bytes>,
@@ -36,12 +40,12 @@ pub(super) struct Outstanding {
 }
 
 impl Outstanding {
-    /// Messages and bytes with the program.
+    /// Returns the number of unsettled messages and their total size in bytes.
     pub(super) fn held(&self) -> (u64, u64) {
         (self.held.len() as u64, self.held_bytes)
     }
 
-    /// Nobody has anything to say any more, and all is answered.
+    /// Returns whether every delivery is settled, every nack and release is sent, and every ack is confirmed.
     pub(super) fn is_settled(&self) -> bool {
         self.held.is_empty() && self.acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
     }
@@ -72,11 +76,13 @@ impl Outstanding {
         }
     }
 
+    /// Completes an ack that the server has committed.
     pub(super) fn acked(&mut self, token: &Bytes) {
         self.answer(token, Ok(()));
     }
 
-    /// Of an ack, or of what the server has not got any more.
+    /// Handles an error for `token`. A final error completes its pending ack; any other error queues the ack
+    /// to be sent again. Does nothing if the token has no pending ack.
     pub(super) fn failed(&mut self, token: &Bytes, status: Status, is_final: bool) {
         if is_final {
             self.answer(token, Err(status));
@@ -89,19 +95,19 @@ impl Outstanding {
         self.acks_from
     }
 
-    /// Acks wait until then; `None`: they go on.
+    /// Pauses sending acks until the given time. `None` resumes sending.
     pub(super) fn hold_acks(&mut self, until: Option<Instant>) {
         self.acks_from = until;
     }
 
     fn answer(&mut self, token: &Bytes, answer: Result<(), Status>) {
         if let Some((Some(told), _)) = self.acks.remove(token) {
-            // Nobody may be listening.
+            // The application may have dropped the `Acked` future.
             let _ = told.send(answer);
         }
     }
 
-    /// A new stream: what was not answered is said again.
+    /// Prepares for a new stream, on which unconfirmed acks are sent again.
     pub(super) fn begin_again(&mut self) {
         self.acks.values_mut().for_each(|(_, is_sent)| *is_sent = false);
         self.renew_at = None;
@@ -113,7 +119,8 @@ impl Outstanding {
         tokens.iter().for_each(|token| self.answer(token, Err(status.clone())));
     }
 
-    /// What is to be said, as much as one request may carry.
+    /// Returns a request with as many unsent acks, nacks and releases as one request allows, or `None` if
+    /// there are none.
     pub(super) fn say(&mut self) -> Option<ConsumeRequest> {
         let unsent = self.acks.iter_mut().filter(|(_, (_, is_sent))| !is_sent);
         let most = if self.acks_from.is_none() { TOKENS_MAX } else { 0 };
@@ -130,18 +137,22 @@ impl Outstanding {
         (!is_nothing).then(|| ConsumeRequest { acks, nacks, releases, ..ConsumeRequest::default() })
     }
 
+    /// Returns the time of the next renewal, or `None` if there is nothing to renew.
     pub(super) fn renew_at(&self) -> Option<Instant> {
         self.renew_at.filter(|_| !self.held.is_empty())
     }
 
-    /// What is held, and what comes now, is renewed in time for this ack deadline.
+    /// Moves the next renewal forward if necessary, so that it happens in time for an ack deadline of
+    /// `deadline`.
     pub(super) fn renew_within(&mut self, now: Instant, deadline: Duration) {
         let at = now + deadline / RENEWALS;
         self.renew_at = Some(self.renew_at().map_or(at, |planned| planned.min(at)));
     }
 
-    /// What has been with the program for less than `work_max` gets so much more time, said as such: the subscription's own
-    /// ack deadline may have become shorter than the interval of renewals.
+    /// Returns requests that extend every delivery younger than `processing_time_max` by `deadline`.
+    ///
+    /// The requests state the deadline explicitly, because the subscription's ack deadline may have been
+    /// changed to less than the renewal interval.
     pub(super) fn renew(
         &mut self,
         now: Instant,
@@ -175,19 +186,19 @@ mod tests {
         outstanding.ack(a.clone(), Some(told));
         assert_eq!(outstanding.held(), (1, 20));
         assert_eq!(outstanding.say().unwrap().acks, std::slice::from_ref(&a));
-        assert_eq!(outstanding.say(), None, "it is on its way");
+        assert_eq!(outstanding.say(), None, "the ack is in flight");
         outstanding.begin_again();
         assert_eq!(outstanding.say().unwrap().acks, std::slice::from_ref(&a));
         outstanding.failed(&a, Status::resource_exhausted("no room"), false);
         outstanding.hold_acks(Some(now));
-        assert_eq!(outstanding.say(), None, "not at once");
+        assert_eq!(outstanding.say(), None, "acks are paused");
         outstanding.hold_acks(None);
         assert_eq!(outstanding.say().unwrap().acks, std::slice::from_ref(&a));
         outstanding.acked(&a);
         assert!(matches!(answer.try_recv(), Ok(Ok(()))));
         outstanding.nack(b, Some(Duration::from_secs(1)));
         assert_eq!(outstanding.say().unwrap().nacks.len(), 1);
-        assert!(outstanding.is_settled(), "who gives back waits for no answer");
+        assert!(outstanding.is_settled(), "a nack needs no confirmation");
     }
 
     #[tokio::test(start_paused = true)]

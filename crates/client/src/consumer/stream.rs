@@ -1,4 +1,4 @@
-//! One stream of a consumer.
+//! One `Consume` stream, with a queue of outgoing requests so that sending never blocks receiving.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, pop_service};
 
 use crate::client::Client;
 
-/// Renewals that wait behind a server that does not read; beyond it they are of no use.
+/// The maximum number of queued requests. Only renewals pile up behind a server that does not read; further
+/// ones are useless and are dropped.
 const WAITING_MAX: usize = 256;
 
 pub(super) struct Stream {
@@ -31,13 +32,13 @@ impl Stream {
         let peer = client.inner.peer(endpoint, Class::Records);
         let opening = client.inner.network.open(&peer, pop_service::CONSUME, client.call_options(None));
         let opened = timeout_at(deadline, opening).await;
-        let (sender, receiver) = opened.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")))?;
+        let (sender, receiver) = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
         let mut stream = Self { sender, receiver, sending: None, waiting: VecDeque::new() };
         stream.send(first);
         Ok(stream)
     }
 
-    /// Whether what is said now leaves at once.
+    /// Returns whether no request is being sent, so that the next one is sent immediately.
     pub(super) fn is_free(&self) -> bool {
         self.sending.is_none()
     }
@@ -58,13 +59,14 @@ impl Stream {
         }
     }
 
-    /// The next response. Sends what waits meanwhile. Cancel safe.
+    /// Returns the next response, and sends queued requests while waiting. Returns an empty response when the
+    /// last queued request has been sent. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<ConsumeResponse, Status> {
         loop {
             tokio::select! {
                 biased;
                 response = self.receiver.next() => {
-                    return response?.ok_or_else(|| Status::unavailable("the server has ended the stream"));
+                    return response?.ok_or_else(|| Status::unavailable("the server closed the stream"));
                 }
                 sent = sent(&mut self.sending) => {
                     self.sending = None;
@@ -73,7 +75,7 @@ impl Stream {
                     }
                     self.send_next();
                     if self.is_free() {
-                        // There may be more to say.
+                        // Wake the caller, which may have more requests to send.
                         return Ok(ConsumeResponse::default());
                     }
                 }
@@ -88,15 +90,16 @@ impl Stream {
         while let Ok(Ok(Some(_))) = timeout_at(deadline, self.receiver.next()).await {}
     }
 
-    /// Why the server reads no more is in what it says last.
+    /// Waits up to 5 s for the server's next response or final status after a send has failed, because the
+    /// status explains the failure.
     async fn last_word(&mut self) -> Result<ConsumeResponse, Status> {
         let until = Instant::now() + Duration::from_secs(5);
-        let ended = || Status::unavailable("the server has ended the stream");
+        let ended = || Status::unavailable("the server closed the stream");
         timeout_at(until, self.receiver.next()).await.map_err(|_| ended())??.ok_or_else(ended)
     }
 }
 
-/// When what is being sent is on its way; never, while nothing is.
+/// Resolves when the current send completes. Never resolves if nothing is being sent.
 async fn sent(
     sending: &mut Option<BoxFuture<'static, Result<(), StreamClosed>>>,
 ) -> Result<(), StreamClosed> {

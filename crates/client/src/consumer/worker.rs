@@ -1,4 +1,5 @@
-//! The task behind a consumer: keeps a stream open, gives messages to the program and its words to the server.
+//! The background task of a consumer. It keeps a stream open, passes deliveries to the application, and sends
+//! the application's acks and nacks to the server.
 
 use std::time::Duration;
 
@@ -17,17 +18,19 @@ use super::stream::Stream;
 use crate::client::{Client, IDEMPOTENT};
 use crate::retry::{Verdict, verdict};
 
-/// Words of the program that wait for the task: as many as it can have messages.
+/// The capacity of the command channel, which is large enough for one command per unsettled message.
 pub(super) const COMMANDS_MAX: usize = 200_000;
-/// Notices that wait for the program, beside its messages.
+/// The extra capacity of the event channel for expired ranges.
 pub(super) const EXPIRED_QUEUE: usize = 1_024;
-/// After the program has gone: until what it has said is answered.
+/// The time to wait for pending acks after the consumer is dropped. A stream that lives longer than this also
+/// resets the backoff.
 const FAREWELL: Duration = Duration::from_secs(10);
+/// The failure count at which the reconnect backoff stops growing.
 const PAUSE_MAX: u32 = 6;
-/// Before an ack is said again that did not count, where the server does not say when.
+/// The delay before a rejected ack is sent again, if the server suggests none.
 const ACKS_PAUSE: Duration = Duration::from_millis(100);
 
-/// What the program says.
+/// An operation that the application requests from the worker.
 #[derive(Debug)]
 pub(super) enum Command {
     Ack {
@@ -39,31 +42,33 @@ pub(super) enum Command {
         delay: Option<Duration>,
     },
     Release(Bytes),
-    /// Of expired IDs.
+    /// Acknowledges an expired range.
     Heard(Bytes),
 }
 
-/// What waits for the program.
+/// An event that waits for the application to call `next`.
 #[derive(Debug)]
 pub(super) enum Queued {
     Message(Delivery),
     Expired { from: u64, to: u64, token: Bytes },
 }
 
+/// The state of a consumer's background task.
 pub(super) struct Worker {
     client: Client,
     start: ConsumeStart,
     options: ConsumeOptions,
     events: mpsc::Sender<Result<Queued, Status>>,
-    /// For the handles.
+    /// The sender that is cloned into each [`Delivery`].
     words: mpsc::Sender<Command>,
     commands: mpsc::Receiver<Command>,
     outstanding: Outstanding,
-    /// Asked for in this stream and not come.
+    /// The unused credit of the current stream, in messages and bytes. Bytes go negative if a message exceeds
+    /// the credit.
     asked: (u64, i64),
-    /// Messages that have come, in all streams.
+    /// The number of deliveries received on all streams.
     taken: u64,
-    /// As the server last said it.
+    /// The ack deadline that the server last reported.
     ack_deadline: Duration,
 }
 
@@ -99,7 +104,7 @@ impl Worker {
         }
     }
 
-    /// One stream after the other, until the program is gone or an error is final.
+    /// Runs one stream after another, until the consumer is dropped or an error is final.
     pub(super) async fn run(mut self) {
         let mut tried = self.client.tried();
         let mut failures = 0;
@@ -110,7 +115,7 @@ impl Worker {
             let ended = self.stream(endpoint, patience).await;
             let Err(status) = ended else { return };
             if began.elapsed() > FAREWELL {
-                // It worked for a while: this trouble is a new one.
+                // The stream worked for a while, so treat this as a new failure.
                 (tried, failures) = (self.client.tried(), 0);
             }
             match verdict(IDEMPOTENT, &status) {
@@ -125,7 +130,7 @@ impl Worker {
             }
             failures = (failures + 1).min(PAUSE_MAX);
             let pause = if failures == 1 { Duration::ZERO } else { self.client.inner.pause(failures) };
-            tracing::debug!(%status, ?pause, "a stream has ended, the next begins");
+            tracing::debug!(%status, ?pause, "consume stream ended, reconnecting");
             sleep_until(Instant::now() + pause).await;
             if self.events.is_closed() && self.outstanding.is_settled() {
                 return;
@@ -135,12 +140,13 @@ impl Worker {
 
     async fn give_up(mut self, status: Status) {
         self.outstanding.fail_all(&status);
-        // The program may be gone.
+        // The consumer may have been dropped.
         let _ = self.events.send(Err(status)).await;
         self.commands.close();
     }
 
-    /// Until it ends; `Ok` when the program is gone and all that it has said is answered.
+    /// Runs one stream until it fails. Returns `Ok` once the consumer has been dropped and its pending
+    /// operations have completed or timed out.
     async fn stream(&mut self, endpoint: usize, patience: Instant) -> Result<(), Status> {
         self.asked = (0, 0);
         self.outstanding.begin_again();
@@ -152,7 +158,7 @@ impl Worker {
         loop {
             if gone_at.is_none() && self.events.is_closed() {
                 gone_at = Some(Instant::now() + FAREWELL);
-                // First of all: what is given back must not come here again.
+                // Send `stop` first, so that released messages are not delivered to this stream again.
                 stream.send(ConsumeRequest { stop: true, ..ConsumeRequest::default() });
             }
             if stream.is_free() {
@@ -179,8 +185,8 @@ impl Worker {
         }
     }
 
-    /// Asks for as much as the program may have beside what it has, once that is worth a request; for nothing once it is
-    /// gone.
+    /// Returns a request that tops up the credit to the configured limits. Returns `None` if the amount is
+    /// too small to justify a request, or if the consumer has been dropped.
     fn credit(&mut self) -> Option<ConsumeRequest> {
         if self.events.is_closed() {
             return None;
@@ -216,12 +222,13 @@ impl Worker {
             self.taken += 1;
             self.outstanding.take(received.token.clone(), bytes, now);
             let delivery = Delivery::new(received, self.words.clone());
-            // There is room for all that was asked for; a program that is gone gives it back.
+            // The channel has capacity for all granted credit. If the consumer was dropped, this drops and
+            // releases the delivery.
             let _ = self.events.try_send(Ok(Queued::Message(delivery)));
         }
         for range in response.expired {
             let (from, to, token) = (range.from, range.to, range.token);
-            // Without room it is told again.
+            // If the channel is full, the server reports the range again later.
             let _ = self.events.try_send(Ok(Queued::Expired { from, to, token }));
         }
         response.acked.iter().for_each(|token| self.outstanding.acked(token));
@@ -229,7 +236,7 @@ impl Worker {
             let status = from_message(&error.status.unwrap_or_default());
             let is_final = !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
             if reason_of(&status).as_deref() != Some(reason::DELIVERY_EXPIRED) {
-                tracing::debug!(%status, "a word on a delivery did not count");
+                tracing::debug!(%status, "the server rejected an operation on a delivery");
             }
             if !is_final {
                 self.outstanding.hold_acks(Some(now + retry_after(&status).unwrap_or(ACKS_PAUSE)));
@@ -248,7 +255,7 @@ impl Worker {
     }
 }
 
-/// As the server counts it.
+/// Returns the size of a delivery in bytes, as the server counts it against credit.
 fn size(received: &Received) -> u64 {
     let size = |message: &Message| {
         let attributes: usize = message.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -257,6 +264,7 @@ fn size(received: &Received) -> u64 {
     received.message.as_ref().and_then(|received| received.message.as_ref()).map_or(0, size)
 }
 
+/// Sleeps until `when`, or forever if it is `None`.
 async fn at(when: Option<Instant>) {
     match when {
         Some(when) => sleep_until(when).await,

@@ -1,4 +1,5 @@
-//! The task behind a stream of pushes: batches, sends, tells results, and goes on elsewhere where it may.
+//! The background task of a push stream. It batches and sends messages, reports their results, and reconnects
+//! when that is allowed.
 
 mod answers;
 
@@ -25,25 +26,25 @@ use crate::producer::Producer;
 use crate::push::{Failure, Outcome};
 use crate::retry::{Kind, Verdict, uncertain, verdict};
 
-/// Beyond the deadline that the server gives each message: then the stream itself is dead.
+/// The extra time, beyond the server's deadline for a message, after which the stream is considered dead.
 const GRACE: Duration = Duration::from_secs(5);
-/// Nobody sends a large payload for longer.
+/// The time limit for sending all chunks of a large payload.
 const LARGE_SENT_MAX: Duration = Duration::from_secs(3_600);
-/// A message that was refused with certainty is sent again so often, where the stream may be reopened.
+/// The maximum number of times that a rejected message is sent again.
 const REFUSALS_MAX: u32 = 8;
 
-/// A message whose result has not come.
+/// A message that has no result yet.
 #[derive(Debug)]
 struct Waiter {
     message: Message,
     large: Option<Source>,
     told: oneshot::Sender<Outcome>,
     _place: OwnedSemaphorePermit,
-    /// When it was to be sent first.
+    /// The time at which the worker received the message.
     since: Instant,
-    /// How often it was sent again over the same stream.
+    /// The number of times that the message has been rejected or interrupted and queued again.
     refused: u32,
-    /// It may have been stored: nothing later takes that back.
+    /// Whether an attempt may have stored the message. Later attempts never clear this flag.
     uncertain: bool,
 }
 
@@ -52,16 +53,17 @@ impl Waiter {
         if let (true, Err(failure)) = (self.uncertain, &mut outcome) {
             failure.status = uncertain(&failure.status);
         }
-        // Nobody may be listening: then the result is of no interest.
+        // The caller may have dropped the result handle.
         let _ = self.told.send(outcome);
     }
 
-    /// What it risks when it is sent twice.
+    /// Returns whether the message is safe to send twice.
     fn kind(&self) -> Kind {
         Kind::of_push(std::slice::from_ref(&self.message))
     }
 }
 
+/// The state of a push stream's background task.
 #[derive(Debug)]
 pub(super) struct Worker {
     client: Client,
@@ -69,38 +71,39 @@ pub(super) struct Worker {
     options: StreamOptions,
     producer: Producer,
     queue: mpsc::Receiver<Queued>,
-    /// Not sent yet, the oldest first.
+    /// The messages that wait to be sent, oldest first.
     batch: VecDeque<Waiter>,
     batch_bytes: usize,
     batch_since: Instant,
-    /// The handle is gone: nothing more comes.
+    /// Whether the handle has been dropped, so that no more messages arrive.
     finished: bool,
-    /// Something was sent that was not certainly refused: what follows elsewhere may overtake it.
+    /// Whether any sent message may have been stored. Messages sent on a new stream could overtake it.
     carried: bool,
-    /// Nothing is sent before it: something was refused.
+    /// The end of the backoff after a rejection. Nothing is sent before this time.
     paused_until: Instant,
 }
 
-/// One stream, and what was sent over it.
+/// An open `PushStream` call and its in-flight messages.
 struct Stream {
     sender: Sender<PushStreamRequest>,
     receiver: Receiver<PushStreamResponse>,
     sending: Option<BoxFuture<'static, Result<(), Unsent>>>,
-    /// The message whose chunks are being sent.
+    /// The stream index of the message whose chunks are being sent.
     large: Option<u64>,
+    /// The in-flight messages by stream index, each with the deadline for its result.
     sent: BTreeMap<u64, (Waiter, Instant)>,
     next: u64,
-    /// Something was answered that was not refused for its producer.
+    /// Whether any result has arrived, other than a producer limit error that led to a resend.
     answered: bool,
 }
 
-/// How a stream ended.
+/// The status and in-flight messages of a stream that has ended.
 struct End {
     status: Status,
     sent: BTreeMap<u64, (Waiter, Instant)>,
-    /// How many were sent in all.
+    /// The total number of messages sent on the stream.
     next: u64,
-    /// The one that was sent in part.
+    /// The stream index of the large message that was only partly sent.
     large: Option<u64>,
 }
 
@@ -127,6 +130,7 @@ impl Worker {
         }
     }
 
+    /// Runs one stream after another, until all messages have results or an error is final.
     pub(super) async fn run(mut self) {
         let mut tried = self.client.tried();
         let mut patience = self.client.deadline(Duration::ZERO);
@@ -148,7 +152,8 @@ impl Worker {
                 }
             };
             if (end.sent.len() as u64) < end.next || end.large.is_some() {
-                // What had its answer, or was taken in part, shows that this endpoint works: this trouble is a new one.
+                // A result or a partial upload shows that this endpoint worked, so treat this as a new
+                // failure.
                 (tried, patience) = (self.client.tried(), self.client.deadline(Duration::ZERO));
             }
             tried[endpoint] += 1;
@@ -162,8 +167,8 @@ impl Worker {
         }
     }
 
-    /// Takes back into the batch what was certainly not stored, and, with a producer, what may have been, if the stream
-    /// may be reopened; tells the others.
+    /// Handles the in-flight messages of an ended stream. A message is queued again if it was certainly not
+    /// stored, or if it has a producer ID and `reopen` is set. All other messages fail.
     fn settle(&mut self, end: End) {
         let taken = metadata_of(&end.status, "taken").and_then(|taken| taken.parse::<u64>().ok());
         let refused = is_not_stored(&end.status);
@@ -195,6 +200,7 @@ impl Worker {
         waiter.tell(Err(failure));
     }
 
+    /// Closes the queue and fails every unsent message with `status`.
     fn give_up(mut self, status: &Status) {
         self.queue.close();
         while let Ok(queued) = self.queue.try_recv() {
@@ -204,7 +210,7 @@ impl Worker {
         self.batch.into_iter().for_each(|waiter| waiter.tell(Err(certain.clone().into())));
     }
 
-    /// Until there is something to send; false when nothing will come any more.
+    /// Waits for a message to send. Returns false if the handle was dropped instead.
     async fn wait_for_first(&mut self) -> bool {
         match self.queue.recv().await {
             Some(queued) => self.keep(queued),
@@ -213,6 +219,7 @@ impl Worker {
         !self.batch.is_empty()
     }
 
+    /// Adds a message to the batch, and assigns its deduplication key if that is enabled.
     fn keep(&mut self, queued: Queued) {
         if self.batch.is_empty() {
             self.batch_since = Instant::now();
@@ -238,7 +245,7 @@ impl Worker {
         let options = self.client.call_options(None);
         let opening = self.client.inner.network.open(&peer, push_service::PUSH_STREAM, options);
         let opened = tokio::time::timeout_at(deadline, opening).await;
-        let (sender, receiver) = opened.unwrap_or_else(|_| Err(Status::unavailable("no answer in time")))?;
+        let (sender, receiver) = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
         Ok(Stream {
             sender,
             receiver,
@@ -250,7 +257,8 @@ impl Worker {
         })
     }
 
-    /// Until the stream ends; `None` when all is sent and answered and nothing more comes.
+    /// Runs the stream until it fails, and returns the error. Returns `None` once the handle is dropped and
+    /// every message has a result.
     async fn serve(&mut self, stream: &mut Stream) -> Option<Status> {
         loop {
             let full = self.batch.len() >= BATCH_MESSAGES_MAX || self.batch_bytes >= self.options.batch_bytes;
@@ -261,7 +269,7 @@ impl Worker {
                 self.send(stream);
             }
             let idle = self.batch.is_empty() && stream.sending.is_none() && stream.sent.is_empty();
-            // Not before: what is refused goes over the same stream again.
+            // Wait until the stream is idle, because rejected messages are sent again on the same stream.
             if self.finished && idle {
                 return None;
             }
@@ -276,14 +284,14 @@ impl Worker {
                             return Some(why);
                         }
                     }
-                    Ok(None) => return Some(Status::unavailable("the server has ended the stream")),
+                    Ok(None) => return Some(Status::unavailable("the server closed the stream")),
                     Err(status) => return Some(status),
                 },
                 sent = maybe(&mut stream.sending) => {
                     stream.sending = None;
                     match sent {
                         Ok(()) => stream.large_sent(),
-                        // Why is in the answers; without them it is not known.
+                        // The remaining responses contain the reason, if the server gave one.
                         Err(Unsent::Closed) => return Some(self.last_word(stream).await),
                         Err(Unsent::Unread(error)) => stream.large_unread(&error),
                     }
@@ -293,12 +301,13 @@ impl Worker {
                     None => self.finished = true,
                 },
                 () = at(linger) => {}
-                () = at(dead) => return Some(Status::unavailable("the server does not answer")),
+                () = at(dead) => return Some(Status::unavailable("timed out waiting for a push result")),
             }
         }
     }
 
-    /// The server gives each message its deadline; what takes longer will not be answered.
+    /// Returns the time to wait for a result. The server enforces a deadline on each message, so a later
+    /// result will not arrive.
     fn answer_max(&self) -> Duration {
         self.client.inner.options.deadline.max(DEADLINE_DEFAULT) + GRACE
     }
@@ -307,7 +316,7 @@ impl Worker {
         Instant::now() >= self.batch_since + self.options.linger
     }
 
-    /// Takes what is readily waiting into the batch, as far as it has room.
+    /// Moves queued messages into the batch until it is full, without waiting.
     fn take_ready(&mut self) {
         while self.batch.len() < BATCH_MESSAGES_MAX && self.batch_bytes < self.options.batch_bytes {
             match self.queue.try_recv() {
@@ -317,11 +326,13 @@ impl Worker {
         }
     }
 
-    /// Whether it may be sent again. A large one takes as long as it takes; how often that is, is bounded.
+    /// Returns whether there is time left to send the message again. Large messages are limited by their
+    /// number of attempts instead.
     fn is_in_time(&self, waiter: &Waiter) -> bool {
         waiter.large.is_some() || waiter.since.elapsed() < self.client.inner.options.deadline
     }
 
+    /// Starts sending the front of the batch: either several small messages or one large one.
     fn send(&mut self, stream: &mut Stream) {
         let sender = stream.sender.clone();
         let first = stream.next == 0;
@@ -333,7 +344,7 @@ impl Worker {
                 let message = Some(waiter.message.clone());
                 large = Some((LargeMessage { message, payload_bytes: source.bytes() }, source));
             }
-            // A large one goes alone.
+            // A large message is sent in its own request.
             let next_is_large = large.is_none() && waiter.large.is_some();
             if next_is_large || messages.len() >= BATCH_MESSAGES_MAX || bytes >= self.options.batch_bytes {
                 break;
@@ -342,7 +353,7 @@ impl Worker {
             if large.is_none() {
                 messages.push(waiter.message.clone());
             }
-            let waiter = self.batch.pop_front().expect("there is a front");
+            let waiter = self.batch.pop_front().expect("the batch is not empty");
             let index = stream.next;
             stream.next += 1;
             let until = if large.is_some() { now + LARGE_SENT_MAX } else { until };
@@ -374,7 +385,7 @@ impl Worker {
 }
 
 impl Stream {
-    /// From its last chunk on a large message has the time that the server gives it.
+    /// Starts the result deadline of the large message, now that its last chunk has been sent.
     fn large_sent(&mut self) {
         let sent = self.large.take().and_then(|index| self.sent.get_mut(&index));
         if let Some((_, until)) = sent {
@@ -382,7 +393,8 @@ impl Stream {
         }
     }
 
-    /// It could not be read here: the server gives up what was announced.
+    /// Fails the large message because its payload could not be read. The server abandons the incomplete
+    /// upload.
     fn large_unread(&mut self, error: &std::io::Error) {
         if let Some((waiter, _)) = self.large.take().and_then(|index| self.sent.remove(&index)) {
             let unread = Status::failed_precondition(format!("the payload cannot be read: {error}"));
@@ -391,13 +403,13 @@ impl Stream {
     }
 }
 
-/// Whether what was not stored is sent over another stream.
+/// Decides whether to open a new stream after `status`.
 fn reopening(status: &Status) -> Verdict {
-    // Only what is certain is sent again, so the certainty of the end itself does not matter here.
+    // Only messages that are safe to resend were requeued, so the status can be treated as "not stored".
     verdict(Kind::Push, &not_stored(status))
 }
 
-/// The end of a stream, for a message that may have been stored.
+/// Converts a stream's final status into the error for a message that may have been stored.
 fn unknown(status: &Status) -> Failure {
     let status =
         if is_not_stored(status) { Status::new(status.code(), status.message()) } else { status.clone() };
@@ -405,6 +417,7 @@ fn unknown(status: &Status) -> Failure {
     status.into()
 }
 
+/// Awaits `work`, or waits forever if it is `None`.
 async fn maybe<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
     match work {
         Some(work) => work.await,
@@ -412,6 +425,7 @@ async fn maybe<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
+/// Sleeps until `when`, or forever if it is `None`.
 async fn at(when: Option<Instant>) {
     match when {
         Some(when) => sleep_until(when).await,

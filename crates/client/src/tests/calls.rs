@@ -1,4 +1,4 @@
-//! Nearness, failover and retries.
+//! Tests of endpoint selection, failover and retries for unary calls.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn a_push_that_was_certainly_not_stored_is_made_again() {
     world.server("nyc").fails_with([full, not_stored(&unavailable(reason::NO_QUORUM, "cut off"))]);
     let begun = Instant::now();
     world.client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
-    assert!(begun.elapsed() >= Duration::from_millis(400), "it waited as it was told");
+    assert!(begun.elapsed() >= Duration::from_millis(400), "the client honors the retry delay");
     assert_eq!(world.taken(), [0, 1, 0]);
 }
 
@@ -100,7 +100,7 @@ async fn reads_are_made_again_wherever_they_may_go_better() {
     }
     let begun = Instant::now();
     world.client.list_topics(&ListTopicsRequest::default()).await.expect("sea answers");
-    assert!(begun.elapsed() < Duration::from_millis(400), "other datacenters are asked at once");
+    assert!(begun.elapsed() < Duration::from_millis(400), "other datacenters are tried without backoff");
     let only = world.client.only("nyc").expect("known");
     world.server("nyc").fails_with([unavailable(reason::NO_QUORUM, "cut off")]);
     only.list_topics(&ListTopicsRequest::default()).await.expect("the same one, again");
@@ -183,13 +183,13 @@ async fn a_subscriber_echoes_what_it_was_given_until_that_has_arrived() {
     world.server("nyc").fails_with([unavailable(reason::NO_QUORUM, "lost")]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped elsewhere");
     assert_eq!(world.server("nyc").previous(), [vec![], vec![bytes::Bytes::from(vec![1])]]);
-    assert_eq!(world.server("mci").previous(), [[bytes::Bytes::from(vec![1])]], "said again");
+    assert_eq!(world.server("mci").previous(), [[bytes::Bytes::from(vec![1])]], "the token is resent");
     subscriber.ack().await.expect("acknowledged");
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
     let acked: Vec<_> = ["nyc", "mci"].iter().flat_map(|name| world.server(name).acked()).collect();
     assert_eq!(acked.len(), 1);
     let last = world.server("nyc").previous().pop().expect("one");
-    assert!(last.is_empty(), "what is acknowledged is not echoed");
+    assert!(last.is_empty(), "acknowledged tokens are not resent");
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,11 +202,11 @@ async fn a_subscriber_begins_anew_when_what_it_was_given_is_of_a_topic_that_was_
     world.server("nyc").fails_with([expired]);
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
     let echoed: Vec<usize> = world.server("nyc").previous().iter().map(Vec::len).collect();
-    assert_eq!(echoed, [0, 1, 0], "it echoes what is of no use any more once");
+    assert_eq!(echoed, [0, 1, 0], "the stale token is sent only once");
     let gone = failed_precondition(reason::NOT_SUBSCRIBED, "the subscription went with the topic");
     world.server("nyc").fails_with([gone]);
     let missing =
-        subscriber.pop(1, Duration::ZERO).await.expect_err("whether to subscribe again is the caller's");
+        subscriber.pop(1, Duration::ZERO).await.expect_err("the caller must subscribe again");
     assert_eq!(reason_of(&missing).as_deref(), Some(reason::NOT_SUBSCRIBED));
     subscriber.pop(1, Duration::ZERO).await.expect("popped");
 }
@@ -218,8 +218,8 @@ async fn a_seek_has_one_name_however_often_it_is_made() {
     for name in ["nyc", "mci"] {
         world.server(name).fails_with([unavailable(reason::NO_QUORUM, "cut off")]);
     }
-    world.client.seek("t", "c", Start::default()).await.expect("sought");
-    world.client.seek("t", "c", Start::default()).await.expect("sought");
+    world.client.seek("t", "c", Start::default()).await.expect("the seek succeeds");
+    world.client.seek("t", "c", Start::default()).await.expect("the seek succeeds");
     let seeks: Vec<String> = ["nyc", "mci", "sea"].iter().flat_map(|at| world.server(at).seeks()).collect();
     let first = seeks.iter().filter(|name| **name == seeks[0]).count();
     let names: BTreeSet<&String> = seeks.iter().collect();

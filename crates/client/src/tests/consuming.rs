@@ -1,4 +1,4 @@
-//! A consumer among servers of one subscription, of which each may go.
+//! Tests of the streaming consumer against fake servers that share one subscription.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -14,26 +14,26 @@ use trunkline_wire::{Code, Status};
 use super::{World, pass};
 use crate::{ConsumeOptions, Consumer, Event};
 
-/// What all servers know.
+/// The subscription state that all fake servers share.
 #[derive(Debug, Default)]
 struct State {
-    /// Pushed, and delivered to nobody.
+    /// The IDs of messages that are pushed but not delivered yet.
     waiting: BTreeSet<u8>,
     acked: BTreeSet<Bytes>,
     nacked: Vec<Bytes>,
     released: Vec<Bytes>,
     extended: BTreeMap<Bytes, u32>,
-    /// Acks are taken and not answered.
+    /// If true, acks are recorded but not confirmed.
     silent: bool,
     credit: (u32, u64),
-    /// In seconds.
+    /// The ack deadline in seconds.
     ack_deadline: i64,
 }
 
 #[derive(Clone)]
 struct Servers {
     state: Arc<Mutex<State>>,
-    /// Something was pushed, or streams end (the second, counted).
+    /// Two counters that wake the streams: one for pushes and one for requests to end all streams.
     changed: watch::Sender<(u64, u64)>,
 }
 
@@ -142,7 +142,7 @@ fn delivery(id: u8) -> Delivery {
 }
 
 async fn next(consumer: &mut Consumer) -> crate::Delivery {
-    match consumer.next().await.expect("it goes on").expect("no error") {
+    match consumer.next().await.expect("the consumer is running").expect("no error") {
         Event::Message(delivery) => delivery,
         Event::Expired { .. } => panic!("nothing expires here"),
     }
@@ -158,8 +158,8 @@ async fn a_consumer_has_as_many_as_it_wants_and_gets_more_for_what_it_has_done()
     let first = next(&mut consumer).await;
     assert_eq!((first.id(), first.attempt()), (1, 1));
     pass(1_000).await;
-    assert_eq!(servers.with(|state| state.waiting.len()), 6, "four are with the program");
-    first.ack().await.expect("answered when it is committed");
+    assert_eq!(servers.with(|state| state.waiting.len()), 6, "four messages are prefetched");
+    first.ack().await.expect("the ack is committed");
     drop(next(&mut consumer).await);
     next(&mut consumer).await.nack_after(Duration::from_secs(1));
     for id in 4..=10 {
@@ -169,7 +169,7 @@ async fn a_consumer_has_as_many_as_it_wants_and_gets_more_for_what_it_has_done()
     }
     pass(1_000).await;
     let nacked = servers.with(|state| state.nacked.clone());
-    assert_eq!(nacked, [token(2), token(3)], "dropped without a word is given back");
+    assert_eq!(nacked, [token(2), token(3)], "dropping a delivery nacks it");
     assert_eq!(servers.with(|state| state.acked.len()), 8);
 }
 
@@ -184,11 +184,11 @@ async fn what_the_program_works_on_is_renewed_and_nothing_else() {
     quick.ack().await.expect("acked");
     pass(5_500).await;
     let extended = servers.with(|state| state.extended.clone());
-    assert_eq!(extended.get(&token(1)), Some(&5), "each second of an ack deadline of three");
+    assert_eq!(extended.get(&token(1)), Some(&5), "a 3 s deadline is renewed every second");
     assert_eq!(extended.get(&token(2)), None);
     pass(60_000).await;
     let extended = servers.with(|state| state.extended[&token(1)]);
-    assert!((9..=10).contains(&extended), "not for ever: {extended}");
+    assert!((9..=10).contains(&extended), "renewals must stop: {extended}");
     drop(slow);
 }
 
@@ -201,7 +201,7 @@ async fn a_deadline_that_was_made_shorter_is_kept_from_the_next_message_on() {
     let mut consumer = world.client.consume("t", "c", ConsumeOptions::default());
     let before = next(&mut consumer).await;
     pass(5_000).await;
-    assert_eq!(servers.with(|state| state.extended.len()), 0, "there is time");
+    assert_eq!(servers.with(|state| state.extended.len()), 0, "no renewal is due yet");
     servers.with(|state| state.ack_deadline = 3);
     servers.push([2]);
     let after = next(&mut consumer).await;
@@ -224,8 +224,8 @@ async fn a_stream_that_ends_is_resumed_elsewhere_and_what_was_not_answered_is_sa
     assert_eq!(servers.with(|state| std::mem::take(&mut state.acked)), [token(1)].into());
     servers.with(|state| state.silent = false);
     servers.end_streams();
-    acked.await.expect("said again, and answered");
-    second.ack().await.expect("what it got over the stream before is still its own");
+    acked.await.expect("the ack is resent and confirmed");
+    second.ack().await.expect("a delivery from the old stream is still valid");
     assert_eq!(next(&mut consumer).await.id(), 3);
     servers.push([4]);
     assert_eq!(next(&mut consumer).await.id(), 4, "with new credit");
@@ -248,8 +248,8 @@ async fn a_dropped_consumer_gives_back_what_nobody_has_seen_and_waits_for_the_ha
     servers.end_streams();
     pass(5_000).await;
     let given_back = servers.with(|state| state.nacked.len() + state.released.len());
-    assert_eq!((given_back, servers.with(|state| state.waiting.len())), (2, 1), "nothing more comes to it");
-    first.ack().await.expect("it still counts");
+    assert_eq!((given_back, servers.with(|state| state.waiting.len())), (2, 1), "no further deliveries");
+    first.ack().await.expect("the delivery is still valid");
 }
 
 #[tokio::test(start_paused = true)]

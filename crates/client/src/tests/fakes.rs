@@ -1,4 +1,4 @@
-//! A server of one datacenter.
+//! A scripted fake of one datacenter's push and pop servers.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -17,37 +17,37 @@ use trunkline_wire::v1::{
     topic_service,
 };
 
-/// Of a payload that is fetched.
+/// The chunk size of fetched payloads, in bytes.
 const CHUNK: u32 = 1_000;
 
 #[derive(Debug, Default)]
 struct State {
-    /// Answered to the next calls, the first first; then all goes well.
+    /// Errors to return from the next calls, in order. Later calls succeed.
     failures: VecDeque<Status>,
-    /// Answered to the next messages.
+    /// Errors to return as the results of the next messages.
     refusals: VecDeque<Status>,
     taken: Vec<Vec<u8>>,
-    /// Producer ids and sequences of the same.
+    /// The producer ID and sequence number of each accepted message.
     names: Vec<(Bytes, u64)>,
-    /// How many messages each request of a stream had.
+    /// The number of messages in each stream request.
     batches: Vec<usize>,
     previous: Vec<Vec<Bytes>>,
     acked: Vec<Bytes>,
     next_token: u8,
-    /// A stream answers so many messages and then ends with this.
+    /// If set, each stream accepts this many messages and then ends with this status.
     stream_end: Option<(u64, Status)>,
-    /// Before each response of a stream, and before its end.
+    /// The delay before each stream response and before the end of a stream.
     pause: Duration,
-    /// Given to who fetches, as far as so many chunks of each stream.
+    /// The payload that `Fetch` returns. Each stream fails after `chunks_per_fetch` chunks.
     payload: Bytes,
     fetches: u32,
-    /// The next chunk that is given is another one.
+    /// Whether to corrupt the next chunk.
     spoils: bool,
-    /// What came with each ping.
+    /// The traceparent of each ping.
     pings: Vec<Option<String>>,
-    /// Of pushes.
+    /// The traceparent of each push.
     traces: Vec<Option<String>>,
-    /// Names of the seeks that came.
+    /// The ID of each seek received.
     seeks: Vec<String>,
 }
 
@@ -87,7 +87,7 @@ impl Server {
         server
     }
 
-    /// Answers these calls, too.
+    /// Serves the methods of `router` in addition to the built-in ones.
     pub(super) fn also(&self, network: &SimulatedNetwork, router: Router) {
         network.listen(&self.process, &self.address, self.router().merge(router));
     }
@@ -120,7 +120,7 @@ impl Server {
         self.state().batches.clone()
     }
 
-    /// Sequences, and how many producers they are of.
+    /// Returns the accepted sequence numbers and the number of distinct producer IDs.
     pub(super) fn sequences(&self) -> (Vec<u64>, usize) {
         let state = self.state();
         let producers: std::collections::BTreeSet<_> = state.names.iter().map(|(id, _)| id.clone()).collect();
@@ -234,7 +234,7 @@ async fn streams(
     }
     let pause = state.lock().expect("not poisoned").pause;
     let mut index = 0;
-    // A message whose payload comes in chunks: what is missing of it, and what has come.
+    // The large message being uploaded, the number of missing bytes, and the bytes received so far.
     let mut large: Option<(Message, u64, Vec<u8>)> = None;
     while let Some(request) = requests.next().await? {
         let mut results = Vec::new();
@@ -297,7 +297,7 @@ async fn fetches(
     mut requests: Receiver<FetchRequest>,
     responses: Responder<FetchResponse>,
 ) -> Result<(), Status> {
-    let request = requests.next().await?.expect("what is wanted");
+    let request = requests.next().await?.expect("a fetch request");
     let (payload, chunks) = {
         let state = state.lock().expect("not poisoned");
         (state.payload.clone(), state.fetches)

@@ -1,4 +1,4 @@
-//! Payloads in chunks.
+//! Tests of pushing and fetching large payloads in chunks.
 
 use std::io;
 
@@ -46,7 +46,7 @@ async fn what_is_refused_is_sent_again_from_its_first_byte_and_the_stream_goes_o
     world.server("nyc").refuses([unfit]);
     world.client.push_one("t", of(&large), AckLevel::Local).await.expect("stored in the end");
     assert_eq!(world.server("nyc").last(), large);
-    // Without leave to send it again, the refusal is the answer.
+    // Without `reopen`, the rejection is returned to the caller.
     world.server("nyc").refuses([not_stored(&disk_full("full"))]);
     let stream = world.client.push_stream("t", StreamOptions::default());
     let refused = stream.send(of(&large)).await.expect("open");

@@ -1,4 +1,4 @@
-//! Messages that have producer ids are pushed again, whatever became of them.
+//! Tests that messages with producer IDs are retried safely after any failure.
 
 use futures::future::join_all;
 use trunkline_wire::Status;
@@ -28,7 +28,7 @@ async fn outcomes(pending: Vec<Pending>) -> Vec<Outcome> {
     join_all(pending.into_iter().map(Pending::outcome)).await
 }
 
-/// One whose client has measured all datacenters.
+/// Waits until the client has measured all datacenters.
 async fn measured(world: World) -> World {
     pass(500).await;
     world

@@ -1,4 +1,4 @@
-//! Streams of pushes.
+//! Tests of batching, ordering and reconnection of push streams.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ async fn messages_arrive_in_order_and_in_batches() {
     assert!(all.iter().all(Result::is_ok));
     assert_eq!(world.server("nyc").payloads(), numbers(0..5_000));
     let batches = world.server("nyc").batches();
-    assert!(batches.len() <= 50, "a hundred and more travel together: {batches:?}");
+    assert!(batches.len() <= 50, "batches average at least 100 messages: {batches:?}");
     assert!(batches.iter().all(|&messages| messages <= BATCH_MESSAGES_MAX), "{batches:?}");
 }
 
@@ -67,7 +67,7 @@ async fn without_leave_a_stream_is_not_continued_elsewhere() {
     let all = outcomes(send(&stream, 0..4).await).await;
     let errors: Vec<_> =
         all.iter().map(|one| one.as_ref().err().map(|why| is_not_stored(&why.status))).collect();
-    assert_eq!(errors, [None, None, Some(true), Some(true)], "the server said how many it had taken");
+    assert_eq!(errors, [None, None, Some(true), Some(true)], "the server reported how many it accepted");
     pass(10).await;
     assert!(stream.is_over());
     let over = stream.send(message("late")).await.expect_err("over");
@@ -96,7 +96,7 @@ async fn what_may_have_been_stored_is_never_sent_again_without_a_producer() {
     assert!(all[2..].iter().all(|one| one.as_ref().is_err_and(|why| !is_not_stored(&why.status))));
     world.server("nyc").ends_streams(0, None);
     let more = outcomes(send(&stream, 4..6).await).await;
-    assert!(more.iter().all(Result::is_ok), "the stream goes on with what follows: {more:?}");
+    assert!(more.iter().all(Result::is_ok), "later messages succeed: {more:?}");
     assert_eq!(world.taken().iter().sum::<usize>(), 4);
 }
 
@@ -130,7 +130,7 @@ async fn with_leave_a_server_that_has_lost_its_stores_is_left() {
     assert_eq!(world.server("nyc").payloads(), numbers(0..2));
 }
 
-/// In a thread of its own: a task that never rests keeps simulated time from passing, and the test from ending.
+/// Runs on its own thread, because a task that spins would stop simulated time and hang the test.
 #[test]
 fn a_message_that_was_refused_is_sent_again_although_the_handle_is_gone() {
     let scenario = async {
@@ -154,7 +154,7 @@ fn a_message_that_was_refused_is_sent_again_although_the_handle_is_gone() {
         done.send(()).expect("the test waits");
     };
     std::thread::Builder::new().spawn(work).expect("a thread can be started");
-    ended.recv_timeout(Duration::from_secs(20)).expect("all is answered, and the task rests in between");
+    ended.recv_timeout(Duration::from_secs(20)).expect("all messages complete and the task does not spin");
 }
 
 #[tokio::test(start_paused = true)]

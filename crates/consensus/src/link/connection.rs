@@ -1,4 +1,5 @@
-//! Keeps one peer connected: dial, say hello, exchange until it breaks, wait, again.
+//! The task behind a link: it connects, performs the handshake, exchanges frames until the connection fails,
+//! backs off and repeats.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,10 +22,12 @@ use crate::rollback::RollbackGuard;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// A message is closed when it has so much; the rest goes in the next.
+/// Maximum number of frames per message. Further frames go into the next message.
 const FRAMES_MAX: usize = 256;
+/// A message takes no more frames once it has reached this size.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
+/// Keeps `peer` connected and sends it the requests from `queue`, until the link is dropped.
 pub(super) async fn run(
     host: Host,
     peer: NodeId,
@@ -46,10 +49,10 @@ pub(super) async fn run(
                 if opened.elapsed() >= BACKOFF_MAX {
                     attempts = 0;
                 }
-                tracing::debug!(%peer, ended, "a Raft connection has ended");
+                tracing::debug!(%peer, ended, "Raft connection closed");
             }
-            Ok(Err(status)) => tracing::debug!(%peer, %status, "a Raft connection could not be made"),
-            Err(_) => tracing::debug!(%peer, "a Raft connection could not be made in time"),
+            Ok(Err(status)) => tracing::debug!(%peer, %status, "failed to connect to a Raft peer"),
+            Err(_) => tracing::debug!(%peer, "timed out connecting to a Raft peer"),
         }
         pending.lose_all();
         refuse_until(
@@ -61,15 +64,17 @@ pub(super) async fn run(
     }
 }
 
-/// **Invariant** (I2): whoever answers is the peer. A node that has replaced it may have its address and an empty disk; what
-/// it says would count as the word of the one that is gone.
+/// Opens a stream to `peer` and performs the handshake. Returns the stream and the peer's incarnation.
+///
+/// **Invariant** (I2): the responding node must be `peer`. A replacement node may have the same address and
+/// an empty disk, and its responses must not be attributed to the node that it replaced.
 async fn dial(
     host: &Host,
     peer: NodeId,
     guard: &RollbackGuard,
 ) -> Result<(Sender<RaftFrames>, Receiver<RaftFrames>, Boot), Status> {
     let address = host.map().member(peer).map(|node| node.address.clone());
-    let address = address.ok_or_else(|| Status::unavailable("the map does not know the peer"))?;
+    let address = address.ok_or_else(|| Status::unavailable("the peer is not in the cluster map"))?;
     let to = Peer::new(address, Class::Consensus);
     let (sender, mut receiver) =
         host.network.open(&to, raft_service::EXCHANGE, CallOptions::default()).await?;
@@ -77,20 +82,21 @@ async fn dial(
     sender.send(&hello).await.map_err(|_| Status::unavailable("the stream is closed"))?;
     let answer = receiver.next().await?.unwrap_or_default();
     let Some(envelope) = answer.hello.filter(|hello| hello.node == peer.0) else {
-        return Err(Status::unavailable("another node answers at its address"));
+        return Err(Status::unavailable("a different node responded at the peer's address"));
     };
     guard.check_response(peer, envelope.boot(), &answer).await?;
     Ok((sender, receiver, envelope.boot()))
 }
 
-/// Waits, and answers at once what cannot be sent meanwhile.
+/// Waits until `end`, and fails every request that arrives meanwhile with `NotSent`.
 async fn refuse_until(end: Instant, queue: &mut mpsc::Receiver<Request>) {
     while let Ok(Some(request)) = tokio::time::timeout_at(end, queue.recv()).await {
         drop(request.answer.send(Err(NoAnswer::NotSent)));
     }
 }
 
-/// Runs both directions until one ends. The reading one never waits for the writing one.
+/// Reads and writes concurrently until either direction ends, and returns the reason. A blocked write never
+/// delays reading.
 async fn exchange(
     sender: &Sender<RaftFrames>,
     receiver: Receiver<RaftFrames>,
@@ -105,6 +111,7 @@ async fn exchange(
     }
 }
 
+/// Dispatches responses to their requests until the stream ends or times out, and returns the reason.
 async fn read(
     mut receiver: Receiver<RaftFrames>,
     pending: &Pending,
@@ -118,15 +125,15 @@ async fn read(
                 record_writes(message.writes);
                 message.frames.into_iter().for_each(|frame| pending.answer(frame));
             }
-            Ok(Ok(None)) => return "the peer has ended it",
-            Ok(Err(_)) => return "it broke",
+            Ok(Ok(None)) => return "closed by the peer",
+            Ok(Err(_)) => return "transport error",
             Err(_) => {
                 let silent_at = match pending.since() {
                     Some(since) => heard_at.max(since) + failure_timeout(),
                     None => heard_at + idle_timeout(),
                 };
                 if silent_at <= Instant::now() {
-                    return "the peer is silent";
+                    return "the peer timed out";
                 }
                 look_after = silent_at.duration_since(Instant::now()).min(HEARTBEAT_INTERVAL);
             }
@@ -134,6 +141,8 @@ async fn read(
     }
 }
 
+/// Sends batches of requests, or keepalives if there are none, until the link or the stream closes. Returns
+/// the reason.
 async fn write(
     sender: &Sender<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
@@ -145,21 +154,22 @@ async fn write(
         let message = match tokio::time::timeout(interval, queue.recv()).await {
             Ok(Some(first)) => {
                 let first = with_company(first, next_at, queue).await;
-                // Other groups have something to send by the same tick, or the same fsync: it goes along.
+                // Yield, so that requests of other groups that the same tick or fsync triggers join this
+                // message.
                 tokio::task::yield_now().await;
                 gather(first, queue, pending)
             }
-            Ok(None) => return "nobody uses it any more",
+            Ok(None) => return "the link was dropped",
             Err(_) => RaftFrames::default(),
         };
         next_at = Instant::now() + APART;
         if sender.send(&message).await.is_err() {
-            return "it is closed";
+            return "the stream is closed";
         }
     }
 }
 
-/// What can wait does so until `until`, or until something comes that cannot.
+/// Collects requests until `until`, until one arrives that must not linger, or until a message is full.
 async fn with_company(
     first: Request,
     until: Instant,
@@ -176,7 +186,10 @@ async fn with_company(
     all
 }
 
-/// Everything that waits, up to a message's size, in order. All of `first` fits: at most its last one is large.
+/// Builds a message from `first` and the queued requests, in order, up to the size limits. Skips cancelled
+/// requests.
+///
+/// All of `first` is included, because at most its last request is large.
 fn gather(
     mut first: VecDeque<Request>,
     queue: &mut mpsc::Receiver<Request>,

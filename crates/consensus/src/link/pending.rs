@@ -1,4 +1,4 @@
-//! Requests that were sent and not answered.
+//! Tracks the requests that are in flight on one connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,19 +9,22 @@ use trunkline_wire::internal::RaftFrame;
 
 use super::{Answer, NoAnswer};
 
-/// By the number that the answer will repeat. Abandoned ones are forgotten when new ones come.
+/// In-flight requests, keyed by the frame ID that the response echoes. Cancelled requests are removed
+/// periodically as new ones are registered.
 #[derive(Debug, Default)]
 pub(crate) struct Pending(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// The most recently assigned frame ID.
     next: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Answer>>,
+    /// The frame ID at which cancelled requests were last removed.
     swept_at: u64,
     since: Option<Instant>,
 }
 
-/// New requests between two looks for abandoned ones.
+/// Number of new requests between two sweeps for cancelled ones.
 const SWEEP_EVERY: u64 = 1_024;
 
 impl Pending {
@@ -29,7 +32,7 @@ impl Pending {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a number for a request that is about to be sent.
+    /// Registers a request that is about to be sent, and returns its frame ID.
     pub(crate) fn register(&self, answer: oneshot::Sender<Answer>) -> u64 {
         let mut inner = self.inner();
         inner.next += 1;
@@ -43,11 +46,13 @@ impl Pending {
         number
     }
 
-    /// Since when some answer is outstanding, without a break.
+    /// Returns the time since which responses have been outstanding without interruption, or `None` if none
+    /// is outstanding.
     pub(crate) fn since(&self) -> Option<Instant> {
         self.inner().since
     }
 
+    /// Passes a response to its request. Ignores a frame with an unknown ID.
     pub(crate) fn answer(&self, frame: RaftFrame) {
         let waiting = {
             let mut inner = self.inner();
@@ -60,7 +65,7 @@ impl Pending {
         }
     }
 
-    /// The connection is gone.
+    /// Fails all in-flight requests with `Lost`. Called when the connection has ended.
     pub(crate) fn lose_all(&self) {
         let waiting = std::mem::take(&mut self.inner().waiting);
         for answer in waiting.into_values() {

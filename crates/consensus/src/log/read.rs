@@ -1,4 +1,4 @@
-//! Reading a log: from memory where it is still there, else from disk.
+//! Reads log entries from the in-memory tail, or from disk if they have been evicted.
 
 use std::fmt::Debug;
 use std::io;
@@ -12,20 +12,23 @@ use super::Log;
 use crate::raft::{Entry, LeaderId, LogId, OptionalSend, RaftLogReader, Types, Vote};
 use crate::{entry, keys};
 
-/// One message's worth of entries.
+/// Byte limit of a limited read, which corresponds to one append message.
 const READ_BYTES_MAX: usize = 1 << 20;
 const SCAN_LIMIT: ScanLimit = ScanLimit { rows: 1_024, bytes: READ_BYTES_MAX };
 
-/// Where the next entries come from.
+/// The next step of a read.
 enum Source {
+    /// The remaining entries were taken from memory, and the read is complete.
     Memory,
-    /// Up to here, exclusive.
+    /// The next entries must be read from disk, up to this index (exclusive).
     Disk(u64),
+    /// No entries remain, or the byte limit is reached.
     Nothing,
 }
 
 impl Log {
-    /// Entries in [from, to), up to `bytes_max`, at least one where there is one.
+    /// Returns the entries in `from..to`, stopping once `bytes_max` is reached. Returns at least one entry if
+    /// the range has any.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let mut read = Read { entries: Vec::new(), at: from, to, bytes: 0, bytes_max };
         loop {
@@ -34,7 +37,7 @@ impl Log {
                 Source::Disk(to) => {
                     let rows = self.scan(read.at, to).await?;
                     if rows.is_empty() && read.entries.is_empty() {
-                        // Never there: the log begins later.
+                        // These entries never existed, because the log starts at a later index.
                         read.at = to;
                     } else {
                         self.take_rows(rows, &mut read)?;
@@ -44,7 +47,8 @@ impl Log {
         }
     }
 
-    /// Where to go on. Takes from memory at once, so that nothing moves to disk in between.
+    /// Determines the next step of `read`. Entries in memory are taken under the same lock, so that they
+    /// cannot be evicted in between.
     fn source(&self, read: &mut Read) -> Source {
         let inner = self.inner();
         let purged = inner.shape.purged.map_or(0, |purged| purged.index() + 1);
@@ -68,6 +72,7 @@ impl Log {
         Source::Memory
     }
 
+    /// Decodes rows from disk into `read`. Fails if they leave a gap after an entry that was already read.
     fn take_rows(&self, rows: Vec<(u64, Bytes)>, read: &mut Read) -> io::Result<()> {
         if rows.is_empty() {
             return Err(io::Error::other(format!("entry {} of {} is not on disk", read.at, self.0.group)));
@@ -76,11 +81,11 @@ impl Log {
             if index != read.at && !read.entries.is_empty() {
                 return Err(io::Error::other(format!("entry {} of {} is missing", read.at, self.0.group)));
             }
-            // What is missing at the beginning was purged meanwhile.
+            // Entries that are missing at the start were purged concurrently.
             read.at = index;
             let leader = self.inner().shape.leader_of(index);
             let leader =
-                leader.ok_or_else(|| io::Error::other(format!("nobody has appended entry {index}")))?;
+                leader.ok_or_else(|| io::Error::other(format!("the log metadata has no leader for entry {index}")))?;
             read.push(leader, row).map_err(io::Error::other)?;
             if read.is_full() {
                 break;
@@ -99,10 +104,12 @@ impl Log {
     }
 }
 
-/// A read under way.
+/// The state of a read in progress.
 struct Read {
     entries: Vec<Entry>,
+    /// Index of the next entry to read.
     at: u64,
+    /// End of the requested range (exclusive).
     to: u64,
     bytes: usize,
     bytes_max: usize,

@@ -1,5 +1,5 @@
-//! The shape of a log: where it begins, where it ends, and who appended what. Kept beside the entries so that an entry
-//! need not name its leader.
+//! Log metadata: where a log starts and ends, and which leader appended each range. It is stored separately,
+//! so that entries need not repeat their leader.
 
 use std::collections::VecDeque;
 
@@ -9,18 +9,20 @@ use trunkline_wire::internal as wire;
 use crate::convert;
 use crate::raft::{LeaderId, LogId};
 
-/// Entries are dense from `purged + 1` (or wherever the first was put) to `last`.
+/// The bounds of a log and the leader of each entry. Entries are contiguous from `purged + 1` (or from the
+/// first appended index) to `last`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shape {
+    /// The last purged entry.
     pub(crate) purged: Option<LogId>,
     /// First index of each leader's entries, ascending; covers everything up to `last`.
     runs: VecDeque<(u64, LeaderId)>,
-    /// The last entry's index; `None` where all that was ever there is purged.
+    /// Index of the last entry, or `None` if the log is empty or fully purged.
     last: Option<u64>,
 }
 
 impl Shape {
-    /// The last entry, or else the last that was purged.
+    /// Returns the ID of the last entry, or of the last purged entry if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         match self.last {
             Some(index) => self.leader_of(index).map(|leader| LogId::new(leader, index)),
@@ -38,12 +40,14 @@ impl Shape {
         Some(self.runs.front()?.0.max(after_purged).midpoint(self.last?))
     }
 
+    /// Returns the leader of the run that covers `index`. Does not check `index` against the end of the log.
     pub(crate) fn leader_of(&self, index: u64) -> Option<LeaderId> {
         let after = self.runs.partition_point(|&(first, _)| first <= index);
         self.runs.get(after.checked_sub(1)?).map(|&(_, leader)| leader)
     }
 
-    /// Adds an entry at the end. Returns whether the stored part changed: a new leader's first entry.
+    /// Records an appended entry. Returns `true` if the metadata must be saved, which is the case for a
+    /// leader's first entry.
     pub(crate) fn push(&mut self, log_id: &LogId) -> bool {
         self.last = Some(log_id.index());
         let leader = *log_id.committed_leader_id();
@@ -54,7 +58,7 @@ impl Shape {
         true
     }
 
-    /// Forgets entries from `index` on. Returns whether the stored part changed.
+    /// Removes the entries from `index` on. Returns `true` if the metadata must be saved.
     pub(crate) fn truncate(&mut self, index: u64) -> bool {
         let runs = self.runs.len();
         while self.runs.back().is_some_and(|&(first, _)| first >= index) {
@@ -67,7 +71,7 @@ impl Shape {
         runs != self.runs.len()
     }
 
-    /// Forgets entries up to and including `upto`.
+    /// Removes the entries up to and including `upto`.
     pub(crate) fn purge(&mut self, upto: LogId) {
         self.purged = Some(upto);
         if self.last.is_none_or(|last| last <= upto.index()) {
@@ -80,7 +84,7 @@ impl Shape {
         }
     }
 
-    /// The last entry of each leader within `from ..= to`.
+    /// Returns the ID of each leader's last entry within `from..=to`.
     pub(crate) fn last_of_each_leader(&self, from: LogId, to: LogId) -> Vec<LogId> {
         let mut ids: Vec<LogId> = Vec::new();
         let mut leader = *from.committed_leader_id();
@@ -103,7 +107,7 @@ impl Shape {
         }
     }
 
-    /// `last` is the index of the last entry that is there.
+    /// Decodes stored metadata. `last` is the index of the last entry on disk.
     pub(crate) fn from_message(message: &wire::RaftLogShape, last: Option<u64>) -> Result<Self, Malformed> {
         let mut runs = VecDeque::new();
         for run in &message.runs {

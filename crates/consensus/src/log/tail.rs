@@ -1,17 +1,19 @@
-//! The newest entries of a log in memory: readable before they are on disk, and without a read after it.
+//! An in-memory cache of the newest log entries. It makes them readable before they are durable, and saves a
+//! disk read afterwards.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-/// Entries as stored, dense from `first`. What is not on disk yet is never dropped.
+/// Encoded entries, contiguous from index `first`. An entry is never evicted before it is durable.
 #[derive(Debug)]
 pub(crate) struct Tail {
     first: u64,
+    /// Each entry with the number of the write that persists it.
     entries: VecDeque<(Bytes, u64)>,
     bytes: usize,
     bytes_max: usize,
-    /// Entries of writes up to this one are on disk.
+    /// Number of the last write that is durable.
     on_disk: u64,
 }
 
@@ -20,7 +22,7 @@ impl Tail {
         Self { first: next, entries: VecDeque::new(), bytes: 0, bytes_max, on_disk: 0 }
     }
 
-    /// The first index that is here, or would be.
+    /// Returns the index of the first cached entry, or of the next entry if the cache is empty.
     pub(crate) fn first(&self) -> u64 {
         self.first
     }
@@ -29,9 +31,11 @@ impl Tail {
         self.first + self.entries.len() as u64
     }
 
-    /// Adds an entry that write number `write` brings to disk. One that does not follow begins anew.
+    /// Adds an entry that write number `write` will persist. Replaces the entries from `index` on, and clears
+    /// the cache if `index` leaves a gap.
     ///
-    /// It is copied: a follower's entries are small parts of the buffers in which they came, and would keep those in memory.
+    /// The entry is copied, because a follower's entries are small slices of receive buffers and would keep
+    /// those buffers alive.
     pub(crate) fn push(&mut self, index: u64, entry: &[u8], write: u64) {
         if index != self.next() {
             self.truncate(index);
@@ -43,13 +47,13 @@ impl Tail {
         self.entries.push_back((Bytes::copy_from_slice(entry), write));
     }
 
-    /// Entry `index`, if it is here.
+    /// Returns the entry at `index` if it is cached.
     pub(crate) fn get(&self, index: u64) -> Option<&Bytes> {
         let offset = usize::try_from(index.checked_sub(self.first)?).ok()?;
         self.entries.get(offset).map(|(entry, _)| entry)
     }
 
-    /// Forgets entries from `index` on.
+    /// Removes the entries from `index` on.
     pub(crate) fn truncate(&mut self, index: u64) {
         while self.next() > index && !self.entries.is_empty() {
             if let Some((entry, _)) = self.entries.pop_back() {
@@ -59,13 +63,14 @@ impl Tail {
         self.first = self.first.min(index);
     }
 
-    /// Forgets entries up to and including `upto`.
+    /// Removes the entries up to and including `upto`.
     pub(crate) fn purge(&mut self, upto: u64) {
         while self.first <= upto && self.drop_first() {}
         self.first = self.first.max(upto + 1);
     }
 
-    /// Write number `write` and all before it are on disk: what exceeds the budget may go.
+    /// Marks all writes up to number `write` as durable, and evicts durable entries while the cache exceeds
+    /// its budget.
     pub(crate) fn written(&mut self, write: u64) {
         self.on_disk = self.on_disk.max(write);
         while self.bytes > self.bytes_max
@@ -75,7 +80,7 @@ impl Tail {
         }
     }
 
-    /// How many of the newest entries are not on disk.
+    /// Returns the number of entries at the end that are not durable yet.
     pub(crate) fn unwritten(&self) -> u64 {
         self.entries.iter().rev().take_while(|&&(_, write)| write > self.on_disk).count() as u64
     }

@@ -1,4 +1,5 @@
-//! Leadership goes to the group's first-ranked voter when all is well, and only then.
+//! Leader balancing: returns leadership to the group's first-ranked voter once that voter is healthy and
+//! caught up.
 
 use std::time::Duration;
 
@@ -8,23 +9,24 @@ use trunkline_types::NodeId;
 use super::Member;
 use crate::raft::{RaftInstant as _, WatchReceiver as _};
 
-/// All must be well at so many looks in a row.
+/// Number of consecutive checks at which the preferred voter must be ready before a transfer.
 const LOOKS: u32 = 2;
 const COOL_DOWN_FIRST: Duration = Duration::from_secs(15);
 const COOL_DOWN_MAX: Duration = Duration::from_secs(600);
-/// Entries that the first-ranked voter may lack: it gets them before it takes over.
+/// Maximum number of entries that a voter may lag and still count as caught up. It receives them before it
+/// takes over.
 pub(super) const BEHIND_MAX: u64 = 64;
 
-/// What one look at a group finds.
+/// Whether a group's leadership should move away from this voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Look {
-    /// This voter does not lead, or is where leadership belongs.
+    /// This voter is not the leader, or is the preferred leader.
     Fine,
-    /// This voter leads, and leadership belongs elsewhere.
+    /// This voter leads, but `to` is preferred. `is_ready` is `true` if `to` could take over now.
     Elsewhere { to: NodeId, is_ready: bool },
 }
 
-/// Remembers enough of a group's past not to hand leadership to and fro.
+/// Decides when to transfer a group's leadership. A growing cooldown keeps leadership from flapping.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Balance {
     ready_looks: u32,
@@ -33,9 +35,9 @@ pub(crate) struct Balance {
 }
 
 impl Balance {
-    /// Whom to hand leadership to now.
-    pub(crate) fn look(&mut self, look: Look, now: Instant) -> Option<NodeId> {
-        let Look::Elsewhere { to, is_ready: true } = look else {
+    /// Records one check, and returns the voter to transfer leadership to, if a transfer is due.
+    pub(crate) fn look(&mut self, placement: Look, now: Instant) -> Option<NodeId> {
+        let Look::Elsewhere { to, is_ready: true } = placement else {
             self.ready_looks = 0;
             return None;
         };
@@ -44,7 +46,7 @@ impl Balance {
             return None;
         }
         self.ready_looks = 0;
-        // Each time it has not lasted, the next attempt comes later.
+        // Double the cooldown if the previous transfer did not last.
         let lasted = self.not_before.is_none_or(|at| now >= at + 4 * self.cool_down);
         self.cool_down = if lasted { COOL_DOWN_FIRST } else { (2 * self.cool_down).min(COOL_DOWN_MAX) };
         self.not_before = Some(now + self.cool_down);
@@ -53,7 +55,7 @@ impl Balance {
 }
 
 impl Member {
-    /// Where leadership of this group belongs, if it is here and belongs elsewhere.
+    /// Checks whether this voter leads the group although another voter is preferred.
     pub(crate) fn look(&self) -> Look {
         if !self.leadership.borrow().is_here {
             return Look::Fine;
@@ -67,7 +69,8 @@ impl Member {
         }
     }
 
-    /// Whether a voter hears this leader and has almost all of its log.
+    /// Returns whether `voter` is connected, has recently acknowledged a heartbeat, and lags by at most
+    /// [`LAG_ENTRIES_MAX`] entries.
     pub(super) fn is_ready(&self, voter: NodeId) -> bool {
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
@@ -90,18 +93,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leadership_is_handed_over_when_all_was_well_twice_and_ever_later_if_it_does_not_last() {
         let (mut balance, start) = (Balance::default(), Instant::now());
-        let mut look = |seconds, look| balance.look(look, start + Duration::from_secs(seconds));
+        let mut look = |seconds, placement| balance.look(placement, start + Duration::from_secs(seconds));
         assert_eq!(look(0, Look::Fine), None);
         assert_eq!(look(3, READY), None);
-        assert_eq!(look(6, NOT_READY), None, "a look that was not well begins anew");
+        assert_eq!(look(6, NOT_READY), None, "a failed check resets the count");
         assert_eq!(look(9, READY), None);
         assert_eq!(look(12, READY), Some(NodeId(2)));
-        assert_eq!((look(15, READY), look(18, READY)), (None, None), "it cools down for 15 s");
+        assert_eq!((look(15, READY), look(18, READY)), (None, None), "the first cooldown is 15 s");
         assert_eq!(look(27, READY), Some(NodeId(2)));
-        assert_eq!((look(50, READY), look(53, READY)), (None, None), "and then for 30 s");
+        assert_eq!((look(50, READY), look(53, READY)), (None, None), "the second cooldown is 30 s");
         assert_eq!(look(57, READY), Some(NodeId(2)));
         assert_eq!(look(400, Look::Fine), None);
         assert_eq!((look(403, READY), look(406, READY)), (None, Some(NodeId(2))));
-        assert_eq!((look(420, READY), look(423, READY)), (None, Some(NodeId(2))), "what lasted is forgiven");
+        assert_eq!((look(420, READY), look(423, READY)), (None, Some(NodeId(2))), "a lasting transfer resets the cooldown");
     }
 }

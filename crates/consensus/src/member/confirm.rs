@@ -1,4 +1,5 @@
-//! Read index: an index at or above everything that was committed before, from the leader; then waiting for it here.
+//! Linearizable reads with Raft's ReadIndex: obtains an index from the leader that covers all earlier
+//! commits, and waits until it is applied here.
 
 use tokio::time::Instant;
 use trunkline_ports::ProposeError;
@@ -13,6 +14,8 @@ use super::route::{Route, Way};
 use crate::raft::ReadPolicy;
 
 impl Member {
+    /// Waits until every entry that was committed before this call is applied here, and returns the applied
+    /// index.
     pub(crate) async fn confirm(&self, deadline: Instant) -> Result<u64, ProposeError> {
         let index = self.read_index(deadline).await?;
         let mut applied = self.applied.clone();
@@ -27,8 +30,9 @@ impl Member {
         }
     }
 
-    /// Resolves when this voter hears of no leader, be there one that others hear: what is committed does not come here
-    /// either, and whoever asks does better to ask another. An election is waited for.
+    /// Resolves when this voter has had no leader for a full election timeout, even if other voters have one.
+    ///
+    /// Commits do not reach this voter then, so the caller should try another voter.
     async fn deaf(&self) {
         let mut leadership = self.leadership.clone();
         loop {
@@ -43,7 +47,7 @@ impl Member {
         }
     }
 
-    /// Asking changes nothing, so it is tried until the deadline.
+    /// Obtains a read index. The request has no side effects, so it is retried until `deadline`.
     async fn read_index(&self, deadline: Instant) -> Result<u64, ProposeError> {
         let mut leadership = self.leadership.clone();
         for attempts in 0.. {
@@ -61,6 +65,7 @@ impl Member {
         Err(ProposeError::NoQuorum(self.id))
     }
 
+    /// Handles a read index request that a peer has forwarded. Makes a single attempt.
     pub(crate) async fn confirm_for_peer(&self, hops: u32, deadline: Instant) -> RaftConfirmed {
         let outcome = match self.ask(Way { hops: hops.min(HOPS), attempts: 0 }, deadline).await {
             Some(index) => Outcome::Index(index),
@@ -77,7 +82,7 @@ impl Member {
         }
     }
 
-    /// No lease is trusted: a quorum is heard first.
+    /// Obtains a read index as leader. It confirms leadership with a quorum instead of relying on the lease.
     async fn ask_here(&self, deadline: Instant) -> Option<u64> {
         let until = deadline.min(Instant::now() + 2 * self.timing.election_max);
         let asked = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);

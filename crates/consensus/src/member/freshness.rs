@@ -23,7 +23,7 @@ impl Freshness {
         }
     }
 
-    /// Whether the follower has applied a commit index that arrived less than `age_max` ago.
+    /// Returns whether the follower has applied a commit index that arrived less than `age_max` ago.
     pub(super) fn is_within(&mut self, age_max: Duration, applied: u64, now: Instant) -> bool {
         self.advance(applied);
         self.caught_up_at.is_some_and(|at| now < at + age_max)

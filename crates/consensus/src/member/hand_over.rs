@@ -1,4 +1,4 @@
-//! On drain: leadership goes to the next voter that can take it.
+//! Transfers leadership to the best-ranked ready voter when this node drains.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use trunkline_types::NodeId;
 use super::Member;
 
 impl Member {
-    /// Resolves when this voter does not lead: at once where it does not, or where nobody is up to take it.
+    /// Transfers leadership away, and resolves once this voter no longer leads. Returns early if no other
+    /// voter is reachable.
     pub(crate) async fn hand_over(self: Arc<Self>) {
         let mut leadership = self.leadership.clone();
         while leadership.borrow().is_here {
@@ -18,7 +19,7 @@ impl Member {
             }
             let mut patience = self.timing.heartbeat;
             if let Some(to) = ranked.into_iter().find(|voter| self.is_ready(*voter)) {
-                tracing::debug!(group = %self.id, %to, "hands leadership over");
+                tracing::debug!(group = %self.id, %to, "transferring leadership before shutdown");
                 self.transfer(to);
                 patience = 2 * self.timing.election_max;
             }
@@ -29,7 +30,7 @@ impl Member {
         }
     }
 
-    /// The other voters, by their rank in the group.
+    /// Returns the other voters, ordered by their rank in the group.
     fn other_voters_ranked(&self) -> Vec<NodeId> {
         let map = self.host.map();
         let voters = self.voters();

@@ -1,8 +1,9 @@
-//! Makes the first members of a group, once.
+//! Bootstraps a group by setting its first membership, exactly once.
 //!
-//! A group is initialized by its first-ranked voter, and never while another may know it: a voter that lost its memory
-//! would begin a second history. So it asks the others first, and goes on only when so many of them have answered "no"
-//! that every quorum of the group has one of them in it.
+//! Only the first-ranked voter initializes a group, and only if the group cannot exist already. Otherwise a
+//! voter that has lost its state would start a second history. It therefore queries the other voters first,
+//! and proceeds only when every possible quorum contains a voter that has reported the group as
+//! uninitialized.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,18 +24,20 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the other voters say of a group.
+/// Whether a group already exists, according to the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Known {
-    /// One has it: it exists, and its leader will find this voter.
+    /// Some voter has the group. Its leader will contact this voter.
     BySomeone,
-    /// Every quorum has a voter in it that has not: nothing is committed.
+    /// Every quorum contains a voter that does not have the group, so nothing can have been committed.
     ByNobody,
+    /// Too few voters have responded to decide.
     TooFewAnswer,
 }
 
 impl Known {
-    /// From what the other voters answer: `None` where one does not.
+    /// Evaluates whether each other voter has initialized the group. `None` stands for a voter that did not
+    /// respond.
     fn from_answers(answers: &[Option<bool>]) -> Self {
         if answers.contains(&Some(true)) {
             return Self::BySomeone;
@@ -47,12 +50,13 @@ impl Known {
 }
 
 impl Member {
-    /// Whether the group has members, by this voter's log.
+    /// Returns whether this voter's log shows that the group is initialized.
     pub(crate) fn is_initialized(&self) -> bool {
         !self.log.is_pristine()
     }
 
-    /// Runs until the group has members, as far as this voter is the one to see to it.
+    /// Retries with backoff until the group is initialized or stopped. Only the first-ranked voter acts, and
+    /// the others wait.
     pub(crate) async fn keep_initializing(self: Arc<Self>) {
         let mut attempts = 0_u32;
         while !self.is_initialized() {
@@ -80,6 +84,7 @@ impl Member {
         Known::from_answers(&join_all(others.map(|voter| self.ask_whether_it_knows(voter))).await)
     }
 
+    /// Returns whether `voter` has initialized the group, or `None` if the call fails.
     async fn ask_whether_it_knows(&self, voter: &Node) -> Option<bool> {
         let request = RaftKnowsRequest { envelope: Some(self.host.envelope()), group: self.id.to_u32() };
         let to = Peer::new(voter.address.as_str(), Class::Consensus);
@@ -91,13 +96,13 @@ impl Member {
     async fn initialize(&self, voters: &[&Node]) {
         let ids: BTreeSet<NodeId> = voters.iter().map(|voter| voter.id).collect();
         match self.raft.initialize(ids).await {
-            Ok(()) => tracing::info!(group = %self.id, "initialized"),
-            // Its leader was faster than the answers.
+            Ok(()) => tracing::info!(group = %self.id, "initialized the Raft group"),
+            // An existing leader reached this voter while the queries were in flight.
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) if self.stopped.is_cancelled() => {
-                tracing::debug!(group = %self.id, %error, "has stopped")
+                tracing::debug!(group = %self.id, %error, "the group stopped during initialization")
             }
-            Err(error) => tracing::warn!(group = %self.id, %error, "not initialized, trying again"),
+            Err(error) => tracing::warn!(group = %self.id, %error, "failed to initialize the Raft group; retrying"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Who leads, as a watch that services act upon; and an election as soon as it is allowed where the leader is lost.
+//! Publishes a group's leadership to services, and starts an election as early as possible when the
+//! connection to the leader is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,26 +15,29 @@ use crate::machine::Machine;
 use crate::peers::Peers;
 use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
 
-/// Two voters that lose the same leader do not stand for election in the same moment.
+/// Maximum random delay before an election, so that voters that lose the same leader do not campaign
+/// simultaneously.
 const STAGGER: Duration = Duration::from_millis(30);
 
-/// Keeps the member's leadership at what openraft says.
+/// The task that derives a member's [`Leadership`] from openraft's metrics.
 pub(super) struct Follow {
     pub(super) raft: Raft<Machine>,
     pub(super) me: NodeId,
     pub(super) process: Process,
     pub(super) peers: Arc<Peers>,
-    /// A leader without a quorum's word for so long is none; also, no voter elects another before.
+    /// The leader lease. A leader that no quorum has acknowledged for this long stops acting as leader, and
+    /// followers do not elect another one earlier.
     pub(super) lease: Duration,
-    /// When a leader's word came last. One that is silent for too long may be none any more: none is known then.
+    /// When the last message from a leader arrived. After a failure timeout without one, the leader is
+    /// reported as unknown.
     pub(super) heard: watch::Receiver<Instant>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) stopped: CancellationToken,
 }
 
 impl Follow {
-    /// Sleeps unless something changes, or this voter leads: then it looks often enough to notice within a fraction of
-    /// the lease that it is over.
+    /// Runs until the group stops. It wakes up on changes, and on the leader also four times per lease, to
+    /// notice promptly that the lease has expired.
     pub(super) async fn run(self) {
         let (mut server, mut data) = (self.raft.server_metrics(), self.raft.data_metrics());
         let mut heard = self.heard.clone();
@@ -50,8 +54,9 @@ impl Follow {
                 let term = server.vote.leader_id.term;
                 let is_own = server.current_leader == Some(self.me);
                 own_since = is_own.then(|| own_since.unwrap_or_else(Instant::now));
-                // openraft takes one that has handed leadership over, and is cut off from its successor, for the leader until it
-                // hears more.
+                // If this voter has transferred leadership and is then cut off from its successor, openraft
+                // keeps reporting it as the leader. The quorum's last acknowledgement is therefore subject to
+                // the timeout too.
                 let word_at = match own_since {
                     Some(_) if alone => Instant::now(),
                     Some(since) => acked_at.map_or(since, |at| at.max(since)),
@@ -81,7 +86,7 @@ impl Follow {
         }
     }
 
-    /// Resolves when no leader was heard for too long.
+    /// Resolves when no leader has contacted this voter for a failure timeout.
     async fn silent(&self) {
         loop {
             let silent_at = *self.heard.borrow() + failure_timeout();
@@ -92,8 +97,10 @@ impl Follow {
         }
     }
 
-    /// Resolves when the connection to the leader has been lost for as long as the lease that it may have: a process
-    /// that died says so by that, and nobody need wait for a timeout beyond it.
+    /// Resolves when the connection to `leader` has been down for a full lease plus a random stagger.
+    ///
+    /// A crashed process closes its connections, so there is no need to wait for an election timeout on top
+    /// of the lease.
     async fn lost(&self, leader: Option<NodeId>) {
         let Some(leader) = leader.filter(|leader| *leader != self.me) else {
             return std::future::pending().await;

@@ -1,6 +1,8 @@
-//! A group's voters follow the map: where it says that a node takes another's place, that one joins as a learner, catches
-//! up, and then votes instead. The group's leader sees to it, whoever that is and however often it changes: what is to be
-//! done next follows from the members that the group has and those that the map wants.
+//! Keeps a group's voters in line with the cluster map.
+//!
+//! A new or replacement node joins as a learner, catches up, and is then promoted to voter. The group's
+//! leader drives the change. Each step is derived only from the current membership and the map, so a new
+//! leader can resume at any point.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,13 +15,14 @@ use super::Member;
 use super::balance::BEHIND_MAX;
 use crate::raft::{ChangeMembers, WatchReceiver as _};
 
-/// A change that takes longer is looked at anew; it may be committed yet.
+/// Timeout of one membership change, after which the next step is computed again. The change may still
+/// commit.
 const CHANGE_MAX: Duration = Duration::from_secs(10);
 
-/// A group's members by its leader's log.
+/// A group's membership according to the leader's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Members {
-    /// Two sets while it goes from one to the other.
+    /// One voter set, or two during joint consensus.
     voters: Vec<BTreeSet<NodeId>>,
     learners: BTreeSet<NodeId>,
 }
@@ -30,23 +33,27 @@ impl Members {
     }
 }
 
-/// What comes next.
+/// The next step towards the membership that the cluster map requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Change {
-    /// The members are those of the map, or this leader's map is older than what an earlier one made of them.
+    /// The membership matches the map, or this leader's map is older than the one that an earlier leader
+    /// acted on.
     Nothing,
-    /// It joins without a vote.
+    /// Add this node as a learner.
     Learn(NodeId),
-    /// A learner lacks too much yet.
+    /// Wait for a learner to catch up.
     Wait,
-    /// This leader is to go: first another one leads.
+    /// Transfer leadership first, because this leader is being removed.
     HandOver,
+    /// Make these nodes the voters.
     Vote(BTreeSet<NodeId>),
-    /// Learners that nobody wants any more.
+    /// Remove these learners, which are no longer needed.
     Forget(BTreeSet<NodeId>),
 }
 
-/// `is_known`: the map has heard of the node, whatever became of it.
+/// Returns the next step from `members` towards the `desired` voters, for the leader `me`.
+///
+/// `is_known` returns whether the cluster map mentions a node, in any status.
 fn next(
     me: NodeId,
     members: &Members,
@@ -74,13 +81,13 @@ fn next(
     }
 }
 
-/// The voters that a group is to have now.
+/// Returns the voters that `group` should have according to `map`.
 pub(crate) fn wanted(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
     trunkline_placement::voters(&map.electing(), group).into_iter().map(|node| node.id).collect()
 }
 
 impl Member {
-    /// The voters that a quorum of the group has agreed on; none while it goes from some to others.
+    /// Returns the committed voters, or an empty list while a membership change is in progress.
     pub(crate) fn voters_agreed(&self) -> Vec<NodeId> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -110,7 +117,8 @@ impl Member {
         matched.is_some_and(|matched| matched.index() + BEHIND_MAX >= last)
     }
 
-    /// One step towards the voters of the map, if this voter leads.
+    /// Performs one step towards the voters that the cluster map requires. Does nothing unless this voter
+    /// leads.
     pub(crate) async fn follow_map(self: Arc<Self>) {
         if !self.leadership.borrow().is_here {
             return;
@@ -127,11 +135,11 @@ impl Member {
                     Ok(())
                 }
                 Change::Learn(node) => {
-                    tracing::debug!(group = %self.id, %node, "a learner joins");
+                    tracing::debug!(group = %self.id, %node, "adding a learner");
                     self.raft.add_learner(node, (), false).await.map(drop)
                 }
                 Change::Vote(voters) => {
-                    tracing::debug!(group = %self.id, ?voters, "other nodes vote");
+                    tracing::debug!(group = %self.id, ?voters, "changing the voters");
                     self.raft.change_membership(voters, false).await.map(drop)
                 }
                 Change::Forget(learners) => {
@@ -141,17 +149,17 @@ impl Member {
         };
         match timeout(CHANGE_MAX, changing).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(group = %self.id, %error, "its members have not changed"),
-            Err(_) => tracing::debug!(group = %self.id, "its members have not changed in time"),
+            Ok(Err(error)) => tracing::debug!(group = %self.id, %error, "membership change failed"),
+            Err(_) => tracing::debug!(group = %self.id, "membership change timed out"),
         }
     }
 
-    /// Leadership goes to a voter that stays.
+    /// Transfers leadership to the nearest ready voter in `staying`, if there is one.
     fn hand_over_to(&self, staying: &BTreeSet<NodeId>) {
         let to =
             self.other_voters().into_iter().find(|voter| staying.contains(voter) && self.is_ready(*voter));
         if let Some(to) = to {
-            tracing::debug!(group = %self.id, %to, "this voter is to go: it hands leadership over");
+            tracing::debug!(group = %self.id, %to, "transferring leadership because this voter is being removed");
             self.transfer(to);
         }
     }
@@ -169,20 +177,20 @@ mod tests {
         Members { voters: voters.iter().map(|ids| set(ids)).collect(), learners: set(learners) }
     }
 
-    /// 1 is to be replaced by 4; voter 2 leads. Nobody has heard of 9.
+    /// Node 4 replaces node 1, and node 2 leads. Node 9 is not in the map.
     #[test]
     fn a_new_voter_learns_catches_up_and_votes() {
         const CAUGHT_UP: bool = true;
         let (before, after) = (&[1, 2, 3][..], &[2, 3, 4][..]);
         let table: &[(&str, Members, &[u64], bool, Change)] = &[
-            ("nothing is to be done", members(&[before], &[]), before, CAUGHT_UP, Change::Nothing),
-            ("it joins", members(&[before], &[]), after, CAUGHT_UP, Change::Learn(NodeId(4))),
-            ("it lacks much", members(&[before], &[4]), after, !CAUGHT_UP, Change::Wait),
-            ("it has caught up", members(&[before], &[4]), after, CAUGHT_UP, Change::Vote(set(after))),
-            ("half-way", members(&[before, after], &[]), after, CAUGHT_UP, Change::Vote(set(after))),
+            ("no change", members(&[before], &[]), before, CAUGHT_UP, Change::Nothing),
+            ("new node", members(&[before], &[]), after, CAUGHT_UP, Change::Learn(NodeId(4))),
+            ("learner lags", members(&[before], &[4]), after, !CAUGHT_UP, Change::Wait),
+            ("learner has caught up", members(&[before], &[4]), after, CAUGHT_UP, Change::Vote(set(after))),
+            ("joint consensus", members(&[before, after], &[]), after, CAUGHT_UP, Change::Vote(set(after))),
             ("done", members(&[after], &[]), after, CAUGHT_UP, Change::Nothing),
             ("a learner is left over", members(&[after], &[5]), after, CAUGHT_UP, Change::Forget(set(&[5]))),
-            ("given up for another", members(&[before], &[5]), after, CAUGHT_UP, Change::Learn(NodeId(4))),
+            ("replacement has changed", members(&[before], &[5]), after, CAUGHT_UP, Change::Learn(NodeId(4))),
             ("no members yet", members(&[], &[]), after, CAUGHT_UP, Change::Nothing),
             ("no map yet", members(&[before], &[]), &[], CAUGHT_UP, Change::Nothing),
             ("a newer map's voter", members(&[&[2, 3, 9]], &[]), before, CAUGHT_UP, Change::Nothing),

@@ -1,5 +1,7 @@
-//! A proposal's way to its commit: here if this voter leads, else over the link to the leader or to a voter that reaches
-//! it. Tried again only while it is certain that nothing was proposed.
+//! Proposes entries: locally if this voter leads, otherwise by forwarding to the leader or to a voter that
+//! can reach it.
+//!
+//! A proposal is retried only if the previous attempt is known not to have appended it.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -15,22 +17,25 @@ use crate::entry;
 use crate::link::NoAnswer;
 use crate::raft::{ClientWriteError, RaftError};
 
-/// How often a proposal may be handed on: to a voter in a third datacenter, and by that to the leader.
+/// Maximum number of times that a request is forwarded: once to a voter in a third datacenter, and from there
+/// to the leader.
 pub(super) const HOPS: u32 = 2;
 
-/// One attempt's end.
+/// The outcome of one attempt to propose an entry.
 enum Attempt {
     Committed(Committed),
-    /// Certainly not proposed: another attempt may succeed.
+    /// The entry was not appended, so a retry is safe and may succeed.
     NotProposed,
-    /// Certainly not proposed, and not to be tried again now.
+    /// The entry was not appended because of backpressure. It is not retried.
     Overloaded,
     /// Not proposed, because the entry is malformed.
     Invalid(String),
+    /// The entry may or may not be committed.
     Unknown,
 }
 
 impl Member {
+    /// Proposes `entry` and waits until it is committed and applied on the leader, or until `deadline`.
     pub(crate) async fn propose(&self, entry: Bytes, deadline: Instant) -> Result<Committed, ProposeError> {
         if entry.len() > super::ENTRY_BYTES_MAX {
             return Err(ProposeError::Overloaded(self.id));
@@ -58,7 +63,8 @@ impl Member {
         Err(ProposeError::NoQuorum(self.id))
     }
 
-    /// A peer's proposal: one attempt, for the peer knows best what to do next.
+    /// Handles a proposal that a peer has forwarded. Makes a single attempt, because the originating voter
+    /// decides about retries.
     pub(crate) async fn propose_for_peer(&self, entry: Bytes, hops: u32, deadline: Instant) -> RaftProposed {
         let hint = || RaftLeaderHint { leader: self.leader().map_or(0, |leader| leader.0) };
         let outcome = match self.attempt(&entry, Way { hops: hops.min(HOPS), attempts: 0 }, deadline).await {
@@ -125,6 +131,7 @@ impl Member {
     }
 }
 
+/// Returns the milliseconds that remain until `deadline`.
 pub(super) fn wait_ms(deadline: Instant) -> u32 {
     let left = deadline.saturating_duration_since(Instant::now());
     u32::try_from(left.as_millis()).unwrap_or(u32::MAX)

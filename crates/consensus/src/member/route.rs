@@ -1,30 +1,31 @@
-//! Which way a request takes to the group's leader.
+//! Chooses the next hop of a request to a group's leader.
 
 use trunkline_types::NodeId;
 
-/// The next step.
+/// The next hop of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// The leader is here.
+    /// This voter is the leader.
     Here,
-    /// To the leader, or to a voter that may know it or reach it.
+    /// Forward to this node: the leader, or a voter that may be able to reach it.
     To(NodeId),
-    /// Nobody can be asked now.
+    /// No suitable voter is reachable now.
     Nowhere,
 }
 
-/// How far a request has come.
+/// The remaining hops and the previous attempts of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Way {
-    /// How many more times it may be handed on; the last goes to the leader itself.
+    /// Number of times that the request may still be forwarded. The last hop must go to the leader.
     pub(super) hops: u32,
-    /// How many attempts this voter has made before.
+    /// Number of earlier attempts by this voter.
     pub(super) attempts: usize,
 }
 
-/// `others` are the other voters, the nearest first. The leader known here is the one heard last, and neighbors may be
-/// cut off from the present one as this voter is: so the first attempt goes to it, and each further one to the next
-/// voter that answers.
+/// Returns the next hop from `me`. `others` returns the other voters, nearest first.
+///
+/// The first attempt goes to `leader`, and retries rotate through all reachable voters. This is because
+/// `leader` may be stale, and nearby voters may be cut off from the current leader just like this one.
 pub(super) fn route(
     me: NodeId,
     leader: Option<NodeId>,

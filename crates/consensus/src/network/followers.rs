@@ -1,14 +1,16 @@
-//! Where a new leader's followers are, from what they say themselves.
+//! Shortens a new leader's search for the end of each follower's matching log.
 //!
-//! openraft looks for the last entry that a follower shares with a new leader by halving the log, one append and so one
-//! round trip per step: a dozen over the WAN before anything commits again. But each answer, the granted vote first,
-//! says what the follower has on disk; where the leader has just that entry too, the two logs agree up to it (Raft's
-//! log matching), and a step that asks about an earlier place is answered here.
+//! openraft finds the last entry that a follower shares with a new leader by binary search. Each probe is an
+//! append, so about a dozen WAN round trips pass before anything commits. However, every response, starting
+//! with the granted vote, reports the follower's last durable entry. If the leader has the same entry, the
+//! two logs agree up to it (Raft's Log Matching property), and probes of earlier indexes can be resolved
+//! locally.
 //!
-//! Safe, because it says no more than "the follower agrees with you at the place that you ask about", which is true for
-//! as long as this leader leads: the follower had accepted its vote, so only a later leader could take entries back, and
-//! after that it refuses this one's appends. It is no acknowledgment of a message: openraft takes an answer *at* the
-//! asked place for the place only, and neither extends the leader's lease by it nor confirms a read.
+//! This is safe because the local response claims only that the follower matches at the probed index. That
+//! stays true for as long as this leader leads: the follower has accepted its vote, so only a later leader
+//! can truncate those entries, and the follower then rejects this leader's appends. The local response does
+//! not acknowledge a message either. openraft treats a match *at* the probed index only as a log position,
+//! and uses it neither to extend the lease nor to confirm a read.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -20,20 +22,22 @@ use crate::convert;
 use crate::log::Log;
 use crate::raft::{AppendRequest, LeaderId, LogId};
 
-/// What each follower first said to the leader that this node is, or wants to be.
+/// The last durable entry that each follower first reported to this node as leader or candidate.
 #[derive(Debug, Default)]
 pub(crate) struct Followers(Mutex<BTreeMap<NodeId, Said>>);
 
+/// A follower's first report to one leader.
 #[derive(Clone, Copy, Debug)]
 struct Said {
     leader: LeaderId,
     on_disk: LogId,
-    /// Up to here it was answered: a place is answered once.
+    /// The highest probed index that was resolved locally. Each index is resolved at most once.
     answered: u64,
 }
 
 impl Followers {
-    /// A follower has said this after it had accepted the vote of `leader`.
+    /// Records the last durable entry that `follower` reported after accepting the vote of `leader`. Only the
+    /// first report per leader is kept.
     pub(super) fn said(&self, follower: NodeId, leader: LeaderId, on_disk: Option<&RaftLogId>) {
         let Some(Ok(on_disk)) = on_disk.map(|on_disk| convert::naming(on_disk, &leader)) else { return };
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -42,8 +46,8 @@ impl Followers {
         }
     }
 
-    /// Whether it is known that the follower agrees with `log` at the place after which `request` begins, and that the
-    /// place lies before the last such.
+    /// Returns `true` if `request` is a probe that need not be sent, because the follower is known to match
+    /// `log` beyond the request's `prev_log_id`. Marks that index as resolved.
     pub(super) fn is_known(&self, follower: NodeId, request: &AppendRequest, log: &Log) -> bool {
         let Some(previous) = &request.prev_log_id else { return false };
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Appends to one follower, many under way at once, answered in order.
+//! Pipelined appends to one follower: many requests are in flight, and responses are returned in order.
 
 use std::future::Future;
 use std::task::{Context, Poll};
@@ -13,15 +13,16 @@ use super::{Client, Error, malformed};
 use crate::convert;
 use crate::raft::{AppendRequest, AppendResponse, LogId, RPCTypes, StreamAppendError, StreamAppendResult};
 
-/// Appends under way; with a batch every few milliseconds this covers the longest round trip.
+/// Maximum number of appends in flight. With a batch every few milliseconds, this covers the longest round
+/// trip.
 const IN_FLIGHT_MAX: usize = 256;
-/// Bytes of appends under way: what a follower that catches up costs in memory.
+/// Maximum bytes of appends in flight. This limits the memory used for a follower that is catching up.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 type Item = Result<StreamAppendResult, Error>;
 
-/// Sends what `input` gives, in its order, and yields the answers in the same order; ends with the first that is not a
-/// complete success.
+/// Sends the requests of `input` in order, and yields the responses in the same order. The stream ends after
+/// the first response that is not a complete success.
 pub(super) fn stream<'s, S>(client: &'s Client, input: S) -> BoxStream<'s, Item>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
@@ -66,7 +67,7 @@ where
         }
     }
 
-    /// Sends what there is to send, as far as the window allows.
+    /// Sends available requests until the in-flight window is full.
     fn fill(&mut self, context: &mut Context<'_>) {
         while self.in_flight.len() < IN_FLIGHT_MAX && self.bytes < IN_FLIGHT_BYTES_MAX {
             let Some(input) = &mut self.input else { return };
@@ -83,6 +84,9 @@ where
     }
 }
 
+/// Sends one append, unless it is a probe that can be resolved locally.
+///
+/// Returns its encoded size and a future of the result, the same size, and whether the pipeline may continue.
 fn send(
     client: &Client,
     request: AppendRequest,
@@ -109,7 +113,7 @@ fn send(
                     }
                     outcome.map_err(malformed)
                 }
-                Ok(_) => Err(malformed(Malformed("answer"))),
+                Ok(_) => Err(malformed(Malformed("response"))),
                 Err(error) => Err(error),
             },
         };
@@ -129,7 +133,7 @@ fn outcome_of(
         AppendResponse::PartialSuccess(upto) => Ok(Ok(upto)),
         AppendResponse::Conflict => match previous {
             Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),
-            // Nothing comes before a log's first entry that could be in conflict.
+            // An append at the start of the log has no previous entry that could conflict.
             None => Err(Malformed("appended.conflict")),
         },
         AppendResponse::HigherVote(vote) => Ok(Err(StreamAppendError::HigherVote(vote))),

@@ -1,4 +1,4 @@
-//! Sends a snapshot to a peer, one chunk in memory at a time.
+//! Streams a snapshot to a peer, keeping one chunk in memory at a time.
 
 use trunkline_ports::{CallOptions, Class, Peer};
 use trunkline_types::NodeId;
@@ -13,19 +13,19 @@ use crate::snapshot::StoredSnapshot;
 
 type Error = StreamingError<Types>;
 
-/// Resolves when the peer has installed it, or said why not.
+/// Sends `snapshot` to `peer`. Resolves when the peer has installed or rejected it.
 pub(super) async fn send(
     network: &Network,
     peer: NodeId,
     vote: Vote,
     snapshot: Snapshot<StoredSnapshot>,
 ) -> Result<SnapshotResponse, Error> {
-    // By the connection it is known that the peer itself answers at its address.
+    // An established link proves that the node at this address really is `peer`.
     if !network.peers.is_up(peer) {
         return Err(unreachable("the peer cannot be reached").into());
     }
     let map = network.host.map();
-    let node = map.member(peer).ok_or_else(|| unreachable("the map does not know the peer"))?;
+    let node = map.member(peer).ok_or_else(|| unreachable("the peer is not in the cluster map"))?;
     let to = Peer::new(node.address.as_str(), Class::Calls);
     let opened = network.host.network.open(&to, raft_service::INSTALL_SNAPSHOT, CallOptions::default());
     let (sender, mut receiver) = opened.await.map_err(failed)?;
@@ -46,6 +46,7 @@ pub(super) async fn send(
     Ok(SnapshotResponse::new(vote))
 }
 
+/// Builds the first message of the stream, which describes the snapshot.
 fn head(network: &Network, vote: Vote, snapshot: &Snapshot<StoredSnapshot>) -> wire::SnapshotChunk {
     let described = wire::RaftSnapshot {
         size: snapshot.snapshot.size,

@@ -1,4 +1,5 @@
-//! openraft's tasks in the node's process, its randomness from the process: what makes a run repeatable.
+//! Makes openraft spawn tasks and generate random numbers through the node's `Process`, so that simulations
+//! are deterministic.
 
 use std::fmt;
 use std::future::Future;
@@ -15,15 +16,15 @@ use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 use trunkline_ports::Process;
 
-/// tokio's everything, except for who runs a task and who draws a number.
+/// openraft's Tokio runtime, except that tasks and randomness come from the current [`Process`].
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
-/// A task's end without a result.
+/// The reason why a task ended without a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TaskEnded {
     Panicked,
-    /// With its process.
+    /// The task was dropped because its process ended.
     Dropped,
 }
 
@@ -36,7 +37,7 @@ impl fmt::Display for TaskEnded {
     }
 }
 
-/// Resolves with what a task returned.
+/// The join handle of a task that openraft has spawned.
 #[derive(Debug)]
 pub(crate) struct RaftTask<T>(oneshot::Receiver<Result<T, TaskEnded>>);
 
@@ -78,7 +79,8 @@ impl AsyncRuntime for Runtime {
         };
         match Process::current() {
             Some(process) => drop(process.spawn("raft", task)),
-            // Every way into openraft goes through a task of the process; only its own test suite comes here.
+            // Only openraft's own test suite gets here. All other calls into openraft run in a task of a
+            // `Process`.
             None => drop(TokioRuntime::spawn(task)),
         }
         RaftTask(receiver)

@@ -1,4 +1,4 @@
-//! One request, from its frame to the frame of its answer.
+//! Handles a single request frame and builds its response frame.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +18,17 @@ use crate::member::Member;
 use crate::members::Members;
 use crate::raft::{AppendRequest, AppendResponse, EntryPayload, LogId};
 
-/// An answer, and whether it may wait for others.
+/// A response frame, and whether it may be delayed for batching.
 pub(super) struct Answered {
     pub(super) frame: RaftFrame,
     pub(super) can_wait: bool,
 }
 
-/// The answer to a request; polled first in the order of the requests, which is the order in which they reach the
-/// group. A proposal is rejected unless the sender `is_member` of the cluster map.
+/// Returns a future of the response to `request`. A proposal is rejected unless the sender `is_member` of the
+/// cluster map.
+///
+/// The futures must first be polled in request order, because that is the order in which the requests reach
+/// the group.
 pub(super) fn answer(members: &Members, request: RaftFrame, is_member: bool) -> BoxFuture<'static, Answered> {
     let (id, group, can_wait) = (request.id, request.group, link::can_wait(request.body.as_ref()));
     let member =
@@ -44,7 +47,7 @@ pub(super) fn answer(members: &Members, request: RaftFrame, is_member: bool) -> 
     .boxed()
 }
 
-/// `None` where the group has stopped, or the request is none.
+/// Executes `request` on `member`. Returns `None` if the group has stopped or the body is not a request.
 async fn body_of_answer(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Malformed> {
     let raft = member.raft();
     Ok(match request {

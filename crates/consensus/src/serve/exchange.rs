@@ -1,4 +1,5 @@
-//! One peer's requests: begun in the order they came, answered as they are done, as many per message as are done.
+//! Serves one peer's `Exchange` stream. Requests start in arrival order, and responses are batched and sent
+//! in completion order.
 
 use std::sync::Arc;
 
@@ -16,8 +17,10 @@ use crate::link::{APART, idle_timeout};
 use crate::members::Members;
 use crate::rollback::RollbackGuard;
 
-/// Requests under way; beyond it the peer waits.
+/// Maximum number of requests in flight. At this limit the stream is not read, which applies backpressure to
+/// the peer.
 const IN_FLIGHT_MAX: usize = 4_096;
+/// Maximum number of responses per message.
 const FRAMES_MAX: usize = 256;
 
 type Answers = FuturesUnordered<BoxFuture<'static, Answered>>;
@@ -25,10 +28,12 @@ type Answers = FuturesUnordered<BoxFuture<'static, Answered>>;
 enum Event {
     Message(Result<Option<RaftFrames>, Status>),
     Answer(Answered),
+    /// The batch of responses must be sent now.
     Due,
     Silence,
 }
 
+/// Performs the handshake, then handles requests until the stream ends or times out.
 pub(super) async fn serve(
     host: Host,
     members: Arc<Members>,
@@ -48,7 +53,8 @@ pub(super) async fn serve(
     begin(first, is_member(), &members, &mut answers);
     loop {
         let message = if ready.is_due() {
-            // Other groups' entries have come to disk by the same fsync: their answers go along.
+            // Yield, so that the responses of other groups whose entries shared the same fsync join this
+            // message.
             tokio::task::yield_now().await;
             Some(ready.take(&mut answers))
         } else {
@@ -61,7 +67,7 @@ pub(super) async fn serve(
                     None
                 }
                 Event::Due => None,
-                Event::Silence => return Err(Status::unavailable("the caller is silent")),
+                Event::Silence => return Err(Status::unavailable("the caller has been idle for too long")),
             }
         };
         if let Some(message) = message
@@ -84,7 +90,8 @@ async fn next(requests: &mut Receiver<RaftFrames>, answers: &mut Answers, due: O
     }
 }
 
-/// Begins what a message asks. An empty one is answered at once: the caller only wants to hear something.
+/// Starts handling the requests in `message`. An empty message is a keepalive, for which an empty reply is
+/// returned.
 fn begin(
     message: RaftFrames,
     is_member: bool,
@@ -96,7 +103,7 @@ fn begin(
     is_empty.then(RaftFrames::default)
 }
 
-/// Answers that are done and not sent.
+/// Completed responses that have not been sent yet.
 #[derive(Default)]
 struct Ready {
     frames: Vec<RaftFrame>,
@@ -116,7 +123,7 @@ impl Ready {
         self.frames.len() >= FRAMES_MAX || self.due.is_some_and(|due| due <= Instant::now())
     }
 
-    /// With everything else that is done by now.
+    /// Returns the batch as a message, after adding the responses that have completed in the meantime.
     fn take(&mut self, answers: &mut Answers) -> RaftFrames {
         while self.frames.len() < FRAMES_MAX
             && let Some(Some(answered)) = answers.next().now_or_never()

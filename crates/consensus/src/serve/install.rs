@@ -1,4 +1,4 @@
-//! Takes a snapshot from a leader, a chunk at a time to disk, then installs it.
+//! Receives a snapshot from a leader, writes it to disk chunk by chunk, and installs it.
 
 use std::sync::Arc;
 
@@ -22,14 +22,14 @@ pub(super) async fn serve(
     responses: Responder<SnapshotInstalled>,
 ) -> Result<(), Status> {
     let first =
-        next(&mut chunks).await?.ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
+        next(&mut chunks).await?.ok_or_else(|| Status::invalid_argument("the snapshot stream has no header"))?;
     check_voter(&host, first.hello.as_ref())?;
-    let head = first.head.ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
+    let head = first.head.ok_or_else(|| Status::invalid_argument("the snapshot stream has no header"))?;
     let member = GroupId::from_u32(head.group).and_then(|group| members.get(group));
-    let member = member.ok_or_else(|| Status::unavailable("the group is not there"))?;
+    let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
     let stored = receive(&member, &head, &mut chunks).await?;
     let described =
-        head.snapshot.as_ref().ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
+        head.snapshot.as_ref().ok_or_else(|| Status::invalid_argument("the snapshot header has no description"))?;
     let meta = convert::to_snapshot_meta(described)?;
     let vote = convert::to_vote(head.vote.as_ref())?;
     let installed = member.raft().install_full_snapshot(vote, Snapshot { meta, snapshot: stored }).await;
@@ -42,32 +42,32 @@ pub(super) async fn serve(
 
 async fn next(chunks: &mut Receiver<SnapshotChunk>) -> Result<Option<SnapshotChunk>, Status> {
     let next = tokio::time::timeout(failure_timeout(), chunks.next()).await;
-    next.unwrap_or_else(|_| Err(Status::unavailable("the sender is silent")))
+    next.unwrap_or_else(|_| Err(Status::unavailable("timed out waiting for a snapshot chunk")))
 }
 
-/// The whole on disk, and as the leader has described it.
+/// Writes all chunks to disk, and verifies the size and the checksum against `head`.
 async fn receive(
     member: &Member,
     head: &SnapshotHead,
     chunks: &mut Receiver<SnapshotChunk>,
 ) -> Result<StoredSnapshot, Status> {
     let described =
-        head.snapshot.as_ref().ok_or_else(|| Status::invalid_argument("a snapshot without a head"))?;
+        head.snapshot.as_ref().ok_or_else(|| Status::invalid_argument("the snapshot header has no description"))?;
     if described.size > SNAPSHOT_BYTES_MAX {
-        return Err(Status::invalid_argument("a snapshot beyond the limit"));
+        return Err(Status::invalid_argument("the snapshot exceeds the limit of 8 GiB"));
     }
     let mut writer = member.snapshots().begin();
     let mut size = 0;
     while let Some(chunk) = next(chunks).await? {
         size += chunk.data.len() as u64;
         if size > described.size {
-            return Err(Status::invalid_argument("a snapshot beyond its own size"));
+            return Err(Status::invalid_argument("the snapshot is larger than its header declares"));
         }
         writer.push(&chunk.data).await.map_err(|error| failed(&error))?;
     }
     let stored = writer.finish().await.map_err(|error| failed(&error))?;
     if stored.size != described.size || stored.checksum != described.checksum {
-        return Err(Status::unavailable("a snapshot that is not what was described"));
+        return Err(Status::unavailable("the snapshot's size or checksum does not match its header"));
     }
     Ok(stored)
 }

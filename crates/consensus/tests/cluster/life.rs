@@ -1,4 +1,4 @@
-//! A group's life beside its log: its first members, and where leadership goes when a node drains.
+//! Tests of group initialization, and of leadership transfer when a node drains.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ fn is_led(voter: &Voter) -> bool {
     voter.group.leadership().borrow().leader.is_some()
 }
 
+/// Asks `voter` whether it has initialized a group.
 async fn ask(cluster: &Cluster, voter: &Voter, request: RaftKnowsRequest) -> Result<bool, Status> {
     let address = cluster.map.node(voter.id).expect("a node of the map").address.as_str();
     let to = Peer::new(address, Class::Consensus);
@@ -32,7 +33,7 @@ async fn a_group_is_initialized_by_its_first_voter_once_the_others_say_that_they
     let mut cluster = Cluster::new(three(), steady());
     let mut voters = Vec::new();
     for id in cluster.ids() {
-        assert!(voters.iter().all(|voter| !is_led(voter)), "one that is silent may have it");
+        assert!(voters.iter().all(|voter| !is_led(voter)), "an unreachable voter may already have the group");
         voters.push(cluster.start(id).await);
         tokio::time::sleep(Duration::from_secs(10)).await;
     }
@@ -82,7 +83,7 @@ async fn a_voter_answers_for_the_groups_that_it_has_started_and_its_own_cluster_
         group: group.to_u32(),
     };
     let envelope = voter.node.host.envelope();
-    assert!(!ask(&cluster, &voter, request(GROUP, envelope)).await.expect("it has started this one"));
+    assert!(!ask(&cluster, &voter, request(GROUP, envelope)).await.expect("the group is running"));
     let not_started = ask(&cluster, &voter, request(GroupId::ordering(1), envelope)).await;
     assert_eq!(not_started.map_err(|status| status.code()), Err(Code::Unavailable));
     let strange = Envelope { cluster: envelope.cluster + 1, ..envelope };
@@ -93,7 +94,7 @@ async fn a_voter_answers_for_the_groups_that_it_has_started_and_its_own_cluster_
     voters.push(voter);
     leader(&voters).await;
     propose(&voters[2], 1).await;
-    assert!(ask(&cluster, &voters[2], request(GROUP, envelope)).await.expect("it has started this one"));
+    assert!(ask(&cluster, &voters[2], request(GROUP, envelope)).await.expect("the group is running"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,7 +112,7 @@ async fn a_node_that_drains_hands_leadership_to_the_next_voter_and_nothing_is_lo
         last = propose(&voters[2], last).await;
     }
     voters[2].consensus.hand_over().await;
-    assert_eq!(leader(&voters).await, 0, "who does not lead has nothing to hand over");
+    assert_eq!(leader(&voters).await, 0, "draining a follower does not move leadership");
     agree(&[&voters[0], &voters[1], &voters[2]], last).await;
 }
 

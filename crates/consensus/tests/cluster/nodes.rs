@@ -1,4 +1,4 @@
-//! Three voters, one per datacenter, on a simulated network and on disks that survive a crash.
+//! The test fixture: voters on a simulated network, with disks that survive a crash.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +16,7 @@ use trunkline_types::{ClusterMap, GroupId, NodeId, Role};
 
 pub(crate) const GROUP: GroupId = GroupId::ordering(0);
 
-/// What a voter has applied, readable from outside; it survives nothing.
+/// A state machine that exposes the applied entries by index. It is kept only in memory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger(Arc<Mutex<BTreeMap<u64, Vec<u8>>>>);
 
@@ -39,7 +39,7 @@ impl StateMachine for Ledger {
         let mut entries = self.entries();
         assert!(
             entries.keys().next_back().is_none_or(|last| *last < index),
-            "entries come once and in order"
+            "entries must be applied once and in order"
         );
         entries.insert(index, entry.to_vec());
         Bytes::copy_from_slice(entry)
@@ -60,7 +60,7 @@ impl StateMachine for Ledger {
         while let Some((head, rest)) = snapshot.split_at_checked(16) {
             let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().expect("eight bytes"));
             let length = usize::try_from(number(&head[8..])).map_err(|error| error.to_string())?;
-            let (entry, rest) = rest.split_at_checked(length).ok_or("cut off")?;
+            let (entry, rest) = rest.split_at_checked(length).ok_or("truncated snapshot")?;
             entries.insert(number(&head[..8]), entry.to_vec());
             snapshot = rest;
         }
@@ -69,7 +69,7 @@ impl StateMachine for Ledger {
     }
 }
 
-/// A voter that runs.
+/// A running voter.
 pub(crate) struct Voter {
     pub(crate) id: NodeId,
     pub(crate) name: String,
@@ -81,13 +81,13 @@ pub(crate) struct Voter {
 }
 
 impl Voter {
-    /// Ends its groups, as a process does that is told to stop.
+    /// Stops its groups, as in a graceful shutdown.
     pub(crate) fn stop(&self) {
         self.stop.send_replace(true);
     }
 }
 
-/// All of them, and what outlives them.
+/// The network, the cluster map and the disks, which outlive the voters' processes.
 pub(crate) struct Cluster {
     pub(crate) network: SimulatedNetwork,
     pub(crate) map: ClusterMap,
@@ -114,7 +114,7 @@ impl Cluster {
         trunkline_placement::voters(&self.map, GROUP).into_iter().map(|node| node.id).collect()
     }
 
-    /// Starts a voter on its disk, or on another storage.
+    /// Starts a voter on `storage`, or on its own disk if that is `None`.
     pub(crate) async fn start_on(&mut self, id: NodeId, storage: Option<Arc<dyn Storage>>) -> Voter {
         self.starts += 1;
         let described = self.map.member(id).expect("a node of the map");
@@ -141,7 +141,8 @@ impl Cluster {
         self.start_on(id, None).await
     }
 
-    /// All voters, the first-ranked first; it has initialized the group.
+    /// Starts all voters and waits for a leader. Returns them in rank order, so the first one has initialized
+    /// the group.
     pub(crate) async fn start_all(&mut self) -> Vec<Voter> {
         let mut voters = Vec::new();
         for id in self.ids() {
@@ -160,11 +161,12 @@ impl Cluster {
     }
 }
 
+/// Returns a deadline that is `millis` milliseconds from now.
 pub(crate) fn within(millis: u64) -> Instant {
     Instant::now() + Duration::from_millis(millis)
 }
 
-/// Waits until exactly one of `voters` leads; returns which.
+/// Waits until exactly one of `voters` leads, and returns its index.
 pub(crate) async fn leader(voters: &[Voter]) -> usize {
     let deadline = within(60_000);
     loop {
@@ -178,7 +180,7 @@ pub(crate) async fn leader(voters: &[Voter]) -> usize {
     }
 }
 
-/// Waits until all of `voters` have applied the same entries as the first, and those up to `index`.
+/// Waits until all `voters` have applied the same entries, at least up to `index`, and returns those entries.
 pub(crate) async fn agree(voters: &[&Voter], index: u64) -> BTreeMap<u64, Vec<u8>> {
     let deadline = within(60_000);
     loop {
@@ -187,7 +189,7 @@ pub(crate) async fn agree(voters: &[&Voter], index: u64) -> BTreeMap<u64, Vec<u8
         if reached && ledgers.iter().all(|ledger| *ledger == ledgers[0]) {
             return ledgers[0].clone();
         }
-        assert!(Instant::now() < deadline, "they do not agree");
+        assert!(Instant::now() < deadline, "the voters did not converge");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A voter takes another's place: it learns, catches up, and then votes.
+//! Tests of voter replacement: the new node joins as a learner, catches up, and is promoted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::{propose, steady, three};
 const NEW: NodeId = NodeId(77);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The map that says that a new node is to take the place of `old`, which every voter learns.
+/// Starts the replacement of `old` by `new` in the cluster map, and distributes that map to `voters`.
 fn begin(cluster: &mut Cluster, old: NodeId, new: NodeId, voters: &[Voter]) -> ClusterMap {
     let place = cluster.map.node(old).expect("a node of the map").clone();
     let name = format!("{}-{new}", place.datacenter);
     let new = Node { id: new, address: format!("{name}:7000"), name, ..place };
-    cluster.map = cluster.map.replace(old, new).expect("it fits").expect("it is news");
+    cluster.map = cluster.map.replace(old, new).expect("the replacement is valid").expect("the map changes");
     voters.iter().for_each(|voter| voter.node.learn(&cluster.map));
     cluster.map.clone()
 }
@@ -28,7 +28,7 @@ async fn new_voter(cluster: &mut Cluster, id: NodeId) -> Voter {
     cluster.start_on(id, Some(Arc::new(MemoryStorage::new()))).await
 }
 
-/// Waits until the others' group has exactly these voters.
+/// Waits until each of `voters` reports exactly the `expected` voter set.
 async fn vote(voters: &[Voter], expected: &[NodeId]) {
     let mut expected = expected.to_vec();
     expected.sort();
@@ -42,7 +42,7 @@ async fn vote(voters: &[Voter], expected: &[NodeId]) {
     }
 }
 
-/// Crashes one of three and puts a new one in its place.
+/// Crashes the voter at index `victim`, replaces it, and returns the resulting voters.
 async fn replaced(cluster: &mut Cluster, which: usize) -> Vec<Voter> {
     let mut voters = cluster.start_all().await;
     for number in 0..50 {
@@ -65,7 +65,7 @@ async fn a_new_voter_takes_the_place_of_any_that_is_lost_and_makes_a_quorum() {
         let mut voters = replaced(&mut cluster, which).await;
         let index = propose(&voters[0], 50).await;
         assert_eq!(agree(&[&voters[0], &voters[1], &voters[2]], index).await.len(), 51);
-        let done = cluster.map.replacement_done().expect("it has begun");
+        let done = cluster.map.replacement_done().expect("a replacement is in progress");
         voters.iter().for_each(|voter| voter.node.learn(&done));
         voters.remove(0).node.process.crash();
         leader(&voters).await;
@@ -111,7 +111,7 @@ async fn another_new_voter_may_be_named_while_the_first_is_not_heard() {
     let old = voters.remove(1);
     old.node.process.crash();
     begin(&mut cluster, old.id, NodeId(76), &voters);
-    // It never comes; the group goes on without it.
+    // Node 76 never starts, and the group keeps committing without it.
     let start = Instant::now();
     for number in 2..10 {
         propose(&voters[0], number).await;

@@ -13,6 +13,7 @@ use trunkline_types::GroupId;
 use crate::nodes::{Cluster, GROUP, Ledger, Voter, agree, within};
 use crate::{entry, propose, steady, three};
 
+/// Asserts that `voter` stops its process because it was rolled back.
 pub(crate) async fn assert_refused(voter: &Voter) {
     let why = timeout(Duration::from_secs(30), voter.node.process.ended()).await.expect("it stops");
     assert!(why.contains("was rolled back or copied"), "{why}");
@@ -94,7 +95,8 @@ async fn diverged_voter_leaves_only_that_group() {
     let mut cluster = Cluster::new(three(), steady());
     let index = roll_back(&mut cluster, 0).await;
     let ids = cluster.ids();
-    // The only peer with evidence is down, so these two commit other entries in the place of the lost one.
+    // The only peer with evidence is down, so these two commit different entries at the index of the lost
+    // one.
     let voters = [cluster.start(ids[0]).await, cluster.start(ids[2]).await];
     assert!(propose(&voters[1], 3).await >= index);
     // Without its record of voter 0, the third voter cannot expose the rollback, and only the hash is left.

@@ -1,4 +1,4 @@
-//! What a dispatcher is told, and what it wants done.
+//! The inputs and outputs of a dispatcher.
 
 use std::collections::BTreeMap;
 
@@ -9,225 +9,293 @@ use super::outstanding::Client;
 use super::token::{DeliveryToken, NoticeToken, Token};
 use crate::position::Counts;
 
-/// A client's Pop.
+/// A request for messages: a Pop call, or one poll on behalf of a Consume stream.
 #[derive(Clone, Debug)]
 pub struct Pop {
-    /// Chosen by the driver, never used twice.
+    /// A unique number chosen by the driver. The response carries it.
     pub number: u64,
+    /// The client that receives the messages.
     pub client: Client,
-    /// What it acknowledges.
+    /// The tokens that this request acknowledges.
     pub echoed: Vec<Token>,
-    /// Only these keys.
+    /// If set, restricts keyed messages to the keys of this shard.
     pub share: Option<Share>,
-    /// Of a Consume stream: counts the answers that have come to it. What it was given by a pop of the same round nobody
-    /// has got.
+    /// For a Consume stream, the number of responses that the stream has received. If a request repeats a
+    /// round, the earlier response of that round was lost, and its deliveries are undone.
     pub round: u64,
-    /// At least 1.
+    /// The maximum number of messages in the response. At least 1.
     pub messages_max: u64,
-    /// The first message comes whatever its size.
+    /// The maximum size of the messages in the response. The first message is delivered regardless of its
+    /// size.
     pub bytes_max: u64,
-    /// An empty answer is given from here on.
+    /// The time at which to respond without messages if there are none.
     pub wait_until_ms: u64,
-    /// An answer must be given until here; not before `wait_until_ms`.
+    /// The time at which to respond with an error if no response is possible. Not before `wait_until_ms`.
     pub deadline_ms: u64,
-    /// Dispatch is to move to its caller: once nobody has anything and nothing waits for its delay, nothing more is handed out.
+    /// Asks the dispatcher to hand the subscription over to the calling server. It does so once no client
+    /// holds a message and no retry delay is running.
     pub releases: bool,
 }
 
-/// What a dispatcher is told. `M` is a message.
+/// An input of [`Dispatcher::step`](super::Dispatcher::step). `M` is the message type.
 #[derive(Clone, Debug)]
 pub enum Event<M> {
+    /// A client requests messages. Answered by [`Effect::Deliver`] or [`Effect::PopRejected`].
     Pop(Pop),
+    /// A client acknowledges deliveries. Answered by [`Effect::Acked`] after the commit, or by
+    /// [`Effect::AckRejected`].
     Ack {
-        /// Chosen by the driver, never used twice.
+        /// A unique number chosen by the driver. The response carries it.
         ack: u64,
+        /// The tokens to acknowledge.
         tokens: Vec<Token>,
+        /// The time at which to stop waiting for the commit.
         deadline_ms: u64,
     },
-    /// Deliveries are given back: each comes again after the delay, or after the subscription's.
+    /// A client has failed to process deliveries. Answered like [`Event::Ack`], but without waiting for a
+    /// commit.
     Nack {
-        /// As in [`Event::Ack`]; answered like that, at once.
+        /// A unique number chosen by the driver.
         ack: u64,
+        /// Each token with its redelivery delay in milliseconds. `None` uses the subscription's retry policy.
         tokens: Vec<(Token, Option<u64>)>,
     },
-    /// Deliveries that the client has not processed: they are available at once and do not count as attempts.
+    /// A client returns deliveries that it has not processed. They are available again at once and do not
+    /// count as attempts. Answered like [`Event::Nack`].
     ReleaseDeliveries {
-        /// As in [`Event::Nack`].
+        /// A unique number chosen by the driver.
         ack: u64,
+        /// The tokens to release.
         tokens: Vec<Token>,
     },
-    /// Deliveries have until then.
+    /// A client extends ack deadlines. Answered like [`Event::Nack`].
     Extend {
-        /// As in [`Event::Ack`]; answered like that, at once.
+        /// A unique number chosen by the driver.
         ack: u64,
+        /// Each token with its new ack deadline.
         tokens: Vec<(Token, u64)>,
     },
-    /// A client is gone: what it has comes again.
+    /// A client has disconnected. Its deliveries count as failed attempts and are redelivered.
     Left {
+        /// The client.
         client: Client,
     },
-    /// A client has shut down cleanly: its deliveries are released.
+    /// A client has shut down cleanly. Its deliveries are released.
     Stopped {
+        /// The client.
         client: Client,
     },
-    /// The callers of these Pops, which wait, are gone.
+    /// Waiting Pops were cancelled by their callers.
     Abandoned {
+        /// The numbers of the Pops.
         pops: Vec<u64>,
     },
-    /// An answer that could not be given, for its caller was gone.
+    /// An [`Effect::Deliver`] could not be sent because its caller had disconnected. Its deliveries are
+    /// undone.
     TakenBack {
+        /// The deliveries of that response.
         deliveries: Vec<DeliveryToken>,
+        /// The expired ranges of that response.
         expired: Vec<NoticeToken>,
     },
-    /// It is in the dead letter topic.
+    /// An [`Effect::DeadLetter`] has succeeded.
     Moved {
+        /// The message ID.
         id: u64,
     },
+    /// An [`Effect::DeadLetter`] has failed, or its outcome is unknown.
     MoveFailed {
+        /// The message ID.
         id: u64,
+        /// The delay before the next attempt.
         retry_ms: u64,
     },
-    /// The first message that a read asked for is declared lost.
+    /// The first message of an [`Effect::Read`] is corrupt on every replica, and an operator has declared it
+    /// lost.
     Lost {
+        /// The number of the read.
         number: u64,
+        /// The message ID.
         id: u64,
     },
-    /// What a read brought: consecutive messages, or none.
+    /// An [`Effect::Read`] has succeeded.
     Read {
+        /// The number of the read.
         number: u64,
+        /// The ID of the first message.
         first_id: u64,
+        /// Messages with consecutive IDs. May be empty.
         messages: Vec<M>,
-        /// Whether the store has more after these.
+        /// Whether the store has further messages after these.
         more: bool,
-        /// The first ID that is still there.
+        /// The first ID that retention has not removed.
         earliest: u64,
     },
     /// A store reported that retention has removed all IDs below `earliest`.
     Trimmed {
+        /// The first ID that still exists.
         earliest: u64,
     },
+    /// An [`Effect::Read`] has failed.
     ReadFailed {
+        /// The number of the read.
         number: u64,
+        /// The delay before the next read.
         retry_ms: u64,
-        /// This ID is corrupt on every replica.
+        /// The ID of a message that is corrupt on every replica, if that caused the failure.
         damaged: Option<u64>,
     },
+    /// An [`Effect::Commit`] has succeeded.
     Committed {
+        /// The number of the commit.
         number: u64,
     },
-    /// Not proposed, or of unknown outcome.
+    /// An [`Effect::Commit`] was not proposed, or its outcome is unknown.
     CommitFailed {
+        /// The number of the commit.
         number: u64,
+        /// The delay before the next commit.
         retry_ms: u64,
     },
-    /// The fencing token is not the present one.
+    /// An [`Effect::Commit`] was rejected because this dispatcher's fencing token is outdated.
     CommitRefused {
+        /// The number of the commit.
         number: u64,
     },
-    /// Commit what there is and end: another server takes over.
+    /// The subscription is handed over to another server. The dispatcher commits its state and ends.
     Release,
-    /// Time has passed.
+    /// A timer has expired. See [`Dispatcher::wake_at`](super::Dispatcher::wake_at).
     Time,
 }
 
-/// One delivery.
+/// A message in an [`Effect::Deliver`], with the metadata of this delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handed<M> {
+    /// The token with which the client settles this delivery.
     pub token: DeliveryToken,
-    /// Of all dispatchers, as far as they are counted.
+    /// The attempt number shown to the client, from 1. Includes the committed attempts of earlier
+    /// dispatchers.
     pub attempt: u32,
-    /// How often it was given back.
+    /// The number of times that the message was nacked.
     pub nacks: u32,
+    /// The message.
     pub message: M,
 }
 
-/// A message that goes to the dead letter topic.
+/// A message that is out of attempts and must be pushed to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dead<M> {
+    /// Its ID in the original topic.
     pub id: u64,
+    /// Its failed attempts.
     pub counts: Counts,
+    /// The message.
     pub message: M,
 }
 
-/// What a dispatcher wants done.
+/// An output of [`Dispatcher::step`](super::Dispatcher::step), which the driver must carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect<M> {
-    /// Answers a Pop, also with nothing; where that cannot be told, it is followed by [`Event::TakenBack`].
+    /// Respond to a Pop. The response may be empty. If it cannot be sent, report [`Event::Undelivered`].
     Deliver {
+        /// The number of the Pop.
         pop: u64,
+        /// The delivered messages.
         deliveries: Vec<Handed<M>>,
+        /// Ranges of IDs that will never be delivered.
         expired: Vec<NoticeToken>,
     },
+    /// Fail a Pop.
     Refuse {
+        /// The number of the Pop.
         pop: u64,
+        /// The cause.
         why: PopRefusal,
     },
+    /// Report the success of an ack, nack, release or deadline extension.
     Acked {
+        /// The number of the request.
         ack: u64,
     },
+    /// Fail an ack, nack, release or deadline extension.
     AckRefused {
+        /// The number of the request.
         ack: u64,
+        /// The cause.
         why: AckRefusal,
     },
-    /// Takes the place of the read before that waits, or that does not, like this one: its result is of no use any more.
+    /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
+    /// result is ignored.
     Read(Wanted),
-    /// At most one at a time.
+    /// Commit the changes to the position group. At most one commit is in flight.
     Commit {
+        /// Identifies the commit in the event that reports its result.
         number: u64,
+        /// The IDs acknowledged since the previous commit.
         acknowledged: IntervalSet,
+        /// The changed counts of failed attempts, by message ID.
         counts: BTreeMap<u64, Counts>,
+        /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
         given_back: IntervalSet,
     },
-    /// To the dead letter topic, exactly once: followed by [`Event::Moved`] or [`Event::MoveFailed`].
+    /// Push a message to the dead-letter topic exactly once, and then report [`Event::DeadLettered`] or
+    /// [`Event::DeadLetterFailed`].
     Move(Dead<M>),
-    /// Nothing follows: drop the dispatcher.
+    /// The dispatcher has ended, and the driver can drop it.
     Ended,
 }
 
-/// A read.
+/// A read of consecutive messages that the dispatcher needs from a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
+    /// Identifies the read in the event that reports its result.
     pub number: u64,
+    /// The first message ID to read.
     pub from: u64,
+    /// The maximum number of messages.
     pub messages_max: u64,
+    /// The maximum total size of the messages.
     pub bytes_max: u64,
-    /// Whether to wait for a first message.
+    /// Whether to wait until the first message exists.
     pub wait: bool,
 }
 
-/// Why a Pop gets an error.
+/// The reason why a Pop failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PopRefusal {
-    /// The same client has begun another Pop.
+    /// The same client has started a newer Pop.
     Replaced,
-    /// So much is handed out without a successful commit that nothing more may be.
+    /// Further deliveries need a successful commit, and none succeeded before the deadline.
     Uncommitted,
-    /// No store gives the messages.
+    /// No store returned the messages before the deadline.
     Unreadable,
-    /// This ID is corrupt on every replica.
+    /// The message with this ID is corrupt on every replica.
     Damaged(u64),
+    /// Too many Pops are already waiting on this subscription.
     TooManyWaiting,
-    /// This server does not dispatch the subscription any more.
+    /// This server is no longer the subscription's dispatcher.
     Elsewhere,
 }
 
-/// Which of a call's deliveries are not its client's any more.
+/// The tokens of a request that are no longer valid, for example because the message was redelivered to
+/// another client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expired {
-    /// Their places among the tokens, ascending; at least one.
+    /// Their indexes in the request, in ascending order. Never empty.
     pub indexes: Vec<usize>,
-    /// The first one's message.
+    /// The message ID of the first of these tokens.
     pub id: u64,
 }
 
-/// Why an Ack, Nack or Extend gets an error.
+/// The reason why an ack, nack, release or deadline extension failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AckRefusal {
-    /// Some deliveries are another client's now; the others are acknowledged and committed, or what was asked for.
+    /// Some tokens are no longer valid. The request has taken effect for all other tokens.
     Expired(Expired),
-    /// Not committed in time; it may be yet.
+    /// The acknowledgement was not committed before the deadline. It may still be committed later.
     Uncommitted,
+    /// Too many acks are already waiting for a commit.
     TooManyWaiting,
-    /// This server does not dispatch the subscription any more.
+    /// This server is no longer the subscription's dispatcher.
     Elsewhere,
 }

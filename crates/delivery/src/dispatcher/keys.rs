@@ -1,4 +1,4 @@
-//! Keys: which of a key's messages are with a client, and which wait. One key is with one client at a time, in order.
+//! Per-key ordering. The messages of one key are delivered in order, and to one client at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,36 +6,41 @@ use std::sync::Arc;
 use super::effect::Pop;
 use super::outstanding::Client;
 
-/// A message's key as 64 bits of its hash. Two keys that share them are one: each waits for the other, no more.
+/// The 64-bit hash of a message's key. Keys with the same hash are treated as one key, which only causes
+/// extra waiting.
 pub type Key = u64;
 
-/// One member's share of the keys: those whose hash is `member`, modulo `members`.
+/// A static partition of a subscription's keys: those whose hash modulo `members` equals `member`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// Below `members`.
+    /// The index of this shard. Less than `members`.
     pub member: u32,
+    /// The number of shards.
     pub members: u32,
 }
 
 impl Share {
-    /// Messages without a key are anybody's.
+    /// Returns whether `key` belongs to this shard. A message without a key belongs to every shard.
     pub(super) fn has(self, key: Option<Key>) -> bool {
         key.is_none_or(|key| Self::member_of(key, self.members) == self.member)
     }
 
-    /// Returns the member that owns `key`.
+    /// Returns the index of the shard that contains `key`.
     pub(super) fn member_of(key: Key, members: u32) -> u32 {
         u32::try_from(key % u64::from(members.max(1))).expect("the remainder is below `members`")
     }
 }
 
-/// Who may have more of a key while some of it is outstanding. A stream tells what has come to it (see [`Pop::round`]).
-/// Of another client that is not known, and if an answer was lost, later messages must not come before those in it: so it
-/// gets no more of the key than what is in that same answer.
+/// The recipient that may get further messages of a key while earlier ones are unacknowledged.
+///
+/// A stream reports which responses it has received (see [`Pop::round`]), so it can hold a key across
+/// responses. Other clients may have lost a response, and later messages must not overtake the lost ones.
+/// Such a client therefore holds a key only within one response.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Holder {
+    /// The Consume stream with this ID.
     Stream(Arc<str>),
-    /// The pop of this number.
+    /// The response to the Pop with this number.
     Answer(u64),
 }
 
@@ -48,15 +53,17 @@ impl From<&Pop> for Holder {
     }
 }
 
-/// What is known of one key while any of its messages is below the highest delivered and not acknowledged.
+/// The unacknowledged messages of one key that the dispatcher has delivered or skipped.
 #[derive(Debug, Default)]
 pub(super) struct Lane {
-    /// With one client, each until its own deadline: also while a lower one, which failed, is to come again.
+    /// The IDs that the owner holds. Each stays with the owner until its own ack deadline, even if a lower ID
+    /// has failed.
     pub(super) given: BTreeSet<u64>,
+    /// The recipient of `delivered`.
     pub(super) holder: Option<Holder>,
-    /// To be handed out, the lowest first.
+    /// The IDs that wait for delivery.
     pub(super) waiting: BTreeSet<u64>,
-    /// On the way to the dead letter topic.
+    /// The IDs that are being pushed to the dead-letter topic.
     pub(super) moving: BTreeSet<u64>,
 }
 
@@ -65,33 +72,38 @@ impl Lane {
         self.given.is_empty() && self.waiting.is_empty() && self.moving.is_empty()
     }
 
-    /// Whether the next of the key may go to `holder`.
+    /// Returns whether `owner` may receive the next message of this key.
     fn is_open_to(&self, holder: &Holder) -> bool {
         self.moving.is_empty() && (self.given.is_empty() || self.holder.as_ref() == Some(holder))
     }
 }
 
-/// Whom the first that waits of a key may go to.
+/// The first waiting message of a key, and the recipients that may receive it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Head {
+    /// Any recipient may receive this ID.
     Anyone(u64),
+    /// Only this recipient may receive this ID.
     Only(Holder, u64),
+    /// No message of the key can be delivered now.
     Nobody,
 }
 
+/// The queues of all keys that have unacknowledged messages.
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     lanes: BTreeMap<Key, Lane>,
 }
 
 impl Keys {
-    /// Whether a message that nobody was given yet may go to `holder`, and need not wait behind another of its key.
+    /// Returns whether a new message with this key can go to `owner` now, without waiting behind another
+    /// message.
     pub(super) fn is_free(&self, key: Option<Key>, holder: &Holder) -> bool {
         let lane = key.and_then(|key| self.lanes.get(&key));
         lane.is_none_or(|lane| lane.waiting.is_empty() && lane.is_open_to(holder))
     }
 
-    /// Whether nobody but `holder` has anything of the key.
+    /// Returns whether no other recipient holds a message of the key, and none is being dead-lettered.
     pub(super) fn is_open_to(&self, key: Option<Key>, holder: &Holder) -> bool {
         let lane = key.and_then(|key| self.lanes.get(&key));
         lane.is_none_or(|lane| lane.is_open_to(holder))
@@ -108,6 +120,7 @@ impl Keys {
         }
     }
 
+    /// Changes the queue of `key`, creating or removing it as needed.
     pub(super) fn change<T>(&mut self, key: Key, change: impl FnOnce(&mut Lane) -> T) -> T {
         let lane = self.lanes.entry(key).or_default();
         let result = change(lane);
@@ -120,20 +133,20 @@ impl Keys {
         result
     }
 
-    /// Whether a lower one of the key is to come yet.
+    /// Returns whether a lower ID of the key is waiting for delivery or being dead-lettered.
     pub(super) fn waits_below(&self, key: Option<Key>, id: u64) -> bool {
         let lane = key.and_then(|key| self.lanes.get(&key));
         lane.is_some_and(|lane| [&lane.waiting, &lane.moving].into_iter().any(|ids| is_below(ids, id)))
     }
 
-    /// Whether no lower one of the key is still to be acknowledged.
+    /// Returns whether `id` is the lowest unacknowledged ID of its key.
     pub(super) fn is_first(&self, key: Option<Key>, id: u64) -> bool {
         let lane = key.and_then(|key| self.lanes.get(&key));
         !self.waits_below(key, id) && !lane.is_some_and(|lane| is_below(&lane.given, id))
     }
 }
 
-/// Whether any of `ids` is below `id`.
+/// Returns whether any of `ids` is below `id`.
 fn is_below(ids: &BTreeSet<u64>, id: u64) -> bool {
     ids.first().is_some_and(|&first| first < id)
 }

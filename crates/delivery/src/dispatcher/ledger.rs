@@ -1,4 +1,4 @@
-//! What is acknowledged, and the commits that follow behind.
+//! Tracks acknowledged IDs, and batches them into commits to the position group.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -14,61 +14,71 @@ use crate::position::Counts;
 const COMMIT_INTERVAL_MS: u64 = 200;
 const _: () = assert!(COMMIT_INTERVAL.as_millis() == COMMIT_INTERVAL_MS as u128);
 
-/// An Ack that waits for the commit of what it acknowledges.
+/// An Ack request that waits until its acknowledgements are committed.
 #[derive(Debug)]
 pub(super) struct WaitingAck {
     pub(super) number: u64,
     pub(super) deadline_ms: u64,
-    /// What could not be acknowledged: then the answer is an error, though the rest counts.
+    /// The tokens that were invalid. If there are any, the response is an error, but the valid tokens still
+    /// take effect.
     pub(super) expired: Option<Expired>,
 }
 
-/// Acknowledged IDs of which it is remembered whose acknowledgement it was.
+/// The maximum number of entries in `AckTracker::acked_by`.
 const ACKED_BY_MAX: usize = 20_000;
 
-/// The deliveries of a message that were one client's.
+/// The consecutive delivery attempts of a message that went to one client.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Deliveries {
     pub(super) dispatcher: FencingToken,
     pub(super) attempts: RangeInclusive<u32>,
 }
 
+/// A commit whose result has not arrived.
 #[derive(Debug)]
 struct InFlight {
     number: u64,
     acknowledged: IntervalSet,
     counts: BTreeMap<u64, Counts>,
     acks: Vec<WaitingAck>,
-    /// Handed out when it was proposed: a success confirms the token as of then.
+    /// The delivery count when the commit was proposed. Its success confirms that the fencing token was valid
+    /// for these deliveries.
     handed_out: u64,
 }
 
+/// The acknowledged IDs of a subscription, and the changes that are not committed yet.
 #[derive(Debug)]
 pub(super) struct Ledger {
-    /// All that this dispatcher makes of a message: whose it was unless `acked_by` says otherwise.
+    /// All attempts of this dispatcher. This is the default for IDs that are not in `acked_by`.
     all: Deliveries,
     start_id: u64,
-    /// Committed or accepted here.
+    /// All acknowledged IDs, whether committed or not.
     acknowledged: IntervalSet,
-    /// Accepted here and in no commit yet.
+    /// The acknowledged IDs that are not part of any commit yet.
     fresh: IntervalSet,
     fresh_since_ms: u64,
-    /// Changed here and in no commit yet.
+    /// The changed attempt counts that are not part of any commit yet.
     counts: BTreeMap<u64, Counts>,
-    /// Reserved, committed, and not to be handed out any more.
+    /// Reserved IDs that were not delivered. The next commit makes them unacknowledged again.
     given_back: IntervalSet,
-    /// While this one dispatches, as far back as it is remembered by whom.
+    /// The IDs that were acknowledged through this dispatcher, and for which it still knows the client.
     acked_here: IntervalSet,
-    /// Of those, whose it was, where others may have had it before or after. Bounded.
+    /// For IDs in `acked_here` that several clients have received: the attempts of the client that
+    /// acknowledged.
     acked_by: BTreeMap<u64, Deliveries>,
-    /// For the next commit.
+    /// The Ack requests that wait for the next commit.
     acks: Vec<WaitingAck>,
     in_flight: Option<InFlight>,
+    /// The number of commits started so far.
     commits: u64,
+    /// The earliest time for the next commit, after a failure.
     not_before_ms: u64,
+    /// The number of deliveries so far.
     handed_out: u64,
+    /// The number of deliveries that a successful commit has confirmed.
     handed_out_confirmed: u64,
-    /// The next commit is wanted at once: somebody waits for it, or there may be a newer dispatcher.
+    /// Whether to commit without waiting for the commit interval, because a client is waiting or a newer
+    /// dispatcher may exist.
     is_urgent: bool,
 }
 
@@ -94,7 +104,7 @@ impl Ledger {
         }
     }
 
-    /// The lowest ID that is not acknowledged.
+    /// Returns the lowest ID that is not acknowledged.
     pub(super) fn lowest(&self) -> u64 {
         self.acknowledged.first_missing(self.start_id)
     }
@@ -120,7 +130,8 @@ impl Ledger {
         }
     }
 
-    /// Tokens of these deliveries are told again that it is acknowledged, others not.
+    /// Acknowledges `id` and records its client. A repeated ack then succeeds only with a token from the
+    /// attempts in `by`.
     pub(super) fn acknowledge_by(&mut self, id: u64, by: Deliveries, now_ms: u64) {
         self.acknowledge(id..id + 1, now_ms);
         self.acked_here.insert(id..id + 1);
@@ -134,8 +145,8 @@ impl Ledger {
         }
     }
 
-    /// Whether a token's client is the one that has acknowledged the message. Of what earlier dispatchers have committed
-    /// that is not known, and taken for so: docs/adr/0015-who-has-acknowledged-is-not-committed.md.
+    /// Returns whether the message was acknowledged by the client that received `token`. For acknowledgements
+    /// of earlier dispatchers this is unknown, and the result is `true` (see ADR 15).
     pub(super) fn was_acknowledged_by(&self, token: &DeliveryToken) -> bool {
         if !self.acked_here.contains(token.id) {
             return true;
@@ -144,7 +155,7 @@ impl Ledger {
         by.dispatcher == token.token && by.attempts.contains(&token.attempt)
     }
 
-    /// Delivered in vain, so often.
+    /// Records new counts of failed attempts for the next commit.
     pub(super) fn count(&mut self, counts: impl IntoIterator<Item = (u64, Counts)>, now_ms: u64) {
         for (id, counts) in counts {
             self.changes(now_ms);
@@ -152,7 +163,8 @@ impl Ledger {
         }
     }
 
-    /// Reserved and not handed out: another dispatcher may.
+    /// Withdraws the acknowledgement of reserved IDs that were not delivered, so that the next dispatcher
+    /// delivers them.
     pub(super) fn give_back(&mut self, ids: impl IntoIterator<Item = u64>) {
         for id in ids {
             self.fresh.remove(id..id + 1);
@@ -160,6 +172,7 @@ impl Ledger {
         }
     }
 
+    /// Starts the commit timer if this is the first uncommitted change.
     fn changes(&mut self, now_ms: u64) {
         if self.fresh.is_empty() && self.counts.is_empty() {
             self.fresh_since_ms = now_ms;
@@ -170,7 +183,7 @@ impl Ledger {
         !(self.fresh.is_empty() && self.counts.is_empty() && self.given_back.is_empty())
     }
 
-    /// How many may still be handed out before a commit must succeed.
+    /// Returns the number of deliveries that are allowed before a commit must succeed.
     pub(super) fn may_hand_out(&self) -> u64 {
         HANDED_OUT_MAX.saturating_sub(self.unconfirmed())
     }
@@ -179,18 +192,18 @@ impl Ledger {
         self.handed_out += 1;
     }
 
-    /// The next commit is wanted at once.
+    /// Requests a commit without waiting for the commit interval.
     pub(super) fn hurry(&mut self) {
         self.is_urgent = true;
     }
 
-    /// The number of a commit that carries all that is known now; it is wanted at once.
+    /// Requests a commit, and returns the number of the commit that will contain all changes so far.
     pub(super) fn seal(&mut self) -> u64 {
         self.hurry();
         self.commits + 1
     }
 
-    /// Answers an Ack when everything it acknowledges is committed.
+    /// Responds to an Ack as soon as the acknowledgements of `ids` are committed, which may be at once.
     pub(super) fn answer_when_committed<M>(
         &mut self,
         ack: WaitingAck,
@@ -210,7 +223,7 @@ impl Ledger {
         }
     }
 
-    /// Begins the next commit if it is time for one. (`now`: do not wait for more.)
+    /// Starts the next commit if it is due. With `at_once`, it does not wait for the commit interval.
     pub(super) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
         if self.in_flight.is_some() || self.wake_at(at_once).is_none_or(|at_ms| at_ms > now_ms) {
             return;
@@ -233,7 +246,7 @@ impl Ledger {
         self.in_flight = Some(commit);
     }
 
-    /// When the next commit is due; `None` while there is nothing to commit, or one is under way.
+    /// Returns when the next commit is due, or `None` if there is nothing to commit or a commit is in flight.
     pub(super) fn wake_at(&self, at_once: bool) -> Option<u64> {
         if self.in_flight.is_some() {
             return None;
@@ -249,7 +262,7 @@ impl Ledger {
         }
     }
 
-    /// Returns what is acknowledged for good now.
+    /// Handles a successful commit, and returns the IDs that it acknowledged.
     pub(super) fn committed<M>(&mut self, number: u64, effects: &mut Vec<Effect<M>>) -> IntervalSet {
         let Some(commit) = self.in_flight.take_if(|commit| commit.number == number) else {
             return IntervalSet::new();
@@ -261,7 +274,7 @@ impl Ledger {
         commit.acknowledged
     }
 
-    /// Its outcome is unknown, or it was not proposed: its content goes with the next one.
+    /// Handles a failed commit. Its changes become part of the next commit.
     pub(super) fn failed(&mut self, number: u64, now_ms: u64, retry_ms: u64) {
         if let Some(mut commit) = self.in_flight.take_if(|commit| commit.number == number) {
             for range in commit.acknowledged.iter() {
@@ -287,7 +300,7 @@ impl Ledger {
         self.in_flight.as_ref().is_some_and(|commit| commit.number == number)
     }
 
-    /// Nothing is waiting to be committed.
+    /// Returns whether all changes are committed and all Ack requests are answered.
     pub(super) fn is_settled(&self) -> bool {
         self.in_flight.is_none() && !self.has_changed() && self.acks.is_empty()
     }
@@ -310,7 +323,7 @@ impl Ledger {
         self.acks.iter().chain(in_flight).map(|ack| ack.deadline_ms).min()
     }
 
-    /// All acks that wait, in order: the subscription is somebody else's now.
+    /// Removes and returns all waiting Ack requests, oldest first.
     pub(super) fn take_acks(&mut self) -> Vec<WaitingAck> {
         let mut acks = self.in_flight.take().map(|commit| commit.acks).unwrap_or_default();
         acks.append(&mut self.acks);

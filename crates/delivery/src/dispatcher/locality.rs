@@ -1,17 +1,18 @@
-//! Where the pops come from, and so where dispatch belongs.
+//! Decides when a subscription's dispatcher should move to the datacenter of its clients.
 
 use std::collections::VecDeque;
 
 use trunkline_types::limits::DISPATCH_MOVES_AFTER;
 
-/// The last pops of one subscription: whether each came from the dispatcher's own datacenter.
+/// Records whether each recent Pop of a subscription came from the dispatcher's own datacenter.
 #[derive(Debug, Default)]
 pub struct Locality {
     recent: VecDeque<bool>,
 }
 
 impl Locality {
-    /// A Pop came. True: dispatch moves to its datacenter, for this one has had none of the last pops.
+    /// Records a Pop. Returns `true` if the dispatcher should move, because the last [`DISPATCH_MOVES_AFTER`]
+    /// Pops all came from other datacenters.
     pub fn popped(&mut self, from_here: bool) -> bool {
         if self.recent.len() == DISPATCH_MOVES_AFTER {
             self.recent.pop_front();
@@ -36,7 +37,7 @@ mod tests {
         assert_eq!(moves("hffffffff").iter().position(|&moved| moved), Some(8));
         assert!(
             !moves("ffffhffffffhfffffffh").contains(&true),
-            "its own datacenter has had one of the last eight"
+            "one of the last eight pops was local"
         );
     }
 }

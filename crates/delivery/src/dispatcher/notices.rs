@@ -1,4 +1,4 @@
-//! IDs that will never be delivered: clients are told until one has acknowledged it.
+//! Ranges of IDs that will never be delivered. Each range is reported to clients until one acknowledges it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use trunkline_types::limits::EXPIRED_RANGES_MAX;
 
 use super::outstanding::Client;
 
-/// A client was told.
+/// A range that was reported to a client, which must acknowledge it by `due_ms`.
 #[derive(Debug)]
 struct Told {
     to: u64,
@@ -19,7 +19,7 @@ struct Told {
 #[derive(Debug, Default)]
 pub(super) struct Notices {
     untold: IntervalSet,
-    /// By the first ID.
+    /// Keyed by the first ID of the range.
     told: BTreeMap<u64, Told>,
 }
 
@@ -28,7 +28,7 @@ impl Notices {
         self.untold.insert(range);
     }
 
-    /// What is to be told, and is `client`'s to acknowledge until `due_ms`.
+    /// Returns the unreported ranges, and assigns them to `client` until `due_ms`.
     pub(super) fn take(&mut self, client: &Client, due_ms: u64) -> Vec<Range<u64>> {
         let ranges: Vec<Range<u64>> = self.untold.iter().take(EXPIRED_RANGES_MAX).collect();
         for range in &ranges {
@@ -38,21 +38,21 @@ impl Notices {
         ranges
     }
 
-    /// What a client was told and has not acknowledged.
+    /// Returns the ranges that `client` has received and not acknowledged.
     pub(super) fn of(&self, client: &Client) -> Vec<Range<u64>> {
         let of_client = self.told.iter().filter(|(_, told)| told.client == *client);
         of_client.map(|(&from, told)| from..told.to).collect()
     }
 
-    /// It is told again.
+    /// Makes a reported range available to be reported again.
     pub(super) fn take_back(&mut self, range: Range<u64>) {
-        // The token may be of an earlier notice that ended elsewhere.
+        // The token may belong to an earlier report with a different end.
         if let Some(told) = self.told.remove(&range.start) {
             self.untold.insert(range.start..told.to);
         }
     }
 
-    /// What a client was told and has not acknowledged is told again.
+    /// Makes all ranges of `client` available to be reported again.
     pub(super) fn leave(&mut self, client: &Client) {
         self.of(client).into_iter().for_each(|range| self.take_back(range));
     }
@@ -63,7 +63,7 @@ impl Notices {
         due.into_iter().for_each(|range| self.take_back(range));
     }
 
-    /// Nobody is to be told of these any more.
+    /// Forgets a range that a client has acknowledged.
     pub(super) fn acknowledged(&mut self, range: &Range<u64>) {
         self.untold.remove(range.clone());
         self.told.retain(|&from, told| !(range.contains(&from) && told.to <= range.end));
@@ -73,7 +73,7 @@ impl Notices {
         self.told.values().map(|told| told.due_ms).min()
     }
 
-    /// Told or not, of no use to anybody: the first ID from `from` on that may still be delivered.
+    /// Returns the first ID at or above `from` that is not in an expired range.
     pub(super) fn first_after(&self, from: u64) -> u64 {
         let mut id = from;
         loop {

@@ -1,5 +1,7 @@
-//! What was handed out and is not acknowledged: who has it, until when; and what below that must come yet, be it again
-//! or, for its key was with somebody else, for the first time.
+//! The unacknowledged messages that the dispatcher has already delivered or skipped.
+//!
+//! Each is in one of three states. It is *delivered* to a client until an ack deadline, *pending* until it
+//! can be delivered or redelivered, or being pushed to the dead-letter topic.
 
 mod failures;
 
@@ -14,20 +16,23 @@ use super::ready::Ready;
 use super::tale::{Attempt, Tale};
 use crate::position::Counts;
 
-/// Who pops.
+/// The identity of a client, which determines when its unacknowledged messages are redelivered.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Client {
-    /// Neither client id nor tokens: its next Pop acknowledges all that the bare form was last given.
+    /// A Pop with neither a client ID nor tokens. It acknowledges everything that the previous anonymous Pop
+    /// received.
     Bare,
-    /// Tokens without a client id: only the ack deadline brings back what it does not echo.
+    /// A Pop with tokens but no client ID. Its unacknowledged messages are redelivered only at the ack
+    /// deadline.
     Nameless,
+    /// A Pop with this client ID.
     Named(Arc<str>),
-    /// A Consume stream: what it is given is its own until it is acknowledged or given back, its deadline passes, or the
-    /// stream ends.
+    /// The Consume stream with this ID. It keeps a message until it settles it, the ack deadline passes, or
+    /// the stream ends.
     Stream(Arc<str>),
 }
 
-/// Who has a message, and until when.
+/// The client that holds a message, and its ack deadline.
 #[derive(Clone, Debug)]
 struct Hold {
     to: Client,
@@ -35,44 +40,46 @@ struct Hold {
     due_ms: u64,
 }
 
+/// A message that a client holds.
 #[derive(Clone, Debug)]
 struct Given {
     tale: Tale,
     hold: Hold,
-    /// How it was before this answer, if that cannot be given: with the same client, or with nobody.
+    /// The state before this delivery, which is restored if the response cannot be sent.
     earlier: (Tale, Option<Hold>),
 }
 
-/// What one client has.
+/// The messages that one client holds.
 #[derive(Debug, Default)]
 struct Having {
     ids: BTreeSet<u64>,
-    /// Of a stream: the round of its last answer, and what that has brought.
+    /// For a stream, the round of its last response. `last` has the IDs in that response.
     round: u64,
     last: Vec<u64>,
     /// Whether a delivery has failed without a nack since the client last held nothing.
     has_failed: bool,
 }
 
+/// A message that waits for delivery.
 #[derive(Clone, Debug)]
 struct Pending {
     tale: Tale,
-    /// It is not handed out before; [`HELD`] until something else happens.
+    /// The earliest time of delivery, or [`UNTIL_RESUMED`].
     not_before_ms: u64,
     is_delayed: bool,
 }
 
-/// Until [`Outstanding::release`].
+/// The delivery time of a message that waits for [`Outstanding::resume`].
 const HELD: u64 = u64::MAX;
 
-/// Whether a token of this dispatcher still speaks for its delivery.
+/// Whether a token of this dispatcher can still settle its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// It does. `is_with_client`: and the client has it still, under this very token.
+    /// It can. `is_with_client` is set if the client still holds the message under this exact token.
     Valid { is_with_client: bool },
-    /// Somebody else has it now.
+    /// The message has since been delivered to another client, or dead-lettered.
     Overtaken,
-    /// It was never handed out like this.
+    /// This dispatcher never made that delivery.
     Never,
 }
 
@@ -80,12 +87,14 @@ pub(super) enum Standing {
 pub(super) struct Outstanding {
     given: BTreeMap<u64, Given>,
     by_client: BTreeMap<Client, Having>,
+    /// The ack deadlines of `delivered`, as (time, ID).
     due: BTreeSet<(u64, u64)>,
     pending: BTreeMap<u64, Pending>,
+    /// The delivery times of the delayed messages in `pending`, as (time, ID).
     delayed: BTreeSet<(u64, u64)>,
-    /// Of these, the ones that wait until fewer are on the way to the dead letter topic.
+    /// The delayed messages that wait because too many others are being dead-lettered.
     postponed: BTreeSet<u64>,
-    /// On the way to the dead letter topic.
+    /// The messages that are being pushed to the dead-letter topic.
     moving: BTreeMap<u64, Tale>,
     /// Streams that may be hung, with the message on which each has stalled. See [`failures`].
     stalled: BTreeMap<Client, u64>,
@@ -94,63 +103,64 @@ pub(super) struct Outstanding {
 }
 
 impl Outstanding {
-    /// With clients.
+    /// Returns the number of messages that clients hold.
     pub(super) fn len(&self) -> usize {
         self.given.len()
     }
 
-    /// Nobody has anything and nothing is being moved. What must come again is nobody's.
+    /// Returns whether no client holds a message and none is being dead-lettered. Pending messages do not
+    /// count.
     pub(super) fn is_empty(&self) -> bool {
         self.given.is_empty() && self.moving.is_empty()
     }
 
-    /// Something must not be handed out before its time, of which no other dispatcher would know.
+    /// Returns whether a message is delayed. Another dispatcher would not know about the delay.
     pub(super) fn has_delayed(&self) -> bool {
         !self.delayed.is_empty()
     }
 
-    /// Handed out by this dispatcher, whether or not somebody has it now.
+    /// Returns whether this dispatcher has ever delivered the message.
     pub(super) fn was_handed_out(&self, id: u64) -> bool {
         let pending = self.pending.get(&id).is_some_and(|pending| pending.tale.attempt > 0);
         pending || self.given.contains_key(&id) || self.moving.contains_key(&id)
     }
 
-    /// Its message may be needed.
+    /// Returns whether the message is delivered or pending, so that its body may be needed.
     pub(super) fn knows(&self, id: u64) -> bool {
         self.given.contains_key(&id) || self.pending.contains_key(&id)
     }
 
-    /// What a client has, ascending.
+    /// Returns the IDs that `client` holds, in ascending order.
     pub(super) fn of<'a>(&'a self, client: &Client) -> impl Iterator<Item = u64> + 'a {
         self.by_client.get(client).into_iter().flat_map(|having| &having.ids).copied()
     }
 
-    /// The next above `after` of what a client has.
+    /// Returns the lowest ID above `after` that `client` holds.
     pub(super) fn next_of(&self, client: &Client, after: u64) -> Option<u64> {
         self.by_client.get(client)?.ids.range(after + 1..).next().copied()
     }
 
-    /// Whether there is something that only `holder` may be given.
+    /// Returns whether a pending message can be delivered only to `owner`.
     pub(super) fn has_own(&self, holder: &Holder) -> bool {
         self.ready.has_own(holder)
     }
 
-    /// The lowest that must come yet and may go to `holder` now.
+    /// Returns the lowest pending ID that can be delivered to `owner` now.
     pub(super) fn next_for(&mut self, holder: &Holder, share: Option<Share>) -> Option<u64> {
         self.ready.next(holder, share)
     }
 
-    /// Whether a message that nobody was given yet may go to `holder`.
+    /// Returns whether a new message with this key can be delivered to `owner` now.
     pub(super) fn is_free(&self, key: Option<Key>, holder: &Holder) -> bool {
         self.keys.is_free(key, holder)
     }
 
-    /// Those that must come yet, ascending.
+    /// Returns the pending IDs in ascending order.
     pub(super) fn pending(&self) -> impl Iterator<Item = u64> + '_ {
         self.pending.keys().copied()
     }
 
-    /// Pending IDs below `end`, except reservations whose commit is in flight.
+    /// Returns the pending IDs below `end`, except reservations whose commit is in flight.
     pub(super) fn pending_below(&self, end: u64) -> Vec<u64> {
         let committed = self.pending.range(..end).filter(|(_, pending)| pending.not_before_ms != HELD);
         committed.map(|(&id, _)| id).collect()
@@ -160,7 +170,7 @@ impl Outstanding {
         self.pending.len()
     }
 
-    /// Those with clients, or to come yet.
+    /// Returns the delivered and pending IDs in `range`.
     pub(super) fn within(&self, range: Range<u64>) -> Vec<u64> {
         let given = self.given.range(range.clone()).map(|(&id, _)| id);
         given.chain(self.pending.range(range).map(|(&id, _)| id)).collect()
@@ -175,19 +185,21 @@ impl Outstanding {
         pending.or_else(|| self.given.get(&id).map(|given| &given.tale))
     }
 
-    /// It comes later: its key, or its turn, is somebody else's. `is_held`: not before [`Outstanding::release`].
+    /// Makes a new message pending instead of delivering it. With `is_paused`, it waits for
+    /// [`Outstanding::resume`].
     pub(super) fn pass_over(&mut self, id: u64, tale: Tale, is_held: bool) {
         self.wait(id, tale, if is_held { HELD } else { 0 }, is_held);
     }
 
-    /// It is held no more.
+    /// Ends the delay of a pending message.
     pub(super) fn release(&mut self, id: u64) {
         if let Some(tale) = self.forget_pending(id) {
             self.wait(id, tale, 0, false);
         }
     }
 
-    /// Hands `id` to the client of a pop. `new`: if it is not known yet.
+    /// Records the delivery of `id` to the client of `pop`. `new` is the history to use if the message has
+    /// none yet.
     pub(super) fn give(&mut self, id: u64, new: Tale, pop: &Pop, due_ms: u64) -> Attempt {
         let to = &pop.client;
         let (known, hold) = match self.forget_given(id) {
@@ -224,7 +236,8 @@ impl Outstanding {
         self.given.insert(id, given);
     }
 
-    /// Acknowledged, expired or moved for good. Whose attempts still speak for it: from which on.
+    /// Removes a message that was acknowledged, has expired or was dead-lettered. Returns the first of the
+    /// consecutive attempts that went to its last client.
     pub(super) fn remove(&mut self, id: u64) -> u32 {
         let given = self.forget_given(id).map(|given| given.tale);
         let pending = self.forget_pending(id);
@@ -232,14 +245,15 @@ impl Outstanding {
         given.or(pending).or(moved).map_or(1, |tale| tale.since)
     }
 
-    /// An answer that could not be given: nobody has seen this attempt.
+    /// Undoes a delivery attempt whose response could not be sent.
     pub(super) fn take_back(&mut self, id: u64, attempt: u32) {
         if self.given.get(&id).is_some_and(|given| given.tale.attempt == attempt) {
             self.restore(id);
         }
     }
 
-    /// A stream pops in a round that had an answer: that has not come to it.
+    /// Undoes the deliveries of a stream's last response if the stream repeats that round, which means that
+    /// the response was lost.
     pub(super) fn take_back_round(&mut self, stream: &Client, round: u64) {
         let having = self.by_client.get_mut(stream).filter(|having| having.round == round);
         let last = having.map(|having| std::mem::take(&mut having.last)).unwrap_or_default();
@@ -258,7 +272,8 @@ impl Outstanding {
         }
     }
 
-    /// A client has let go of `id`. Where a lower one of its key is to come yet, it waits behind that.
+    /// Makes a delivered message pending if a lower ID of its key has yet to be delivered, and returns
+    /// whether it did. The attempt does not count as a failure.
     pub(super) fn falls_back(&mut self, id: u64) -> bool {
         let key = self.given.get(&id).and_then(|given| given.tale.key);
         let falls_back = self.keys.waits_below(key, id);
@@ -270,7 +285,8 @@ impl Outstanding {
         falls_back
     }
 
-    /// A client gives it back: it comes again after `delay_ms`, or as `policy` says. Its counts, if the client had it.
+    /// Handles a nack. The message is redelivered after `delay_ms`, or after the delay of `policy`. Returns
+    /// the new counts, or `None` if no client held the message.
     pub(super) fn nack(
         &mut self,
         id: u64,
@@ -300,8 +316,10 @@ impl Outstanding {
         }
     }
 
-    /// A later ack deadline, for who has it, or had it last and has not given it back. False if that is not this token's
-    /// client, or somebody else has others of the key by now.
+    /// Sets a new ack deadline, and returns whether that was possible.
+    ///
+    /// After its deadline has passed, the last client can still get the message back. That fails if it has
+    /// nacked the message, or if another client has received the message or another one of its key.
     pub(super) fn extend(&mut self, id: u64, attempt: u32, due_ms: u64) -> bool {
         let Some(tale) = self.tale(id) else { return false };
         let key = tale.key;
@@ -321,7 +339,7 @@ impl Outstanding {
         true
     }
 
-    /// On its way to the dead letter topic: nobody's any more.
+    /// Records that the message is being pushed to the dead-letter topic, and returns its counts.
     pub(super) fn begin_to_move(&mut self, id: u64, new: Tale) -> Counts {
         let given = self.forget_given(id).map(|given| given.tale);
         let known = given.or_else(|| self.forget_pending(id));
@@ -336,7 +354,7 @@ impl Outstanding {
         counts
     }
 
-    /// Not now: there is too much to be done with others.
+    /// Delays dead-lettering a message, because too many others are in flight.
     pub(super) fn postpone(&mut self, id: u64, new: Tale, not_before_ms: u64) {
         let given = self.forget_given(id).map(|given| given.tale);
         let known = given.or_else(|| self.forget_pending(id));
@@ -344,27 +362,28 @@ impl Outstanding {
         self.postponed.insert(id);
     }
 
-    /// There is room for one more on the way to the dead letter topic.
+    /// Resumes the lowest postponed message.
     pub(super) fn release_postponed(&mut self) {
         if let Some(&id) = self.postponed.first() {
             self.release(id);
         }
     }
 
-    /// It could not be moved: again after a while.
+    /// Makes a message pending after its push to the dead-letter topic has failed, so that the push is
+    /// retried.
     pub(super) fn move_failed(&mut self, id: u64, not_before_ms: u64) {
         if let Some(tale) = self.forget_moving(id) {
             self.wait(id, tale, not_before_ms, true);
         }
     }
 
-    /// When [`Outstanding::expire`] has something to do.
+    /// Returns the next ack deadline or end of a delay.
     pub(super) fn next_due(&self) -> Option<u64> {
         let delayed = self.delayed.first().filter(|(due_ms, _)| *due_ms != HELD);
         self.due.first().into_iter().chain(delayed).map(|&(due_ms, _)| due_ms).min()
     }
 
-    /// Of a token of this dispatcher, for a message that is not acknowledged.
+    /// Returns the validity of this dispatcher's token for an unacknowledged message.
     pub(super) fn standing(&self, id: u64, attempt: u32) -> Standing {
         if let Some(Given { tale, .. }) = self.given.get(&id) {
             return match attempt {
@@ -399,7 +418,7 @@ impl Outstanding {
         }
     }
 
-    /// Whom the first of a key that waits may be given to has changed, perhaps.
+    /// Updates `ready` after the queue of `key` has changed.
     fn refresh(&mut self, key: Key) {
         let head = match self.keys.head(key) {
             Head::Anyone(id) | Head::Only(_, id) if self.pending[&id].is_delayed => Head::Nobody,

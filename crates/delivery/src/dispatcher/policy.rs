@@ -1,18 +1,22 @@
-//! How one subscription wants its messages handed out.
+//! The subscription options that affect delivery.
 
 use super::outstanding::Client;
 use crate::position::{AckMode, Counts, DeadLetter, Options, Retry};
 
-/// Doubled so often at most.
+/// The maximum number of times that the retry delay doubles.
 const DOUBLINGS_MAX: u32 = 31;
 
-/// What of a subscription's [`Options`] its dispatcher acts upon.
+/// The part of a subscription's [`Options`] that its dispatcher needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
+    /// Determines how deliveries are acknowledged.
     pub ack_mode: AckMode,
+    /// The time that a client has to settle a delivery.
     pub ack_deadline_ms: u64,
+    /// The delay before a redelivery.
     pub retry: Retry,
-    /// Deliveries after which a message goes to the dead letter topic, where there is one.
+    /// The number of failed attempts after which a message is dead-lettered. `None` if there is no
+    /// dead-letter topic.
     pub attempts_max: Option<u32>,
 }
 
@@ -28,7 +32,7 @@ impl From<&Options> for Policy {
 }
 
 impl Policy {
-    /// It is not delivered any more.
+    /// Returns whether a message with these counts must be dead-lettered.
     pub(super) fn is_spent(&self, counts: Counts) -> bool {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max)
     }
@@ -47,7 +51,7 @@ impl Policy {
         }
     }
 
-    /// After how long a message comes again.
+    /// Returns the delay before the next attempt, or 0 if the message is out of attempts.
     pub(super) fn retry_delay_ms(&self, counts: Counts) -> u64 {
         if self.is_spent(counts) {
             return 0;

@@ -1,4 +1,8 @@
-//! When to read, and what an absence of messages says.
+//! Decides when to read from a store, and handles the results.
+//!
+//! A dispatcher has up to two reads in flight. A long poll prefetches new messages. An immediate read either
+//! fetches an evicted message again, or confirms that there is no new message before a Pop gets an empty
+//! response.
 
 use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
@@ -6,69 +10,72 @@ use super::Dispatcher;
 use super::effect::{Effect, Wanted};
 use super::shelf::Payload;
 
-/// What was delivered before, and is read again, comes so many at a time.
+/// The maximum number of evicted messages that one read fetches again.
 const AGAIN_MESSAGES_MAX: u64 = 100;
 const AGAIN_BYTES_MAX: u64 = 1 << 20;
-/// A store that gave a message and now does not is asked again after so long.
+/// The delay before the next read if a store did not return a message that is needed.
 const AGAIN_RETRY_MS: u64 = 100;
 
-/// A read that does not wait.
+/// A read in flight.
 #[derive(Debug)]
 struct AtOnce {
     wanted: Wanted,
-    /// Of what was delivered before; else of what is ahead, to know whether there is anything.
+    /// Whether it fetches evicted messages again, as opposed to new ones.
     again: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Reading {
+    /// The number of reads started so far, which is also the number of the last one.
     begun: u64,
-    /// Of what is ahead, for a first message to come.
+    /// The long poll for new messages.
     waiting: Option<Wanted>,
     at_once: Option<AtOnce>,
-    /// The last read ahead that found nothing, by its number.
+    /// The number of the last read that found no new message.
     empty: u64,
     not_before_ms: u64,
-    /// A read is wanted and waits for `not_before_ms`.
+    /// Whether a read is needed and waits for `not_before_ms`.
     delayed: bool,
-    /// When somebody is to be told that there is nothing, which is to be made sure of.
+    /// When to confirm that there is no new message for a waiting Pop.
     check_at_ms: Option<u64>,
-    /// The last read that failed because this ID is corrupt, by its number.
+    /// The number of the last read that failed on a corrupt message, and that message's ID.
     damaged: Option<(u64, u64)>,
-    /// The last read ahead did not bring all that there was.
+    /// Whether the last prefetch left further messages at the store.
     more: bool,
 }
 
 impl Reading {
-    /// How many reads have begun.
+    /// Returns the number of reads started so far.
     pub(super) fn begun(&self) -> u64 {
         self.begun
     }
 
-    /// Whether a read that began after a Pop came has found nothing ahead. What began before says nothing: the store
-    /// may have a message since, and its answer be on the way. `begun`: reads that had begun when it came.
+    /// Returns whether a read with a number above `started` found no new message.
+    ///
+    /// Only a read that started after a Pop arrived can justify an empty response, because the store may have
+    /// received a message since an earlier read.
     pub(super) fn found_nothing_since(&self, begun: u64) -> bool {
         self.empty > begun
     }
 
-    /// The ID that a read which began after a Pop came has found corrupt on every replica.
+    /// Returns the ID of a message that a read with a number above `started` found corrupt on every replica.
     pub(super) fn found_damaged_since(&self, begun: u64) -> Option<u64> {
         self.damaged.filter(|&(number, _)| number > begun).map(|(_, id)| id)
     }
 
-    /// Nothing is read ahead until the next Pop, and what is under way is of no use any more.
+    /// Stops prefetching until the next Pop, and ignores the results of the reads in flight.
     pub(super) fn stop(&mut self) {
         (self.waiting, self.at_once) = (None, None);
         self.more = false;
     }
 
-    /// When [`super::Event::Time`] is needed.
+    /// Returns when [`super::Event::Time`] is needed.
     pub(super) fn wake_at(&self) -> Option<u64> {
         let retry_at = self.delayed.then_some(self.not_before_ms);
         [retry_at, self.check_at_ms].into_iter().flatten().min()
     }
 
-    /// The read that a result belongs to, unless it is of no use any more.
+    /// Removes and returns the read with this number, or `None` if it was superseded.
     fn finish(&mut self, number: u64) -> Option<AtOnce> {
         let waited = self.waiting.take_if(|wanted| wanted.number == number);
         let waited = waited.map(|wanted| AtOnce { wanted, again: false });
@@ -79,7 +86,7 @@ impl Reading {
         self.not_before_ms = now_ms + retry_ms;
     }
 
-    /// A read is wanted: whether it is not too soon after a failure.
+    /// Returns whether the delay after a failed read is over. If not, schedules a wake-up.
     fn may_begin(&mut self, now_ms: u64) -> bool {
         self.delayed = self.not_before_ms > now_ms;
         !self.delayed
@@ -143,7 +150,8 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// It is told as expired, when its turn has come.
+    /// Handles a message that was declared lost. It is reported as expired once all earlier messages have
+    /// been delivered.
     pub(super) fn lost(&mut self, now_ms: u64, number: u64, id: u64) {
         if self.reading.finish(number).is_none() {
             return;
@@ -155,13 +163,13 @@ impl<M: Payload> Dispatcher<M> {
             self.give_up(id);
             self.shelf.advance(id + 1);
         } else {
-            // What was read ahead of it goes first; then it is asked for again.
+            // Deliver the prefetched messages before it first, and then read it again.
             self.reading.more = false;
             self.reading.failed(now_ms, AGAIN_RETRY_MS);
         }
     }
 
-    /// A message will never be read: clients are told so instead.
+    /// Reports a message that can never be read as expired.
     pub(super) fn give_up(&mut self, id: u64) {
         self.outstanding.remove(id);
         self.shelf.remove(id);
@@ -175,7 +183,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// `missing` was delivered before, and somebody waits for it.
+    /// Starts the next read if one is needed. `missing` is an evicted message that a Pop is waiting for.
     pub(super) fn read_if_wanted(&mut self, now_ms: u64, missing: Option<u64>, effects: &mut Vec<Effect<M>>) {
         (self.reading.delayed, self.reading.check_at_ms) = (false, None);
         if let Some(id) = missing {
@@ -187,7 +195,7 @@ impl<M: Payload> Dispatcher<M> {
         }
         let from = self.ledger.first_missing(self.shelf.ahead());
         let in_window = from.saturating_sub(self.lowest()) < DELIVERY_WINDOW_MAX;
-        // At the topic's end nothing is read for nobody: who comes next asks anyway.
+        // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
         let is_of_use = self.reading.more || !self.waiting.is_empty();
         if !is_of_use || !in_window || self.releasing || !self.shelf.has_room_ahead() {
             return;
@@ -195,7 +203,7 @@ impl<M: Payload> Dispatcher<M> {
         let check_at = self.check_at();
         let checks = check_at.is_some_and(|at_ms| at_ms <= now_ms);
         self.reading.check_at_ms = check_at.filter(|_| !checks);
-        // What a check brings need not be read ahead; so one that waits begins after it.
+        // An immediate read may return messages, so the long poll starts only after it has finished.
         let is_free = self.reading.at_once.is_none() && (checks || self.reading.waiting.is_none());
         if is_free && self.reading.may_begin(now_ms) {
             let room = self.shelf.room_ahead();
@@ -208,7 +216,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// False when something is missing before `id`.
+    /// Adds a prefetched message to the buffer. Returns `false` if there is a gap before `id`.
     fn put_ahead(&mut self, id: u64, message: M) -> bool {
         let wanted = self.ledger.first_missing(self.shelf.ahead());
         if id > wanted {
@@ -220,11 +228,11 @@ impl<M: Payload> Dispatcher<M> {
         true
     }
 
-    /// IDs below `earliest` will never be read: those that no client holds are reported as expired.
+    /// Handles the removal of all IDs below `earliest`. Those that no client holds are reported as expired.
     pub(super) fn expire_below(&mut self, earliest: u64) {
         let earliest = earliest.max(self.earliest);
         self.earliest = earliest;
-        // These may never be offered to a client again, for example if their member is absent.
+        // These may never be offered to a client again, for example if their key shard has no client.
         for id in self.outstanding.pending_below(earliest) {
             self.give_up(id);
         }

@@ -1,4 +1,4 @@
-//! What waits to be handed out and may be now, by whom it may be given to: the lowest first.
+//! An index of the pending messages that can be delivered now, by the recipients that may receive them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,18 +6,19 @@ use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
 use super::keys::{Head, Holder, Key, Share};
 
-/// Maximum size of all indexes together, in IDs. Clients choose their shares, so the size needs a limit. A subscription
-/// normally uses one member count, or two while it is resized, and each count indexes at most one delivery window.
+/// Maximum size of all indexes together, in IDs. Clients choose their key shards, so the size needs a limit.
+/// A subscription normally uses one shard count, or two while it is resized, and each count indexes at most
+/// one delivery window.
 const INDEXED_MAX: u64 = 5 * DELIVERY_WINDOW_MAX;
 /// The size of an empty index, in IDs.
 const INDEX_OVERHEAD: u64 = 16;
 
-/// The lowest waiting ID of each key that no client holds, searchable by share.
+/// The lowest waiting ID of each key that no client holds, searchable by key shard.
 #[derive(Debug, Default)]
 struct FreeKeys {
     keys: BTreeMap<u64, Key>,
-    /// By member count and member: the IDs in `keys` that belong to the share. An index is built when its share is first
-    /// used, so the backlog of an absent member is in none.
+    /// The IDs in `keys` by shard count and shard. An index is built when its shard is first used, so the
+    /// backlog of a shard without a client is in none.
     indexes: BTreeMap<u32, BTreeMap<u32, BTreeSet<u64>>>,
     /// The size of `indexes`, in IDs.
     indexed: u64,
@@ -35,7 +36,7 @@ impl FreeKeys {
         self.indexed -= self.indexes_of(key).map(|index| u64::from(index.remove(&id))).sum::<u64>();
     }
 
-    /// Returns the lowest ID whose key belongs to `share`.
+    /// Returns the lowest ID whose key belongs to `shard`.
     fn first(&mut self, share: Option<Share>) -> Option<u64> {
         let lowest = *self.keys.first_key_value()?.0;
         let Some(share) = share else { return Some(lowest) };
@@ -76,9 +77,9 @@ pub(super) struct Ready {
     /// Messages without a key, which any client may receive.
     unkeyed: BTreeSet<u64>,
     free: FreeKeys,
-    /// To who has others of the same key.
+    /// Messages that only the current owner of their key may receive.
     own: BTreeMap<Holder, BTreeSet<u64>>,
-    /// Of each key, what of it is above.
+    /// The entry of each key in `free` or `own`.
     heads: BTreeMap<Key, Head>,
 }
 
@@ -91,7 +92,7 @@ impl Ready {
         self.unkeyed.remove(&id);
     }
 
-    /// The first that waits of a key is this one now, or nobody may have it.
+    /// Replaces the deliverable message of `key`.
     pub(super) fn set_head(&mut self, key: Key, head: Head) {
         let before = self.heads.remove(&key).unwrap_or(Head::Nobody);
         if before != head {
@@ -122,13 +123,13 @@ impl Ready {
         }
     }
 
-    /// Returns the lowest ID that `holder` may receive. The keys that it holds already are within its share.
+    /// Returns the lowest ID that `owner` may receive. The keys that it already holds are within its shard.
     pub(super) fn next(&mut self, holder: &Holder, share: Option<Share>) -> Option<u64> {
         let own = self.own.get(holder).and_then(BTreeSet::first).copied();
         [own, self.unkeyed.first().copied(), self.free.first(share)].into_iter().flatten().min()
     }
 
-    /// Whether there is something for `holder` that nobody else may be given.
+    /// Returns whether there is a message that only `owner` may receive.
     pub(super) fn has_own(&self, holder: &Holder) -> bool {
         self.own.contains_key(holder)
     }

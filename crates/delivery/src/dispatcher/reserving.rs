@@ -1,6 +1,8 @@
-//! IMMEDIATE: what is handed out was acknowledged, and that committed, before. So it is reserved ahead, the more the
-//! faster it goes; what a dispatcher has reserved and not handed out when it is released it gives back, and only one
-//! that dies takes it along.
+//! At-most-once delivery for ack mode IMMEDIATE.
+//!
+//! A message's acknowledgement must be committed before it is delivered. To hide that latency, the dispatcher
+//! reserves messages by acknowledging them in advance, in batches that grow with the demand. A dispatcher
+//! that ends cleanly withdraws its unused reservations. If it crashes, those messages are never delivered.
 
 use trunkline_types::IntervalSet;
 use trunkline_types::limits::RESERVED_MAX;
@@ -11,12 +13,12 @@ use super::shelf::Payload;
 use super::tale::Tale;
 use crate::position::{AckMode, Counts};
 
-/// Who needs more within so short a time gets twice as much.
+/// The batch size doubles if the previous batch was reserved less than this long ago.
 const SOON_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Reserving {
-    /// How many were to be reserved the last time, and when.
+    /// The size of the previous batch, which was reserved at `since_ms`.
     batch: u64,
     since_ms: u64,
     is_under_way: bool,
@@ -27,10 +29,11 @@ impl<M: Payload> Dispatcher<M> {
         self.policy.ack_mode == AckMode::Immediate
     }
 
-    /// Why there is nothing that was not handed out yet.
+    /// Returns why no reserved message is available. `is_read` is whether the next message has been
+    /// prefetched.
     pub(super) fn without_reserved(&self, is_read: bool) -> Blocked {
         if self.outstanding.pending_len() as u64 >= RESERVED_MAX {
-            // All of other members' keys.
+            // All reserved messages belong to other key shards.
             Blocked::Window
         } else if is_read || self.reserving.is_under_way {
             Blocked::Unreserved
@@ -75,7 +78,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// The reservation under way is committed: from now on it may be handed out.
+    /// Makes reserved messages deliverable if `committed` contains them.
     pub(super) fn reserved(&mut self, committed: &IntervalSet) {
         if self.reserving.is_under_way {
             let ids: Vec<u64> = self.outstanding.pending().filter(|&id| committed.contains(id)).collect();

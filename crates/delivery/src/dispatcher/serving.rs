@@ -1,5 +1,7 @@
-//! Who gets what: first what a client was given before and did not acknowledge, then what must come again or was passed
-//! over, then what nobody was given yet. What is of a key that is outstanding is passed over.
+//! Builds the responses to waiting Pops.
+//!
+//! A response first contains the messages that the client holds and has not acknowledged, then pending
+//! messages, and then new ones. A message is skipped while another recipient holds its key.
 
 use std::mem;
 
@@ -13,37 +15,38 @@ use super::shelf::Payload;
 use super::tale::{Attempt, Tale};
 use super::token::{DeliveryToken, NoticeToken};
 
-/// Before the end of its wait by so much, it is made sure that there is nothing for a Pop, so that it can be said then.
+/// How long before the end of a Pop's wait a store is asked to confirm that there is no message, so that the
+/// empty response is on time.
 const CHECK_LEAD_MS: u64 = 50;
-/// While as many as may be are on their way to the dead letter topic, the next waits so long.
+/// The delay of a dead letter while the maximum number of others are in flight.
 const MOVE_LATER_MS: u64 = 1_000;
 
-/// Why a Pop gets nothing now.
+/// The reason why a Pop cannot receive a message now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Blocked {
-    /// There is nothing for it, as far as was read.
+    /// The dispatcher has read no message for it.
     Nothing,
-    /// So much is unacknowledged that only redeliveries are handed out.
+    /// The delivery window is full, so only redeliveries are possible.
     Window,
     /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,
-    /// This one was delivered before and must be read again.
+    /// The message with this ID was evicted and must be read again.
     Missing(u64),
-    /// A commit must succeed first.
+    /// Further deliveries need a successful commit.
     Uncommitted,
-    /// The same, in IMMEDIATE.
+    /// In ack mode IMMEDIATE, the reservation of the next message is not committed yet.
     Unreserved,
 }
 
-/// A Pop that has no answer yet.
+/// A Pop that has no response yet.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) pop: Pop,
-    /// Its client has deliveries that come first.
+    /// Whether its client holds unacknowledged messages that must be redelivered first.
     own: bool,
-    /// Reads that had begun when it came.
+    /// The number of reads that had started when the Pop arrived.
     begun: u64,
-    /// From here on a store is asked whether there is nothing for it.
+    /// When to ask a store to confirm that there is no message.
     check_at_ms: u64,
     blocked: Blocked,
 }
@@ -55,7 +58,7 @@ impl Waiting {
     }
 }
 
-/// One answer in the making.
+/// A Pop response under construction.
 struct Answer<M> {
     holder: Holder,
     deliveries: Vec<Handed<M>>,
@@ -63,13 +66,14 @@ struct Answer<M> {
 }
 
 impl<M: Payload> Dispatcher<M> {
-    /// Answers those who wait, in order. Returns what must be read again for the first of them.
+    /// Responds to the waiting Pops that can receive something, oldest first. Returns the first evicted ID
+    /// that one of them needs.
     pub(super) fn serve(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) -> Option<u64> {
         if self.releasing || self.waiting.is_empty() {
             return None;
         }
         let mut missing = None;
-        // What anyone may be given is exhausted when the first that has nothing of its own gets nothing.
+        // Once an ordinary Pop is blocked, all later ordinary Pops are blocked for the same reason.
         let mut exhausted: Option<Blocked> = None;
         let mut waiting = mem::take(&mut self.waiting);
         waiting.retain_mut(|waiting| {
@@ -100,7 +104,7 @@ impl<M: Payload> Dispatcher<M> {
         missing
     }
 
-    /// A client's Pop takes the place of the one that it has waiting.
+    /// Rejects the waiting Pop of `client`, because a new one replaces it.
     pub(super) fn replace(&mut self, client: &Client, effects: &mut Vec<Effect<M>>) {
         if let Some(at) = self.waiting.iter().position(|waiting| waiting.pop.client == *client) {
             let pop = self.waiting.remove(at).expect("it was just found").pop.number;
@@ -108,7 +112,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Answers those whose time is up.
+    /// Responds to the Pops whose wait or deadline is over.
     pub(super) fn time_out(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
         let reading = &self.reading;
         let releasing = self.releasing;
@@ -136,7 +140,7 @@ impl<M: Payload> Dispatcher<M> {
         });
     }
 
-    /// When the next one's time is up.
+    /// Returns when the next waiting Pop times out.
     pub(super) fn waiting_until(&self) -> Option<u64> {
         let until = |waiting: &Waiting| match waiting.blocked {
             _ if self.releasing => waiting.pop.deadline_ms,
@@ -147,7 +151,7 @@ impl<M: Payload> Dispatcher<M> {
         self.waiting.iter().map(until).min()
     }
 
-    /// When a store must be asked whether there is nothing, because somebody waits who is to be told so.
+    /// Returns when a store must confirm that there is no message for a waiting Pop.
     pub(super) fn check_at(&self) -> Option<u64> {
         let unknown = self.waiting.iter().filter(|waiting| {
             waiting.blocked == Blocked::Nothing && !self.reading.found_nothing_since(waiting.begun)
@@ -155,13 +159,13 @@ impl<M: Payload> Dispatcher<M> {
         unknown.map(|waiting| waiting.check_at_ms).min()
     }
 
-    /// How many messages are asked for that must be reserved first.
+    /// Returns the number of messages requested by the Pops that wait for a reservation.
     pub(super) fn wanted_at_once(&self) -> u64 {
         let unreserved = self.waiting.iter().filter(|waiting| waiting.blocked == Blocked::Unreserved);
         unreserved.map(|waiting| waiting.pop.messages_max).fold(0, u64::saturating_add)
     }
 
-    /// `own`: its client has deliveries that come first.
+    /// Builds the response to `pop`, or returns why it would be empty.
     fn hand_out(&mut self, pop: &Pop, own: bool, now_ms: u64) -> Result<Effect<M>, Blocked> {
         let mut answer = Answer { holder: pop.into(), deliveries: Vec::new(), bytes: 0 };
         let stopped = self
@@ -184,7 +188,10 @@ impl<M: Payload> Dispatcher<M> {
         notices
     }
 
-    /// `Err`: nothing more for this answer, and why it would stay empty if it is.
+    /// Adds the messages that the client holds and has not acknowledged.
+    ///
+    /// Like the other `add_` functions, it returns `Err(None)` if the response is full, and
+    /// `Err(Some(reason))` if the next message is blocked.
     fn hand_out_own(
         &mut self,
         pop: &Pop,
@@ -223,7 +230,8 @@ impl<M: Payload> Dispatcher<M> {
         let lowest = self.lowest();
         loop {
             let id = self.ledger.first_missing(self.shelf.next());
-            // In this order: beyond the window nothing is read, so that it could not be known that there is nothing.
+            // Check the window first. Nothing is read beyond it, so the absence of a message there cannot be
+            // confirmed.
             if id.saturating_sub(lowest) >= DELIVERY_WINDOW_MAX {
                 return Err(Some(Blocked::Window));
             }
@@ -246,7 +254,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Hands out one message, if it is there and may be.
+    /// Adds one message to the response, or expires or dead-letters it instead.
     fn offer(
         &mut self,
         id: u64,
@@ -313,7 +321,7 @@ impl<M: Payload> Dispatcher<M> {
         self.outstanding.give(id, self.tale(id, key), pop, due_ms)
     }
 
-    /// Of what this dispatcher has not handed out yet.
+    /// Returns the initial history of a message that this dispatcher has not delivered yet.
     fn tale(&self, id: u64, key: Option<u64>) -> Tale {
         Tale::new(key, self.counts.get(&id).copied().unwrap_or_default())
     }
@@ -323,14 +331,14 @@ impl<M: Payload> Dispatcher<M> {
         self.policy.is_spent(known.or_else(|| self.counts.get(&id).copied()).unwrap_or_default())
     }
 
-    /// It goes to the dead letter topic.
+    /// Starts to push a message that is out of attempts to the dead-letter topic.
     fn bury(&mut self, id: u64, message: M, now_ms: u64) {
         let tale = self.tale(id, message.key());
         if self.outstanding.moving() >= DEAD_LETTERS_AT_ONCE {
             self.outstanding.postpone(id, tale, now_ms + MOVE_LATER_MS);
         } else {
             let counts = self.outstanding.begin_to_move(id, tale);
-            // Until that is committed another dispatcher may take its acknowledgement; afterwards none does.
+            // Commit the counts first. After that commit, no dispatcher accepts an ack for the message.
             self.ledger.count([(id, counts)], now_ms);
             self.dead.push((self.ledger.seal(), Dead { id, counts, message }));
         }

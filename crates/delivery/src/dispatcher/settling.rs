@@ -1,5 +1,7 @@
-//! What tokens do: acknowledge, give back, take longer. A token of this dispatcher speaks for its delivery unless
-//! somebody else was given the message since; one of another dispatcher does unless this one has handed it out.
+//! Handles acks, nacks, releases and deadline extensions.
+//!
+//! A token of this dispatcher is valid unless the message has since been delivered to another client. A token
+//! of another dispatcher is valid unless this dispatcher has delivered the message.
 
 use std::ops::Range;
 
@@ -15,13 +17,14 @@ use super::tale::Tale;
 use super::token::{DeliveryToken, NoticeToken, Token};
 use crate::position::{AckMode, Counts};
 
-/// What a token says of a delivery.
+/// The result of validating a delivery token.
 enum Judgment {
-    /// It is the client's. `is_with_client`: it has it still, under this very token.
+    /// The token can settle its message. `is_with_client` is set if the client still holds the message under
+    /// this exact token.
     Valid {
         is_with_client: bool,
     },
-    /// It was acknowledged, by this client as far as is known.
+    /// The message is already acknowledged, by this client as far as the dispatcher knows.
     Already,
     Refuse,
 }
@@ -78,8 +81,8 @@ impl<M: Payload> Dispatcher<M> {
         });
     }
 
-    /// Handles the token of a nack or release. Returns the ID if it names a message that the client still holds, and the ID
-    /// as an error if the token is not valid.
+    /// Validates the token of a nack or release. Returns the ID if the client still holds that message. If
+    /// the token is invalid, the error is its ID.
     fn returned(&mut self, token: &Token) -> Result<Option<u64>, u64> {
         match token {
             Token::Notice(notice) if self.is_mine(notice) => {
@@ -90,7 +93,7 @@ impl<M: Payload> Dispatcher<M> {
             Token::Delivery(token) => match self.judge(token) {
                 Judgment::Valid { is_with_client } => {
                     self.outstanding.record_progress(token.id);
-                    // What is not with its client comes again anyway.
+                    // A message that the client no longer holds is already waiting for redelivery.
                     Ok(is_with_client.then_some(token.id))
                 }
                 Judgment::Already | Judgment::Refuse => Err(token.id),
@@ -98,8 +101,7 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Later ack deadlines, each with the time from when on it comes again. What nobody was given since its deadline is its
-    /// client's again.
+    /// Sets a new ack deadline for each token. See `Outstanding::extend`.
     pub(super) fn extend(&mut self, ack: u64, tokens: &[(Token, u64)], effects: &mut Vec<Effect<M>>) {
         self.answer_each(ack, tokens, effects, |this, token, due_ms| match token {
             Token::Notice(notice) if this.is_mine(notice) => Ok(()),
@@ -112,7 +114,8 @@ impl<M: Payload> Dispatcher<M> {
         });
     }
 
-    /// Does something for each token, and answers at once. `Err` names the message of one that could not.
+    /// Calls `act` for each token and responds at once. `act` returns the message ID as an error if the token
+    /// is invalid.
     fn answer_each<T>(
         &mut self,
         ack: u64,
@@ -136,14 +139,14 @@ impl<M: Payload> Dispatcher<M> {
         });
     }
 
-    /// A Pop's echo: what cannot be acknowledged any more is nobody's concern.
+    /// Acknowledges the tokens of a Pop. Invalid tokens are ignored.
     pub(super) fn accept(&mut self, tokens: &[Token], now_ms: u64) {
         for token in tokens {
             let _ = self.accept_one(token, now_ms);
         }
     }
 
-    /// Acknowledges; the message's ID, as an error if it was not its client's to acknowledge.
+    /// Acknowledges one token, and returns its first ID. If the token is invalid, the error is that ID.
     fn accept_one(&mut self, token: &Token, now_ms: u64) -> Result<u64, u64> {
         match token {
             Token::Notice(notice) => {
@@ -177,17 +180,17 @@ impl<M: Payload> Dispatcher<M> {
             return if is_theirs { Judgment::Already } else { Judgment::Refuse };
         }
         if token.token > self.token {
-            // There may be a newer dispatcher: a commit tells.
+            // A newer dispatcher may exist. If so, the next commit is rejected.
             self.ledger.hurry();
         }
         match attempt.map(|attempt| self.outstanding.standing(token.id, attempt)) {
             Some(Standing::Valid { is_with_client }) => Judgment::Valid { is_with_client },
             Some(Standing::Overtaken | Standing::Never) => Judgment::Refuse,
             None => {
-                // An earlier dispatcher's window may have begun above what it had committed.
+                // The window of an earlier dispatcher may have started above its committed position.
                 let reach = DELIVERY_WINDOW_MAX + HANDED_OUT_MAX;
                 let is_near = token.id - self.ledger.lowest() < reach;
-                // What is spent may be in the dead letter topic.
+                // A message that is out of attempts may already be in the dead-letter topic.
                 if is_near && !self.outstanding.was_handed_out(token.id) && !self.is_spent(token.id) {
                     Judgment::Valid { is_with_client: false }
                 } else {
@@ -197,12 +200,12 @@ impl<M: Payload> Dispatcher<M> {
         }
     }
 
-    /// Whether a dispatcher of this subscription and generation issued the notice.
+    /// Returns whether a dispatcher of this subscription and generation issued the token.
     fn is_mine(&self, notice: &NoticeToken) -> bool {
         *notice == self.notice(notice.range())
     }
 
-    /// By the client that had this attempt of that dispatcher.
+    /// Acknowledges `id` for the client that received `attempt` from `dispatcher`.
     fn acknowledge(&mut self, id: u64, dispatcher: FencingToken, attempt: u32, now_ms: u64) {
         let since = self.outstanding.remove(id);
         let had_it_last = dispatcher == self.token && attempt >= since;
@@ -233,7 +236,7 @@ impl<M: Payload> Dispatcher<M> {
         self.token_key.sign_notice(NoticeToken { check, instance, generation, from, to, signature: 0 })
     }
 
-    /// A Consume stream ended.
+    /// Handles a Consume stream that has ended without a clean stop.
     pub(super) fn left(&mut self, client: &Client, now_ms: u64) {
         self.waiting.retain(|waiting| waiting.pop.client != *client);
         let counts = self.outstanding.leave(client, now_ms, &self.policy);
@@ -241,7 +244,7 @@ impl<M: Payload> Dispatcher<M> {
         self.notices.leave(client);
     }
 
-    /// A Consume stream ended cleanly.
+    /// Handles a Consume stream that has ended cleanly.
     pub(super) fn stopped(&mut self, client: &Client, now_ms: u64) {
         let held: Vec<u64> = self.outstanding.of(client).collect();
         held.into_iter().for_each(|id| self.outstanding.release_delivery(id));
@@ -260,7 +263,7 @@ impl<M: Payload> Dispatcher<M> {
         expired.iter().for_each(|notice| self.notices.take_back(notice.range()));
     }
 
-    /// It is in the dead letter topic: no token speaks for it any more.
+    /// Acknowledges a message that is now in the dead-letter topic. None of its tokens remain valid.
     pub(super) fn moved(&mut self, id: u64, now_ms: u64) {
         self.outstanding.remove(id);
         self.outstanding.release_postponed();
@@ -274,7 +277,7 @@ impl<M: Payload> Dispatcher<M> {
     }
 }
 
-/// The tokens of one call that do not speak for their deliveries.
+/// Collects the invalid tokens of one request.
 #[derive(Default)]
 struct Refused(Option<Expired>);
 

@@ -1,4 +1,5 @@
-//! Messages in memory: read ahead of the clients, or delivered and kept in case they must come again.
+//! The messages that a dispatcher keeps in memory: prefetched ones, and delivered ones that may need
+//! redelivery.
 
 use std::collections::BTreeMap;
 
@@ -6,32 +7,34 @@ use trunkline_types::limits::{HELD_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_M
 
 use super::keys::Key;
 
-/// What a message costs in memory beside its bytes.
+/// The estimated fixed memory overhead of one cached message.
 const MESSAGE_BYTES: u64 = 256;
 
-/// A message as the dispatcher needs to know it. Cloning must be cheap.
+/// The properties of a message that a dispatcher needs. Cloning must be cheap.
 pub trait Payload: Clone {
-    /// What counts against `max_bytes`, and against the dispatcher's memory beside a fixed part.
+    /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
     fn bytes(&self) -> u64;
 
-    /// Further bytes of memory that the message needs, for example for a map of attributes.
+    /// Returns the further bytes of memory that the message needs, for example for a map of attributes.
     fn overhead(&self) -> u64 {
         0
     }
 
-    /// Messages with the same key go to one client at a time, in order.
+    /// Returns the hash of the message's key, or `None` if it has no key. Messages with the same key are
+    /// delivered in order, to one client at a time.
     fn key(&self) -> Option<Key>;
 }
 
+/// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.
 #[derive(Debug)]
 pub(super) struct Shelf<M> {
     held: BTreeMap<u64, M>,
     bytes: u64,
-    /// Bytes of those that were never handed out.
+    /// The bytes of the messages from `next` on.
     ahead_bytes: u64,
-    /// Never handed out from here on.
+    /// The first ID that has been neither delivered nor skipped.
     next: u64,
-    /// Everything in `next..ahead` that is not acknowledged is held.
+    /// The end of the prefetched IDs, exclusive. Every unacknowledged message in `next..ahead` is cached.
     ahead: u64,
 }
 
@@ -56,18 +59,19 @@ impl<M: Payload> Shelf<M> {
         self.held.get(&id)
     }
 
-    /// Half of what may be read ahead: less is not worth a read.
+    /// Returns whether at least half of the prefetch capacity is free. A smaller read is not worth its cost.
     pub(super) fn has_room_ahead(&self) -> bool {
         self.ahead - self.next <= READ_AHEAD_MESSAGES_MAX / 2 && self.ahead_bytes <= READ_AHEAD_BYTES_MAX / 2
     }
 
+    /// Returns the free prefetch capacity, as (messages, bytes).
     pub(super) fn room_ahead(&self) -> (u64, u64) {
         let messages = READ_AHEAD_MESSAGES_MAX.saturating_sub(self.ahead - self.next);
         (messages, READ_AHEAD_BYTES_MAX.saturating_sub(self.ahead_bytes))
     }
 
-    /// A message that was delivered before, by a read again from `from` on. It makes room for itself, but not at the
-    /// cost of what the same read has brought: somebody waits for that.
+    /// Adds an evicted message that a read starting at `from` has fetched again. This may evict others, but
+    /// not those of the same read, because a Pop is waiting for them.
     pub(super) fn put(&mut self, from: u64, id: u64, message: M) {
         if id >= self.next {
             return;
@@ -83,7 +87,7 @@ impl<M: Payload> Shelf<M> {
         }
     }
 
-    /// The next message read ahead.
+    /// Adds the next prefetched message.
     pub(super) fn put_ahead(&mut self, id: u64, message: M) {
         self.skip_ahead(id + 1);
         self.bytes += cost(&message);
@@ -95,12 +99,12 @@ impl<M: Payload> Shelf<M> {
         }
     }
 
-    /// Nothing below `ahead` is to be read ahead any more.
+    /// Excludes the IDs below `ahead` from prefetching.
     pub(super) fn skip_ahead(&mut self, ahead: u64) {
         self.ahead = self.ahead.max(ahead);
     }
 
-    /// Everything below `next` is handed out, acknowledged or expired.
+    /// Records that all IDs below `next` have been delivered, skipped, acknowledged or expired.
     pub(super) fn advance(&mut self, next: u64) {
         let passed: u64 =
             self.held.range(self.next..next.max(self.next)).map(|(_, message)| cost(message)).sum();
@@ -109,7 +113,7 @@ impl<M: Payload> Shelf<M> {
         self.skip_ahead(self.next);
     }
 
-    /// Everything below `earliest` that was not handed out is gone for good.
+    /// Drops the prefetched messages below `earliest`, which have expired.
     pub(super) fn expire(&mut self, earliest: u64) {
         let gone: Vec<u64> = self.held.range(self.next..earliest).map(|(&id, _)| id).collect();
         gone.into_iter().for_each(|id| self.remove(id));
@@ -125,13 +129,13 @@ impl<M: Payload> Shelf<M> {
         }
     }
 
-    /// Forgets what was delivered; it is read again when it is needed.
+    /// Evicts the messages below `next`.
     pub(super) fn forget_delivered(&mut self) {
         self.held = self.held.split_off(&self.next);
         self.bytes = self.ahead_bytes;
     }
 
-    /// Forgets what was delivered or read ahead; it is read again when it is needed.
+    /// Evicts all messages.
     pub(super) fn clear(&mut self) {
         *self = Self::new(self.next);
     }
@@ -145,7 +149,7 @@ fn cost(message: &impl Payload) -> u64 {
 mod tests {
     use super::*;
 
-    /// Of one mebibyte, or of nothing.
+    /// A message of 1 MiB if the flag is set, and otherwise an empty one.
     #[derive(Clone)]
     struct Message(bool);
 
@@ -173,7 +177,7 @@ mod tests {
                 assert!(shelf.bytes() <= HELD_BYTES_MAX, "{} bytes with {id}", shelf.bytes());
             }
             assert!((from..from + 3).all(|id| shelf.get(id).is_some()), "all of the last read: {from}");
-            assert!(shelf.get(101).is_some(), "what was never handed out stays");
+            assert!(shelf.get(101).is_some(), "prefetched messages are not evicted");
         }
     }
 

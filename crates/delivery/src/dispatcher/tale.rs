@@ -1,44 +1,47 @@
-//! What became of one message so far.
+//! The delivery attempts of one message.
 
 use super::effect::Pop;
 use super::keys::{Holder, Key};
 use super::outstanding::Client;
 use crate::position::Counts;
 
+/// The delivery attempts of one unacknowledged message. Used to validate its tokens, and to decide when to
+/// dead-letter it.
 #[derive(Clone, Debug)]
 pub(super) struct Tale {
     pub(super) key: Option<Key>,
-    /// Under earlier dispatchers.
+    /// The failed attempts under earlier dispatchers.
     before: Counts,
     /// The client that received it last.
     pub(super) last: Option<Client>,
-    /// Who had it last, unless it was given back.
+    /// The key owner of the last delivery. `None` after a nack or a release.
     holder: Option<Holder>,
-    /// Of the attempts, the first from which on it was always this client's.
+    /// The first of the consecutive attempts that went to `last`.
     pub(super) since: u32,
-    /// How often it was handed out by this dispatcher.
+    /// The number of deliveries by this dispatcher.
     pub(super) attempt: u32,
     /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
     spared: u32,
-    /// The last of these.
+    /// The last attempt that was excused.
     spared_at: u32,
-    /// Attempts that the client released. They are spared, and not included in the attempt number that clients see.
+    /// Attempts that the client released. They are excused, and not included in the attempt number that
+    /// clients see.
     released: u32,
-    /// The last attempt for which [`Tale::record_failure`] was called.
+    /// The last attempt for which [`DeliveryHistory::record_failure`] was called.
     failed_at: u32,
     /// Whether the message may have crashed a client together with others, and is therefore delivered alone.
     pub(super) is_suspect: bool,
     pub(super) nacks: u32,
-    /// It went to the dead letter topic, or perhaps did: no token speaks for it any more.
+    /// Whether a push to the dead-letter topic has started. From then on no token of the message is valid.
     pub(super) is_condemned: bool,
 }
 
-/// What is handed out now, as it is told to the client.
+/// The numbers that describe one delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Attempt {
-    /// Of this dispatcher.
+    /// The attempt number within this dispatcher, which the token carries.
     pub(super) number: u32,
-    /// Of all dispatchers, as far as they are counted.
+    /// The attempt number shown to the client. Includes the committed attempts of earlier dispatchers.
     pub(super) told: u32,
     pub(super) nacks: u32,
 }
@@ -62,7 +65,7 @@ impl Tale {
         }
     }
 
-    /// Deliveries that were in vain, if the present one is.
+    /// Returns the failed attempts, assuming that the current attempt fails.
     pub(super) fn counts(&self) -> Counts {
         Counts {
             deliveries: self.before.deliveries.saturating_add(self.attempt - self.spared),
@@ -83,7 +86,8 @@ impl Tale {
         }
     }
 
-    /// The client has released the current attempt. If the attempt has failed already, it still counts.
+    /// Records that the client has released the current attempt. If the attempt has already failed, it still
+    /// counts.
     pub(super) fn release(&mut self) {
         if self.failed_at < self.attempt {
             self.spare();
@@ -92,18 +96,19 @@ impl Tale {
         self.is_let_go();
     }
 
-    /// Its client has let go of it.
+    /// Records that the client has given up the message, so it can no longer extend the deadline.
     pub(super) fn is_let_go(&mut self) {
         self.holder = None;
     }
 
-    /// Who may have it again by the token of `attempt`, if nobody else was given it since.
+    /// Returns the client that received `attempt` if it may still reclaim the message, because no other
+    /// client has received it since.
     pub(super) fn had_by(&self, attempt: u32) -> Option<(Client, Holder)> {
         let is_last = (self.since..=self.attempt).contains(&attempt) && !self.is_condemned;
         self.last.clone().zip(self.holder.clone()).filter(|_| is_last)
     }
 
-    /// It is handed out.
+    /// Records a new delivery to the client of `pop`.
     pub(super) fn goes_to(&mut self, pop: &Pop) -> Attempt {
         let client = &pop.client;
         self.attempt += 1;

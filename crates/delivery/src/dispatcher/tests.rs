@@ -1,4 +1,4 @@
-//! Events in, effects out.
+//! Tests of the dispatcher's state machine, and their harness.
 
 mod acks;
 mod bounds;
@@ -16,7 +16,7 @@ use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 use super::*;
 use crate::position::Retry;
 
-/// A message of a topic whose messages say their own ID, and its key.
+/// A message that contains its own ID, and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Message(u64, Option<Key>);
 
@@ -30,21 +30,22 @@ impl Payload for Message {
     }
 }
 
-/// A dispatcher with a store behind it that answers at once, and commits that succeed when asked to.
+/// A dispatcher with a fake store that responds at once, and commits that succeed on request.
 struct Bench {
     dispatcher: Dispatcher<Message>,
     now_ms: u64,
+    /// The topic's last message ID.
     last: u64,
-    /// Declared lost.
+    /// The ID of a message that was declared lost.
     lost: Option<u64>,
     pops: u64,
     reads: Vec<Wanted>,
-    /// Held back until `commit`.
+    /// The commit in flight. It completes when the test calls `commit`.
     commit: Option<(u64, IntervalSet)>,
-    /// Of that commit.
+    /// The counts in that commit.
     counts: BTreeMap<u64, Counts>,
     given_back: IntervalSet,
-    /// By ID.
+    /// The keys of messages, by ID.
     keys: BTreeMap<u64, Key>,
     effects: Vec<Effect<Message>>,
     ended: bool,
@@ -106,7 +107,8 @@ impl Bench {
         }
     }
 
-    /// Carries out what the dispatcher wants of the world; the rest stays in `effects`.
+    /// Passes an event to the dispatcher and carries out its reads and commits. Other effects are collected
+    /// in `effects`.
     fn step(&mut self, event: Event<Message>) {
         let mut effects = Vec::new();
         self.dispatcher.step(self.now_ms, event, &mut effects);
@@ -151,14 +153,14 @@ impl Bench {
     fn advance(&mut self, ms: u64) {
         let until = self.now_ms + ms;
         while let Some(at) = self.dispatcher.wake_at().filter(|&at| at <= until) {
-            assert!(at > self.now_ms, "a dispatcher never asks to be woken in the past");
+            assert!(at > self.now_ms, "the wake-up time is in the future");
             self.now_ms = at;
             self.step(Event::Time);
         }
         self.now_ms = until;
     }
 
-    /// The topic has messages up to here now.
+    /// Extends the topic up to ID `last`, and completes the pending long poll.
     fn push(&mut self, last: u64) {
         self.last = last;
         if let Some(wanted) = self.reads.pop() {
@@ -190,7 +192,7 @@ impl Bench {
         self.pops
     }
 
-    /// What became of a Pop; `None` while it waits.
+    /// Returns the result of a Pop, or `None` while it is waiting.
     fn outcome(&mut self, number: u64) -> Option<Result<Vec<Handed<Message>>, PopRefusal>> {
         let at = self.effects.iter().position(|effect| match effect {
             Effect::Deliver { pop, .. } | Effect::Refuse { pop, .. } => *pop == number,
@@ -230,16 +232,16 @@ impl Bench {
         }
     }
 
-    /// All commits succeed, until there is nothing to commit.
+    /// Completes commits until none is in flight.
     fn commit_all(&mut self) {
         while self.commit.is_some() {
             self.commit();
         }
     }
 
-    /// The commit under way succeeds; returns what it said.
+    /// Completes the commit in flight, and returns the IDs that it acknowledged.
     fn commit(&mut self) -> Vec<std::ops::Range<u64>> {
-        let (number, acknowledged) = self.commit.take().expect("a commit is under way");
+        let (number, acknowledged) = self.commit.take().expect("a commit is in flight");
         self.step(Event::Committed { number });
         acknowledged.iter().collect()
     }

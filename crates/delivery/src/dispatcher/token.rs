@@ -1,4 +1,5 @@
-//! The words that name one delivery, or one notice of expired IDs; opaque to clients.
+//! The signed tokens with which clients settle deliveries and expired ranges. Clients treat them as opaque
+//! bytes.
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -15,40 +16,48 @@ const FORMAT_OF_NOTICES: u8 = 2;
 /// Maximum length of an encoded token: the format and seven varints.
 pub const BYTES_MAX: usize = 64;
 
-/// Names one handing-out of one message of one subscription.
+/// Identifies one delivery attempt of one message in one subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryToken {
-    /// [`subscription_check`]: a token of another subscription is recognized as such.
+    /// The [`subscription_check`] of the subscription, used to detect a token that is sent to the wrong one.
     pub check: u32,
+    /// Distinguishes subscriptions that were created under the same name.
     pub instance: u64,
+    /// The subscription's generation. A seek invalidates the tokens of earlier generations.
     pub generation: Generation,
+    /// The fencing token of the dispatcher that made the delivery.
     pub token: FencingToken,
+    /// The message ID.
     pub id: u64,
-    /// 1 the first time under this fencing token.
+    /// The attempt number within that dispatcher, from 1.
     pub attempt: u32,
     /// Set by [`TokenKey::sign_delivery`].
     pub signature: u64,
 }
 
-/// Names what a client was told of IDs that will never be delivered: acknowledged, they are not told again. Good for
-/// any dispatcher of its generation.
+/// Identifies a range of IDs that will never be delivered. The range is reported until a client acknowledges
+/// this token. Any dispatcher of the same generation accepts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NoticeToken {
-    /// As in [`DeliveryToken::check`].
+    /// The [`subscription_check`] of the subscription.
     pub check: u32,
+    /// Distinguishes subscriptions that were created under the same name.
     pub instance: u64,
+    /// The subscription's generation.
     pub generation: Generation,
+    /// The first expired ID.
     pub from: u64,
+    /// The end of the range, exclusive.
     pub to: u64,
-    /// Set by [`TokenKey::sign_notice`].
+    /// Set by [`TokenKey::sign_range`].
     pub signature: u64,
 }
 
 /// The secret with which the dispatchers of one subscription sign its tokens (SipHash-2-4).
 ///
-/// A dispatcher does not know what its predecessors delivered. The signature proves that one of them issued the token, so
-/// a client cannot acknowledge an ID by inventing or editing a token (I5). The key is drawn at random when the
-/// subscription is created and is never sent to clients.
+/// A dispatcher does not know which messages its predecessors delivered. The signature proves that one of
+/// them issued the token, so a client cannot acknowledge an ID by inventing or editing a token (I5). The key
+/// is generated at random when the subscription is created, and is never sent to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenKey(pub u64, pub u64);
 
@@ -82,27 +91,29 @@ impl fmt::Debug for TokenKey {
     }
 }
 
-/// What a client can acknowledge.
+/// A token of either kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token {
+    /// The token of a delivered message.
     Delivery(DeliveryToken),
+    /// The token of an expired range.
     Notice(NoticeToken),
 }
 
-/// The bytes are not a token of this version.
+/// The error for bytes that are not a token of this format version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("is not a delivery token")]
 pub struct InvalidToken;
 
 impl DeliveryToken {
-    /// A byte of format, then varints; about 25 bytes.
+    /// Encodes the token as a format byte followed by varints, which takes about 25 bytes.
     pub fn encode(&self) -> Vec<u8> {
         encode(FORMAT, self)
     }
 }
 
 impl NoticeToken {
-    /// A byte of format, then varints.
+    /// Encodes the token as a format byte followed by varints.
     pub fn encode(&self) -> Vec<u8> {
         encode(FORMAT_OF_NOTICES, self)
     }
@@ -113,7 +124,7 @@ impl NoticeToken {
 }
 
 impl Token {
-    /// [`subscription_check`] of the subscription that it is of.
+    /// Returns the [`subscription_check`] of the token's subscription.
     pub fn check(&self) -> u32 {
         match self {
             Self::Delivery(token) => token.check,
@@ -121,8 +132,11 @@ impl Token {
         }
     }
 
+    /// Decodes a token. Does not verify its signature.
+    ///
     /// # Errors
-    /// [`InvalidToken`] for bytes that [`DeliveryToken::encode`] or [`NoticeToken::encode`] did not make.
+    /// [`InvalidToken`] unless the bytes are the output of [`DeliveryToken::encode`] or
+    /// [`ExpiredRangeToken::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidToken> {
         if bytes.len() > BYTES_MAX {
             return Err(InvalidToken);
@@ -156,6 +170,7 @@ fn encode(format: u8, token: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(token, bytes).expect("a few numbers in memory always encode")
 }
 
+/// Decodes a value that must fill all of `body`.
 fn whole<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, InvalidToken> {
     match postcard::take_from_bytes(body) {
         Ok((token, [])) => Ok(token),
@@ -163,7 +178,7 @@ fn whole<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, InvalidToken> {
     }
 }
 
-/// 32 bits of (topic, consumer) for [`DeliveryToken::check`].
+/// Returns a 32-bit hash of a subscription's topic and consumer name. Tokens carry it as `check`.
 pub fn subscription_check(topic: TopicId, consumer: &ConsumerName) -> u32 {
     let mut key = topic.0.to_be_bytes().to_vec();
     key.extend_from_slice(consumer.as_str().as_bytes());

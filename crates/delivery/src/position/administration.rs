@@ -1,4 +1,5 @@
-//! Seeks, other options, ends: each says what its proposer has seen, so that one that comes late does nothing.
+//! Applies seeks, updates and deletions. Each entry names the state that its proposer saw, so that a delayed
+//! entry has no effect.
 
 use super::{Answer, Delete, Key, Positions, Seek, Update};
 
@@ -11,7 +12,7 @@ impl Positions {
         if is_same && seek.number != 0 && subscription.last_seek == seek.number {
             return Answer::Sought { subscription: Box::new(subscription.clone()), deposed: None };
         }
-        // One that was overtaken by another seek must not take the consumer back to where nobody wants it any more.
+        // A delayed seek must not undo a newer one.
         if !is_same || subscription.generation != seek.generation_seen {
             return Answer::Changed(Box::new(subscription.clone()));
         }

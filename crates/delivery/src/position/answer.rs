@@ -1,48 +1,57 @@
-//! What comes of an entry, for its proposer.
+//! The results of applying entries.
 
 use serde::{Deserialize, Serialize};
 
 use super::format::{self, Unreadable};
 use super::subscription::{DispatcherNode, Subscription};
 
+/// The result of applying an [`Entry`](super::Entry), which is returned to its proposer. A variant that
+/// contains a subscription has its state after the entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
+    /// The subscription was created.
     Created(Box<Subscription>),
-    /// It was there, with the same options.
+    /// The subscription already exists with the same options.
     Existing(Box<Subscription>),
-    /// It was there, with other options.
+    /// The subscription already exists with different options.
     Differs(Box<Subscription>),
-    /// The group has as many subscriptions as it may have: nothing was done.
+    /// The group has reached its subscription limit. Nothing has changed.
     Full,
+    /// The proposer is now the dispatcher.
     Acquired(Box<Subscription>),
-    /// The token is not the one that was seen: nothing was done, and this is who has it.
+    /// The acquisition failed, because the fencing token has changed since the proposer read it.
     Overtaken(Box<Subscription>),
+    /// The commit was applied.
     Committed,
-    /// Instance, generation or token are not the present ones: nothing was done.
+    /// The commit was rejected, because its instance, generation or fencing token is outdated.
     Refused(Box<Subscription>),
-    /// More ranges than a subscription may have: nothing was done.
+    /// The commit was rejected, because the acknowledged IDs would have too many ranges.
     TooManyRanges,
-    /// There is no such subscription: nothing was done.
+    /// The subscription does not exist.
     NotFound,
-    /// By this entry, or by an earlier one of the same number. `deposed` dispatched it until now.
+    /// The seek was applied, by this entry or by an earlier one with the same seek ID.
     Sought {
+        /// The subscription after the seek.
         subscription: Box<Subscription>,
+        /// The dispatcher that this entry has replaced, if any.
         deposed: Option<DispatcherNode>,
     },
-    /// It has these options.
+    /// The subscription has the requested options.
     Updated(Box<Subscription>),
-    /// It is not as the proposer has seen it: nothing was done, and this is how it is.
+    /// The seek or update was rejected, because the subscription has changed since the proposer read it.
     Changed(Box<Subscription>),
-    /// `deposed` dispatched it until now.
+    /// The subscription was deleted.
     Deleted {
+        /// Its last dispatcher, if any.
         deposed: Option<DispatcherNode>,
     },
-    /// So many subscriptions have ended with their topic.
+    /// This many subscriptions were deleted with their topic.
     Ended(usize),
 }
 
 impl Answer {
-    /// Names of dead letters are told only to who wants to dispatch.
+    /// Encodes the result. Dead-letter deduplication keys are included only in the results of an acquisition,
+    /// because only dispatchers need them.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Acquired(it) | Self::Overtaken(it) => {
@@ -52,8 +61,10 @@ impl Answer {
         }
     }
 
+    /// Decodes the output of [`ApplyResult::encode`].
+    ///
     /// # Errors
-    /// [`Unreadable`] for what [`Answer::encode`] of this version did not make.
+    /// [`DecodeError`] if the bytes are malformed or have another format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let (mut answer, appendix) = format::decode(bytes)?;
         if let Self::Acquired(it) | Self::Overtaken(it) = &mut answer {

@@ -1,7 +1,7 @@
-//! One byte of version, then postcard, then perhaps an appendix.
+//! The encoding of entries, results and snapshots: a version byte, a postcard value, and an optional
+//! appendix.
 //!
-//! The appendix has the names of dead letters. Earlier builds of this version do not read that far and do without them, so
-//! both can be voters of one group (docs/adr/0016-the-name-of-a-dead-letter-is-committed.md).
+//! The appendix holds dead-letter deduplication keys (see ADR 16).
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,18 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// Of entries, answers and snapshots alike. New kinds are appended to their enums; anything else takes a new version.
+/// The format version. Adding an enum variant at the end is compatible; any other change needs a new version.
 const VERSION: u8 = 3;
 
-/// Bytes that this version cannot read. In a committed entry or a snapshot it ends the process: to go on without it
-/// would be another state than the other voters have.
+/// The error for position group data that this version cannot decode. If it occurs in a committed entry or a
+/// snapshot, the process stops, because skipping the data would make this voter diverge.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Unreadable {
-    #[error("format version {0} of a position group's data is not known here (known: {VERSION})")]
+    /// The data has this unsupported format version.
+    #[error("position group data has format version {0}, but this binary supports only {VERSION}")]
     Version(u8),
-    #[error("malformed data of a position group: {0}")]
+    /// The data is not a valid encoding.
+    #[error("malformed position group data: {0}")]
     Malformed(String),
 }
 
@@ -26,14 +28,14 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     encode_large(value, 0)
 }
 
-/// `bytes`: about as many as it will be. What is large would be moved again and again while it grows.
+/// Encodes a value into a buffer with an initial capacity of `bytes`, which avoids repeated reallocation.
 pub(super) fn encode_large(value: &impl Serialize, bytes: usize) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(1 + bytes);
     encoded.push(VERSION);
     postcard::to_extend(value, encoded).expect("plain data in memory always encodes")
 }
 
-/// An empty one takes no byte.
+/// Adds an appendix to an encoded value. An empty appendix adds no bytes.
 pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<u64, impl Serialize>) -> Vec<u8> {
     if appendix.is_empty() {
         return encoded;
@@ -41,7 +43,7 @@ pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<u64, impl Serialize>)
     postcard::to_extend(appendix, encoded).expect("plain data in memory always encodes")
 }
 
-/// A value and its appendix.
+/// Decodes a value and its appendix.
 pub(super) fn decode<T: DeserializeOwned, A: DeserializeOwned + Default>(
     bytes: &[u8],
 ) -> Result<(T, A), Unreadable> {

@@ -1,4 +1,4 @@
-//! The whole state as bytes.
+//! Raft snapshots of a position group.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,11 @@ use super::Positions;
 use super::format::{self, Unreadable};
 use super::subscription::{LetterNames, Subscription};
 
-/// A subscription with names of usual length.
+/// The estimated encoded size of one subscription.
 const SUBSCRIPTION_BYTES: usize = 256;
 
-/// All subscriptions, in the order of their keys; as an appendix the names of their dead letters, by places in that order.
+/// Encodes all subscriptions in key order. The appendix holds their dead-letter deduplication keys, by index
+/// in that order.
 pub fn encode(positions: &Positions) -> Vec<u8> {
     let subscriptions: Vec<&Subscription> = positions.subscriptions.values().collect();
     let names = (0..).zip(subscriptions.iter().map(|subscription| &subscription.letter_names));
@@ -17,10 +18,10 @@ pub fn encode(positions: &Positions) -> Vec<u8> {
     format::append(format::encode_large(&subscriptions, subscriptions.len() * SUBSCRIPTION_BYTES), &appendix)
 }
 
-/// Replaces the state by what [`encode`] has written.
+/// Replaces the state with the output of [`encode`].
 ///
 /// # Errors
-/// [`Unreadable`] for what this version has not written; the state is then as before.
+/// [`DecodeError`] if the bytes are malformed or have another format version. The state is then unchanged.
 pub fn restore(positions: &mut Positions, bytes: &[u8]) -> Result<(), Unreadable> {
     let (subscriptions, mut names): (Vec<Subscription>, BTreeMap<u64, LetterNames>) = format::decode(bytes)?;
     let mut restored = Positions::new(positions.subscriptions_max);

@@ -1,4 +1,4 @@
-//! What is remembered of one subscription.
+//! The replicated state of one subscription.
 
 use std::collections::BTreeMap;
 
@@ -11,103 +11,122 @@ use trunkline_types::{
 use super::entry::Create;
 use crate::dispatcher::TokenKey;
 
-/// Where a subscription was asked to begin.
+/// The starting point that a client requested for a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Start {
+    /// After the topic's last message.
     Latest,
+    /// At the oldest message that retention has kept.
     Earliest,
-    /// At this ID.
+    /// At this message ID.
     Id(u64),
-    /// At the first message that was ordered at this time or later, in milliseconds since 1970.
+    /// At the first message that was ordered at or after this time, in milliseconds since the Unix epoch.
     Time(u64),
 }
 
-/// How deliveries are acknowledged. Modes to come are appended.
+/// Determines how deliveries are acknowledged. New variants must be added at the end, because the encoding
+/// uses their index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AckMode {
-    /// By the next Pop of the same client, or by Ack.
+    /// By the next Pop of the same client, or by an Ack.
     OnNextPop,
-    /// By Ack.
+    /// Only by presenting the delivery's token.
     Explicit,
-    /// Before they leave: at most once.
+    /// Before the delivery, so each message is delivered at most once.
     Immediate,
 }
 
-/// After how long a message that was given back, or whose ack deadline has passed, comes again: doubled each time.
+/// The exponential backoff before a message is redelivered after a nack or a missed ack deadline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
+    /// The delay after the first failed attempt. It doubles with each further failure.
     pub min_ms: u32,
-    /// At least `min_ms`.
+    /// The maximum delay. At least `min_ms`.
     pub max_ms: u32,
 }
 
-/// Where messages go that nobody could process.
+/// The dead-letter policy of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetter {
+    /// The topic that receives the messages that are out of attempts.
     pub topic: TopicName,
-    /// After so many deliveries without an acknowledgement; at least 1.
+    /// The number of failed attempts after which a message is dead-lettered. At least 1.
     pub attempts_max: u32,
 }
 
-/// How often a message was delivered in vain, as far as a nack, an ack deadline or the end of a client has told.
+/// The failed delivery attempts of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
+    /// The number of attempts that ended in a nack, a missed ack deadline or a disconnect.
     pub deliveries: u32,
-    /// Given back by a client.
+    /// The number of nacks.
     pub nacks: u32,
 }
 
-/// By message ID: under what it is pushed to the dead letter topic, by whichever dispatcher.
+/// The producer ID and sequence number with which each message is pushed to the dead-letter topic, by message
+/// ID. Every dispatcher uses the same ones, so a repeated push is deduplicated.
 pub type LetterNames = BTreeMap<u64, Produced>;
 
-/// As asked for at creation, or since.
+/// The options of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
+    /// The starting point requested at creation. It never changes.
     pub start: Start,
+    /// Determines how deliveries are acknowledged.
     pub ack_mode: AckMode,
-    /// Milliseconds after which an unacknowledged delivery comes again.
+    /// The time after which an unacknowledged message is redelivered.
     pub ack_deadline_ms: u32,
+    /// The delay before a redelivery.
     pub retry: Retry,
+    /// The dead-letter policy. Without one, a message is redelivered until it expires.
     pub dead_letter: Option<DeadLetter>,
 }
 
-/// The pop server that dispatches a subscription.
+/// The pop server that is a subscription's dispatcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DispatcherNode {
-    /// Fresh at each start of a pop server: one that was started again is another.
+    /// The server's node ID. A pop server gets a new one at each start.
     pub node: NodeId,
+    /// The name of the server's datacenter.
     pub datacenter: String,
-    /// `HOST:PORT` of its internal listener.
+    /// The `HOST:PORT` of the server's internal listener.
     pub address: String,
 }
 
-/// One subscription.
+/// The committed state of a subscription: its options, its acknowledgements and its dispatcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
+    /// The ID of the topic.
     pub topic_id: TopicId,
+    /// The name of the topic.
     pub topic: TopicName,
+    /// The name of the consumer.
     pub consumer: ConsumerName,
-    /// Which creation of (topic, consumer) this is: the Raft index that created it.
+    /// The Raft log index that created the subscription. Distinguishes it from earlier subscriptions with the
+    /// same name.
     pub instance: u64,
+    /// The current options.
     pub options: Options,
-    /// Counts seeks; 0 until the first.
+    /// The number of seeks so far.
     pub generation: Generation,
-    /// The first ID to deliver, of this generation.
+    /// The first ID to deliver in this generation.
     pub start_id: u64,
-    /// Exactly the acknowledged IDs from `start_id` on.
+    /// The acknowledged IDs at or above `start_id`.
     pub acknowledged: IntervalSet,
+    /// The current dispatcher. `None` before the first acquisition and after a seek.
     pub dispatcher: Option<DispatcherNode>,
-    /// Counts dispatchers; 0 until the first. A seek counts as one, too: who dispatched until then does so no more.
+    /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
     pub token: FencingToken,
-    /// Of messages that are not acknowledged; bounded.
+    /// The failed attempts of unacknowledged messages, by ID. Holds at most [`DELIVERY_COUNTS_MAX`] entries.
     pub counts: BTreeMap<u64, Counts>,
-    /// Counts changes of the options.
+    /// The number of changes to the options so far.
     pub revision: u64,
-    /// Which seek began this generation; 0 before the first.
+    /// The ID of the seek that started this generation, or 0.
     pub last_seek: u64,
     /// Signs the subscription's ack tokens.
     pub token_key: TokenKey,
-    /// Of messages in `counts`. Encoded as an appendix.
+    /// The deduplication keys of the messages in `counts` that are being dead-lettered. Encoded after the
+    /// other fields.
     #[serde(skip)]
     pub letter_names: LetterNames,
 }
@@ -133,7 +152,7 @@ impl Subscription {
         }
     }
 
-    /// A new generation: nothing of it is acknowledged, and nobody dispatches it yet. Returns who did until now.
+    /// Starts a new generation without acknowledgements or a dispatcher. Returns the previous dispatcher.
     pub(super) fn begin_again(&mut self, start_id: u64, seek: u64) -> Option<DispatcherNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
         (self.start_id, self.last_seek) = (start_id.max(1), seek);
@@ -144,22 +163,22 @@ impl Subscription {
         self.dispatcher.take()
     }
 
-    /// The highest ID with all IDs up to it acknowledged.
+    /// Returns the highest ID up to which all IDs are acknowledged.
     pub fn position(&self) -> u64 {
         self.acknowledged.first_missing(self.start_id).saturating_sub(1)
     }
 
-    /// Takes newer counts over the older, and keeps those of messages that are still to be acknowledged.
+    /// Merges newer counts, and drops those of acknowledged messages.
     pub(super) fn count(&mut self, newer: BTreeMap<u64, Counts>) {
         self.counts.extend(newer);
         self.counts.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id));
-        // The lowest are those that hold the position back.
+        // Keep the lowest IDs, because they hold the position back.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
         }
     }
 
-    /// A name is kept for as long as the count that says its message is spent.
+    /// Adds deduplication keys. A key is kept as long as its message has counts.
     pub(super) fn name_letters(&mut self, more: LetterNames) {
         self.letter_names.extend(more);
         self.letter_names.retain(|id, _| self.counts.contains_key(id));

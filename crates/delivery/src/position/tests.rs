@@ -166,7 +166,7 @@ fn counts_are_replaced_by_newer_ones_and_kept_until_their_message_is_acknowledge
     positions.apply(12, commit_counts(&[(6, 2, 1), (3, 1, 0), (8, 1, 0)], &[8..9]));
     let known: Vec<_> =
         found(&positions).counts.iter().map(|(&id, counts)| (id, counts.deliveries)).collect();
-    assert_eq!(known, [(6, 2), (7, 1)], "neither of what is acknowledged nor of what is below the start");
+    assert_eq!(known, [(6, 2), (7, 1)], "counts of acknowledged and skipped IDs are dropped");
     positions.apply(13, acquire(1, 2));
     assert!(matches!(positions.apply(14, commit_counts(&[(6, 9, 9)], &[])), Answer::Refused(_)));
     assert_eq!(found(&positions).counts[&6], Counts { deliveries: 2, nacks: 1 });

@@ -1,25 +1,25 @@
-//! What may happen, how often, and what it does.
+//! The actions of a schedule, their probabilities and their effects.
 
 use proptest::prelude::*;
 use trunkline_delivery::dispatcher::Event;
 
 use crate::{ACK_DEADLINE_MS, STREAM, World, client};
 
-/// What becomes of an answer.
+/// The outcome of a Pop response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Comes,
     Lost,
-    /// The dispatcher knows that it could not be given.
+    /// The response could not be sent, and the dispatcher is informed.
     TakenBack,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Act {
     Push(u64),
-    /// Reads that wait at a store are answered.
+    /// Completes the long polls for which the store has messages.
     Arrive,
-    /// Client, server, messages, how many of the reply are processed.
+    /// A client pops, and processes the first `processed` messages of the response.
     Pop {
         client: usize,
         server: usize,
@@ -28,18 +28,18 @@ pub(super) enum Act {
         fate: Fate,
         waits: bool,
     },
-    /// A client acknowledges what it has processed, by Ack.
+    /// A client sends an Ack for the messages that it has processed.
     Ack {
         client: usize,
         server: usize,
     },
-    /// A client gives back what it has processed last, with a delay.
+    /// A client nacks the messages that it has processed last.
     Nack {
         client: usize,
         server: usize,
         delay_ms: u64,
     },
-    /// A client asks for more time.
+    /// A client extends its ack deadlines.
     Extend {
         client: usize,
         server: usize,
@@ -48,14 +48,14 @@ pub(super) enum Act {
     Left {
         server: usize,
     },
-    /// The commit under way is lost before (false) or after it is applied, or succeeds.
+    /// Completes the commit in flight. It succeeds if it is both `applied` and `answered`.
     Commit {
         server: usize,
         applied: bool,
         answered: bool,
     },
     Time(u64),
-    /// Another server takes the subscription; the one before does not know.
+    /// A server acquires the subscription, and the previous dispatcher is not notified.
     TakeOver {
         server: usize,
     },

@@ -1,4 +1,4 @@
-//! What clients ask for, and whether they may be given what they get.
+//! The model's clients, and the checks on the messages that they receive.
 
 use trunkline_delivery::dispatcher::{Event, Handed, Pop, Token};
 use trunkline_delivery::position::AckMode;
@@ -45,7 +45,7 @@ impl World {
         self.echo[client].iter().map(|&token| token.into()).collect()
     }
 
-    /// What it acknowledges now, it has no more.
+    /// Removes the deliveries that the client is about to acknowledge.
     pub(super) fn forget_holds(&mut self, client: usize, server: usize) {
         for token in &self.echo[client] {
             let holds = &mut self.servers[server].holds;
@@ -55,14 +55,15 @@ impl World {
         }
     }
 
-    /// What it has not got, or does not echo, it may lose where a lower one of the key is to come again.
+    /// Removes the deliveries that the client has lost or is not acknowledging, because the dispatcher may
+    /// reassign them.
     fn let_go(&mut self, client: usize, server: usize) {
         let all = client != STREAM && self.mode == AckMode::OnNextPop;
         let lets_go = |held: &Held| held.client == client && (all || (client == STREAM && held.is_lost));
         self.servers[server].holds.retain(|_, held| !lets_go(held));
     }
 
-    /// A key is with one client at a time, and comes in order.
+    /// Checks that each key is delivered in order, to one client at a time.
     pub(super) fn check_keys(
         &mut self,
         server: usize,

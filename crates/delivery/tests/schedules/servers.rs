@@ -1,4 +1,4 @@
-//! What servers do: read, answer, commit, and take over from each other.
+//! The model's pop servers, which carry out the effects of their dispatchers.
 
 use trunkline_delivery::dispatcher::{Dispatcher, Effect, Event, Lease, Policy, Wanted, subscription_check};
 use trunkline_delivery::position::{AckMode, Acquire, Answer, Commit, DispatcherNode, Entry};
@@ -13,7 +13,7 @@ impl World {
         let answer = self.positions.apply(self.index, Entry::decode(&entry.encode()).unwrap());
         let committed = &self.found().acknowledged;
         for id in committed.iter().flatten().filter(|_| self.mode != AckMode::Immediate) {
-            assert!(self.processed.contains(&id), "I5: {id} is acknowledged, and nobody has processed it");
+            assert!(self.processed.contains(&id), "I5: {id} is acknowledged, and no client has processed it");
         }
         answer
     }
@@ -104,7 +104,7 @@ impl World {
         }
     }
 
-    /// The store answers a read that finds something, or need not wait.
+    /// Completes a read that finds messages or does not wait.
     pub(super) fn read(&mut self, server: usize) {
         let has_answer = |wanted: &mut Wanted| !wanted.wait || wanted.from <= self.last;
         let mut reads = self.servers[server].reads.iter_mut();

@@ -1,9 +1,11 @@
-//! One number for what a session has said, so that a voter and a store notice when they disagree.
+//! A checksum of a report session, with which the leader detects that its view differs from the store's.
 
 use trunkline_types::{LogName, hash64};
 
-/// XXH3-64 over every (log, held) in order of log name, each number big-endian: bucket (2 bytes), node (8), boot
-/// counter (4), boot random (8), lane (1), ordinal (4), held (8). `held` is exclusive.
+/// Returns the XXH3-64 checksum of (log ID, exclusive durable end) pairs, which must be sorted by log ID.
+///
+/// Each pair is encoded in big-endian order as bucket (2 bytes), node (8), incarnation counter (4),
+/// incarnation random (8), lane (1), ordinal (4) and durable end (8).
 pub fn digest(logs: impl IntoIterator<Item = (LogName, u64)>) -> u64 {
     let mut bytes = Vec::new();
     for (log, held) in logs {

@@ -1,6 +1,8 @@
-//! What a group commits, as bytes: a format version, then postcard (variable-length integers); an assignment has a form
-//! of its own ([`assignment`]). A message alone costs about 12 bytes, one of many in a run of its topic a fraction of
-//! one. IDs are not in it: they are computed when it is applied.
+//! The Raft entries of an ordering group and their encoding.
+//!
+//! An entry is a format version byte followed by postcard data. Assignments have their own compact encoding,
+//! in the `assignment` module. A single message costs about 12 bytes, and a message in a long run less than
+//! one. Entries contain no message IDs, because those are computed when the entry is applied.
 
 mod assignment;
 mod trim;
@@ -13,144 +15,188 @@ use super::order_time::EntryTime;
 use super::retention::Retention;
 pub use trim::{Trim, TrimPart};
 
-/// The first byte of every entry.
+/// The format version, which is the first byte of every encoded entry.
 pub const FORMAT: u8 = 4;
 
-/// One committed entry. New kinds go at the end: a kind's place is its number on disk.
+/// A Raft log entry of an ordering group. Add new variants at the end, because a variant's index is its tag
+/// on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// Creates a topic unless its name is taken. `options` are opaque here: equal bytes are equal options.
+    /// Creates a topic unless one with that name exists.
     CreateTopic {
+        /// The topic's name.
         name: String,
+        /// The encoded topic options. This crate only compares them bytewise.
         options: Vec<u8>,
+        /// The retention settings from those options.
         retention: Retention,
     },
-    /// By id, so that a late repetition cannot delete a topic created since under the same name.
+    /// Deletes a topic.
     DeleteTopic {
+        /// The topic's ID. With a name, a late retry could delete a newer topic of the same name.
         topic: TopicId,
     },
+    /// Assigns message IDs to records.
     Assign(#[serde(with = "assignment")] Assignment),
-    /// A newer boot of `node` was seen: those with a counter below `counter` write no more.
+    /// Records that a node's older incarnations have ended, so that their logs can be closed.
     EndBoots {
+        /// The node that has restarted.
         #[serde(with = "node_number")]
         node: NodeId,
+        /// All incarnations with a lower counter have ended.
         counter: u32,
     },
-    /// (short number, ordered end) of each log that every replica holds exactly up to there.
+    /// Closes logs that have ended and whose records are all ordered and durable on every replica.
     CloseLogs {
+        /// The number and exclusive end of each log.
         logs: Vec<(u32, u64)>,
     },
-    /// Producers of a topic, each by its short number and the index of its last push: one that has pushed since is not
-    /// forgotten.
+    /// Drops the deduplication state of expired producers.
     ForgetProducers {
+        /// The topic of the producers.
         topic: TopicId,
+        /// Each producer's number and the Raft index of its last push. A producer that has pushed since then
+        /// is kept.
         producers: Vec<(u32, u64)>,
     },
-    /// Gives a topic other options, if it still has those of the index that they were made from.
+    /// Replaces a topic's options, as a compare-and-swap.
     ConfigureTopic {
+        /// The topic to update.
         topic: TopicId,
+        /// The expected [`Topic::config_index`](super::Topic::config_index). The update is rejected if the
+        /// topic's differs.
         configured: u64,
+        /// The new encoded options.
         options: Vec<u8>,
+        /// The retention settings from the new options.
         retention: Retention,
     },
+    /// Removes expired messages and advances the group's time.
     Trim(Trim),
-    /// A store is no more. What has been proposed under a map before `map_version` may count what it said, and is
-    /// refused from here on.
+    /// Fences a replaced store. Assignments proposed under an older map are rejected from now on, because
+    /// they may rely on that store's reports.
     Fence {
+        /// The replaced store, or `EXPANSION_FENCE` if datacenters were added.
         #[serde(with = "node_number")]
         store: NodeId,
+        /// The lowest map version under which assignments are still accepted.
         map_version: u64,
     },
 }
 
-/// Records that are on disk in two datacenters, in the order in which they get their IDs.
+/// Lists records that are durable in two datacenters, in the order in which they get message IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assignment {
-    /// The map under which its evidence was given: below the group's fence, all of it is refused.
+    /// The map version under which the leader counted the reports. The whole assignment is rejected if this
+    /// is below the group's fence.
     pub map_version: u64,
-    /// `None` if it shares the time of the entry before.
+    /// The group's new time, or `None` to keep the time of the previous entry.
     pub time: Option<EntryTime>,
-    /// Facts at or below this index are on disk with stores of two datacenters; 0 where nothing new is.
+    /// Events up to and including this Raft index are durable in two datacenters and are dropped from the
+    /// history. 0 drops nothing.
     pub facts_trim: u64,
+    /// The records to order, grouped by origin log.
     pub logs: Vec<LogPart>,
 }
 
-/// What an assignment says of one log.
+/// The part of an assignment that covers consecutive records of one origin log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogPart {
+    /// The origin log.
     pub log: LogReference,
-    /// The sequence that `runs` begin at. Beyond what is ordered: refused. Below: what is ordered is skipped.
+    /// The sequence at which `runs` starts. Records that are already ordered are skipped. A part that would
+    /// leave a gap is rejected.
     pub from: u64,
+    /// The records. Empty if the part only opens the log.
     pub runs: Vec<PartRun>,
 }
 
-/// A log by its short number or, until it has one, by its name.
+/// Refers to an origin log in an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogReference {
-    /// From 1.
+    /// The number that the group assigned when it opened the log, starting at 1.
     Number(u32),
+    /// The full ID, for a log that has no number yet. Applying it opens the log.
     Name {
+        /// The log's ID.
         name: LogName,
-        /// `None` for a boot's first log of its (bucket, lane), and for no other.
+        /// The preceding log. It is `None` exactly if this is the incarnation's first log for the bucket and
+        /// lane.
         predecessor: Option<Predecessor>,
     },
 }
 
-/// The log that was written before this one by the same boot.
+/// The previous origin log of the same incarnation, bucket and lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Predecessor {
+    /// The predecessor's ordinal.
     pub ordinal: u32,
-    /// Nothing of this log gets an ID before that one is ordered up to here (exclusive), unless `overtaking`.
+    /// The predecessor's exclusive end. Unless `overtaking` is set, no record of the new log gets an ID until
+    /// the predecessor is ordered up to here.
     pub end: u64,
+    /// Whether the new log may be ordered before the predecessor's backlog. This happens after an outage.
     pub overtaking: bool,
 }
 
-/// Consecutive records alike, at least one.
+/// A run of consecutive records in the compact form that entries use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartRun {
+    /// The topic and producer of the records.
     pub kind: Kind,
+    /// The number of records, at least 1.
     pub count: u64,
 }
 
-/// What records are. Their bucket is the log's, so the counter of their topic's id suffices.
+/// The topic and producer of a [`PartRun`]. Topics are identified by their counter alone, because the log
+/// determines the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// As the log's record right before them: of its topic, and of its producer, if it has one, the next sequences.
-    /// What a log's records are never changes, so this means the same whenever it is applied.
+    /// The run continues the log's previous record: it has the same topic and producer, and the next sequence
+    /// numbers. Records are immutable, so the meaning does not depend on when the entry is applied.
     AsBefore,
+    /// Records without a producer, for the topic with this counter.
     Topic(u64),
+    /// Records of one producer, with consecutive sequence numbers.
     Produced {
+        /// The counter part of the topic's ID.
         topic_counter: u64,
+        /// The producer of the records.
         producer: ProducerReference,
-        /// Of the first one.
+        /// The producer's sequence number of the first record.
         sequence: u64,
     },
 }
 
-/// A producer by its id or, once the topic has given it one, its short number.
+/// Refers to a producer in an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerReference {
-    /// From 1.
+    /// The number that the group assigned to the producer within the topic, starting at 1.
     Number(u32),
+    /// The full ID, for a producer that has no number yet.
     Id(ProducerId),
 }
 
-/// Bytes that are not an entry of this version.
+/// The reason why bytes cannot be decoded as an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidEntry {
-    #[error("an entry of format {0}; this version knows {FORMAT}")]
+    /// The entry has this unsupported format version.
+    #[error("the entry has format {0}, but this version supports only format {FORMAT}")]
     Format(u8),
-    #[error("not an entry: {0}")]
+    /// The bytes are corrupt. The field holds the decoder's error.
+    #[error("malformed entry: {0}")]
     Malformed(String),
 }
 
 impl Entry {
+    /// Encodes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![FORMAT]).expect("writing to memory cannot fail")
     }
 
+    /// Decodes the result of [`Entry::encode`].
+    ///
     /// # Errors
-    /// [`InvalidEntry`] for what [`Entry::encode`] of this version did not make.
+    /// Returns [`InvalidEntry`] if the format version is unsupported or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidEntry> {
         match bytes.split_first() {
             Some((&FORMAT, entry)) => {
@@ -162,7 +208,7 @@ impl Entry {
     }
 }
 
-/// A node id as a number: its own form is for people.
+/// Serializes a node ID as an integer instead of its default hexadecimal string.
 pub(super) mod node_number {
     use super::{Deserialize as _, NodeId, Serialize as _};
 
@@ -177,7 +223,7 @@ pub(super) mod node_number {
     }
 }
 
-/// A log name as numbers.
+/// Serializes a log ID as a tuple of integers.
 pub(super) mod log_name {
     use super::{Boot, Bucket, Deserialize as _, Lane, LogName, NodeId, Ordinal, Serialize as _};
 

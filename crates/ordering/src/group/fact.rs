@@ -1,4 +1,4 @@
-//! What stores are told of a group, in the order in which it was applied.
+//! Order events: the effects of applied Raft entries, which voters stream to the stores.
 
 use std::sync::Arc;
 
@@ -8,88 +8,120 @@ use trunkline_types::{Bucket, LogName, NodeId, Produced, ProducerId, TopicId};
 use super::entry::{Predecessor, log_name, node_number};
 use super::retention::Retention;
 
-/// One thing that was decided. New kinds go at the end: a kind's place is its number in snapshots. Reserved for later
-/// kinds: fence.
+/// One effect of an applied Raft entry that stores need to know. Add new variants at the end, because a
+/// variant's index is its tag in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
+    /// A topic was created.
     TopicCreated {
+        /// The new topic's ID.
         topic: TopicId,
+        /// The topic's name.
         name: String,
+        /// The encoded topic options.
         options: Vec<u8>,
+        /// The retention settings from those options.
         retention: Retention,
     },
+    /// A topic was deleted.
     TopicDeleted {
+        /// The deleted topic.
         topic: TopicId,
     },
-    /// From here on `number` stands for the log.
+    /// The group has opened an origin log and assigned it a number.
     LogOpened {
+        /// The number by which later events refer to the log. It is never reused.
         number: u32,
+        /// The log's ID.
         #[serde(with = "log_name")]
         log: LogName,
+        /// The preceding log, if there is one and the group knows it.
         predecessor: Option<Predecessor>,
     },
-    /// Records of a log from `from` on, run after run.
+    /// Consecutive records of a log were sequenced: each got a message ID or was discarded.
     Ordered {
+        /// The log's number.
         number: u32,
+        /// The log's bucket.
         bucket: Bucket,
+        /// The sequence of the first record.
         from: u64,
+        /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
-    /// Boots of `node` with a counter below `counter` write no more.
+    /// A node's older incarnations have ended and append no more records.
     BootsEnded {
+        /// The node.
         #[serde(with = "node_number")]
         node: NodeId,
+        /// All incarnations with a lower counter have ended.
         counter: u32,
     },
+    /// A log was closed: it has ended, and all its records are ordered and durable on every replica.
     LogClosed {
+        /// The log's number.
         number: u32,
+        /// The log's ID.
         #[serde(with = "log_name")]
         log: LogName,
+        /// The log's final, exclusive end.
         end: u64,
     },
-    /// What these have pushed to the topic is not remembered any more.
+    /// The group has dropped the deduplication state of some producers.
     ProducersForgotten {
+        /// The topic of the producers.
         topic: TopicId,
+        /// The forgotten producers.
         producers: Vec<ProducerId>,
     },
-    /// The topic has these options from here on.
+    /// A topic's options were replaced.
     TopicConfigured {
+        /// The updated topic.
         topic: TopicId,
+        /// The new encoded options.
         options: Vec<u8>,
+        /// The retention settings from the new options.
         retention: Retention,
     },
-    /// Messages of the topic with IDs below it are there no more.
+    /// Retention has removed a topic's oldest messages.
     Trimmed {
+        /// The trimmed topic.
         topic: TopicId,
+        /// The first message ID that remains.
         below: u64,
     },
-    /// What facts up to this index decide to be no message, and what is left of topics that they delete, may go: every
-    /// datacenter has them on disk.
+    /// Earlier events are durable in every datacenter. Stores may delete the records that those events
+    /// discarded and the remains of the topics that they deleted.
     Everywhere {
+        /// The last Raft index whose events are durable everywhere.
         index: u64,
     },
 }
 
-/// `count` records of one topic with consecutive IDs.
+/// Consecutive records of one topic that got consecutive message IDs or were all discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
+    /// The topic of the records.
     pub topic: TopicId,
-    /// 0: decided and without IDs: duplicates, or, where there is no producer, the topic is deleted.
+    /// The first record's message ID, or 0 if the records were discarded. Discarded records with a producer
+    /// are duplicates. Those without one belong to a deleted topic.
     pub first_id: u64,
+    /// The number of records.
     pub count: u64,
-    /// What the first of them is called, if they have a producer.
+    /// The first record's deduplication key, if the records have a producer.
     pub produced: Option<Produced>,
 }
 
 impl OrderedRun {
-    /// Messages of the same names have IDs already.
+    /// Returns `true` if the records were discarded because earlier messages have the same deduplication
+    /// keys.
     pub fn is_duplicate(&self) -> bool {
         self.first_id == 0 && self.produced.is_some()
     }
 }
 
 impl Fact {
-    /// The bucket whose replicas are concerned; `None`: every store.
+    /// Returns the bucket whose replicas need this event, or `None` if every store does.
     pub fn bucket(&self) -> Option<Bucket> {
         match self {
             Self::TopicCreated { topic, .. }
@@ -103,7 +135,7 @@ impl Fact {
         }
     }
 
-    /// What it counts against bounds.
+    /// Returns the event's size in runs, the unit in which event limits are measured.
     pub fn runs(&self) -> usize {
         match self {
             Self::Ordered { runs, .. } => runs.len(),
@@ -113,13 +145,13 @@ impl Fact {
     }
 }
 
-/// Upper bounds of what facts cost on the wire, beside names and options.
+/// Upper bounds on the wire size of events, excluding topic names and options.
 const FACT_BYTES: usize = 96;
 const RUN_BYTES: usize = 72;
 const PRODUCER_BYTES: usize = 20;
 
 impl Fact {
-    /// At most so many bytes on the wire.
+    /// Returns an upper bound on the event's wire size in bytes.
     pub fn bytes(&self) -> usize {
         FACT_BYTES
             + match self {
@@ -137,12 +169,13 @@ impl Fact {
     }
 }
 
-/// All facts of one entry.
+/// The events that one applied Raft entry produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FactsAt {
-    /// The Raft log index that was applied.
+    /// The entry's Raft log index.
     pub index: u64,
-    /// Order time when it was applied: what these facts order was ordered then.
+    /// The commit time of the messages that these events order, in milliseconds since the Unix epoch.
     pub order_time_ms: u64,
+    /// The events, in the order in which they occurred.
     pub facts: Arc<[Fact]>,
 }

@@ -1,4 +1,4 @@
-//! Recent facts, kept until stores of two datacenters have them on disk.
+//! Recent order events, retained until they are durable in stores of two datacenters.
 
 use std::collections::VecDeque;
 
@@ -6,25 +6,35 @@ use trunkline_types::limits::{FACTS_MESSAGE_BYTES_MAX, FACTS_MESSAGE_RUNS_MAX};
 
 use super::fact::{Fact, FactsAt};
 
-/// Facts by index, oldest first.
+/// The retained order events of a group, in Raft index order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     entries: VecDeque<FactsAt>,
-    /// The first index of which all facts are here.
+    /// The lowest index from which the history is complete.
     from: u64,
+    /// The total size of the retained events, in runs.
     runs: usize,
 }
 
-/// What is there from an index on.
+/// The result of reading the event history from a given index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Since {
-    /// In index order; `upto` is the last index that this covers, the same as asked for less one if there is nothing.
-    Facts { at: Vec<FactsAt>, upto: u64 },
-    /// Facts at or above the wanted index are gone already.
-    Gone { from: u64 },
+    /// The next batch of events.
+    Facts {
+        /// The events of each entry, in index order. Empty if there are none.
+        at: Vec<FactsAt>,
+        /// The last index that the batch covers. The next read starts one above it.
+        upto: u64,
+    },
+    /// Some of the requested events are no longer retained.
+    Gone {
+        /// The lowest index that can still be read.
+        from: u64,
+    },
 }
 
 impl History {
+    /// Appends the events of the entry at `index`. An entry without events is not stored.
     pub fn push(&mut self, index: u64, order_time_ms: u64, facts: Vec<Fact>) {
         if facts.is_empty() {
             return;
@@ -33,7 +43,7 @@ impl History {
         self.entries.push_back(FactsAt { index, order_time_ms, facts: facts.into() });
     }
 
-    /// Forgets all facts at or below `index`. Never goes back.
+    /// Drops all events at or below `index`.
     pub fn trim(&mut self, index: u64) {
         while let Some(oldest) = self.entries.front().filter(|oldest| oldest.index <= index) {
             self.from = oldest.index + 1;
@@ -42,26 +52,28 @@ impl History {
         }
     }
 
-    /// The first index of which all facts are here.
+    /// Returns the lowest index from which the history is complete.
     pub fn from(&self) -> u64 {
         self.from
     }
 
-    /// How much is kept, in runs.
+    /// Returns the total size of the retained events, in runs.
     pub fn runs(&self) -> usize {
         self.runs
     }
 
-    /// The oldest index that is kept.
+    /// Returns the index of the oldest retained entry.
     pub fn oldest(&self) -> Option<u64> {
         self.entries.front().map(|oldest| oldest.index)
     }
 
+    /// Returns the retained entries, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &FactsAt> + '_ {
         self.entries.iter()
     }
 
-    /// Facts from index `from` on, bounded, at least one entry's. `applied` is the last index applied.
+    /// Returns the events from index `from` on, as many as fit in one message but at least one entry's.
+    /// `applied` is the group's last applied index.
     pub fn since(&self, from: u64, applied: u64) -> Since {
         if from < self.from {
             return Since::Gone { from: self.from };
@@ -81,7 +93,8 @@ impl History {
         Since::Facts { at, upto: applied.max(from.saturating_sub(1)) }
     }
 
-    /// The index to trim to so that what stays is just above `runs_kept`; at most `bound`.
+    /// Returns the highest index, at most `bound`, to which the history can be trimmed while retaining at
+    /// least `runs_kept` runs. Returns 0 if there is none.
     pub fn index_above(&self, runs_kept: usize, bound: u64) -> u64 {
         let mut left = self.runs;
         let mut index = 0;
@@ -95,7 +108,7 @@ impl History {
         index
     }
 
-    /// From a snapshot.
+    /// Rebuilds the history from a snapshot's (index, commit time, events) entries.
     pub fn from_parts(from: u64, entries: Vec<(u64, u64, Vec<Fact>)>) -> Self {
         let mut history = Self { from, ..Self::default() };
         for (index, order_time_ms, facts) in entries {
@@ -127,7 +140,7 @@ mod tests {
     fn indexes(since: &Since) -> Vec<u64> {
         match since {
             Since::Facts { at, .. } => at.iter().map(|facts| facts.index).collect(),
-            Since::Gone { .. } => panic!("gone"),
+            Since::Gone { .. } => panic!("the events were trimmed"),
         }
     }
 
@@ -155,7 +168,7 @@ mod tests {
         let many = |count| vec![Fact::BootsEnded { node: NodeId(1), counter: 2 }; count];
         history.push(1, 0, many(FACTS_MESSAGE_RUNS_MAX + 1));
         history.push(2, 0, many(1));
-        let Since::Facts { at, upto } = history.since(0, 7) else { panic!("gone") };
+        let Since::Facts { at, upto } = history.since(0, 7) else { panic!("the events were trimmed") };
         assert_eq!((at.len(), upto), (1, 1));
         assert_eq!(indexes(&history.since(2, 7)), [2]);
     }
@@ -172,7 +185,7 @@ mod tests {
         (1..=600).for_each(|index| history.push(index, 0, vec![created(index)]));
         let (mut next, mut told) = (0, 0);
         while next <= 600 {
-            let Since::Facts { at, upto } = history.since(next, 600) else { panic!("gone") };
+            let Since::Facts { at, upto } = history.since(next, 600) else { panic!("the events were trimmed") };
             let bytes: usize = at.iter().flat_map(|at| at.facts.iter()).map(Fact::bytes).sum();
             assert!(bytes <= FACTS_MESSAGE_BYTES_MAX, "{bytes} bytes in one message");
             told += at.len();

@@ -1,9 +1,10 @@
-//! Decides what a group's leader proposes: which records are on disk in two datacenters and have no ID yet, which
-//! boots have ended, which logs are complete everywhere, which facts and which producers may be forgotten, which
-//! messages may go.
+//! Decides what an ordering group's leader proposes.
 //!
-//! Nothing here is believed when it is applied, so all of it may be lost or wrong: it only decides when to try. A new
-//! leader begins with an empty one.
+//! The leader assigns IDs to records that are durable in two datacenters. It also ends incarnations, closes
+//! logs, drops old events, forgets producers and trims messages.
+//!
+//! All state here is soft, and a new leader starts empty. The group's state validates each entry when it is
+//! applied, so stale and repeated proposals are harmless.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,66 +25,83 @@ use super::state::State;
 use super::topics::Standing;
 use trims::Trims;
 
-/// Runs that one log gets into an assignment before the next log's turn: a backlog delays nobody else.
+/// Maximum number of runs that one log adds to an assignment before the next log's turn, so that a backlog
+/// does not delay other logs.
 const PART_RUNS_MAX: usize = 1_024;
 
-/// What a store holds on disk beyond what is ordered.
+/// A store's report of the records that are durable there and not yet ordered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
+    /// The report session. A higher number replaces the store's earlier session.
     pub session: u64,
-    /// Begins the session: what it does not name is not held.
+    /// Whether this report starts the session and thus replaces everything that the store reported before.
     pub first: bool,
+    /// The logs that have changed since the session's previous report.
     pub logs: Vec<LogReport>,
 }
 
+/// The part of a [`Report`] that covers one origin log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogReport {
+    /// The log's ID.
     pub log: LogName,
+    /// The preceding log, unless this is the incarnation's first for the bucket and lane.
     pub predecessor: Option<Predecessor>,
-    /// Where `runs` begin.
+    /// The sequence at which `runs` starts.
     pub from: u64,
-    /// On disk up to, exclusive. Replaces what was said before.
+    /// The exclusive end of the store's durable records. It replaces the previous value. 0 removes the log
+    /// from the session.
     pub held: u64,
+    /// The topics and producers of consecutive records. They may end before `durable_end`.
     pub runs: Vec<Run>,
 }
 
-/// What a store must be told.
+/// The leader's decision on a report, progress report or digest from a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
+    /// The leader has recorded the message.
     Taken,
+    /// The message is stale, comes from a store that is not a replica, or belongs to a session whose restart
+    /// was already requested.
     Ignored,
-    /// Report all, under a higher session.
+    /// The caller must request that the store report its full state under a higher session number.
     Restart,
 }
 
+/// Identifies a proposal within one leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId(pub u64);
 
-/// Something to commit. Its end is told by [`Leader::completed`].
+/// An entry for the caller to propose to Raft. The caller must pass the outcome to [`Leader::completed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
+    /// The ID to pass to [`Leader::completed`].
     pub id: ProposalId,
+    /// The entry to propose.
     pub entry: Entry,
 }
 
+/// The leader's state for one reported log.
 #[derive(Clone, Debug, Default)]
 struct Log {
     runs: Runs,
     predecessor: Option<Predecessor>,
-    /// Proposed up to here in this leadership; at most `ordered` when nothing is in flight.
+    /// The exclusive end of the records proposed in this leadership. It is at most the ordered end when
+    /// nothing is in flight.
     proposed: u64,
-    /// What the last record is that was proposed, and where it ends.
+    /// The end of the last proposal, and its last record.
     last: Option<(u64, Run)>,
-    /// It was proposed to open it although nothing of it may be ordered yet.
+    /// Whether an empty part has been proposed to open the log while it waits for its predecessor.
     opening: bool,
     queued: bool,
-    /// Proposed again from here, after something was lost.
+    /// The sequence from which the log was proposed again after a lost proposal.
     retried: Option<u64>,
-    /// Committed and not taken from here on, twice: wait for news instead of trying at once.
+    /// The sequence at which a retry was committed but rejected. The leader waits for the next digest or map
+    /// before it tries again.
     refused: Option<u64>,
 }
 
-/// What is in flight.
+/// The kind of a proposal that is in flight.
 #[derive(Clone, Debug)]
 enum InFlight {
     Assignment(Vec<(LogName, u64)>),
@@ -94,27 +112,29 @@ enum InFlight {
     Fence(NodeId),
 }
 
-/// The leader's memory of one leadership.
+/// The leader's soft state for one leadership. It collects reports from stores and produces proposals.
 #[derive(Clone, Debug)]
 pub struct Leader {
     replicas: Replicas,
     sessions: Sessions,
     logs: BTreeMap<LogName, Log>,
-    /// Logs to look at, each once, in turn.
+    /// A round-robin queue of the logs that may have records to assign. Each log appears at most once.
     queue: VecDeque<LogName>,
     /// Logs that wait for a topic's creation or for their predecessor.
     blocked: BTreeSet<LogName>,
     in_flight: BTreeMap<ProposalId, InFlight>,
     last_id: u64,
+    /// The index up to which events may be dropped from the history.
     trim: u64,
     trim_proposed: u64,
     fact_runs_kept: usize,
     trims: Trims,
-    /// The producer that was looked at last, for whether it may be forgotten.
+    /// The last (topic, producer number) that was checked for expiry.
     looked_at: (TopicId, u32),
 }
 
 impl Leader {
+    /// Creates the state for a new leadership, without any sessions.
     pub fn new(replicas: Replicas) -> Self {
         Self {
             replicas,
@@ -132,13 +152,15 @@ impl Leader {
         }
     }
 
-    /// How many facts (runs) it keeps for stores that are away, once two datacenters have them.
+    /// Sets the number of event runs to retain for lagging stores after the events are durable in two
+    /// datacenters.
     #[must_use]
     pub fn keeping(self, fact_runs_kept: usize) -> Self {
         Self { fact_runs_kept, ..self }
     }
 
-    /// The map has changed. What was refused may have been refused for the old one.
+    /// Updates the replicas after a map change. Rejected assignments are retried, because the old map may
+    /// have caused the rejection.
     pub fn set_replicas(&mut self, replicas: Replicas) {
         self.replicas = replicas;
         self.logs.values_mut().for_each(|log| (log.refused, log.retried) = (None, None));
@@ -146,15 +168,17 @@ impl Leader {
         all.into_iter().for_each(|log| self.enqueue(log));
     }
 
-    /// Whether there is something to look at for [`Leader::assign`].
+    /// Returns `true` if [`Leader::assign`] has logs to examine.
     pub fn is_waiting(&self) -> bool {
         !self.queue.is_empty()
     }
 
+    /// Returns the number of proposals that have not completed.
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
+    /// Records a store's report and queues its logs for assignment.
     pub fn report(&mut self, state: &State, source: Source, report: Report) -> Verdict {
         if !self.replicas.know(source.store) {
             return Verdict::Ignored;
@@ -191,17 +215,23 @@ impl Leader {
         self.enqueue(name);
     }
 
-    pub fn held(&mut self, source: Source, held: HeldVector) -> Verdict {
+    /// Records a store's once-per-second progress report.
+    /// Records a store's once-per-second progress report.
+    pub fn held(&mut self, source: Source, progress: HeldVector) -> Verdict {
         let known = self.replicas.know(source.store);
-        if known && self.sessions.hear(source, held) { Verdict::Taken } else { Verdict::Ignored }
+        if known && self.sessions.hear(source, progress) { Verdict::Taken } else { Verdict::Ignored }
     }
 
-    /// How many times a store says that it lacks some of a closed log: a replica that is not whole.
+    /// Returns the number of (store, closed log) pairs for which the store reports missing records.
     pub fn lacking(&self) -> usize {
         self.sessions.lacking()
     }
 
-    /// Once a second from each store: the moment to look again at everything that it holds.
+    /// Compares a store's once-per-second digest with the leader's view of the session, and requeues the
+    /// session's unordered logs.
+    ///
+    /// Returns `Restart` if the digests differ, or if the runs for the same next record are missing at two
+    /// digests in a row.
     pub fn digest(&mut self, state: &State, source: Source, session: u64, digest: u64) -> Verdict {
         if !self.replicas.know(source.store) {
             return Verdict::Ignored;
@@ -238,7 +268,7 @@ impl Leader {
         Verdict::Taken
     }
 
-    /// The store's session with the voter that relays it is over.
+    /// Drops a store's session after the store has disconnected from the voter that forwarded its reports.
     pub fn gone(&mut self, source: Source, session: u64) {
         self.sessions.gone(source, session);
     }
@@ -256,14 +286,16 @@ impl Leader {
         }
     }
 
-    /// The state has gone on: what waited for it is looked at again.
+    /// Requeues the logs that were waiting for a topic or a predecessor. Call it after entries have been
+    /// applied.
     pub fn advanced(&mut self) {
         for log in std::mem::take(&mut self.blocked) {
             self.enqueue(log);
         }
     }
 
-    /// The next assignment, if anything can be ordered. `time` is asked only if so.
+    /// Returns the next assignment, or `None` if no record can be ordered or the event history is full.
+    /// `time` is called only if there is an assignment.
     pub fn assign(
         &mut self,
         state: &State,
@@ -292,7 +324,7 @@ impl Leader {
         Some(self.proposal(Entry::Assign(assignment), InFlight::Assignment(upto)))
     }
 
-    /// What can be ordered of one log now, and up to where.
+    /// Returns the part that orders one log's next records, and the part's exclusive end.
     fn part(&mut self, state: &State, name: LogName, runs_max: usize) -> Option<(LogPart, u64)> {
         let Some(ordered) = state.logs().ordered(&name) else {
             self.logs.remove(&name);
@@ -337,11 +369,13 @@ impl Leader {
         Proposal { id, entry }
     }
 
-    /// A proposal was applied, as `state` shows, or failed, or its outcome is unknown. What of it is not ordered by
-    /// now is proposed again; that is harmless if it comes after all.
+    /// Handles the outcome of a proposal. `applied` is `false` if it failed or its outcome is unknown.
+    ///
+    /// Records that `state` does not show as ordered are proposed again. That is harmless even if the first
+    /// proposal commits later.
     pub fn completed(&mut self, state: &State, id: ProposalId, applied: bool) {
         if !applied {
-            // The trim that it may have carried, too.
+            // The proposal may have carried an event trim, which must be proposed again too.
             self.trim_proposed = 0;
         }
         match self.in_flight.remove(&id) {
@@ -369,7 +403,8 @@ impl Leader {
         if ordered >= upto {
             (log.refused, log.retried) = (None, None);
         } else {
-            // What came before it was lost: again from there. If even that is refused, only with the next digest.
+            // This proposal or an earlier one was lost, so retry from the ordered end. If the retry is
+            // rejected too, wait for the next digest.
             log.proposed = 0;
             match log.retried {
                 Some(from) if applied && from == ordered => log.refused = Some(ordered),
@@ -383,7 +418,7 @@ impl Leader {
 }
 
 impl Log {
-    /// What the record right before `from` is, if that is remembered: proposed before, or the last that is ordered.
+    /// Returns the record just before `from`, if it is the last one proposed or the last one ordered.
     fn before(&self, state: &State, name: &LogName, from: u64) -> Option<Run> {
         let proposed = self.last.filter(|(end, _)| *end == from).map(|(_, run)| run);
         let ordered = || state.logs().named(name).filter(|open| open.ordered == from)?.last;
@@ -391,7 +426,8 @@ impl Log {
     }
 }
 
-/// Runs as an entry says them, the first one in short if it goes on with what was before.
+/// Converts runs to their form in an entry. The first becomes a continuation if it continues the previous
+/// record.
 fn part_runs(state: &State, before: Option<Run>, runs: &[Run]) -> Vec<PartRun> {
     let mut parts: Vec<PartRun> =
         runs.iter().map(|run| PartRun { kind: kind(state, run), count: run.count }).collect();
@@ -411,7 +447,7 @@ fn kind(state: &State, run: &Run) -> Kind {
     Kind::Produced { topic_counter, producer, sequence: produced.sequence }
 }
 
-/// The runs of a report that fit its log: of its bucket, and not beyond what is held.
+/// Returns the leading runs of a report that belong to the log's bucket and end within its durable end.
 fn within(report: &LogReport, name: LogName) -> &[Run] {
     let mut at = report.from;
     let fit = report.runs.iter().take_while(|run| {
@@ -422,7 +458,8 @@ fn within(report: &LogReport, name: LogName) -> &[Run] {
     &report.runs[..fit]
 }
 
-/// How an entry refers to a log, and whether it is open under that name already.
+/// Returns the reference to use for a log in an entry, and whether the log is already open with a known
+/// dependency.
 fn reference(state: &State, name: LogName, predecessor: Option<Predecessor>) -> (LogReference, bool) {
     match state.logs().number(&name) {
         Some(number) if state.logs().get(number).is_some_and(|log| log.before != Before::Unknown) => {

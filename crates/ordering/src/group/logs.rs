@@ -1,4 +1,4 @@
-//! How far each origin log is ordered, and which logs are closed.
+//! The group's table of origin logs: how far each open log is ordered, and which logs are closed.
 
 use std::collections::BTreeMap;
 
@@ -8,81 +8,95 @@ use trunkline_types::{Bucket, IntervalSet, Lane, LogName, NodeId, Ordinal};
 use super::entry::{LogReference, Predecessor};
 use super::runs::Run;
 
-/// What a log must wait for.
+/// The log, if any, that must be ordered before an origin log's records get IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Before {
-    /// Opened only because a successor waits for it: nothing of it is ordered until it has been named itself.
+    /// The log was opened only because its successor waits for it. Nothing is ordered until an assignment
+    /// supplies the log's own predecessor.
     Unknown,
-    /// The first of its boot, bucket and lane.
+    /// The log is its incarnation's first for the bucket and lane, so it waits for nothing.
     Nothing,
+    /// The log follows this predecessor.
     Log(Predecessor),
 }
 
-/// A log of which more may get IDs.
+/// The group's state for an origin log that may still have records to order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenLog {
+    /// The log's ID.
     pub name: LogName,
-    /// The first sequence that is not ordered yet; 1 at first.
+    /// The first sequence that is not ordered yet. It starts at 1.
     pub ordered: u64,
+    /// The predecessor that must be ordered first.
     pub before: Before,
-    /// Where its successor, once open, says that it ends (exclusive), and the index at which it said so.
+    /// Once a successor has been opened: the exclusive end that it declared for this log, and the Raft index
+    /// at which that was recorded.
     pub succeeded: Option<(u64, u64)>,
-    /// What the last record that is ordered is, as a run of it alone: the next one may be said to be alike.
+    /// The last ordered record, as a run of length 1. A later `Continuation` run refers to it.
     pub last: Option<Run>,
 }
 
-/// Open logs by short number and by name; closed ones as an exact set for ever.
+/// The group's origin logs. Open logs are indexed by number and ID. Closed logs are remembered permanently in
+/// a compact set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Logs {
-    /// The last short number given; never given again.
+    /// The last log number assigned. Numbers are never reused.
     last_number: u32,
     open: BTreeMap<u32, OpenLog>,
     numbers: BTreeMap<LogName, u32>,
-    /// (boot counter << 32 | ordinal) of closed logs.
+    /// The closed logs, each encoded as `incarnation counter << 32 | ordinal`.
     closed: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
-    /// node → (boots below this counter have ended, the index at which that was committed).
+    /// For each node: the counter below which its incarnations have ended, and the Raft index at which that
+    /// was committed.
     ended: BTreeMap<NodeId, (u32, u64)>,
 }
 
-/// Why an assignment's part does nothing.
+/// The reason why a part of an assignment has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
+    /// The log is closed.
     Closed,
-    /// A number that is not open: closed, or never given.
+    /// No open log has this number. The log is closed, or the number was never assigned.
     UnknownNumber,
-    /// The predecessor named does not fit the ordinal.
+    /// The predecessor is inconsistent with the log's ordinal.
     Malformed,
+    /// The group cannot open any more logs.
     TooMany,
 }
 
 impl Logs {
+    /// Returns the open log with this number.
     pub fn get(&self, number: u32) -> Option<&OpenLog> {
         self.open.get(&number)
     }
 
+    /// Returns the log's number if it is open.
     pub fn number(&self, log: &LogName) -> Option<u32> {
         self.numbers.get(log).copied()
     }
 
+    /// Returns the open log with this ID.
     pub fn named(&self, log: &LogName) -> Option<&OpenLog> {
         self.open.get(self.numbers.get(log)?)
     }
 
-    /// (number, log), by number.
+    /// Returns the open logs with their numbers, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &OpenLog)> + '_ {
         self.open.iter().map(|(&number, log)| (number, log))
     }
 
-    /// How many logs are open.
+    /// Returns the number of open logs.
     pub fn open_count(&self) -> usize {
         self.open.len()
     }
 
+    /// Returns `true` if the log has been closed.
     pub fn is_closed(&self, log: &LogName) -> bool {
         self.closed.get(&(log.bucket, log.node, log.lane)).is_some_and(|closed| closed.contains(place(log)))
     }
 
-    /// The first sequence that is not ordered; `None` for a closed log, 1 for one that is not open yet.
+    /// Returns the log's first unordered sequence. It is 1 for a log that has not been opened, and `None` for
+    /// a closed log.
     pub fn ordered(&self, log: &LogName) -> Option<u64> {
         match self.named(log) {
             Some(open) => Some(open.ordered),
@@ -90,13 +104,17 @@ impl Logs {
         }
     }
 
-    /// Boots of `node` below this counter have ended, by what was committed at this index.
+    /// Returns the counter below which the incarnations of `node` have ended, and the Raft index at which
+    /// that was committed.
     pub fn ended(&self, node: NodeId) -> Option<(u32, u64)> {
         self.ended.get(&node).copied()
     }
 
-    /// Whether the log is open and complete but for what may still turn up at some replica: the index from which on
-    /// a replica's word about it counts for closing.
+    /// Returns the Raft index at which an open log was found to have ended, or `None` if it has not. A log
+    /// has ended if its incarnation has, or if it is ordered up to the end that its successor declared.
+    ///
+    /// A replica's progress report counts toward closing the log only if its event index has reached this
+    /// index.
     pub fn closable_from(&self, log: &LogName) -> Option<u64> {
         let open = self.named(log)?;
         let by_boot = self.ended(log.node).filter(|&(counter, _)| log.boot.counter < counter);
@@ -104,7 +122,7 @@ impl Logs {
         by_boot.into_iter().map(|(_, at)| at).chain(by_successor.map(|(_, at)| at)).min()
     }
 
-    /// Whether a log with this predecessor may get IDs now.
+    /// Returns `true` if the log's dependency is satisfied, so that its records may get IDs.
     pub fn may_begin(&self, log: &LogName, before: Before) -> bool {
         match before {
             Before::Unknown => false,
@@ -120,8 +138,8 @@ impl Logs {
         }
     }
 
-    /// The number of the log that a part names; opens it if need be. `opened` is told of each log that it opens or
-    /// completes.
+    /// Returns the number of the referenced log, and opens the log if necessary. `opened` is called for each
+    /// log that is opened or whose dependency becomes known.
     pub(super) fn resolve(
         &mut self,
         index: u64,
@@ -139,7 +157,7 @@ impl Logs {
         let before = before(&name, predecessor).ok_or(Refusal::Malformed)?;
         let number = match self.number(&name) {
             Some(number) => {
-                let open = self.open.get_mut(&number).expect("numbers are of open logs");
+                let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
                 if open.before != Before::Unknown {
                     return Ok(number);
                 }
@@ -154,7 +172,7 @@ impl Logs {
         Ok(number)
     }
 
-    /// A log that is opened after the one that succeeds it ends where that one said.
+    /// Records the end that the successor declared, for a log that is opened after its successor.
     fn note_successor(&mut self, index: u64, number: u32) {
         let name = self.open[&number].name;
         let later = LogName { ordinal: Ordinal(name.ordinal.0.saturating_add(1)), ..name };
@@ -168,8 +186,8 @@ impl Logs {
         open.succeeded = open.succeeded.or(said);
     }
 
-    /// The log that `name` succeeds ends where `name` says; it is opened if it holds `name` up, so that it can be
-    /// closed even when nothing of it is left anywhere.
+    /// Records the end that a log declares for its predecessor. A predecessor that blocks the log is opened,
+    /// so that it can be closed even if all its records were lost.
     fn note_predecessor(
         &mut self,
         index: u64,
@@ -192,7 +210,7 @@ impl Logs {
                 number
             }
         };
-        let open = self.open.get_mut(&number).expect("numbers are of open logs");
+        let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
         open.succeeded.get_or_insert((predecessor.end, index));
     }
 
@@ -210,7 +228,8 @@ impl Logs {
         self.open.get_mut(&number)
     }
 
-    /// True if that is news.
+    /// Records that the node's incarnations below `counter` have ended. Returns `true` if that changed the
+    /// state.
     pub(super) fn end_boots(&mut self, index: u64, node: NodeId, counter: u32) -> bool {
         let newer = self.ended(node).is_none_or(|(known, _)| known < counter);
         if newer {
@@ -219,7 +238,7 @@ impl Logs {
         newer
     }
 
-    /// Closes a log that has come to its end and is ordered exactly up to `end`; its name if so.
+    /// Closes a log and returns its ID, if it has ended and is ordered exactly up to `end`.
     pub(super) fn close(&mut self, number: u32, end: u64) -> Option<LogName> {
         let open = self.open.get(&number)?;
         let name = open.name;
@@ -245,7 +264,7 @@ impl Logs {
         self.ended.iter().map(|(&node, &ended)| (node, ended))
     }
 
-    /// From a snapshot.
+    /// Rebuilds the table from a snapshot.
     pub(super) fn from_parts(
         last_number: u32,
         open: BTreeMap<u32, OpenLog>,
@@ -257,7 +276,7 @@ impl Logs {
     }
 }
 
-/// What a log named with this predecessor waits for; `None` if the two do not fit.
+/// Returns the log's dependency, or `None` if `predecessor` is inconsistent with the log's ordinal.
 pub(super) fn before(log: &LogName, predecessor: Option<Predecessor>) -> Option<Before> {
     match predecessor {
         None if log.ordinal.0 == 1 => Some(Before::Nothing),
@@ -268,6 +287,7 @@ pub(super) fn before(log: &LogName, predecessor: Option<Predecessor>) -> Option<
     }
 }
 
+/// Returns the value that represents the log in the set of closed logs.
 fn place(log: &LogName) -> u64 {
     u64::from(log.boot.counter) << 32 | u64::from(log.ordinal.0)
 }

@@ -1,11 +1,11 @@
 //! The two times of an ordering group. The leader proposes both, and entries carry them.
 //!
-//! - **Retention time** decides when messages and producers expire. It counts the time that passes on the leaders'
-//!   monotonic clocks, so no wall clock affects it. It does not advance while all voters are down, and it advances by
-//!   at most [`CLOCK_JUMP_MAX`] in one step, in case a monotonic clock jumps too.
-//! - **Order time** is the wall-clock time at which messages got their IDs. It is used to seek and to report lag. It
-//!   follows the voters' clocks, except that it does not follow a backward jump at once, because a seek would skip
-//!   messages that are dated too early.
+//! - **Retention time** decides when messages and producers expire. It counts the time that passes on the
+//!   leaders' monotonic clocks, so no wall clock affects it. It does not advance while all voters are down,
+//!   and it advances by at most [`CLOCK_JUMP_MAX`] in one step, in case a monotonic clock jumps too.
+//! - **Commit time** is the wall-clock time at which messages got their IDs. It is used to seek and to report
+//!   lag. It follows the voters' clocks, except that it does not follow a backward jump at once, because a
+//!   seek would skip messages that are dated too early.
 //!
 //! Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
 
@@ -22,11 +22,12 @@ use trunkline_types::limits::{
 /// The times that an entry carries. The state keeps the most recent ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryTime {
-    /// Order time, in milliseconds since 1970. It goes back when clocks that were ahead are corrected.
+    /// Commit time, in milliseconds since the Unix epoch. It goes back when clocks that were ahead are
+    /// corrected.
     pub order_ms: u64,
     /// Retention time, in milliseconds since an arbitrary start. It never goes back.
     pub retention_ms: u64,
-    /// The part of `order_ms` that is due to a forward jump of the clocks that has not been accepted yet.
+    /// The part of `commit_ms` that is due to a forward jump of the clocks that has not been accepted yet.
     pub ahead_ms: u64,
 }
 
@@ -62,32 +63,35 @@ impl Reading {
         at.saturating_sub(self.at) <= SILENCE_MAX
     }
 
-    /// The value of the clock at a later time, if it does not jump.
+    /// Returns the clock's expected value at a later time, assuming that it does not jump.
     fn later(self, at: Duration) -> u64 {
         self.ms.saturating_add(ms(at.saturating_sub(self.at)))
     }
 }
 
-/// The clocks of the other voters, as they were last heard.
+/// The latest wall-clock readings received from the other voters.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     heard: BTreeMap<NodeId, Reading>,
 }
 
 impl Clocks {
+    /// Records a voter's wall clock, in milliseconds since the Unix epoch.
     pub fn hear(&mut self, voter: NodeId, clock_ms: u64, at: Duration) {
         self.heard.retain(|_, reading| reading.is_recent(at));
         self.heard.insert(voter, Reading { ms: clock_ms, at });
     }
 
-    /// What the clocks of the voters that are not silent show now.
+    /// Returns the estimated current clock of each voter that has sent a reading within the default failure
+    /// timeout.
     pub fn now(&self, at: Duration) -> Vec<u64> {
         let recent = self.heard.values().filter(|reading| reading.is_recent(at));
         recent.map(|reading| reading.later(at)).collect()
     }
 }
 
-/// One voter's estimate of its group's times. Followers keep it too, so that a new leader continues from the old one.
+/// One voter's estimate of its group's commit time and retention time. Followers keep it too, so that a new
+/// leader continues from the old one.
 #[derive(Clone, Debug, Default)]
 pub struct OrderTime {
     applied: EntryTime,
@@ -99,7 +103,7 @@ pub struct OrderTime {
     leading: Leading,
 }
 
-/// The part of [`OrderTime`] that lasts for one leadership.
+/// The part of [`CommitClock`] that lasts for one leadership.
 #[derive(Clone, Debug, Default)]
 struct Leading {
     /// The highest retention time that this leader has computed.
@@ -152,7 +156,8 @@ impl OrderTime {
         EntryTime { order_ms, retention_ms, ahead_ms: order_ms - reference_ms }
     }
 
-    /// Returns the times for an assignment, or `None` if it is within [`ORDER_TIME_STEP`] of the last one that had them.
+    /// Returns the times for an assignment, or `None` if it is within [`COMMIT_TIME_STEP`] of the last one
+    /// that had them.
     pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
         let (now, step_ms) = (self.now(clock_ms, at), ms(ORDER_TIME_STEP));
         let is_same_step = |last: EntryTime| {
@@ -172,7 +177,8 @@ impl OrderTime {
         self.leading.is_confirmed
     }
 
-    /// Whether the clocks have jumped by more than [`CLOCK_JUMP_MAX`] and the jump has not been accepted.
+    /// Returns `true` if the clocks have jumped by more than [`CLOCK_JUMP_MAX`] and the jump has not been
+    /// accepted.
     pub fn is_held(&self) -> bool {
         self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
     }
@@ -211,7 +217,7 @@ mod tests {
         START + Duration::from_millis(elapsed_ms)
     }
 
-    /// A voter that applied order time `NOW` and retention time 0 at `START`.
+    /// A voter that applied commit time `NOW` and retention time 0 at `START`.
     fn voter() -> OrderTime {
         let mut time = OrderTime::default();
         time.applied(times(NOW, 0, 0), START);

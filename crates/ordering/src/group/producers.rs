@@ -1,8 +1,8 @@
-//! Which messages of which producers were decided: per topic and producer an exact set of sequences, whatever IDs they
-//! got. Here, and nowhere else, a repeated (producer, sequence) is told from a new one.
+//! Deduplication state: the exact set of sequence numbers that have an ID, for each topic and producer. This
+//! is the only place that decides whether a record is a duplicate.
 //!
-//! **Invariant** (I6): never a high-water mark, for a straggler with a lower sequence is new; and a producer is forgotten
-//! only by an entry.
+//! **Invariant** (I6): the set is exact and not a high-water mark, because a late record with a lower
+//! sequence number is not a duplicate. Only a committed entry removes a producer.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -13,26 +13,32 @@ use trunkline_types::{IntervalSet, Produced, ProducerId, TopicId};
 
 use super::entry::ProducerReference;
 
-/// What one producer has pushed to one topic.
+/// The deduplication state of one producer in one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
+    /// The producer's ID.
     pub id: ProducerId,
-    /// Those with an ID.
+    /// The sequence numbers that have a message ID.
     pub sequences: IntervalSet,
+    /// The producer's last push, from which its expiry is measured.
     pub last: LastPush,
 }
 
-/// When something of a producer was decided last, a duplicate or not.
+/// The entry that last sequenced a record of a producer, including duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastPush {
+    /// The entry's Raft index.
     pub index: u64,
-    /// Retention time of that entry.
+    /// The entry's retention time, in milliseconds.
     pub retention_ms: u64,
 }
 
 impl Producer {
-    /// Whether its last push is so long ago that it need not be remembered, where messages are kept for `age_ms`. An id
-    /// that a client drew for itself is there to make a push again, and for nothing else.
+    /// Returns `true` if the producer may be forgotten at retention time `retention_ms`, in a topic that
+    /// retains messages for `age_ms`.
+    ///
+    /// A generated producer ID expires regardless of `age_ms`, because it exists only to make retries
+    /// idempotent.
     pub fn is_over(&self, retention_ms: u64, age_ms: u64) -> bool {
         let ms = |kept: Duration| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
         let kept =
@@ -44,29 +50,30 @@ impl Producer {
 /// The producers of one topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OfTopic {
-    /// The last short number given; never given again.
+    /// The last producer number assigned. Numbers are never reused.
     pub(super) last_number: u32,
     pub(super) known: BTreeMap<u32, Producer>,
     numbers: BTreeMap<ProducerId, u32>,
 }
 
-/// The producers of a group's live topics.
+/// The deduplication state of all producers in a group's live topics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
     topics: BTreeMap<TopicId, OfTopic>,
 }
 
 impl Producers {
-    /// The short number of a producer.
+    /// Returns the number by which entries refer to the producer in this topic.
     pub fn number(&self, topic: TopicId, producer: &ProducerId) -> Option<u32> {
         self.topics.get(&topic)?.numbers.get(producer).copied()
     }
 
+    /// Returns the producer with this number in `topic`.
     pub fn get(&self, topic: TopicId, number: u32) -> Option<&Producer> {
         self.topics.get(&topic)?.known.get(&number)
     }
 
-    /// (number, producer) of a topic, by number.
+    /// Returns a topic's producers with their numbers, in ascending order.
     pub fn of(&self, topic: TopicId) -> impl Iterator<Item = (u32, &Producer)> + '_ {
         self.topics
             .get(&topic)
@@ -74,7 +81,7 @@ impl Producers {
             .flat_map(|of| of.known.iter().map(|(&number, known)| (number, known)))
     }
 
-    /// Those behind a (topic, number), in that order.
+    /// Returns the producers that sort after `last` by (topic, producer number), in that order.
     pub fn after(&self, last: (TopicId, u32)) -> impl Iterator<Item = ((TopicId, u32), &Producer)> + '_ {
         let topics = self.topics.range(last.0..);
         topics.flat_map(move |(&topic, of)| {
@@ -84,13 +91,14 @@ impl Producers {
         })
     }
 
-    /// Whether the message has an ID.
+    /// Returns `true` if a message with this deduplication key has an ID.
     pub fn is_decided(&self, topic: TopicId, of: &Produced) -> bool {
         let producer = self.number(topic, &of.producer).and_then(|number| self.get(topic, number));
         producer.is_some_and(|known| known.sequences.contains(of.sequence))
     }
 
-    /// Who is meant; `None` for a number that stands for nobody: never given, or forgotten.
+    /// Returns the referenced producer's ID, or `None` if its number was never assigned or has been
+    /// forgotten.
     pub(super) fn resolve(&self, topic: TopicId, producer: ProducerReference) -> Option<ProducerId> {
         match producer {
             ProducerReference::Id(id) => Some(id),
@@ -98,8 +106,8 @@ impl Producers {
         }
     }
 
-    /// Of so many consecutive sequences from `first` on: (how many, whether they are new), in order, at most
-    /// `pieces_max`. Remembers those that are new.
+    /// Splits `count` consecutive sequence numbers, starting at `first`, into new and duplicate pieces, and
+    /// records the new ones. Returns at most `pieces_max` (length, is new) pairs, in order.
     pub(super) fn take(
         &mut self,
         topic: TopicId,
@@ -131,7 +139,7 @@ impl Producers {
         pieces
     }
 
-    /// Forgets one that has not pushed since `index` and was silent for long enough; who it was.
+    /// Removes a producer and returns its ID, if it has expired and its last push was at `index`.
     pub(super) fn forget(
         &mut self,
         topic: TopicId,
@@ -151,7 +159,7 @@ impl Producers {
         Some(id)
     }
 
-    /// The topic is deleted.
+    /// Removes all producers of a deleted topic.
     pub(super) fn delete(&mut self, topic: TopicId) {
         self.topics.remove(&topic);
     }
@@ -160,20 +168,20 @@ impl Producers {
         self.topics.iter().map(|(&topic, of)| (topic, of))
     }
 
-    /// From a snapshot.
+    /// Restores one topic's producers from a snapshot.
     pub(super) fn restore(&mut self, topic: TopicId, last_number: u32, known: BTreeMap<u32, Producer>) {
         let numbers = known.iter().map(|(&number, producer)| (producer.id, number)).collect();
         self.topics.insert(topic, OfTopic { last_number, known, numbers });
     }
 }
 
-/// Whether a producer may call so many messages from here on.
+/// Returns `true` if the `count` sequence numbers starting at `first` are all valid.
 pub(super) fn fits(first: Produced, count: u64) -> bool {
     let last = first.sequence.checked_add(count - 1);
     first.sequence > 0 && last.is_some_and(|last| last <= PRODUCER_SEQUENCE_MAX)
 }
 
-/// What of a range is in the set and what is not: (how many, whether they are missing), in order.
+/// Splits `range` into (length, is missing from the set) pieces, in order.
 fn pieces(known: &IntervalSet, range: Range<u64>) -> Vec<(u64, bool)> {
     let mut pieces = Vec::new();
     let mut at = range.start;
@@ -210,7 +218,7 @@ mod tests {
     #[test]
     fn of_each_sequence_the_first_is_new_whatever_came_before_it() {
         let mut producers = Producers::default();
-        // (producer, first sequence, how many; how many are new or not, in order)
+        // (producer, first sequence, count, expected (length, is new) pieces)
         type Row = (u8, u64, u64, &'static [(u64, bool)]);
         let rows: [Row; 8] = [
             (1, 5, 2, &[(2, true)]),

@@ -1,65 +1,72 @@
-//! Where the buckets of a group live, and what "in two datacenters" means. Placement decides it; this is its answer.
+//! The replicas of a group's buckets, and the quorum rules that combine their progress. The `placement` crate
+//! decides which stores are replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::{Bucket, NodeId};
 
-/// A store that holds a bucket.
+/// A store that replicates a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
+    /// The store's node ID.
     pub store: NodeId,
-    /// The place of its datacenter in the map.
+    /// The index of the store's datacenter in the cluster map.
     pub datacenter: usize,
 }
 
 /// The replicas of each bucket of a group, under one cluster map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replicas {
-    /// How many datacenters the map has.
+    /// The number of datacenters that count toward durability.
     datacenters: usize,
     buckets: BTreeMap<Bucket, Vec<Replica>>,
-    /// Declared lost: what goes does not wait for them.
+    /// Datacenters that were declared lost. Trims do not wait for them.
     lost: BTreeSet<usize>,
-    /// Stores that are no more, with the map version that first said so: they have reached nothing.
+    /// Replaced stores, with the map version that first announced each replacement. Their progress counts as
+    /// 0.
     gone: BTreeMap<NodeId, u64>,
-    /// Others copy, and count for nothing yet.
+    /// Whether stores that are not replicas yet are copying the group's data.
     are_copied: bool,
 }
 
 impl Replicas {
+    /// Creates the replica set from the number of datacenters and the replicas of each bucket.
     pub fn new(datacenters: usize, buckets: BTreeMap<Bucket, Vec<Replica>>) -> Self {
         Self { datacenters, buckets, lost: BTreeSet::new(), gone: BTreeMap::new(), are_copied: false }
     }
 
-    /// These datacenters are declared lost.
+    /// Marks the datacenters with these indexes as lost, so that trims do not wait for them.
     #[must_use]
     pub fn without_datacenters(self, lost: BTreeSet<usize>) -> Self {
         Self { lost, ..self }
     }
 
-    /// Whether stores copy that are none of the replicas yet: they need what is to be forgotten once all have it.
+    /// Sets whether stores that are not replicas yet are copying the group's data. If so,
+    /// [`Replicas::reached_by_all`] returns 0, because those stores still need old events.
     #[must_use]
     pub fn copied_by_others(self, are_copied: bool) -> Self {
         Self { are_copied, ..self }
     }
 
-    /// Without the word of these. Each is still one of its buckets' replicas until another takes its place, so that no
-    /// fewer must have what is ordered.
+    /// Marks stores as replaced, each with the map version that announced it. Their progress counts as 0.
+    /// They stay in the replica lists until their replacements take over, so that the required number of
+    /// copies does not drop.
     #[must_use]
     pub fn without(self, gone: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
         Self { gone: gone.into_iter().collect(), ..self }
     }
 
-    /// Stores that are no more, with the map version that first said so.
+    /// Returns the replaced stores, with the map version that first announced each replacement.
     pub fn gone(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         self.gone.iter().map(|(&store, &version)| (store, version))
     }
 
+    /// Returns the replicas of `bucket`, or an empty slice if it belongs to another group.
     pub fn of(&self, bucket: Bucket) -> &[Replica] {
         self.buckets.get(&bucket).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the store holds any bucket of the group, and counts.
+    /// Returns `true` if `store` is a replica of any of the group's buckets and has not been replaced.
     pub fn know(&self, store: NodeId) -> bool {
         !self.gone.contains_key(&store)
             && self.buckets.values().flatten().any(|replica| replica.store == store)
@@ -69,14 +76,17 @@ impl Replicas {
         if self.gone.contains_key(&replica.store) { 0 } else { reached(replica.store).unwrap_or(0) }
     }
 
+    /// Returns the group's buckets in ascending order.
     pub fn buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
         self.buckets.keys().copied()
     }
 
-    /// The most that replicas of `bucket` in min(2, datacenters) datacenters and on at least min(2, replicas) stores
-    /// have all reached. `reached` says how far a store is; `None`: it has not said. Silence reaches nothing: 0.
+    /// Returns the highest value that replicas of `bucket` have reached in two datacenters and on two stores.
+    /// If there is only one datacenter or one replica, one is enough.
     ///
-    /// **Invariant** (I2): nothing is ordered beyond this.
+    /// `reached` returns a store's progress. `None` means that the store has not reported, and counts as 0.
+    ///
+    /// **Invariant** (I2): nothing is ordered beyond this value.
     pub fn reached_by_two(&self, bucket: Bucket, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
         let mut per_datacenter = vec![0; self.datacenters];
         let mut stores = (0, 0);
@@ -94,10 +104,10 @@ impl Replicas {
         by_datacenters.min(by_stores)
     }
 
-    /// The most that some replica of `bucket` in every datacenter has reached, those left out that are declared lost;
-    /// 0 if nobody in one of them has said.
+    /// Returns the highest value that at least one replica of `bucket` has reached in every datacenter that
+    /// is not lost. Returns 0 if one of those datacenters has not reported.
     ///
-    /// **Invariant** (I10): nothing goes beyond this.
+    /// **Invariant** (I10): nothing is trimmed beyond this value.
     pub fn reached_by_every_datacenter(
         &self,
         bucket: Bucket,
@@ -113,7 +123,8 @@ impl Replicas {
         counts.map(|(_, best)| best).min().unwrap_or(0)
     }
 
-    /// The least that any replica of `bucket` has reached; 0 if one has not said, or others copy.
+    /// Returns the highest value that all replicas of `bucket` have reached. Returns 0 if one has not
+    /// reported, or if other stores are still copying.
     pub fn reached_by_all(&self, bucket: Bucket, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
         if self.are_copied {
             return 0;
@@ -130,7 +141,7 @@ fn highest_two((first, second): (u64, u64), value: u64) -> (u64, u64) {
 mod tests {
     use super::*;
 
-    /// Each datacenter's stores' reach; store ids count on.
+    /// Returns `reached_by_two` for the given progress of each datacenter's stores.
     fn reached(datacenters: &[&[Option<u64>]]) -> u64 {
         let mut replicas = Vec::new();
         let mut said = BTreeMap::new();
@@ -145,7 +156,7 @@ mod tests {
         assert_eq!(
             replicas.reached_by_two(Bucket(2), |_| Some(9)),
             0,
-            "a bucket without replicas is nowhere"
+            "a bucket without replicas has no progress"
         );
         replicas.reached_by_two(Bucket(1), |store| said[&store])
     }
@@ -171,7 +182,7 @@ mod tests {
             ("one of each of two", &[&[Some(9), None], &[Some(7), None], &[None, None]], 7),
             ("the better one of each", &[&[Some(3), Some(9)], &[Some(7), Some(8)], &[None, None]], 8),
             ("the second best datacenter", &[&[Some(9)], &[Some(5)], &[Some(7)]], 7),
-            ("nobody", &[&[None], &[None], &[None]], 0),
+            ("no store has reported", &[&[None], &[None], &[None]], 0),
             ("a cluster of one datacenter: two stores", &[&[Some(9), Some(6), None]], 6),
             ("a cluster of one store", &[&[Some(9)]], 9),
             ("one store in each of two", &[&[Some(9)], &[None]], 0),
@@ -194,13 +205,13 @@ mod tests {
         for (name, lost, said, expected) in [
             ("the better store of each", &[][..], all, 5),
             ("one store of each", &[], [none, Some(9), none, Some(4)], 4),
-            ("a datacenter is silent", &[], [Some(9), Some(9), none, none], 0),
+            ("a datacenter has not reported", &[], [Some(9), Some(9), none, none], 0),
             ("it is declared lost", &[1], [Some(8), Some(9), none, none], 9),
-            ("it is lost and speaks", &[1], all, 9),
+            ("it is lost but reports", &[1], all, 9),
             ("all are lost", &[0, 1], all, 0),
         ] {
             assert_eq!(reached(lost, said), expected, "{name}");
         }
-        assert_eq!(replicas.reached_by_every_datacenter(Bucket(2), |_| Some(9)), 0, "it lives nowhere");
+        assert_eq!(replicas.reached_by_every_datacenter(Bucket(2), |_| Some(9)), 0, "the bucket has no replicas");
     }
 }

@@ -1,60 +1,66 @@
-//! How long a topic's messages are kept, and which of them are older than that by retention time.
+//! A topic's retention settings, and the index that finds the messages above a given age.
 //!
-//! A topic remembers, at some moments, which IDs it had given by then ([`Ages`]): what was given at or before a moment
-//! is at least as old as that moment, whatever clocks show since. So nothing is ever taken for older than it is.
+//! [`AgeIndex`] samples which IDs had been assigned at certain retention times. A message is at least as old
+//! as the first sample that includes it, so its age is never overestimated.
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// The spacing of moments is at most this fraction of the retention age, for messages within that age.
+/// For messages within the retention age, samples are at most that age divided by this number apart.
 const OF_THE_AGE: u64 = 64;
-/// The spacing is also at most this fraction of the moments' own age, so that a lowered retention takes effect at once.
+/// Samples are also at most their own age divided by this number apart, so that a lowered retention takes
+/// effect at once.
 const OF_THE_PAST: u64 = 16;
-/// The spacing of the newest moments, unless [`OF_THE_AGE`] asks for less.
+/// The spacing of the newest samples, unless [`RETENTION_DIVISOR`] requires less.
 const SPACING_MS: u64 = 1_000;
-/// Moments are thinned out once there are this many, and again whenever their number is a multiple of [`THINNED_EVERY`].
+/// Samples are thinned out once there are this many, and again whenever their number is a multiple of
+/// [`THINNED_EVERY`].
 const THINNED_FROM: usize = 256;
 const THINNED_EVERY: usize = 32;
-/// Enough for ten years of a topic that is never idle. The oldest moments are dropped beyond it.
+/// Enough for ten years of a topic that is never idle. The oldest samples are dropped beyond it.
 const MOMENTS_MAX: usize = 1_024;
 
-/// What a topic keeps. Beyond `age_ms` or `bytes`, whichever comes first, messages go.
+/// A topic's retention settings. A message is trimmed once it exceeds either `age_ms` or `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// Milliseconds of retention time.
+    /// The maximum age of a message, in milliseconds of retention time.
     pub age_ms: u64,
-    /// Of records, newest first; 0: no limit.
+    /// The total size of the newest records that are kept. 0 means no limit.
     pub bytes: u64,
-    /// What a subscription has not acknowledged stays to this age, although it is beyond the other two; 0: it does not.
+    /// Unacknowledged messages are kept up to this age in milliseconds, even if they exceed the other two
+    /// limits. 0 disables this.
     pub until_acknowledged_ms: u64,
 }
 
 impl Retention {
-    /// What is older than this goes whoever has not acknowledged it.
+    /// Returns the age in milliseconds at which a message is trimmed even if it is unacknowledged.
     pub fn age_at_most_ms(&self) -> u64 {
         self.age_ms.max(self.until_acknowledged_ms)
     }
 }
 
 impl Default for Retention {
-    /// For ever.
+    /// Returns settings that keep messages forever.
     fn default() -> Self {
         Self { age_ms: u64::MAX, bytes: 0, until_acknowledged_ms: 0 }
     }
 }
 
-/// (retention time, ID): the IDs below were given at or before that time. Both ascend.
+/// A sparse index from retention time to the message IDs that a topic had assigned by then.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ages {
+    /// (retention time, ID) pairs, ascending in both. All lower IDs were assigned at or before that time.
     moments: VecDeque<(u64, u64)>,
 }
 
 impl Ages {
-    /// The IDs below `id` were given at or before `at_ms`, and `id` is at `now_ms`; the topic keeps messages for `kept_ms`.
+    /// Adds a sample if one is due. The IDs below `id` were assigned at or before `at_ms`, and `id` is
+    /// assigned at `now_ms`. `kept_ms` is the topic's retention age.
     pub(super) fn note(&mut self, at_ms: u64, id: u64, now_ms: u64, kept_ms: u64) {
         let apart = (kept_ms / OF_THE_AGE).min(SPACING_MS);
-        // Else what came before a long silence would be as young as what comes after it.
+        // Always sample before an idle period. Otherwise the messages before it would appear as young as
+        // those after it.
         let silence_follows = now_ms >= at_ms.saturating_add(apart);
         let is_due = |(last, _): &(u64, u64)| {
             at_ms > *last && (silence_follows || at_ms >= last.saturating_add(apart))
@@ -68,12 +74,12 @@ impl Ages {
         }
     }
 
-    /// Of those long past fewer are remembered.
+    /// Drops samples so that their spacing grows with their age.
     fn thin_out(&mut self, now_ms: u64, kept_ms: u64) {
         let before = std::mem::take(&mut self.moments);
         let mut kept: VecDeque<(u64, u64)> = VecDeque::with_capacity(before.len() + THINNED_EVERY);
         for (at, moment) in before.iter().enumerate().rev() {
-            // One is left out where its neighbors are near enough to each other without it.
+            // A sample is dropped if its neighbors are close enough without it.
             let earlier = at.checked_sub(1).map(|at| before[at].0);
             let is_needed = match (earlier, kept.front()) {
                 (Some(earlier), Some((later, _))) => {
@@ -90,13 +96,13 @@ impl Ages {
         self.moments = kept;
     }
 
-    /// The IDs below it were all given at or before `at_ms`; 1 if none is known to be.
+    /// Returns an ID below which all IDs were assigned at or before `at_ms`, or 1 if no sample is that old.
     pub(super) fn given_by(&self, at_ms: u64) -> u64 {
         let known = self.moments.partition_point(|(moment, _)| *moment <= at_ms);
         known.checked_sub(1).map_or(1, |last| self.moments[last].1)
     }
 
-    /// The IDs below are there no more.
+    /// Drops the samples that cover only IDs below `id`, which have been trimmed.
     pub(super) fn forget_below(&mut self, id: u64) {
         while self.moments.front().is_some_and(|(_, known)| *known <= id) {
             self.moments.pop_front();
@@ -132,7 +138,7 @@ mod tests {
     fn what_is_kept_for_those_who_have_not_acknowledged_it_is_known_by_its_age_too() {
         let mut ages = Ages::default();
         let (age, day) = (60_000, 24 * 3_600_000);
-        // One ID in each second, for three weeks.
+        // One ID per second for three weeks.
         for second in 1..=21 * 24 * 3_600 {
             ages.note(second * 1_000, second, (second + 1) * 1_000, age);
         }
@@ -140,7 +146,7 @@ mod tests {
         for old in [age, 10 * age, 100 * age, 900 * age] {
             let (known, exact) = (ages.given_by(now - old), (now - old) / 1_000);
             let too_long = (exact - known) * 1_000;
-            assert!(known <= exact && too_long <= old / 16 + age / 32, "of {old} ms {too_long} too long");
+            assert!(known <= exact && too_long <= old / 16 + age / 32, "at age {old} ms, kept {too_long} ms too long");
         }
         assert!(ages.len() <= 400, "{}", ages.len());
     }
@@ -160,9 +166,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is noted and asked: what is said to be given by a time was.
+        /// Every ID that is reported as assigned by some time really was.
         #[test]
-        fn nothing_is_taken_for_older_than_it_is(
+        fn age_is_never_overestimated(
             steps in prop::collection::vec((0u64..500, 1u64..4, 1u64..100_000), 1..400),
             by in 0u64..100_000,
         ) {
@@ -181,9 +187,9 @@ mod tests {
             }
         }
 
-        /// However bursts and silences take turns, in a topic whose moments are 100 ms apart.
+        /// The bound holds for any mix of bursts and idle periods, with samples 100 ms apart.
         #[test]
-        fn nothing_is_taken_for_much_younger_than_it_is(
+        fn age_underestimate_is_bounded(
             gaps in prop::collection::vec(prop_oneof![1u64..30, 30u64..2_000], 1..200),
         ) {
             let mut ages = Ages::default();

@@ -1,35 +1,40 @@
-//! What the records of a log are, from the first that is not ordered on: the same whoever tells, so kept once per log.
+//! Run-length encoded descriptions of a log's unordered records. All replicas report the same content, so the
+//! leader keeps one copy per log.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use trunkline_types::{Produced, TopicId};
 
-/// Consecutive records alike: of one topic; with a producer, of one, and of consecutive sequences.
+/// Consecutive records of one topic that have either no producer, or one producer and consecutive sequence
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
+    /// The topic of the records.
     pub topic: TopicId,
+    /// The number of records.
     pub count: u64,
-    /// What its first record is called.
+    /// The first record's deduplication key, if the records have a producer.
     pub produced: Option<Produced>,
 }
 
 impl Run {
-    /// One record.
+    /// Returns a run of one record.
     pub fn of(topic: TopicId, produced: Option<Produced>) -> Self {
         Self { topic, count: 1, produced }
     }
 
-    /// What a record that comes right after it would be called, were it alike.
+    /// Returns the deduplication key that a record needs to extend this run, or `None` if the run has no
+    /// producer.
     pub fn next(&self) -> Option<Produced> {
         self.produced.map(|first| first.plus(self.count))
     }
 
-    /// Whether `other`, right behind it, is more of the same.
+    /// Returns `true` if `other`, which directly follows this run in the log, can be merged into it.
     pub fn continues_with(&self, other: &Self) -> bool {
         self.topic == other.topic && self.next() == other.produced
     }
 
-    /// Without its first records, of which it has more.
+    /// Returns the run without its `first` leading records. `first` must be less than the run's count.
     #[must_use]
     pub fn without(self, first: u64) -> Self {
         let produced = self.produced.map(|produced| produced.plus(first));
@@ -37,15 +42,16 @@ impl Run {
     }
 }
 
-/// What is known of one log's records: pieces in order, apart from each other. There is more than one only for a
-/// moment, where stores whose index is at different places report first.
+/// The runs that stores have reported for one log, merged into contiguous pieces.
+///
+/// There is normally one piece. Gaps occur briefly when stores with different event indexes start reporting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Runs {
-    /// By the sequence that they begin at.
+    /// The pieces, keyed by their first sequence.
     pieces: BTreeMap<u64, Piece>,
 }
 
-/// Runs over [from, end), without a gap.
+/// Runs that cover the sequences `from..end` without a gap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Piece {
     from: u64,
@@ -54,16 +60,17 @@ struct Piece {
 }
 
 impl Runs {
-    /// Whether it says what the record at `sequence` is.
+    /// Returns `true` if a run covers the record at `sequence`.
     pub fn covers(&self, sequence: u64) -> bool {
         self.piece_at(sequence).is_some()
     }
 
-    /// How many runs it remembers.
+    /// Returns the number of stored runs.
     pub fn len(&self) -> usize {
         self.pieces.values().map(|piece| piece.runs.len()).sum()
     }
 
+    /// Returns `true` if no runs are stored.
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
@@ -76,7 +83,7 @@ impl Runs {
             .filter(|piece| sequence < piece.end)
     }
 
-    /// Forgets what lies below `sequence`.
+    /// Drops the records below `sequence`.
     pub fn drop_below(&mut self, sequence: u64) {
         while let Some(mut first) = self.pieces.first_entry().filter(|first| *first.key() < sequence) {
             if first.get().end <= sequence {
@@ -90,7 +97,7 @@ impl Runs {
         }
     }
 
-    /// Takes from a report what is not known yet.
+    /// Merges reported runs that start at sequence `from`. Records that are already covered are ignored.
     pub fn add(&mut self, from: u64, runs: &[Run]) {
         let count = runs.iter().fold(0, |sum: u64, run| sum.saturating_add(run.count));
         if count == 0 {
@@ -112,24 +119,24 @@ impl Runs {
         self.join(begins_at);
     }
 
-    /// Joins what has come to touch the piece that begins at `from`.
+    /// Merges the later pieces that touch or overlap the piece starting at `from`.
     fn join(&mut self, from: u64) {
         while let Some(next) = self.pieces.range(from + 1..).next().map(|(&next, _)| next) {
             if self.pieces[&from].end < next {
                 return;
             }
             let mut later = self.pieces.remove(&next).expect("it was found above");
-            let piece = self.pieces.get_mut(&from).expect("the caller names a piece");
+            let piece = self.pieces.get_mut(&from).expect("a piece starts at `from`");
             piece.append(next, later.runs.make_contiguous());
         }
     }
 
-    /// The kind of the record at `sequence`, as a run of it alone.
+    /// Returns the record at `sequence` as a run of length 1.
     pub fn at(&self, sequence: u64) -> Option<Run> {
         self.between(sequence, sequence + 1, 1).pop()
     }
 
-    /// Runs over [from, upto), as far as known, at most `runs_max`.
+    /// Returns at most `runs_max` runs that cover `from..upto`, stopping at the first gap.
     pub fn between(&self, from: u64, upto: u64, runs_max: usize) -> Vec<Run> {
         self.piece_at(from).map(|piece| piece.between(from, upto, runs_max)).unwrap_or_default()
     }
@@ -150,7 +157,7 @@ impl Piece {
         }
     }
 
-    /// `from` is at most `self.end`.
+    /// Appends the records beyond the piece's end. `from` must not exceed `self.end`.
     fn append(&mut self, from: u64, runs: &[Run]) {
         let mut at = from;
         for run in runs {
@@ -226,7 +233,7 @@ mod tests {
         log.add(1, &runs(&[(7, 2)]));
         log.add(3, &[]);
         assert_eq!(log.between(1, 100, 9), runs(&[(7, 2)]), "3 is not known");
-        assert!(log.covers(8), "and what lies beyond it is not forgotten");
+        assert!(log.covers(8), "runs beyond the gap are kept");
         log.add(3, &runs(&[(7, 1)]));
         assert_eq!(log.between(1, 100, 9), runs(&[(7, 3), (1, 2), (2, 2), (3, 1)]));
         assert_eq!(log.between(2, 5, 9), runs(&[(7, 2), (1, 1)]));
@@ -239,10 +246,9 @@ mod tests {
     }
 
     proptest! {
-        /// A log's content is a function of the sequence; whatever pieces of it come in whatever order, what is
-        /// known is that content.
+        /// The stored runs match the log's content for any pieces in any order.
         #[test]
-        fn what_is_known_is_what_the_log_is(
+        fn merged_runs_match_the_log(
             pieces in prop::collection::vec((1u64..40, 0u64..20), 1..20), from in 1u64..40, below in 1u64..20,
         ) {
             // Every fifth record has no producer; the others' sequences have gaps.
@@ -270,7 +276,7 @@ mod tests {
                 }
                 at += run.count;
             }
-            prop_assert!(!log.covers(at), "all that is known from there on");
+            prop_assert!(!log.covers(at), "all contiguous runs are returned");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What stores have said in their live sessions, and nothing else. Soft: a new leader begins with none.
+//! The leader's view of each store's report session and latest progress report. This is soft state, and a new
+//! leader starts without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,55 +8,62 @@ use trunkline_types::{Boot, LogName, NodeId, TopicId};
 
 use super::digest::digest;
 
-/// Ticks without a word after which a session counts no more. Stores send a digest in each.
+/// Ticks (seconds) without a message after which a session expires. Stores send a digest every tick.
 pub const SILENT_TICKS_MAX: u64 = 5;
 
-/// Where a store's word came from.
+/// The store and incarnation that sent a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source {
+    /// The store's node ID.
     pub store: NodeId,
+    /// The store's incarnation.
     pub boot: Boot,
 }
 
-/// One store's present session.
+/// A store's current report session.
 #[derive(Clone, Debug)]
 pub struct Session {
+    /// The incarnation that started the session.
     pub boot: Boot,
+    /// The session number, which increases within an incarnation.
     pub number: u64,
+    /// The tick of the last report or digest.
     heard: u64,
-    /// On disk there up to, exclusive: every log that it has named and not taken back.
+    /// The exclusive durable end of each log that the session has reported and not removed.
     held: BTreeMap<LogName, u64>,
-    /// Its digest has agreed: all that there is was told, and since then what changes.
+    /// Whether a digest has matched, which proves that the leader has received the store's full state.
     is_told: bool,
-    /// At the last digest: a log of which it holds more than is ordered, where its next record is not known.
+    /// A log and its first unordered sequence, if the last digest found the store to have that record but no
+    /// run describes it.
     doubt: Option<(LogName, u64)>,
 }
 
-/// How far a store has the facts on disk, and what it has of the logs whose end they name. Beyond that index it has
-/// said nothing.
+/// A store's once-per-second progress report for one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeldVector {
+    /// The events up to and including this Raft index are durable in the store. The other fields are as of
+    /// this index.
     pub facts_index: u64,
-    /// How much exactly is there (exclusive) of each log that has come to its end by those facts and is not closed.
+    /// The exact, exclusive durable end of each log that has ended but is not closed.
     pub ended: BTreeMap<LogName, u64>,
-    /// Closed logs that end short there.
+    /// Closed logs of which the store is missing records.
     pub lacking: BTreeSet<LogName>,
-    /// What has changed of topics since it was last said. Of the others what was said before stands.
+    /// Updates for some topics. Earlier values stay valid for the topics that are not listed.
     pub topics: Vec<(TopicId, HeldTopic)>,
 }
 
-/// What a store has of a topic.
+/// A store's progress for one topic, which the leader uses for retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeldTopic {
-    /// The IDs below it can be read there, but for what was trimmed.
+    /// The store can read all IDs below this one, except trimmed ones.
     pub readable: u64,
-    /// The IDs below it are beyond what the topic keeps in bytes, ...
+    /// The IDs below this one exceed the topic's retention size.
     pub beyond: u64,
-    /// ... as the store knows its limit; 0: there is none.
+    /// The retention size from which the store computed `excess_below`. 0 means no limit.
     pub bytes_limit: u64,
 }
 
-/// A store's newest held vector.
+/// A store's latest progress report, and the accumulated progress of its topics.
 #[derive(Clone, Debug)]
 struct Word {
     boot: Boot,
@@ -64,36 +72,40 @@ struct Word {
     topics: BTreeMap<TopicId, HeldTopic>,
 }
 
-/// All stores' sessions and held vectors.
+/// The report sessions and progress reports of all stores.
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
     sessions: BTreeMap<NodeId, Session>,
     words: BTreeMap<NodeId, Word>,
-    /// Stores that were asked to report anew under a higher session than this.
+    /// For each store, the last session whose restart was requested.
     asked: BTreeMap<NodeId, (Boot, u64)>,
     now: u64,
 }
 
-/// What a report's session is to what is known of its store.
+/// How a message's session relates to the leader's current session for that store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The live session, or a new one that voids the one before.
+    /// The message belongs to the current session, or starts a new one that replaces it.
     Live,
-    /// Of an older boot or session, or of a second directory with the same boot counter.
+    /// The message is from an older incarnation or session, or from a copied data directory with the same
+    /// incarnation counter.
     Old,
-    /// Its beginning is not known here.
+    /// The leader has no matching state for the session, so the store must restart its reports.
     Unknown,
 }
 
-/// Whether the word of `boot` comes too late after one of `known`: of an older boot, or of another one with the same
-/// counter. Then there are two data directories of one identity, and which is the right one cannot be known: the one
-/// that is heard counts for as long as it is. (Its followers tell the other to stop, see `store::boots`.)
+/// Returns `true` if `incarnation` is older than `current`, or is a different one with the same counter.
+///
+/// In the second case two data directories share one node ID, and the leader cannot know which is right. The
+/// first one counts for as long as its session is live. Other stores stop the second one (see
+/// `store::incarnations`).
 fn is_superseded(boot: Boot, known: Boot) -> bool {
     boot.counter < known.counter || (boot.counter == known.counter && boot.random != known.random)
 }
 
 impl Sessions {
-    /// Whether a report under (`source`, `number`) counts; one that is its session's `first` begins it.
+    /// Checks a report's session number against the store's current session. A report with `first` set starts
+    /// a new session unless it is stale.
     pub fn admit(&mut self, source: Source, number: u64, first: bool) -> Admission {
         let known = self.sessions.get_mut(&source.store);
         if let Some(known) = known {
@@ -125,13 +137,14 @@ impl Sessions {
         Admission::Live
     }
 
-    /// Whether to ask the store to report anew; once per session unless `again`.
+    /// Records a restart request, and returns `true` if it should be sent. It is sent once per session unless
+    /// `force` is set.
     pub fn ask(&mut self, source: Source, number: u64, again: bool) -> bool {
         let before = self.asked.insert(source.store, (source.boot, number));
         again || before != Some((source.boot, number))
     }
 
-    /// Replaces what the store's session said of a log; 0: it is closed, and the session says no more of it.
+    /// Sets a log's durable end in the store's session. 0 removes the log, because it is closed.
     pub fn say(&mut self, store: NodeId, log: LogName, held: u64) {
         let Some(session) = self.sessions.get_mut(&store) else { return };
         if held == 0 {
@@ -141,12 +154,12 @@ impl Sessions {
         }
     }
 
-    /// How far a store holds a log, exclusive; `None`: it has not said.
+    /// Returns the exclusive durable end that `store` has reported for `log`, if any.
     pub fn held(&self, store: NodeId, log: &LogName) -> Option<u64> {
         self.sessions.get(&store)?.held.get(log).copied()
     }
 
-    /// (log, held) of a store's session, in order of log name.
+    /// Returns the logs of a store's session with their durable ends, sorted by log ID.
     pub fn logs(&self, store: NodeId) -> impl Iterator<Item = (LogName, u64)> + '_ {
         self.sessions
             .get(&store)
@@ -154,12 +167,13 @@ impl Sessions {
             .flat_map(|session| session.held.iter().map(|(&log, &held)| (log, held)))
     }
 
-    /// (store, session) of all live sessions.
+    /// Returns each store that has a live session, with that session.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Session)> + '_ {
         self.sessions.iter().map(|(&store, session)| (store, session))
     }
 
-    /// Whether the store's session is this one and says the same as is known here.
+    /// Compares a store's digest with the leader's view of its session. On a mismatch, drops the session and
+    /// returns `Unknown`.
     pub fn agrees(&mut self, source: Source, number: u64, said: u64) -> Admission {
         let now = self.now;
         let Some(session) = self.sessions.get_mut(&source.store) else { return Admission::Unknown };
@@ -177,23 +191,25 @@ impl Sessions {
         Admission::Live
     }
 
-    /// Whether a store has told in its live session of everything that it holds beyond what is ordered.
+    /// Returns `true` if a digest has confirmed that the leader knows all of the store's unordered records.
     pub fn is_told(&self, store: NodeId) -> bool {
         self.sessions.get(&store).is_some_and(|session| session.is_told)
     }
 
-    /// Notes a log whose next record no report has told of; true if it was the same at the digest before.
+    /// Records a log and sequence for which no run has been reported. Returns `true` if the previous digest
+    /// found the same gap.
     pub fn doubt(&mut self, store: NodeId, doubt: Option<(LogName, u64)>) -> bool {
         let Some(session) = self.sessions.get_mut(&store) else { return false };
         let before = std::mem::replace(&mut session.doubt, doubt);
         doubt.is_some() && before == doubt
     }
 
+    /// Drops the store's report session, but keeps its progress report.
     pub fn drop_session(&mut self, store: NodeId) {
         self.sessions.remove(&store);
     }
 
-    /// Takes a held vector; false if it is of an older boot.
+    /// Records a progress report. Returns `false`, and ignores it, if its incarnation is superseded.
     pub fn hear(&mut self, source: Source, mut held: HeldVector) -> bool {
         let superseded = |known: Boot| is_superseded(source.boot, known);
         if self.words.get(&source.store).is_some_and(|word| superseded(word.boot))
@@ -213,34 +229,37 @@ impl Sessions {
         true
     }
 
-    /// What a store has of a topic; `None`: it has not said.
+    /// Returns the progress that `store` last reported for `topic`, if any.
     pub fn topic(&self, store: NodeId, topic: TopicId) -> Option<HeldTopic> {
         self.words.get(&store)?.topics.get(&topic).copied()
     }
 
-    /// What was said of these topics is of no use any more.
+    /// Drops the progress of all topics for which `is_needed` returns `false`.
     pub fn forget_topics(&mut self, is_needed: impl Fn(TopicId) -> bool) {
         self.words.values_mut().for_each(|word| word.topics.retain(|topic, _| is_needed(*topic)));
     }
 
-    /// The index up to which a store has the facts on disk; `None`: it has not said.
+    /// Returns the Raft index up to which `store` has reported durable events, if any.
     pub fn facts_index(&self, store: NodeId) -> Option<u64> {
         self.words.get(&store).map(|word| word.held.facts_index)
     }
 
-    /// How much exactly a store has of a log that has come to its end, exclusive, said with the facts up to `index`
-    /// on disk; `None`: it has not said, or by what it says the log is closed and it lacks some of it.
+    /// Returns the exact, exclusive durable end that `store` has reported for an ended log.
+    ///
+    /// Returns `None` if the store's event index is below `index`, if it has not listed the log, or if it
+    /// lists the log as incomplete.
     pub fn exact(&self, store: NodeId, log: &LogName, index: u64) -> Option<u64> {
         let held = self.words.get(&store).map(|word| &word.held).filter(|held| held.facts_index >= index)?;
         held.ended.get(log).filter(|_| !held.lacking.contains(log)).copied()
     }
 
-    /// How many times a store lacks some of a closed log.
+    /// Returns the number of (store, closed log) pairs for which the store reports missing records.
     pub fn lacking(&self) -> usize {
         self.words.values().map(|word| word.held.lacking.len()).sum()
     }
 
-    /// A store's session with the voter that relays it is over.
+    /// Drops a store's session and progress report after it has disconnected from the forwarding voter. A
+    /// different session of the store is not affected.
     pub fn gone(&mut self, source: Source, number: u64) {
         let is_it = |session: &Session| session.boot == source.boot && session.number == number;
         if self.sessions.get(&source.store).is_some_and(is_it) {
@@ -249,7 +268,8 @@ impl Sessions {
         }
     }
 
-    /// A tick of the housekeeping: who was silent for too long has said nothing.
+    /// Advances time by one tick, and drops the sessions and progress reports that have been idle for too
+    /// long.
     pub fn tick(&mut self) {
         self.now += 1;
         let now = self.now;
@@ -279,13 +299,13 @@ mod tests {
             assert_eq!(sessions.agrees(second, number, nothing), Admission::Old);
         }
         assert!(!sessions.hear(second, held(99)));
-        assert_eq!(sessions.agrees(first, 4, nothing), Admission::Live, "the first is not disturbed");
+        assert_eq!(sessions.agrees(first, 4, nothing), Admission::Live, "the first session is unaffected");
         assert_eq!(sessions.facts_index(NodeId(1)), Some(9));
         for _ in 0..=SILENT_TICKS_MAX {
             sessions.tick();
         }
-        assert_eq!(sessions.admit(second, 1, true), Admission::Live, "nobody else is there");
-        assert_eq!(sessions.admit(source(4, 1), 1, true), Admission::Live, "a later boot");
+        assert_eq!(sessions.admit(second, 1, true), Admission::Live, "the first session has expired");
+        assert_eq!(sessions.admit(source(4, 1), 1, true), Admission::Live, "a later incarnation");
         assert_eq!(sessions.admit(second, 2, true), Admission::Old);
     }
 }

@@ -1,4 +1,5 @@
-//! The whole state as bytes: a format version, then postcard. Two states are equal exactly if these bytes are.
+//! Snapshots of a group's state: a format version byte followed by postcard data. Two states are equal
+//! exactly if their snapshots are.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -19,16 +20,20 @@ use super::state::{Shape, State};
 use super::topics::{Topic, Topics};
 use super::trims::Gone;
 
-/// The first byte of every snapshot.
+/// The format version, which is the first byte of every snapshot.
 pub const FORMAT: u8 = 4;
 
+/// The reason why a snapshot cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum InvalidSnapshot {
-    #[error("a snapshot of format {0}; this version knows {FORMAT}")]
+    /// The snapshot has this unsupported format version.
+    #[error("the snapshot has format {0}, but this version supports only format {FORMAT}")]
     Format(u8),
-    #[error("not a snapshot: {0}")]
+    /// The bytes are corrupt. The field holds the decoder's error.
+    #[error("malformed snapshot: {0}")]
     Malformed(String),
-    #[error("a snapshot of {0:?}; this is {1:?}")]
+    /// The snapshot's layout (first field) differs from this group's (second field).
+    #[error("the snapshot is for {0:?}, but this group is {1:?}")]
     OtherGroup(Shape, Shape),
 }
 
@@ -42,15 +47,15 @@ struct Stored {
     last_number: u32,
     logs: Vec<StoredLog>,
     closed: Vec<StoredClosed>,
-    /// node, counter, index.
+    /// (node, counter below which its incarnations have ended, Raft index)
     ended: Vec<(u64, u32, u64)>,
     facts_from: u64,
-    /// index, order time, facts.
+    /// (Raft index, commit time, events)
     facts: Vec<(u64, u64, Vec<Fact>)>,
-    /// topic, last number, producers.
+    /// (topic, last producer number, producers)
     producers: Vec<(TopicId, u32, Vec<StoredProducer>)>,
     gone: Gone,
-    /// store, map version.
+    /// (store, map version)
     fences: Vec<(u64, u64)>,
 }
 
@@ -84,16 +89,16 @@ struct StoredTopic {
 struct StoredProducer {
     number: u32,
     id: ProducerId,
-    /// [start, end) of sequences.
+    /// Half-open ranges of sequence numbers.
     ranges: Vec<(u64, u64)>,
-    /// index, retention time.
+    /// The last push's (Raft index, retention time).
     last: (u64, u64),
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredLog {
     number: u32,
-    /// bucket, node, boot counter, boot random, lane, ordinal.
+    /// (bucket, node, incarnation counter, incarnation random, lane, ordinal)
     name: (u16, u64, u32, u64, u8, u32),
     ordered: u64,
     before: StoredBefore,
@@ -110,13 +115,14 @@ enum StoredBefore {
 
 #[derive(Serialize, Deserialize)]
 struct StoredClosed {
-    /// bucket, node, lane.
+    /// (bucket, node, lane)
     of: (u16, u64, u8),
-    /// [start, end) of boot counter << 32 | ordinal.
+    /// Half-open ranges of `incarnation counter << 32 | ordinal`.
     ranges: Vec<(u64, u64)>,
 }
 
 impl State {
+    /// Encodes the whole state as a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         let stored = Stored {
             shape: self.shape,
@@ -137,10 +143,12 @@ impl State {
         postcard::to_extend(&stored, vec![FORMAT]).expect("writing to memory cannot fail")
     }
 
-    /// The state that a snapshot was made of. `shape` is what this group must be.
+    /// Restores the state from the result of [`GroupState::snapshot`]. `layout` is the layout that the
+    /// snapshot must have.
     ///
     /// # Errors
-    /// [`InvalidSnapshot`]; none of it can be used then.
+    /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
+    /// another group.
     pub fn restore(shape: Shape, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
         let stored: Stored = match snapshot.split_first() {
             Some((&FORMAT, stored)) => {
@@ -173,7 +181,8 @@ impl State {
         })
     }
 
-    /// Equal on all voters that have applied the same entries. For tests.
+    /// Returns a hash of the state, which is equal on all voters that have applied the same entries. Used by
+    /// tests.
     pub fn hash(&self) -> u64 {
         hash64(&self.snapshot())
     }

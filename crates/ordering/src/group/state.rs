@@ -1,4 +1,5 @@
-//! What the committed entries of a group make. The same on every voter: index, entry and own state are all there is.
+//! The replicated state machine of an ordering group. Applying an entry depends only on the state, the entry
+//! and its index, so all voters compute the same result.
 
 use std::collections::BTreeMap;
 
@@ -18,81 +19,96 @@ use super::runs::Run;
 use super::topics::{Standing, Topic, Topics};
 use super::trims::Gone;
 
-/// Which buckets a group orders. Fixed when the cluster was initialized.
+/// Determines which buckets an ordering group orders. It is fixed when the cluster is initialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     /// This group's number.
     pub group: u16,
-    /// How many ordering groups there are.
+    /// The number of ordering groups in the cluster.
     pub groups: u16,
-    /// How many buckets there are.
+    /// The number of buckets in the cluster.
     pub buckets: u32,
 }
 
 impl Shape {
+    /// Returns `true` if this group orders `bucket`.
     pub fn owns(&self, bucket: Bucket) -> bool {
         bucket.0 % self.groups == self.group && u32::from(bucket.0) < self.buckets
     }
 
-    /// This group's buckets, ascending.
+    /// Returns this group's buckets in ascending order.
     pub fn own_buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
         let last = u16::try_from(self.buckets - 1).unwrap_or(u16::MAX);
         (self.group..=last).step_by(usize::from(self.groups)).map(Bucket)
     }
 }
 
-/// What an entry's proposer is told.
+/// The result of applying an entry, which is returned to its proposer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The topic of that name: created by this entry, or there before, with its options.
+    /// The result of `CreateTopic`: the topic that now has the requested name.
     Topic {
+        /// The topic's ID.
         id: TopicId,
+        /// The topic's encoded options, which may differ from the requested ones if it already existed.
         options: Vec<u8>,
+        /// Whether this entry created the topic.
         created: bool,
     },
+    /// `CreateTopic` failed because the group has reached its topic limit.
     TooManyTopics,
-    /// The name is none, or belongs to another group.
+    /// `CreateTopic` failed because the name is invalid or belongs to another group.
     NotHere,
-    /// Whether the topic was live until this entry.
+    /// The result of `DeleteTopic`: `true` if the topic existed.
     Deleted(bool),
-    /// An assignment: how many records it has decided (given an ID, or none to duplicates and to what is of a deleted topic).
+    /// The result of `Assign`.
     Assigned {
+        /// The number of records that were sequenced, whether they got an ID or were discarded.
         records: u64,
     },
-    /// End of boots, closing of logs, trims, forgetting of producers: how much of it was news.
+    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim` and `Fence`: the number of
+    /// changes that took effect.
     Noted(u64),
-    /// The topic has these options; `taken`: by this entry, and not by one before it.
+    /// The result of `ConfigureTopic`.
     Configured {
+        /// The topic's ID.
         id: TopicId,
+        /// The topic's encoded options after this entry.
         options: Vec<u8>,
+        /// Whether the compare-and-swap succeeded. If not, another update came first.
         taken: bool,
     },
-    /// There is no such topic.
+    /// `ConfigureTopic` failed because the topic does not exist.
     NoTopic,
 }
 
-/// Bytes that are not an answer of this version.
+/// The bytes cannot be decoded as an [`ApplyResult`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("not an answer of this version")]
+#[error("the apply result is malformed or from another version")]
 pub struct InvalidAnswer;
 
 impl Answer {
+    /// Encodes the result for the consensus layer.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("writing to memory cannot fail")
     }
 
+    /// Decodes the result of [`ApplyResult::encode`].
+    ///
     /// # Errors
-    /// [`InvalidAnswer`] for what [`Answer::encode`] did not make.
+    /// Returns [`InvalidApplyResult`] if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidAnswer> {
         postcard::from_bytes(bytes).map_err(|_| InvalidAnswer)
     }
 }
 
-/// The state of an ordering group.
+/// The replicated state of an ordering group.
 ///
-/// **Invariant** (I3): IDs are given here and nowhere else, dense per topic, each once; a log's records are decided in
-/// the log's order, each once.
-/// **Invariant** (I6): of all records of one (topic, producer, sequence) only the first that is decided gets an ID.
+/// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned
+/// once. Each log's records are sequenced once, in log order.
+///
+/// **Invariant** (I6): of all records with the same (topic, producer, sequence), only the first to be
+/// sequenced gets an ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
     pub(super) shape: Shape,
@@ -103,11 +119,12 @@ pub struct State {
     pub(super) producers: Producers,
     pub(super) history: History,
     pub(super) gone: Gone,
-    /// Stores that are no more, with the map version under which each was fenced off.
+    /// The fenced stores, each with the map version of its fence.
     pub(super) fences: BTreeMap<NodeId, u64>,
 }
 
 impl State {
+    /// Creates the state of a group that has applied no entries.
     pub fn new(shape: Shape) -> Self {
         Self {
             shape,
@@ -122,53 +139,59 @@ impl State {
         }
     }
 
+    /// Returns the layout that determines this group's buckets.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The last index applied.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// The committed order time and retention time. All zero until an entry has carried them.
+    /// Returns the latest commit time and retention time. Both are zero until an entry has carried them.
     pub fn time(&self) -> EntryTime {
         self.time
     }
 
+    /// Returns the group's topics.
     pub fn topics(&self) -> &Topics {
         &self.topics
     }
 
+    /// Returns the group's origin logs.
     pub fn logs(&self) -> &Logs {
         &self.logs
     }
 
+    /// Returns the deduplication state of the group's producers.
     pub fn producers(&self) -> &Producers {
         &self.producers
     }
 
+    /// Returns the retained order events.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Stores that are no more: none of them counts, under whatever map something is proposed.
+    /// Returns the fenced stores, each with the map version of its fence.
     pub fn fences(&self) -> &BTreeMap<NodeId, u64> {
         &self.fences
     }
 
-    /// What was proposed under a map before this version is refused.
+    /// Returns the highest map version of any fence, or 0 if there is none. Assignments proposed under an
+    /// older map are rejected.
     pub fn fence(&self) -> u64 {
         self.fences.values().copied().max().unwrap_or(0)
     }
 
-    /// Facts from an index on; see [`History::since`].
+    /// Returns the next batch of events from index `from` on. See `EventHistory::since`.
     pub fn facts_since(&self, from: u64) -> Since {
         self.history.since(from, self.applied)
     }
 
-    /// Logs whose short numbers a reader of the facts from index `from` on may meet: the open ones, and those closed
-    /// at or after `from`. In order of number.
+    /// Returns a `LogOpened` event, sorted by log number, for each log that is open or was closed at or after
+    /// index `from`. A store needs them to resolve the log numbers in the events from that index on.
     pub fn log_numbers(&self, from: u64) -> Vec<Fact> {
         let closed =
             self.history.iter().filter(|at| at.index >= from).flat_map(|at| at.facts.iter()).filter_map(
@@ -185,7 +208,7 @@ impl State {
         all.into_iter().map(|(_, fact)| fact).collect()
     }
 
-    /// Applies the entry committed at `index`.
+    /// Applies the entry committed at `index`, and appends the resulting events to the history.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Answer {
         self.applied = self.applied.max(index);
         let mut facts = Vec::new();
@@ -226,7 +249,8 @@ impl State {
         answer
     }
 
-    /// An entry without meaning to this state was committed: membership, a new leader's blank entry.
+    /// Advances the applied index past a Raft entry that has no command, such as a membership change or a new
+    /// leader's blank entry.
     pub fn skip(&mut self, index: u64) {
         self.applied = self.applied.max(index);
     }
@@ -256,8 +280,8 @@ impl State {
         Answer::Topic { id, options, created: true }
     }
 
-    /// From here on the store has no boot that writes, and whatever counts on it is refused. Stores learn of the fence of
-    /// [`FEWER_DATACENTERS`] as of a boot with the map's version.
+    /// Records a fence and ends all incarnations of `store`. For [`EXPANSION_FENCE`], the event carries the
+    /// map version as its counter, which is how stores learn of that fence.
     fn fence_off(&mut self, index: u64, store: NodeId, map_version: u64, facts: &mut Vec<Fact>) -> Answer {
         let known = self.fences.entry(store).or_insert(0);
         let news = map_version > *known;
@@ -271,8 +295,11 @@ impl State {
         Answer::Noted(news.into())
     }
 
-    /// **Invariant** (I2): a destroyed disk orders nothing. The proposer may not know the newest map, and its proposal may
-    /// have been under way when the fence was committed; here nothing of it is believed, its trim neither.
+    /// Applies an assignment.
+    ///
+    /// **Invariant** (I2): a report from a destroyed disk never orders a record. The proposer may have used
+    /// an old map, or the proposal may have been in flight when the fence was committed. Such an assignment
+    /// is ignored entirely, including its event trim.
     fn assign(&mut self, index: u64, assignment: &Assignment, facts: &mut Vec<Fact>) -> Answer {
         if assignment.map_version < self.fence() {
             return Answer::Assigned { records: 0 };
@@ -283,7 +310,7 @@ impl State {
         Answer::Assigned { records }
     }
 
-    /// Decides what of a part is next in its log; how many records that were.
+    /// Sequences the records of `part` that come next in its log, and returns their number.
     fn assign_part(&mut self, index: u64, part: &LogPart, facts: &mut Vec<Fact>) -> u64 {
         if let super::entry::LogReference::Name { name, .. } = &part.log
             && !self.shape.owns(name.bucket)
@@ -302,14 +329,14 @@ impl State {
         let records = runs.iter().map(|run| run.count).sum();
         if records > 0 {
             facts.push(Fact::Ordered { number, bucket: log.name.bucket, from: log.ordered, runs });
-            let open = self.logs.get_mut(number).expect("it was there above");
+            let open = self.logs.get_mut(number).expect("the log was resolved above");
             (open.ordered, open.last) = (log.ordered + records, last);
         }
         records
     }
 
-    /// Gives IDs to the records of a part that are not decided yet, as far as their topics and producers are known and
-    /// there is room for so many runs. Also what the last of them is.
+    /// Sequences the part's unordered records. It stops at an unknown topic or producer, or after producing
+    /// `runs_max` runs. Returns the runs and the log's last sequenced record.
     fn decide(
         &mut self,
         index: u64,
@@ -320,7 +347,7 @@ impl State {
         let now = LastPush { index, retention_ms: self.time.retention_ms };
         let mut decided = Decided { runs: Vec::new(), max: room };
         let mut skip = log.ordered - part.from;
-        // The record right before the next one to decide, whether that is the part's first or in the middle of it.
+        // The record just before the next one to sequence, which may be in the middle of the part.
         let (mut before, mut ordered) = (log.last, log.ordered);
         for run in &part.runs {
             let skipped = skip.min(run.count);
@@ -342,7 +369,7 @@ impl State {
                 (Standing::Deleted, _) => decided.push(run.topic, 0, run.count, None),
                 (Standing::Live, None) => {
                     let first_id =
-                        self.topics.take_ids(run.topic, run.count, now.retention_ms).expect("it is live");
+                        self.topics.take_ids(run.topic, run.count, now.retention_ms).expect("the topic is live");
                     decided.push(run.topic, first_id, run.count, None)
                 }
                 (Standing::Live, Some(produced)) => self.decide_produced(run, produced, now, &mut decided),
@@ -358,7 +385,8 @@ impl State {
         (decided.runs, before)
     }
 
-    /// The run without its first records; `None` where its producer is not known or nothing fits.
+    /// Expands `run` without its first `skipped` records. Returns `None` if its producer or previous record
+    /// is unknown, or if its sequence numbers are invalid.
     fn undecided(&self, bucket: Bucket, before: Option<Run>, run: &PartRun, skipped: u64) -> Option<Run> {
         let count = run.count - skipped;
         let (topic, produced) = match run.kind {
@@ -375,12 +403,13 @@ impl State {
         fits.then_some(Run { topic, count, produced })
     }
 
-    /// Gives IDs to what is no duplicate; how many records were decided.
+    /// Assigns IDs to the records that are not duplicates. Returns the number of records sequenced, including
+    /// duplicates.
     fn decide_produced(&mut self, run: Run, first: Produced, now: LastPush, decided: &mut Decided) -> u64 {
         let mut done = 0;
         for (count, is_new) in self.producers.take(run.topic, first, run.count, decided.room(), now) {
             let first_id = if is_new {
-                self.topics.take_ids(run.topic, count, now.retention_ms).expect("it is live")
+                self.topics.take_ids(run.topic, count, now.retention_ms).expect("the topic is live")
             } else {
                 0
             };
@@ -390,7 +419,7 @@ impl State {
         done
     }
 
-    /// How long a topic's messages are kept at most.
+    /// Returns the longest time for which the topic retains a message, or 0 if it does not exist.
     pub(super) fn kept_for(&self, topic: TopicId) -> u64 {
         self.topics.get(topic).map_or(0, |topic| topic.retention.age_at_most_ms())
     }
@@ -412,7 +441,7 @@ impl State {
     }
 }
 
-/// The runs that a part comes to.
+/// Collects the ordered runs that one part produces, up to a limit.
 struct Decided {
     runs: Vec<OrderedRun>,
     max: usize,
@@ -423,7 +452,7 @@ impl Decided {
         self.max.saturating_sub(self.runs.len())
     }
 
-    /// Joins what is alike and has consecutive IDs; how many that were.
+    /// Appends a run, merging it into the previous one if possible. Returns `count`.
     fn push(&mut self, topic: TopicId, first_id: u64, count: u64, produced: Option<Produced>) -> u64 {
         match self.runs.last_mut() {
             Some(last)

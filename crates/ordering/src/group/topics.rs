@@ -1,4 +1,4 @@
-//! The topics of a group: names, ids, next message IDs.
+//! The group's table of topics, with their options and next message IDs.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,28 +9,32 @@ use trunkline_types::{Bucket, TopicId};
 
 use super::retention::{Ages, Retention};
 
-/// A live topic.
+/// The group's state for a topic that exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
+    /// The topic's ID.
     pub id: TopicId,
+    /// The topic's name.
     pub name: Arc<str>,
-    /// Opaque: equal bytes are equal options.
+    /// The encoded topic options. This crate only compares them bytewise.
     pub options: Arc<[u8]>,
     /// The message ID that the next record gets.
     pub next_id: u64,
+    /// The retention settings from the options.
     pub retention: Retention,
-    /// The index that last gave it options: what is proposed under others is refused.
+    /// The Raft index at which the options were last set. Updates and trims proposed under an earlier value
+    /// are rejected.
     pub configured: u64,
-    /// The first message ID that is still there.
+    /// The first message ID that has not been trimmed.
     pub trimmed: u64,
-    /// Retention time at which it last assigned IDs.
+    /// The retention time at which IDs were last assigned, in milliseconds.
     pub last_ms: u64,
-    /// Which of its IDs are how old, at most as old as it keeps messages.
+    /// The approximate ages of the retained messages.
     pub ages: Ages,
 }
 
 impl Topic {
-    /// The IDs below it are all at least so old, at this retention time.
+    /// Returns an ID below which all messages are at least `age_ms` old at retention time `retention_ms`.
     pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> u64 {
         match retention_ms.checked_sub(age_ms) {
             Some(by) if by >= self.last_ms => self.next_id,
@@ -40,54 +44,65 @@ impl Topic {
     }
 }
 
-/// Live topics by id and by name. A deleted topic leaves nothing but the counter, which its id never exceeds.
+/// The group's topics, indexed by ID and name.
+///
+/// Deleted topics need no tombstone: an ID is deleted if its counter has been assigned and it is not in the
+/// table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topics {
-    /// Topics ever created; the last one's counter.
+    /// The counter of the most recently created topic.
     counter: u64,
     by_id: BTreeMap<TopicId, Topic>,
     by_name: BTreeMap<Arc<str>, TopicId>,
 }
 
-/// What becomes of records of a topic id.
+/// The status of a topic ID, which determines how its records are sequenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
+    /// The topic exists, and its records get IDs.
     Live,
-    /// At or below the counter and not live.
+    /// The ID's counter has been assigned, but no such topic exists. Its records are discarded.
     Deleted,
-    /// Above the counter: it may be created yet.
+    /// The ID's counter has not been assigned yet. Its records wait, because the topic may still be created.
     Unknown,
 }
 
-/// No more topics fit into this group.
+/// The group has reached its limit of topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooMany;
 
 impl Topics {
+    /// Returns the counter of the most recently created topic, or 0 if none was ever created.
     pub fn counter(&self) -> u64 {
         self.counter
     }
 
+    /// Returns the number of existing topics.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
+    /// Returns `true` if no topic exists.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
+    /// Returns the topic with this ID.
     pub fn get(&self, id: TopicId) -> Option<&Topic> {
         self.by_id.get(&id)
     }
 
+    /// Returns the topic with this name.
     pub fn named(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name).and_then(|id| self.by_id.get(id))
     }
 
+    /// Returns all topics in ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.values()
     }
 
+    /// Returns whether the topic exists, was deleted or has not been created yet.
     pub fn standing(&self, id: TopicId) -> Standing {
         if id.counter() > self.counter {
             Standing::Unknown
@@ -98,8 +113,9 @@ impl Topics {
         }
     }
 
-    /// Whether there was such a topic and it is deleted, as far as the counter tells: certainly not if a live topic has
-    /// it in another bucket.
+    /// Returns `true` if `id` appears to belong to a deleted topic. Unlike [`TopicTable::status`], this
+    /// excludes IDs that cannot have existed: those with counter 0, or with the counter of a live topic in
+    /// another bucket.
     pub fn was_deleted(&self, id: TopicId) -> bool {
         let (first, last) =
             (TopicId::new(id.counter(), Bucket(0)), TopicId::new(id.counter(), Bucket(u16::MAX)));
@@ -107,14 +123,14 @@ impl Topics {
         self.standing(id) == Standing::Deleted && id.counter() > 0 && !taken
     }
 
-    /// Live topics by name, bytewise: those above `after` that begin with `prefix`.
+    /// Returns the topics whose names start with `prefix` and sort after `after`, in bytewise name order.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = &'a Topic> + 'a {
         let from = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let named = self.by_name.range::<str, _>((from, Bound::Unbounded));
         named.take_while(move |(name, _)| name.starts_with(prefix)).filter_map(|(_, id)| self.by_id.get(id))
     }
 
-    /// The name must be free; the caller has looked.
+    /// Creates a topic. The caller must have checked that the name is free.
     pub(super) fn create(
         &mut self,
         index: u64,
@@ -148,19 +164,20 @@ impl Topics {
         self.by_id.get_mut(&id)
     }
 
-    /// Topics from `id` on, in the order of their ids.
+    /// Returns the topics whose IDs are at least `id`, in ID order.
     pub fn from(&self, id: TopicId) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.range(id..).map(|(_, topic)| topic)
     }
 
-    /// False: it was not live.
+    /// Deletes a topic. Returns `false` if it did not exist.
     pub(super) fn delete(&mut self, id: TopicId) -> bool {
         let Some(topic) = self.by_id.remove(&id) else { return false };
         self.by_name.remove(&topic.name);
         true
     }
 
-    /// Gives `count` IDs at this retention time; the first one. `None`: the topic is not live.
+    /// Assigns `count` message IDs at the given retention time and returns the first. Returns `None` if the
+    /// topic does not exist.
     pub(super) fn take_ids(&mut self, id: TopicId, count: u64, retention_ms: u64) -> Option<u64> {
         let topic = self.by_id.get_mut(&id)?;
         let first = topic.next_id;
@@ -172,7 +189,7 @@ impl Topics {
         Some(first)
     }
 
-    /// From a snapshot.
+    /// Rebuilds the table from a snapshot.
     pub(super) fn from_parts(counter: u64, topics: impl IntoIterator<Item = Topic>) -> Self {
         let by_id: BTreeMap<TopicId, Topic> = topics.into_iter().map(|topic| (topic.id, topic)).collect();
         let by_name = by_id.values().map(|topic| (topic.name.clone(), topic.id)).collect();
@@ -211,7 +228,7 @@ mod tests {
         assert_eq!(topics.standing(id), Standing::Deleted);
         assert!(topics.was_deleted(id) && !topics.was_deleted(TopicId::new(2, Bucket(1))));
         let again = topics.create(1, Bucket(1), "a", &[], Retention::default()).unwrap().id;
-        assert_ne!(again, id, "created again it is another topic");
+        assert_ne!(again, id, "a recreated topic gets a new ID");
         let (forged, none) = (TopicId::new(again.counter(), Bucket(9)), TopicId::new(0, Bucket(1)));
         for id in [again, forged, none] {
             assert!(!topics.was_deleted(id), "no topic {id} was deleted");

@@ -1,7 +1,9 @@
-//! How messages go: by a committed trim of their topic, or, where a record is no message, once every datacenter knows.
+//! Applies retention to the group's state. Messages are removed by a committed trim. Discarded records may be
+//! deleted once the event that discarded them is durable in every datacenter.
 //!
-//! **Invariant** (I10): what is trimmed by age is as old as that by the retention time of the entry that trims it; what is
-//! proposed under other options of the topic, or beyond what is ordered, is refused.
+//! **Invariant** (I10): a message is trimmed by age only if it is old enough at the retention time of the
+//! trim entry. A trim is rejected if it was proposed under other topic options or extends beyond the assigned
+//! IDs.
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::TopicId;
@@ -12,43 +14,48 @@ use super::retention::Retention;
 use super::state::{Answer, State};
 use super::topics::Topic;
 
-/// What is decided not to be a message, or to be one no more.
+/// Tracks whether stores may delete discarded records and deleted topics. They may once the corresponding
+/// events are durable in every datacenter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
-    /// The last index that decided records to be no message, or deleted a topic.
+    /// The last Raft index that discarded records or deleted a topic.
     last_void: u64,
-    /// Facts up to here are on disk in every datacenter.
+    /// The events up to this index are durable in every datacenter.
     everywhere: u64,
 }
 
 impl Gone {
-    /// Whether the entry at `index` has decided something to be no message.
+    /// Records that the entry at `index` discarded records or deleted a topic, if `discarded` is set.
     pub(super) fn void(&mut self, index: u64, is_any: bool) {
         if is_any {
             self.last_void = index;
         }
     }
 
-    /// Facts up to here are on disk in every datacenter, as was committed.
+    /// Returns the committed index up to which events are durable in every datacenter.
     pub fn everywhere(&self) -> u64 {
         self.everywhere
     }
 
-    /// Up to where facts must be everywhere before all that is no message may go; `None`: it may.
+    /// Returns the index of the last discard if it is not yet durable in every datacenter.
     pub fn waits_for(&self) -> Option<u64> {
         (self.last_void > self.everywhere).then_some(self.last_void)
     }
 }
 
 impl Topic {
-    /// The IDs below it are no messages any more by the topic's own age, at this retention time. `acknowledged`: the IDs
-    /// below it are, by every subscription; `None`: that is not known.
+    /// Returns the ID below which messages may be trimmed by age at retention time `retention_ms`.
+    ///
+    /// `acknowledged` is the ID below which every subscription has acknowledged all messages, or `None` if
+    /// that is unknown.
     pub fn aged(&self, retention_ms: u64, acknowledged: Option<u64>) -> u64 {
         let by_age = self.older_than(self.retention.age_ms, retention_ms);
         self.unless_waited_for(by_age, retention_ms, acknowledged)
     }
 
-    /// So much of what is beyond a limit may go.
+    /// Adjusts the trim point `below` for a topic that retains unacknowledged messages. It is lowered to
+    /// `acknowledged` (1 if unknown), but not below the messages that exceed the maximum age. For other
+    /// topics, returns `below`.
     pub fn unless_waited_for(&self, below: u64, retention_ms: u64, acknowledged: Option<u64>) -> u64 {
         if self.retention.until_acknowledged_ms == 0 {
             return below;
@@ -57,7 +64,7 @@ impl Topic {
         below.min(acknowledged.unwrap_or(1)).max(at_last)
     }
 
-    /// Whether a trim below this ID can be right under its options.
+    /// Returns `true` if a trim below this ID is consistent with the topic's state and options.
     fn may_trim(&self, below: u64, retention_ms: u64) -> bool {
         let by_age = || below <= self.older_than(self.retention.age_ms, retention_ms);
         below > self.trimmed && below <= self.next_id && (self.retention.bytes > 0 || by_age())
@@ -65,6 +72,7 @@ impl Topic {
 }
 
 impl State {
+    /// Returns the state that controls when stores may delete discarded records.
     pub fn gone(&self) -> &Gone {
         &self.gone
     }

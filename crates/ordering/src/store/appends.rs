@@ -1,37 +1,51 @@
-//! Which answers the pushes of one origin log still wait for.
+//! Tracks the pushes to one origin log that are still waiting for a response.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::group::OrderedRun;
 
-/// How far a push wants to be answered, beyond "accepted".
+/// The last stage for which a push wants a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
+    /// The record is durable on two stores.
     Stored,
+    /// The record has been sequenced.
     Ordered,
+    /// The record has been sequenced and is durable in every datacenter.
     Everywhere,
 }
 
-/// An answer for the push that `T` stands for.
+/// A response to send for a push. `T` is the driver's handle for the push. A push gets one response for each
+/// stage up to its [`AppendStage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer<T> {
+    /// The record is durable on two stores.
     Stored {
+        /// The push to respond to.
         push: T,
+        /// The record's sequence in the origin log.
         seq: u64,
-        /// It was a duplicate, by the facts, when it came; that it was none then does not make it none.
+        /// Whether the record is already known to be a duplicate. If `false`, it may still turn out to be
+        /// one.
         duplicate: bool,
     },
-    /// 0: decided without an ID.
+    /// The record has been sequenced.
     Ordered {
+        /// The push to respond to.
         push: T,
+        /// The message ID, or 0 if the record was discarded because its topic is deleted.
         id: u64,
     },
+    /// The record is durable in every datacenter.
     Everywhere {
+        /// The push to respond to.
         push: T,
     },
-    /// Decided: a duplicate. What the first one has reached, others know.
+    /// The record was discarded as a duplicate. This is the final response. The original message's status
+    /// must be looked up separately.
     Duplicate {
+        /// The push to respond to.
         push: T,
     },
 }
@@ -48,11 +62,11 @@ struct Waiting<T> {
     done: bool,
 }
 
-/// The pushes of one log that wait, in order of their sequences.
+/// The pushes to one origin log that are waiting for a response, in sequence order.
 #[derive(Clone, Debug)]
 pub struct Appends<T> {
     waiting: VecDeque<Waiting<T>>,
-    /// Told so far (exclusive ends).
+    /// The exclusive ends up to which the log is known to be durable on two stores, and in every datacenter.
     stored: u64,
     everywhere: u64,
 }
@@ -64,20 +78,23 @@ impl<T> Default for Appends<T> {
 }
 
 impl<T: Copy> Appends<T> {
+    /// Returns the number of tracked pushes.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
+    /// Returns `true` if no push is tracked.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// Whether a record below `end` waits.
+    /// Returns `true` if a push with a sequence below `end` is waiting.
     pub fn waits_below(&self, end: u64) -> bool {
         self.waiting.front().is_some_and(|first| first.seq < end)
     }
 
-    /// Record `seq`, higher than any before, waits until `until` at most. `duplicate`: it is known to be one.
+    /// Tracks the push of record `seq` until `deadline`. `seq` must be higher than all earlier ones.
+    /// `duplicate` is set if the record is already known to be a duplicate.
     pub fn push(&mut self, seq: u64, push: T, level: Level, until: Duration, duplicate: bool) {
         self.waiting.push_back(Waiting {
             seq,
@@ -91,7 +108,7 @@ impl<T: Copy> Appends<T> {
         });
     }
 
-    /// Records up to `end` are on disk on two stores.
+    /// Records that the log is durable on two stores below `end`, and appends the responses that are now due.
     pub fn stored(&mut self, end: u64, answers: &mut Vec<Answer<T>>) {
         if end <= self.stored {
             return;
@@ -104,7 +121,8 @@ impl<T: Copy> Appends<T> {
         self.drop_done();
     }
 
-    /// The records from `from` on have these IDs, or none.
+    /// Records that `runs`, starting at sequence `from`, have been sequenced, and appends the responses that
+    /// are now due.
     pub fn ordered(&mut self, from: u64, runs: &[OrderedRun], answers: &mut Vec<Answer<T>>) {
         let mut seq = from;
         for run in runs {
@@ -123,7 +141,8 @@ impl<T: Copy> Appends<T> {
         self.drop_done();
     }
 
-    /// Records up to `end` are on disk in every datacenter.
+    /// Records that the log is durable in every datacenter below `end`, and appends the responses that are
+    /// now due.
     pub fn everywhere(&mut self, end: u64, answers: &mut Vec<Answer<T>>) {
         if end <= self.everywhere {
             return;
@@ -139,7 +158,8 @@ impl<T: Copy> Appends<T> {
         self.drop_done();
     }
 
-    /// Nobody listens any more for those whose time is over, or whose stream is gone.
+    /// Drops, without a response, the pushes whose deadline has passed or for which `is_cancelled` returns
+    /// `true`.
     pub fn expire(&mut self, now: Duration, gone: impl Fn(&T) -> bool) {
         self.waiting.retain(|waiting| !waiting.done && waiting.until > now && !gone(&waiting.push));
     }
@@ -175,7 +195,8 @@ impl<T: Copy> Waiting<T> {
         }
     }
 
-    /// What has an ID is on disk on two stores: it is stored, whether its acknowledgement has come back or not.
+    /// Also sends `Stored` if that is still pending. A sequenced record is durable on two stores, even if the
+    /// follower's acknowledgement has not arrived.
     fn tell_ordered(&mut self, id: u64, everywhere: u64, answers: &mut Vec<Answer<T>>) {
         self.tell_stored(answers);
         if self.done || self.ordered {
@@ -223,7 +244,7 @@ mod tests {
         assert_eq!(out, [stored('a', 1), stored('b', 3)]);
         out.clear();
         appends.everywhere(9, &mut out);
-        assert_eq!(out, [], "everywhere is told after ordered");
+        assert_eq!(out, [], "Everywhere is not sent before Ordered");
         appends.ordered(1, &[run(7, 2), run(0, 1), run(20, 2)], &mut out);
         assert_eq!(
             out,

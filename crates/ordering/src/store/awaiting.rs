@@ -1,10 +1,11 @@
-//! Records of large payloads that a follower has taken and may not write yet: a record counts as held only with its
-//! payload, and a log is written in order. Whose payload is fetched next, and which records may be written once one
-//! has come.
+//! Schedules the fetching of large payloads on a follower.
 //!
-//! A payload that cannot be had gives its turn to all others; its record, and those behind it in its log, go on waiting.
-//! Those that come again, and those of logs that are copied, are fetched one at a time, so that new ones go on; and what a
-//! store that has vanished left half-sent takes no room from what others send.
+//! A record may be written only after its payload is durable, and a log is written in order. This module
+//! decides which payload to fetch next, and which records may be written when one arrives.
+//!
+//! A failed fetch is retried after all others, while its record and the later ones in its log keep waiting.
+//! Retries and copied logs each get one fetch at a time, so that they cannot starve new records. Each origin
+//! has a quota, so that the unfinished payloads of a failed store cannot block other origins.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,13 +13,14 @@ use trunkline_types::NodeId;
 
 use super::log::LogNo;
 
-/// Of what may wait, one share takes no more than this part.
+/// One origin may use at most the total capacity divided by this number.
 const SHARES: usize = 4;
 
-/// On whose account a record waits: that of the store that took the push, or `None` for logs that are copied.
+/// The quota that a waiting record counts against: its origin store, or `None` for closed logs that are being
+/// copied.
 pub type Share = Option<NodeId>;
 
-/// How urgent a payload is, by its place in [`Awaiting::queues`].
+/// Indexes into [`PendingPayloads::queues`], in order of priority.
 const NEW: usize = 0;
 const AGAIN: usize = 1;
 const COPIED: usize = 2;
@@ -31,14 +33,14 @@ struct Waiting<T> {
     complete: bool,
 }
 
-/// All of one store, `T` being the record.
+/// The records in one store that are waiting for their large payloads. `T` is the record type.
 #[derive(Clone, Debug)]
 pub struct Awaiting<T> {
-    /// In order of their sequences; no log is empty.
+    /// The waiting records of each log, in sequence order. No queue is empty.
     logs: BTreeMap<LogNo, VecDeque<Waiting<T>>>,
-    /// Whose payload is to be fetched, in turn; some may have been dropped.
+    /// The payloads to fetch, by priority. The queues may include records that have been dropped.
     queues: [VecDeque<(LogNo, u64)>; 3],
-    /// With the queue that it is from.
+    /// The fetches in flight, each with the queue that it came from.
     fetching: BTreeMap<(LogNo, u64), usize>,
     shares: BTreeMap<Share, usize>,
     fetching_max: usize,
@@ -46,7 +48,7 @@ pub struct Awaiting<T> {
 }
 
 impl<T> Awaiting<T> {
-    /// At most `fetching_max` payloads are fetched at a time, at most `count_max` records wait.
+    /// Creates an empty set that allows `fetching_max` concurrent fetches and `count_max` waiting records.
     pub fn new(fetching_max: usize, count_max: usize) -> Self {
         Self {
             logs: BTreeMap::new(),
@@ -58,14 +60,14 @@ impl<T> Awaiting<T> {
         }
     }
 
-    /// So many more may wait of one share.
+    /// Returns the number of additional records that may wait under `quota`.
     pub fn room(&self, share: Share) -> usize {
         let taken = self.shares.get(&share).copied().unwrap_or(0);
         let of_all = self.count_max.saturating_sub(self.shares.values().sum());
         of_all.min((self.count_max / SHARES).saturating_sub(taken))
     }
 
-    /// A record that continues its log.
+    /// Adds the next record of `log` and queues its payload for fetching.
     pub fn push(&mut self, log: LogNo, seq: u64, record: T, share: Share) {
         self.logs.entry(log).or_default().push_back(Waiting { seq, record, share, complete: false });
         self.queues[if share.is_none() { COPIED } else { NEW }].push_back((log, seq));
@@ -78,16 +80,19 @@ impl<T> Awaiting<T> {
         }
     }
 
+    /// Returns `true` if any record of `log` is waiting.
     pub fn has(&self, log: LogNo) -> bool {
         self.logs.contains_key(&log)
     }
 
+    /// Returns the waiting record at `seq` in `log`.
     pub fn get(&self, log: LogNo, seq: u64) -> Option<&T> {
         let waiting = self.logs.get(&log)?;
         waiting.get(position(waiting, seq)?).map(|waiting| &waiting.record)
     }
 
-    /// The next payload to fetch, if one more may be.
+    /// Starts the next fetch and returns its log and sequence. Returns `None` if none is queued or the
+    /// concurrency limit is reached.
     pub fn next_fetch(&mut self) -> Option<(LogNo, u64)> {
         if self.fetching.len() >= self.fetching_max {
             return None;
@@ -106,7 +111,8 @@ impl<T> Awaiting<T> {
         None
     }
 
-    /// The payload is on disk here. Returns the records that may be written now, in order.
+    /// Marks a payload as durable. Returns the records that may now be written, with their sequences, in
+    /// order.
     pub fn completed(&mut self, log: LogNo, seq: u64) -> Vec<(u64, T)> {
         self.fetching.remove(&(log, seq));
         let Some(waiting) = self.logs.get_mut(&log) else { return Vec::new() };
@@ -124,14 +130,14 @@ impl<T> Awaiting<T> {
         ready.into_iter().map(|first| (first.seq, first.record)).collect()
     }
 
-    /// Nobody has given the payload: its turn comes again after all others.
+    /// Records that a fetch has failed, and queues it for a retry after all others.
     pub fn failed(&mut self, log: LogNo, seq: u64) {
         if self.fetching.remove(&(log, seq)).is_some() && self.get(log, seq).is_some() {
             self.queues[AGAIN].push_back((log, seq));
         }
     }
 
-    /// Nothing of the log lies from `end` on.
+    /// Drops the log's waiting records at or above `end`, and stops tracking their fetches.
     pub fn drop_from(&mut self, log: LogNo, end: u64) {
         let Some(waiting) = self.logs.get_mut(&log) else { return };
         let keep = waiting.partition_point(|waiting| waiting.seq < end);
@@ -196,7 +202,7 @@ mod tests {
         assert_eq!(awaiting.completed(B, 7), [(7, 'c')]);
         assert_eq!(fetches(&mut awaiting), [(B, 8), (A, 1)]);
         assert_eq!(awaiting.completed(B, 8), [(8, 'e')]);
-        assert_eq!(fetches(&mut awaiting), [], "one at a time of those that come again");
+        assert_eq!(fetches(&mut awaiting), [], "only one retry at a time");
         awaiting.push(B, 9, 'f', ONE);
         assert_eq!(fetches(&mut awaiting), [(B, 9)]);
     }
@@ -221,7 +227,7 @@ mod tests {
         assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
         awaiting.drop_from(A, 2);
         assert_eq!((awaiting.room(ONE), awaiting.get(A, 2), awaiting.get(A, 1)), (3, None, Some(&'a')));
-        assert_eq!(fetches(&mut awaiting), [(B, 7)], "the turn of the one that was dropped");
+        assert_eq!(fetches(&mut awaiting), [(B, 7)], "the dropped fetch frees its slot");
         awaiting.failed(A, 2);
         assert_eq!(awaiting.completed(A, 2), []);
         assert_eq!(awaiting.completed(A, 1), [(1, 'a')]);

@@ -1,24 +1,26 @@
-//! Which boots of other stores were seen, in logs' names and at the beginning of streams: what exposes a data directory
-//! that was rolled back or copied.
+//! Detects peers whose data directory was rolled back or copied, from the incarnations seen in log IDs and
+//! stream envelopes.
 //!
-//! A boot's counter is on disk before it is used, so a directory that begins a counter that was seen already, under
-//! another random part, does not descend from the one that used it: there are two, and each lacks what the other has
-//! written and told. Which of them is the right one nobody here can know. So the one that was seen first stays, and the
-//! other is refused, also when the first is gone: it may have told what the other has not got. (Started again, the other
-//! comes with a higher counter; then [`super::Log::told_before`] finds out whether it really lacks anything.)
+//! An incarnation's counter is fsynced before use. If a counter appears with two different random parts, two
+//! directories share one node ID, and each lacks the other's writes. There is no way to know which is right.
+//! The first one seen is accepted and the other is rejected, even after the first has stopped, because the
+//! first may have acknowledged records that the other lacks.
+//!
+//! After a restart, the rejected directory has a higher counter. [`super::LogState::acknowledged_before`]
+//! then detects whether it really lacks records.
 
 use std::collections::BTreeMap;
 
 use trunkline_types::{Boot, NodeId};
 
-/// The newest boot of each store.
+/// The newest incarnation seen of each peer store.
 #[derive(Clone, Debug, Default)]
 pub struct Boots {
     newest: BTreeMap<NodeId, Boot>,
 }
 
 impl Boots {
-    /// There is this boot, or was.
+    /// Records that this incarnation of `node` exists or has existed.
     pub fn saw(&mut self, node: NodeId, boot: Boot) {
         let newest = self.newest.entry(node).or_insert(boot);
         if boot.counter > newest.counter {
@@ -26,15 +28,16 @@ impl Boots {
         }
     }
 
-    /// The newest that was seen.
+    /// Returns the newest incarnation seen of `node`.
     pub fn newest(&self, node: NodeId) -> Option<Boot> {
         self.newest.get(&node).copied()
     }
 
-    /// A store speaks under this boot.
+    /// Records the incarnation under which a peer has connected, and checks that it is the newest.
     ///
     /// # Errors
-    /// A newer boot of it that was seen, or another one with the same counter: it does not go on under this identity.
+    /// Returns the conflicting incarnation if a newer one, or a different one with the same counter, has been
+    /// seen. The peer must not continue under its node ID.
     pub fn admit(&mut self, node: NodeId, boot: Boot) -> Result<(), Boot> {
         self.saw(node, boot);
         match self.newest.get(&node) {
@@ -68,7 +71,7 @@ mod tests {
         }
         boots.saw(node, boot(5, 1));
         boots.saw(node, boot(4, 1));
-        assert_eq!(boots.admit(node, boot(4, 1)), Err(boot(5, 1)), "a log of boot 5 was seen");
+        assert_eq!(boots.admit(node, boot(4, 1)), Err(boot(5, 1)), "a log of incarnation 5 was seen");
         assert_eq!(boots.admit(NodeId(2), boot(1, 1)), Ok(()));
     }
 }

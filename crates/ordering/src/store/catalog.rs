@@ -1,4 +1,5 @@
-//! All logs, topics and groups that a store knows. [`recover`]: as they were found on disk.
+//! The catalog: a store's in-memory state of all its logs, topics and ordering groups. [`recover`] rebuilds
+//! it from disk.
 
 mod recover;
 
@@ -15,74 +16,92 @@ use super::runs::Run;
 use super::topic::{Halt, IndexRun, Topic};
 use crate::group::Predecessor;
 
-/// What the driver does about a change.
+/// An action that the driver must take after a change to the [`Catalog`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The topic's watermark has moved.
+    /// The topic's watermark has advanced, so waiting reads may proceed.
     Readable(TopicId),
-    /// Read index runs of the topic from this ID on, then [`Catalog::index_loaded`].
-    LoadIndex { topic: TopicId, from: u64 },
-    /// Read what the records from this sequence on are, then [`Catalog::runs_loaded`].
-    LoadRuns { log: LogNo, from: u64 },
-    /// What a session is told of this log may have changed.
+    /// Read the topic's index runs from disk and pass them to [`Catalog::index_loaded`].
+    LoadIndex {
+        /// The topic whose index is needed.
+        topic: TopicId,
+        /// The first message ID that is needed.
+        from: u64,
+    },
+    /// Read the topics and producers of the log's records from disk and pass them to [`Catalog::runs_loaded`].
+    LoadRuns {
+        /// The log to read.
+        log: LogNo,
+        /// The first sequence that is needed.
+        from: u64,
+    },
+    /// The log may have changed in a way that must be reported to its ordering group.
     Reportable(LogNo),
-    /// Write the log's row again: it is complete now.
+    /// The closed log is now complete in this store. Rewrite its row.
     Complete(LogNo),
-    /// What the topic keeps no more may leave the disk, page by page: [`Catalog::purge`].
+    /// Delete the topic's trimmed records from disk, page by page, with [`Catalog::purge`].
     Purge(TopicId),
-    /// The same of records of the group that are decided to be no message.
+    /// Delete the discarded records of the ordering group with this number from disk.
     PurgeVoids(u16),
 }
 
-/// What a store knows of an ordering group.
+/// A store's state for one ordering group.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Group {
-    /// Facts up to here were taken.
+    /// The events up to this Raft index have been staged.
     pub(super) staged: u64,
-    /// Facts up to here are on disk.
+    /// The events up to this Raft index are durable.
     pub(super) settled: u64,
-    /// Of logs that are not closed by the facts.
+    /// Maps the group's numbers of open logs to local ones. `None` marks a log that this store does not
+    /// track.
     pub(super) numbers: BTreeMap<u32, Option<LogNo>>,
+    /// For each node, the counter below which its incarnations have ended.
     pub(super) boots_ended: BTreeMap<NodeId, u32>,
-    /// Logs that need attention: not closed, or closed and not complete here.
+    /// The logs that are open, or closed but incomplete in this store.
     pub(super) open: BTreeSet<LogNo>,
-    /// Facts up to here are on disk in every datacenter.
+    /// The events up to this Raft index are durable in every datacenter.
     pub(super) everywhere: u64,
-    /// Topics of which messages go once the facts up to this index are on disk.
+    /// Topics to purge, each once the events up to the given index are durable.
     pub(super) trims: BTreeMap<TopicId, u64>,
-    /// The same of records that are no message.
+    /// The index whose events must be durable before discarded records are purged.
     pub(super) voids: Option<u64>,
 }
 
-/// Logs, topics and groups.
+/// A store's in-memory state of all its logs, topics and ordering groups.
+///
+/// The driver passes in records, order events and completed writes. The catalog returns the rows to write and
+/// the actions to take.
 #[derive(Clone, Debug)]
 pub struct Catalog {
-    /// Those that are not closed, or not complete here.
+    /// The logs that are open, or closed but incomplete in this store.
     logs: BTreeMap<LogNo, Log>,
     names: BTreeMap<LogName, LogNo>,
     closed: ClosedLogs,
-    /// Closed and complete since the driver last asked.
+    /// Logs that have become closed and complete since the last `take_complete`.
     complete: Vec<LogNo>,
-    /// Numbers of logs are below it.
+    /// The next local log number to assign.
     next_log: LogNo,
     pub(super) topics: BTreeMap<TopicId, Topic>,
     pub(super) topic_names: BTreeMap<String, TopicId>,
     pub(super) producers: Producers,
-    /// Topics that were deleted, and of which nothing is left here.
+    /// Deleted topics that have been purged completely.
     pub(super) gone: BTreeSet<TopicId>,
     pub(super) groups: BTreeMap<u16, Group>,
+    /// Whether this store is a replica, indexed by bucket.
     held: Vec<bool>,
     group_count: u16,
-    /// Topics and logs for which something is being read from disk; of an index also whether rows have come to disk
-    /// since, which the read may have missed.
+    /// Topics with an index read in flight. The flag is set if index rows have become durable since, which
+    /// the read may have missed.
     index_loading: BTreeMap<TopicId, bool>,
     runs_loading: BTreeSet<LogNo>,
-    /// Topics whose index runs were not on disk yet when they were read: again with the next write.
+    /// Topics whose index runs were not on disk yet when they were read. They are read again after the next
+    /// write.
     index_late: BTreeSet<TopicId>,
 }
 
 impl Catalog {
-    /// Empty; `held` says of each bucket whether it is held here.
+    /// Creates an empty catalog. `replicated` is indexed by bucket and marks the buckets of which this store
+    /// is a replica. `group_count` is the number of ordering groups.
     pub fn new(held: Vec<bool>, group_count: u16) -> Self {
         Self {
             logs: BTreeMap::new(),
@@ -103,32 +122,39 @@ impl Catalog {
         }
     }
 
-    /// A newer map: other buckets are held.
+    /// Replaces the set of replicated buckets after a map change.
     pub fn set_held(&mut self, held: Vec<bool>) {
         self.held = held;
     }
 
+    /// Returns `true` if this store is a replica of `bucket`.
     pub fn holds(&self, bucket: Bucket) -> bool {
         self.held.get(usize::from(bucket.0)).copied().unwrap_or(false)
     }
 
+    /// Returns the number of the ordering group that orders `bucket`.
     pub fn group_of(&self, bucket: Bucket) -> u16 {
         bucket.0 % self.group_count
     }
 
+    /// Returns the state of a log.
+    ///
     /// # Panics
-    /// For a number that this catalog did not give, or of a log that it was told to forget.
+    /// Panics if this catalog did not assign `no`, or has forgotten the log.
     pub fn log(&self, no: LogNo) -> &Log {
-        self.get(no).expect("whoever names a log lets go of it before it is forgotten")
+        self.get(no).expect("a log is not referenced after it is forgotten")
     }
 
+    /// Returns the mutable state of a log.
+    ///
     /// # Panics
-    /// As [`Catalog::log`].
+    /// Panics in the same cases as [`Catalog::log`].
     pub fn log_mut(&mut self, no: LogNo) -> &mut Log {
-        self.logs.get_mut(&no).expect("whoever names a log lets go of it before it is forgotten")
+        self.logs.get_mut(&no).expect("a log is not referenced after it is forgotten")
     }
 
-    /// `None`: closed, complete and forgotten. For those who were under way meanwhile.
+    /// Returns the state of a log, or `None` if it has been forgotten. Use this after an asynchronous
+    /// operation, during which the log may have been closed.
     pub fn get(&self, no: LogNo) -> Option<&Log> {
         self.logs.get(&no)
     }
@@ -137,39 +163,42 @@ impl Catalog {
         self.logs.get_mut(&no)
     }
 
-    /// A log that is not closed, or not complete here.
+    /// Returns the local number of a log, unless the log is unknown or has been forgotten.
     pub fn find_log(&self, name: &LogName) -> Option<LogNo> {
         self.names.get(name).copied()
     }
 
-    /// By the facts it has come to its end.
+    /// Returns `true` if an order event has closed the log. This store may still be missing some of its
+    /// records.
     pub fn is_closed(&self, name: &LogName) -> bool {
         let closed = |no| self.log(no).closed.is_some();
         self.find_log(name).map_or_else(|| self.closed.contains(name), closed)
     }
 
-    /// It has come to its end, and there is nothing more to take of it.
+    /// Returns `true` if the log is closed, is complete in this store and has been forgotten.
     pub fn is_closed_and_complete(&self, name: &LogName) -> bool {
         self.closed.contains(name)
     }
 
-    /// A log is on disk here up to, exclusive; all of one that was forgotten is.
+    /// Returns the exclusive end of the log's durable records, or `u64::MAX` for a forgotten log, which is
+    /// complete.
     pub fn durable(&self, no: LogNo) -> u64 {
         self.get(no).map_or(u64::MAX, Log::durable)
     }
 
-    /// Numbers of logs are below it.
+    /// Returns the next local log number. All assigned numbers are below it.
     pub fn next_log(&self) -> LogNo {
         self.next_log
     }
 
-    /// Logs that have become closed and complete since this was last asked. Once their rows are given to the disk and
-    /// nothing refers to them any more, each is to be forgotten.
+    /// Returns the logs that have become closed and complete since the last call. The driver must call
+    /// [`Catalog::forget`] for each, after it has submitted the log's row and dropped all references to the
+    /// log.
     pub fn take_complete(&mut self) -> Vec<LogNo> {
         std::mem::take(&mut self.complete)
     }
 
-    /// What stays of a complete log is that it is closed.
+    /// Drops the state of a closed and complete log. The catalog remembers only that it is closed.
     pub fn forget(&mut self, no: LogNo) {
         if let Some(log) = self.logs.remove(&no) {
             self.names.remove(&log.name);
@@ -177,63 +206,68 @@ impl Catalog {
         }
     }
 
+    /// Returns the state of a topic. A deleted topic is returned until it has been purged.
     pub fn topic(&self, id: TopicId) -> Option<&Topic> {
         self.topics.get(&id)
     }
 
-    /// There was such a topic, by the facts, and it is deleted.
+    /// Returns `true` if an order event has deleted the topic.
     pub fn is_deleted(&self, id: TopicId) -> bool {
         self.gone.contains(&id) || self.topics.get(&id).is_some_and(|topic| topic.deleted)
     }
 
-    /// Topics that were deleted, and of which nothing is left.
+    /// Returns the deleted topics that have been purged completely.
     pub fn gone(&self) -> impl Iterator<Item = TopicId> + '_ {
         self.gone.iter().copied()
     }
 
-    /// Topics from `id` on, in the order of their ids.
+    /// Returns the topics whose IDs are at least `id`, in ID order.
     pub fn topics_from(&self, id: TopicId) -> impl Iterator<Item = (TopicId, &Topic)> + '_ {
         self.topics.range(id..).map(|(&id, topic)| (id, topic))
     }
 
+    /// Returns the producers that this store tracks.
     pub fn producers(&self) -> &Producers {
         &self.producers
     }
 
+    /// Returns the producers that this store tracks, for modification.
     pub fn producers_mut(&mut self) -> &mut Producers {
         &mut self.producers
     }
 
+    /// Returns all topics in ID order, including deleted ones that have not been purged.
     pub fn topics(&self) -> impl Iterator<Item = (TopicId, &Topic)> + '_ {
         self.topics.iter().map(|(&id, topic)| (id, topic))
     }
 
-    /// A topic that lives, by name.
+    /// Returns the ID of the existing topic with this name.
     pub fn find_topic(&self, name: &str) -> Option<TopicId> {
         self.topic_names.get(name).copied()
     }
 
-    /// Logs of a group that are not closed and complete here.
+    /// Returns the group's logs that are open, or closed but incomplete in this store.
     pub fn open_logs(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.get(&group).into_iter().flat_map(|group| group.open.iter().copied())
     }
 
-    /// Logs of all groups that are not closed and complete here.
+    /// Returns the logs of all groups that are open, or closed but incomplete in this store.
     pub fn all_open_logs(&self) -> impl Iterator<Item = LogNo> + '_ {
         self.groups.values().flat_map(|group| group.open.iter().copied())
     }
 
-    /// The first index of facts that is wanted.
+    /// Returns the first Raft index whose events have not been staged yet.
     pub fn facts_from(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.staged) + 1
     }
 
-    /// Facts up to here are on disk.
+    /// Returns the Raft index up to which the group's events are durable in this store, or 0 if none are.
     pub fn facts_index(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.settled)
     }
 
-    /// Boots that have ended: all of a node below a counter.
+    /// Returns (node, counter) pairs from the group's events. A node's incarnations below its counter have
+    /// ended.
     pub fn boots_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
         self.groups
             .get(&group)
@@ -241,7 +275,8 @@ impl Catalog {
             .flat_map(|group| group.boots_ended.iter().map(|(&node, &end)| (node, end)))
     }
 
-    /// Boots of a node with counters below it have ended, as the facts of some group say: there was a newer one.
+    /// Returns the counter below which the incarnations of `node` have ended, according to any group. Returns
+    /// 0 if none have.
     pub fn boots_ended_below(&self, node: NodeId) -> u32 {
         self.groups.values().filter_map(|group| group.boots_ended.get(&node)).copied().max().unwrap_or(0)
     }
@@ -250,7 +285,7 @@ impl Catalog {
         self.groups.entry(group).or_default()
     }
 
-    /// The number of a log, given now if it is new.
+    /// Returns the local number of a log, adding the log if it is new. Appends any resulting write to `rows`.
     pub fn open_log(
         &mut self,
         name: LogName,
@@ -283,12 +318,12 @@ impl Catalog {
 
     fn take_number(&mut self) -> LogNo {
         let no = self.next_log;
-        self.next_log = LogNo(no.0.checked_add(1).expect("a store gives fewer than 2^32 numbers"));
+        self.next_log = LogNo(no.0.checked_add(1).expect("a store assigns fewer than 2^32 log numbers"));
         no
     }
 
-    /// Facts name this log: its predecessor, where it has one, gets no more records. They may name the two in either
-    /// order.
+    /// Handles an event that refers to the log: marks its predecessor as ended, and the log itself if it has
+    /// a successor. The events may open the two in either order.
     pub(super) fn log_is_named(&mut self, no: LogNo) {
         let (name, predecessor) = (self.log(no).name, self.log(no).predecessor);
         if let Some(before) = predecessor {
@@ -302,7 +337,7 @@ impl Catalog {
         }
     }
 
-    /// Whether facts name a log that the same boot wrote after this one.
+    /// Returns `true` if the events have opened a later log of the same incarnation, bucket and lane.
     fn has_successor(&self, name: &LogName) -> bool {
         let last = LogName { ordinal: Ordinal(u32::MAX), ..*name };
         let mut later = self.names.range((Bound::Excluded(*name), Bound::Included(last)));
@@ -317,6 +352,8 @@ impl Catalog {
         }
     }
 
+    /// Queues a closed and complete log for [`Catalog::take_complete`]. Returns `true` if it was not queued
+    /// before.
     pub(super) fn forget_if_complete(&mut self, no: LogNo) -> bool {
         let log = self.log(no);
         let group = self.group_of(log.name.bucket);
@@ -325,20 +362,21 @@ impl Catalog {
         news
     }
 
-    /// Takes records that continue the log; `kinds` says of each what it is, from `from` on.
+    /// Accepts the records that continue the log. `records` has one run of length 1 for each record, starting
+    /// at sequence `from`.
     pub fn accept(&mut self, no: LogNo, from: u64, kinds: &[Run]) -> Accepted {
         let log = self.log_mut(no);
         let accepted = log.accept(from, kinds.len() as u64);
         if let Accepted::New(range) = &accepted {
             for seq in range.clone() {
-                let at = usize::try_from(seq - from).expect("within `kinds`");
+                let at = usize::try_from(seq - from).expect("the offset is within `records`");
                 log.describe(seq, kinds[at]);
             }
         }
         accepted
     }
 
-    /// Records of the log up to `end` are on disk.
+    /// Records that the log is durable below `end`, and advances the watermarks that were waiting for it.
     pub fn written(&mut self, no: LogNo, end: u64, effects: &mut Vec<Effect>) {
         let Some(log) = self.logs.get_mut(&no) else { return };
         for topic in log.written(end) {
@@ -351,7 +389,8 @@ impl Catalog {
         effects.push(Effect::Reportable(no));
     }
 
-    /// Moves a topic's watermark as far as it goes.
+    /// Advances a topic's watermark as far as possible, and registers the record or index read that it then
+    /// waits for.
     pub(super) fn advance(&mut self, id: TopicId, effects: &mut Vec<Effect>) {
         let Some(topic) = self.topics.get_mut(&id) else { return };
         let logs = &self.logs;
@@ -372,14 +411,16 @@ impl Catalog {
         }
     }
 
-    /// Lets a topic's index leave memory as its records have; `is_in_memory` says it of a log's sequence.
+    /// Evicts the topic's index runs whose records are no longer cached. `is_in_memory` returns whether the
+    /// record at a log and sequence is cached.
     pub fn forget_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, u64) -> bool) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.forget_cold_runs(is_in_memory);
         }
     }
 
-    /// The answer to [`Effect::LoadIndex`]: runs from the one that has the ID on, consecutive.
+    /// Completes [`CatalogEffect::LoadIndex`]. `runs` are consecutive and start with the run that contains
+    /// the requested ID.
     pub fn index_loaded(&mut self, id: TopicId, runs: Vec<IndexRun>, effects: &mut Vec<Effect>) {
         let written_since = self.index_loading.remove(&id).unwrap_or(false);
         let Some(topic) = self.topics.get_mut(&id) else { return };
@@ -391,7 +432,7 @@ impl Catalog {
         }
     }
 
-    /// Rows of the index have come to disk: topics that wait for some go on.
+    /// Resumes the topics that were waiting for index rows to become durable.
     pub(super) fn index_written(&mut self, effects: &mut Vec<Effect>) {
         self.index_loading.values_mut().for_each(|written_since| *written_since = true);
         for id in std::mem::take(&mut self.index_late) {
@@ -399,6 +440,7 @@ impl Catalog {
         }
     }
 
+    /// Requests a disk read if the log's run window has space and ends before the durable end.
     pub(super) fn runs_wanted(&mut self, no: LogNo, effects: &mut Vec<Effect>) {
         let log = self.log(no);
         let (from, room) = (log.runs.end(), log.runs.has_room());
@@ -407,7 +449,7 @@ impl Catalog {
         }
     }
 
-    /// The answer to [`Effect::LoadRuns`]: first sequences and runs, consecutive.
+    /// Completes [`CatalogEffect::LoadRuns`]. `runs` are consecutive, and each comes with its first sequence.
     pub fn runs_loaded(&mut self, no: LogNo, runs: &[(u64, Run)], effects: &mut Vec<Effect>) {
         self.runs_loading.remove(&no);
         let Some(log) = self.logs.get_mut(&no) else { return };
@@ -424,7 +466,7 @@ impl Catalog {
 
 #[cfg(test)]
 impl Catalog {
-    /// No log has a number or needs attention.
+    /// Returns `true` if no group has an open or incomplete log.
     pub(super) fn groups_are_quiet(&self) -> bool {
         self.groups.values().all(|group| group.numbers.is_empty() && group.open.is_empty())
     }

@@ -1,10 +1,10 @@
-//! Which logs have come to their end everywhere and are complete here: all that stays of them in memory, for ever.
+//! The set of logs that are closed and complete in this store. Nothing else about them stays in memory.
 
 use std::collections::BTreeMap;
 
 use trunkline_types::{Bucket, IntervalSet, Lane, LogName, NodeId};
 
-/// Exact, as intervals of (boot counter << 32 | ordinal).
+/// An exact set of logs, stored as intervals of `incarnation counter << 32 | ordinal`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClosedLogs {
     of: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
@@ -20,7 +20,7 @@ impl ClosedLogs {
         self.of.get(&(log.bucket, log.node, log.lane)).is_some_and(|closed| closed.contains(place(log)))
     }
 
-    /// Whether a log that the same boot wrote after this one is closed.
+    /// Returns `true` if the set contains a later log of the same incarnation, bucket and lane.
     pub(super) fn contains_later(&self, log: &LogName) -> bool {
         let later = place(log) + 1..(u64::from(log.boot.counter) + 1) << 32;
         let closed = self.of.get(&(log.bucket, log.node, log.lane));

@@ -1,4 +1,5 @@
-//! A group's index copied from another store, where the facts that were missed are kept no more.
+//! Applies a group's index that was copied from another store. A store needs a copy if the group no longer
+//! retains the events that it has missed.
 
 use std::collections::BTreeMap;
 
@@ -9,45 +10,55 @@ use super::facts::{Row, Settled};
 use super::log::LogNo;
 use super::topic::Topic;
 
-/// One log as the other store had it, not closed before here.
+/// The source store's state of a log that was not yet closed in this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopiedLog {
+    /// The log's local number in this store.
     pub log: LogNo,
-    /// The group's own number for it; `None`: it is closed.
+    /// The group's number for the log, or `None` if the log is closed.
     pub number: Option<u32>,
+    /// The log's first unordered sequence.
     pub ordered: u64,
 }
 
-/// One topic as the other store had it.
+/// The source store's state of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopiedTopic {
+    /// The topic's ID.
     pub topic: TopicId,
+    /// The topic's name.
     pub name: String,
+    /// The encoded topic options.
     pub options: Vec<u8>,
-    /// The facts' index that deleted it; 0 where it lives.
+    /// The event index at which the topic was deleted, or 0 if it exists.
     pub deleted_at: u64,
+    /// The topic's next message ID.
     pub next: u64,
-    /// First ID that is still there.
+    /// The first message ID that has not been trimmed.
     pub trimmed: u64,
 }
 
-/// What a store had of some buckets, all that its facts said of them, but for the index itself, whose rows were written
-/// before.
+/// The state of some buckets, copied from another store. It excludes the index rows, which the driver has
+/// already written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Copied {
+    /// The logs of those buckets.
     pub logs: Vec<CopiedLog>,
+    /// The topics of those buckets.
     pub topics: Vec<CopiedTopic>,
+    /// For each node, the counter below which its incarnations have ended.
     pub boots_ended: Vec<(NodeId, u32)>,
-    /// Facts up to here are on disk in every datacenter.
+    /// The events up to this Raft index are durable in every datacenter.
     pub everywhere: u64,
-    /// What the copy says are the facts up to here.
+    /// The copy reflects the events up to and including this Raft index.
     pub facts_index: u64,
-    /// The sequences that have IDs.
+    /// The sequence numbers that have message IDs, for each topic and producer.
     pub producers: BTreeMap<(TopicId, ProducerId), IntervalSet>,
 }
 
 impl Catalog {
-    /// Takes a copy of some buckets. Facts that it knows already may come again: of a whole bucket they are passed over.
+    /// Stages a copy of some of a group's buckets, and appends the rows to write and the changes to publish.
+    /// Events that the copy already reflects may arrive again later and are skipped.
     pub fn stage_copy(
         &mut self,
         group: u16,
@@ -70,7 +81,8 @@ impl Catalog {
             (topic.name, topic.options) = (from.name, from.options);
             (topic.deleted, topic.deleted_at) = (from.deleted_at > 0, from.deleted_at);
             topic.trim(from.trimmed);
-            // The rows that came may be of what has left this disk before.
+            // The copied rows may cover records that this store has already purged, so purge again from the
+            // start.
             topic.purged = 1;
             topic.staged_next = topic.staged_next.max(from.next);
             for producer in self.producers.forget_all(from.topic) {
@@ -113,7 +125,8 @@ impl Catalog {
         settled.push(Settled::Copied { logs, topics });
     }
 
-    /// Copies of all buckets of the group are there, each as the facts up to `index` say, or later ones.
+    /// Finishes the copy after all of the group's buckets have been staged. Each bucket's copy must reflect
+    /// at least the events up to `index`.
     pub fn end_copy(&mut self, group: u16, index: u64, rows: &mut Vec<Row>, settled: &mut Vec<Settled>) {
         rows.push(Row::Copying { group, upto: None });
         self.stage_index(group, index, rows, settled);
@@ -125,7 +138,8 @@ impl Catalog {
         topics: &[(TopicId, u64)],
         effects: &mut Vec<Effect>,
     ) {
-        // What is gone there, and is or comes here all the same, goes as what is no message does.
+        // Records that the source has deleted may still exist or arrive here. They are purged like discarded
+        // records.
         let group = logs.iter().find_map(|(no, _)| Some(self.group_of(self.get(*no)?.name.bucket)));
         effects.extend(group.map(Effect::PurgeVoids));
         for &(no, ordered) in logs {

@@ -1,4 +1,8 @@
-//! The committed order as a store takes it: facts are staged when they come, settled when they may be told.
+//! Applies order events to the catalog in two steps.
+//!
+//! [`Catalog::stage`] validates events when they arrive and returns the rows to write. [`Catalog::publish`]
+//! makes their effects visible to readers and reports. Message IDs may be published at once, but the event
+//! index only after the rows are durable.
 
 use thiserror::Error;
 use trunkline_types::{LogName, NodeId, Produced, ProducerId, TopicId};
@@ -9,151 +13,268 @@ use super::topic::{IndexRun, Topic};
 use super::trim::Void;
 use crate::group::{OrderedRun, Predecessor};
 
-/// One thing that was decided.
+/// An order event as a store receives it. See [`crate::group::OrderEvent`] for the group's form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fact {
-    TopicCreated { topic: TopicId, name: String, options: Vec<u8> },
-    TopicDeleted { topic: TopicId },
-    LogOpened { number: u32, log: LogName, predecessor: Option<Predecessor> },
-    Ordered { number: u32, from: u64, runs: Vec<OrderedRun> },
-    BootsEnded { node: NodeId, counter: u32 },
-    LogClosed { number: u32, end: u64 },
-    ProducersForgotten { topic: TopicId, producers: Vec<ProducerId> },
-    TopicConfigured { topic: TopicId, options: Vec<u8> },
-    Trimmed { topic: TopicId, below: u64 },
-    Everywhere { index: u64 },
+    /// A topic was created.
+    TopicCreated {
+        /// The new topic's ID.
+        topic: TopicId,
+        /// The topic's name.
+        name: String,
+        /// The encoded topic options.
+        options: Vec<u8>,
+    },
+    /// A topic was deleted.
+    TopicDeleted {
+        /// The deleted topic.
+        topic: TopicId,
+    },
+    /// The group has opened an origin log and assigned it a number.
+    LogOpened {
+        /// The number by which later events refer to the log.
+        number: u32,
+        /// The log's ID.
+        log: LogName,
+        /// The preceding log, if there is one and the group knows it.
+        predecessor: Option<Predecessor>,
+    },
+    /// Consecutive records of a log were sequenced: each got a message ID or was discarded.
+    Ordered {
+        /// The group's number for the log.
+        number: u32,
+        /// The sequence of the first record.
+        from: u64,
+        /// The records and their IDs, in log order.
+        runs: Vec<OrderedRun>,
+    },
+    /// A node's older incarnations have ended and append no more records.
+    BootsEnded {
+        /// The node.
+        node: NodeId,
+        /// All incarnations with a lower counter have ended.
+        counter: u32,
+    },
+    /// A log was closed. Records beyond its end were never acknowledged and are dropped.
+    LogClosed {
+        /// The group's number for the log.
+        number: u32,
+        /// The log's final, exclusive end.
+        end: u64,
+    },
+    /// The group has dropped the deduplication state of some producers.
+    ProducersForgotten {
+        /// The topic of the producers.
+        topic: TopicId,
+        /// The forgotten producers.
+        producers: Vec<ProducerId>,
+    },
+    /// A topic's options were replaced.
+    TopicConfigured {
+        /// The updated topic.
+        topic: TopicId,
+        /// The new encoded options.
+        options: Vec<u8>,
+    },
+    /// Retention has removed a topic's oldest messages.
+    Trimmed {
+        /// The trimmed topic.
+        topic: TopicId,
+        /// The first message ID that remains.
+        below: u64,
+    },
+    /// Earlier events are durable in every datacenter, so the records that they discarded may be deleted.
+    Everywhere {
+        /// The last Raft index whose events are durable everywhere.
+        index: u64,
+    },
 }
 
-/// All facts of one applied entry; index 0 is said at the start of a session and belongs to no entry.
+/// The events that one applied Raft entry produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FactsAt {
+    /// The entry's Raft index, or 0 for the `LogOpened` events that start a session.
     pub index: u64,
-    /// When what these facts order was ordered; 0: not said.
+    /// The commit time of the messages that these events order, in milliseconds since the Unix epoch. 0 if
+    /// unknown.
     pub order_time_ms: u64,
+    /// The events, in the order in which they occurred.
     pub facts: Vec<Fact>,
 }
 
-/// The entry that a fact is of.
+/// The index and commit time of the entry that produced an event.
 #[derive(Clone, Copy, Debug)]
 struct EntryAt {
     index: u64,
     order_time_ms: u64,
 }
 
-/// What is to be written, in one batch with all else of the same facts.
+/// A change that the driver must write to disk, in one batch with all other changes from the same events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Row {
-    /// The log's name, predecessor and end, as the catalog has them now.
+    /// Write the log's current ID, predecessor and end from the catalog.
     Log(LogNo),
-    /// Records from `end` on go.
+    /// Delete a closed log's records beyond its end.
     DropBeyond {
+        /// The closed log.
         log: LogNo,
+        /// The first sequence to delete.
         end: u64,
     },
-    /// The group's own number of a log; `None`: of a bucket that is not held here.
+    /// Write the mapping from a group's log number to the local one.
     Number {
+        /// The ordering group's number.
         group: u16,
+        /// The group's number for the log.
         number: u32,
+        /// The local number, or `None` if this store does not track the log.
         log: Option<LogNo>,
     },
-    /// The number's log is closed.
+    /// Delete the mapping of a log that has been closed.
     NumberClosed {
+        /// The ordering group's number.
         group: u16,
+        /// The group's number for the log.
         number: u32,
     },
+    /// Write the topic's current name, options and deletion status from the catalog.
     Topic(TopicId),
-    /// The topic's next ID and watermark, as the catalog has them now.
+    /// Write the topic's current next ID and watermark from the catalog.
     Mark(TopicId),
+    /// Write an index row, which maps message IDs to records.
     Index {
+        /// The topic of the messages.
         topic: TopicId,
+        /// The message IDs and their records.
         run: IndexRun,
     },
+    /// Write a reverse index row, which maps records to message IDs.
     Order {
+        /// The log of the records.
         log: LogNo,
+        /// The sequence of the first record.
         seq: u64,
+        /// The records' topic and IDs.
         run: OrderedRun,
     },
-    /// These have IDs from `first_id` on.
+    /// Write a row that maps a producer's consecutive sequence numbers to message IDs.
     Sequences {
+        /// The topic of the messages.
         topic: TopicId,
+        /// The first message's deduplication key.
         first: Produced,
+        /// The first message's ID.
         first_id: u64,
+        /// The number of messages.
         count: u64,
     },
-    /// The sequences of a producer that have IDs, as the catalog has them now.
+    /// Write a producer's current set of sequence numbers from the catalog.
     Producer {
+        /// The topic of the producer.
         topic: TopicId,
+        /// The producer.
         producer: ProducerId,
     },
-    /// All rows of a producer in a topic go.
+    /// Delete all rows of one producer in a topic.
     ForgetProducer {
+        /// The topic of the producer.
         topic: TopicId,
+        /// The producer.
         producer: ProducerId,
     },
-    /// The same of all its producers.
+    /// Delete the rows of all producers in a topic.
     ForgetProducers(TopicId),
+    /// Write the counter below which a node's incarnations have ended.
     Boot {
+        /// The number of the ordering group that committed it.
         group: u16,
+        /// The node.
         node: NodeId,
+        /// All incarnations with a lower counter have ended.
         counter: u32,
     },
+    /// Write a group's event index.
     Facts {
+        /// The ordering group's number.
         group: u16,
+        /// The Raft index up to which all events have been written.
         index: u64,
     },
-    /// The group's index is being copied, from stores whose facts reach up to there; `None`: it is no more. In between
-    /// its rows are not all of the same facts.
+    /// Set or clear the marker of an index copy in progress. While it is set, the group's rows may reflect
+    /// different event indexes.
     Copying {
+        /// The ordering group's number.
         group: u16,
+        /// The event index of the source stores, or `None` to clear the marker.
         upto: Option<u64>,
     },
-    /// From this ID on, up to the next such row, messages of the topic were ordered at this time.
+    /// Write the commit time of a topic's messages from `id` up to the next such row.
     Time {
+        /// The topic of the messages.
         topic: TopicId,
+        /// The first message ID with this time.
         id: u64,
+        /// The commit time, in milliseconds since the Unix epoch.
         ms: u64,
     },
-    /// From where on the topic's messages are there, and have left the disk before, as the catalog has them now.
+    /// Write the topic's current first untrimmed ID and purge position from the catalog.
     Trim(TopicId),
-    /// Records that are decided to be no message: they may go once facts up to this index are everywhere.
+    /// Write a marker for discarded records, so that they can be purged later.
     Void {
+        /// The log of the records.
         log: LogNo,
+        /// The sequence of the first record.
         seq: u64,
+        /// The number of records and the event that discarded them.
         void: Void,
     },
-    /// Facts up to this index are on disk in every datacenter.
+    /// Write the index up to which a group's events are durable in every datacenter.
     Everywhere {
+        /// The ordering group's number.
         group: u16,
+        /// The last Raft index whose events are durable everywhere.
         index: u64,
     },
 }
 
-/// What the facts come to. Each is to be settled, in order: an ordering as soon as the driver likes, for it is
-/// committed and would only be told again after a crash; what is said of this store's disk once the rows are there.
+/// A change that has been staged and must be passed, in order, to [`Catalog::publish`].
+///
+/// Some changes must wait until their rows are durable (see [`StagedChange::needs_disk`]). The others may be
+/// published at once, because they are committed and would be received again after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settled {
+    /// Records were sequenced.
     Ordered {
+        /// The log of the records.
         log: LogNo,
+        /// The sequence of the first record.
         from: u64,
+        /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
+    /// A group's event index has advanced.
     Facts {
+        /// The ordering group's number.
         group: u16,
+        /// The new event index.
         index: u64,
     },
-    /// Messages of the topic are there no more.
+    /// A topic was trimmed.
     Trimmed {
+        /// The trimmed topic.
         topic: TopicId,
     },
-    /// Copied from another store: logs are ordered, topics indexed, up to there.
+    /// An index was copied from another store.
     Copied {
+        /// The first unordered sequence of each copied log.
         logs: Vec<(LogNo, u64)>,
+        /// The next message ID of each copied topic.
         topics: Vec<(TopicId, u64)>,
     },
 }
 
 impl Settled {
-    /// Says something of this store's disk: true only once the rows are there.
+    /// Returns `true` if the change may be published only after its rows are durable.
     pub fn needs_disk(&self) -> bool {
         match self {
             Self::Ordered { .. } | Self::Trimmed { .. } => false,
@@ -162,23 +283,42 @@ impl Settled {
     }
 }
 
-/// Facts that do not continue what is here. Nothing of the offending fact was taken; what came before it was.
+/// An order event that does not continue the store's state. The event was not applied, but the events before
+/// it were.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Inconsistent {
-    #[error("facts name log number {0}, which was not opened")]
+    /// The event refers to a log number that no `LogOpened` event has defined.
+    #[error("an order event refers to log number {0}, which was not opened")]
     UnknownNumber(u32),
-    #[error("facts order log {log} from {from}, here it is ordered up to {ordered}")]
-    LogGap { log: LogName, from: u64, ordered: u64 },
-    #[error("facts give topic {topic} the ID {first}, here {next} is next")]
-    TopicGap { topic: TopicId, first: u64, next: u64 },
+    /// The event's records do not start at the log's first unordered sequence.
+    #[error("an order event orders log {log} from {from}, but this store has it ordered up to {ordered}")]
+    LogGap {
+        /// The log's ID.
+        log: LogName,
+        /// The event's first sequence.
+        from: u64,
+        /// The first unordered sequence in this store.
+        ordered: u64,
+    },
+    /// The event's IDs do not start at the topic's next ID.
+    #[error("an order event assigns ID {first} in topic {topic}, but this store expects {next}")]
+    TopicGap {
+        /// The topic's ID.
+        topic: TopicId,
+        /// The event's first message ID.
+        first: u64,
+        /// The topic's next message ID in this store.
+        next: u64,
+    },
 }
 
 impl Catalog {
-    /// Takes the facts of one entry. What they say counts for what comes after them, but is told to nobody before
-    /// [`Catalog::settle`] has been called.
+    /// Stages the events of one entry, and appends the rows to write and the changes to pass to
+    /// [`Catalog::publish`]. An entry that has already been staged is ignored.
     ///
     /// # Errors
-    /// [`Inconsistent`]: the session is to start again from [`Catalog::facts_from`]. The rows are to be written even so.
+    /// Returns [`InconsistentEvent`] if an event does not continue the store's state. The driver must still
+    /// write `rows`, and must restart the session from [`Catalog::events_from`].
     pub fn stage(
         &mut self,
         group: u16,
@@ -197,7 +337,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The voter has applied `index`, and has nothing more to tell up to there.
+    /// Advances the group's staged event index to `index`. All events up to there must have been staged.
     pub fn stage_index(&mut self, group: u16, index: u64, rows: &mut Vec<Row>, settled: &mut Vec<Settled>) {
         let known = self.group_mut(group);
         if index > known.staged {
@@ -299,7 +439,7 @@ impl Catalog {
         if self.group_mut(group).numbers.contains_key(&number) {
             return;
         }
-        // Facts that were taken already may come again, of a log that they have closed.
+        // Staged events may be received again, and must not reopen a log that has been closed since.
         let wanted = self.holds(name.bucket) && !self.is_closed(&name);
         let log = wanted.then(|| self.open_log(name, predecessor, rows));
         self.group_mut(group).numbers.insert(number, log);
@@ -361,7 +501,7 @@ impl Catalog {
         }
     }
 
-    /// IDs are accepted only if they continue the topic's last.
+    /// Checks that the runs' IDs continue their topics without a gap.
     fn check_ids(&self, runs: &[OrderedRun]) -> Result<(), Inconsistent> {
         let mut next = std::collections::BTreeMap::new();
         for run in runs.iter().filter(|run| run.first_id != 0) {
@@ -385,7 +525,8 @@ impl Catalog {
         self.forget_if_complete(no);
     }
 
-    /// From here on these may be told.
+    /// Makes staged changes visible to readers and reports, and appends the actions that the driver must
+    /// take.
     pub fn settle(&mut self, settled: &[Settled], effects: &mut Vec<Effect>) {
         for settled in settled {
             match settled {
@@ -424,7 +565,7 @@ impl Catalog {
 }
 
 impl Log {
-    /// Decided, by facts that were taken but need not be on disk.
+    /// Returns the first sequence that no staged event has ordered. Those events may not be durable yet.
     pub fn staged(&self) -> u64 {
         self.staged
     }

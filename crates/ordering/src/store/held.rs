@@ -1,54 +1,59 @@
-//! What a store says each second beside its reports: up to where its index is on disk, and what it lacks.
+//! Builds the progress report that a store sends to each ordering group once per second.
 
 use trunkline_types::{FEWER_DATACENTERS, LogName};
 
 use super::catalog::Catalog;
 use super::log::{Log, LogNo};
 
-/// So much of a log is on disk here (exclusive end).
+/// The extent of one log's durable records in this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogHeld {
+    /// The log's ID.
     pub log: LogName,
+    /// The exclusive end of the durable records, or 1 if there are none.
     pub held: u64,
 }
 
-/// The held vector of one group.
+/// A store's progress report for one ordering group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
+    /// The events up to and including this Raft index are durable in the store.
     pub facts_index: u64,
-    /// Closed logs that end short here.
+    /// Closed logs of which the store is missing records.
     pub lacking: Vec<LogHeld>,
-    /// Logs that get no more records, are not closed, and how much of them is here: all of them, also those of which
-    /// nothing is here. (Silence is never "held".)
+    /// Logs that have ended but are not closed. Empty ones are listed too, because the leader treats an
+    /// omitted log as unknown.
     pub ended: Vec<LogHeld>,
 }
 
 impl Catalog {
-    /// Closed logs of which some is not on disk here yet; it may be on its way.
+    /// Returns the number of closed logs that are not yet fully durable in this store, even if the remaining
+    /// records have been received.
     pub fn incomplete(&self) -> usize {
         let is_incomplete = |log: &Log| log.closed.is_some_and(|end| log.durable() < end);
         self.all_open_logs().filter(|no| is_incomplete(self.log(*no))).count()
     }
 
-    /// Closed logs that end short here.
+    /// Returns the closed logs of which this store has not received all records.
     pub fn lacking(&self) -> impl Iterator<Item = LogNo> + '_ {
         let is_short = |log: &Log| log.closed.is_some_and(|end| log.accepted() < end);
         self.all_open_logs().filter(move |no| is_short(self.log(*no)))
     }
 
-    /// Records that a group's facts have ordered, and that are not on disk here.
+    /// Returns the number of the group's ordered records that are not durable in this store.
     pub fn records_lacking(&self, group: u16) -> u64 {
         let lacks = |log: &Log| log.closed.unwrap_or(log.staged()).saturating_sub(log.durable());
         self.open_logs(group).map(|no| lacks(self.log(no))).sum()
     }
 
-    /// The version of the map since which a group counts the datacenters that it does, by its facts; 0: from the beginning.
+    /// Returns the map version of the group's latest expansion fence, since which the newest datacenters
+    /// count toward durability. Returns 0 if the store has seen no such fence.
     pub fn counted_since(&self, group: u16) -> u32 {
         let fence = self.groups.get(&group).and_then(|group| group.boots_ended.get(&FEWER_DATACENTERS));
         fence.copied().unwrap_or(0)
     }
 
-    /// The held vector of a group now.
+    /// Returns the current progress report for a group.
     pub fn held(&self, group: u16) -> Held {
         let mut held = Held { facts_index: self.facts_index(group), ..Held::default() };
         for no in self.open_logs(group) {

@@ -1,4 +1,5 @@
-//! How far one log has come here, and as far as is known elsewhere. All ends are exclusive: 1 is "nothing".
+//! The progress of one origin log in this store and, as far as is known, in other stores. All ends are
+//! exclusive, so 1 means that there are no records.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,24 +11,32 @@ use trunkline_types::{LogName, NodeId, TopicId};
 use super::runs::{Run, RunWindow};
 use crate::group::Predecessor;
 
-/// This store's own short number of a log. Given once, never reused.
+/// A store's local number for an origin log. It is never reused, and is unrelated to the number that the
+/// ordering group assigns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogNo(pub u32);
 
-/// What became of records that a holder sent.
+/// The result of offering records to a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Accepted {
-    /// They do not continue the log: this is the next one wanted.
-    Gap { next: u64 },
-    /// These are new; empty where all were known or lie beyond the log's end.
+    /// The records start beyond the log's end and were rejected.
+    Gap {
+        /// The sequence that the log accepts next.
+        next: u64,
+    },
+    /// The sequences that were appended. The range is empty if all records were already present or are beyond
+    /// a closed log's end.
     New(Range<u64>),
 }
 
-/// What a store told to have on disk, under its newest boot and under all before it.
+/// The durable ends that a peer has acknowledged for a log.
 #[derive(Clone, Copy, Debug)]
 struct Told {
+    /// The counter of the peer's newest incarnation.
     counter: u32,
+    /// The highest end acknowledged by that incarnation.
     end: u64,
+    /// The highest end acknowledged by any earlier incarnation.
     before: u64,
 }
 
@@ -37,29 +46,33 @@ impl Told {
     }
 }
 
-/// One origin log, as this store knows it.
+/// A store's state for one origin log.
 #[derive(Clone, Debug)]
 pub struct Log {
+    /// The log's ID.
     pub name: LogName,
+    /// The preceding log, if there is one and it is known.
     pub predecessor: Option<Predecessor>,
-    /// Its boot has ended, or its successor has begun, by the facts: nothing is appended any more.
+    /// Whether the origin appends no more records, because order events show that its incarnation has ended
+    /// or the log has a successor.
     pub ended: bool,
-    /// The group's own number for it, once the facts name it and until they close it.
+    /// The group's number for the log, from the event that opens it until the one that closes it.
     pub(super) number: Option<u32>,
-    /// Ordered to its end everywhere; nothing lies beyond.
+    /// The log's final, exclusive end, once an order event has closed it.
     pub closed: Option<u64>,
     accepted: u64,
     durable: u64,
     pub(super) staged: u64,
     pub(super) ordered: u64,
     pub(super) runs: RunWindow,
-    /// Topics whose watermark waits for a record of this log.
+    /// The topics whose watermark is waiting for a record of this log, keyed by that record's sequence.
     pub(super) waiting: BTreeMap<u64, TopicId>,
     stores: BTreeMap<NodeId, Told>,
     datacenters: BTreeMap<u16, u64>,
 }
 
 impl Log {
+    /// Creates the state of an empty log.
     pub fn new(name: LogName, predecessor: Option<Predecessor>) -> Self {
         Self {
             name,
@@ -78,43 +91,46 @@ impl Log {
         }
     }
 
-    /// As found on disk: records up to `durable`, ordered up to `ordered`.
+    /// Restores the log's durable end and ordered end from disk.
     pub fn recover(&mut self, durable: u64, ordered: u64) {
         (self.accepted, self.durable) = (durable, durable);
         (self.staged, self.ordered) = (ordered, ordered);
         self.runs.drop_below(ordered);
     }
 
-    /// The facts know it.
+    /// Returns `true` if an order event has opened or closed the log.
     pub fn is_named(&self) -> bool {
         self.number.is_some() || self.closed.is_some()
     }
 
-    /// The group's own number for it, while it is open.
+    /// Returns the group's number for the log, while it is open.
     pub fn number(&self) -> Option<u32> {
         self.number
     }
 
-    /// In memory here.
+    /// Returns the exclusive end of the records that this store has received, whether or not they are
+    /// durable.
     pub fn accepted(&self) -> u64 {
         self.accepted
     }
 
-    /// On disk here.
+    /// Returns the exclusive end of the records that are durable in this store.
     pub fn durable(&self) -> u64 {
         self.durable
     }
 
-    /// Decided, by facts that are on disk here.
+    /// Returns the exclusive end of the records that published events have sequenced.
     pub fn ordered(&self) -> u64 {
         self.ordered
     }
 
+    /// Returns the topics and producers of the next unordered records.
     pub fn runs(&self) -> &RunWindow {
         &self.runs
     }
 
-    /// Takes records from `from` on if they continue the log.
+    /// Accepts `count` records starting at sequence `from`, if they continue the log. Records that are
+    /// already present are skipped.
     pub fn accept(&mut self, from: u64, count: u64) -> Accepted {
         if from > self.accepted {
             return Accepted::Gap { next: self.accepted };
@@ -125,12 +141,13 @@ impl Log {
         Accepted::New(new)
     }
 
-    /// Says what accepted records are.
+    /// Records the topic and producer of accepted records that start at sequence `from`.
     pub fn describe(&mut self, from: u64, run: Run) {
         self.runs.push(from, run);
     }
 
-    /// Records up to `end` are on disk. Returns the topics that waited for one of them.
+    /// Records that the log is durable below `end`. Returns the topics whose watermark was waiting for one of
+    /// those records.
     pub fn written(&mut self, end: u64) -> Vec<TopicId> {
         let end = end.min(self.closed.unwrap_or(u64::MAX));
         self.durable = self.durable.max(end);
@@ -138,7 +155,8 @@ impl Log {
         std::mem::replace(&mut self.waiting, still).into_values().collect()
     }
 
-    /// Nothing lies beyond `end`. True if something of it was held here: it is to be dropped.
+    /// Closes the log at the exclusive `end`. Returns `true` if this store has records beyond it, which must
+    /// be deleted.
     pub fn close(&mut self, end: u64) -> bool {
         self.closed = Some(end);
         self.ended = true;
@@ -149,13 +167,13 @@ impl Log {
         beyond
     }
 
-    /// Closed and completely here: it needs no attention any more.
+    /// Returns `true` if the log is closed and all its records are durable in this store.
     pub fn is_complete(&self) -> bool {
         self.closed.is_some_and(|end| self.durable >= end)
     }
 
-    /// A store says, under the boot with this counter, what it has on disk. Returns whether its datacenter's end has
-    /// moved by that.
+    /// Records a peer's acknowledgement that the log is durable there below `end`. `counter` identifies the
+    /// peer's incarnation. Returns `true` if the durable end of the peer's datacenter has advanced.
     pub fn stored_at(&mut self, store: NodeId, counter: u32, datacenter: u16, end: u64) -> bool {
         let told = self.stores.entry(store).or_insert(Told { counter, end: 1, before: 1 });
         if counter > told.counter {
@@ -166,9 +184,8 @@ impl Log {
         self.stored_in(datacenter, end)
     }
 
-    /// What a store told under boots before the one with this counter, whichever way and in whichever order it came: a
-    /// later boot that has less on disk has lost some of it. What lies beyond the log's end does not count, it was
-    /// dropped.
+    /// Returns the highest end that `store` acknowledged in incarnations before `counter`, capped at the
+    /// log's end if it is closed. If the store now has less, it has lost acknowledged records.
     pub fn told_before(&self, store: NodeId, counter: u32) -> u64 {
         let told = self.stores.get(&store).map_or(1, |told| match counter.cmp(&told.counter) {
             Ordering::Greater => told.most(),
@@ -178,14 +195,16 @@ impl Log {
         told.min(self.closed.unwrap_or(u64::MAX))
     }
 
-    /// A store is no more, and with it what it told of its disk. `left`: the others of its datacenter.
+    /// Drops the acknowledgements of a replaced store, and recomputes its datacenter's durable end from the
+    /// `remaining` stores there.
     pub fn forget_store(&mut self, store: NodeId, datacenter: u16, left: impl Iterator<Item = NodeId>) {
         self.stores.remove(&store);
         let end = left.map(|other| self.at(other)).max().unwrap_or(1);
         self.datacenters.insert(datacenter, end);
     }
 
-    /// A datacenter has so much on disk. Returns whether that is news.
+    /// Records that the log is durable in `datacenter` below `end`. Returns `true` if that datacenter's end
+    /// has advanced.
     pub fn stored_in(&mut self, datacenter: u16, end: u64) -> bool {
         let known = self.datacenters.entry(datacenter).or_insert(1);
         let moved = end > *known;
@@ -193,23 +212,26 @@ impl Log {
         moved
     }
 
-    /// What a store is known to have on disk.
+    /// Returns the highest durable end that `store` has acknowledged.
     pub fn at(&self, store: NodeId) -> u64 {
         self.stores.get(&store).map_or(1, Told::most)
     }
 
-    /// What datacenters are known to have on disk, as their stores or others said.
+    /// Returns the known durable end in each datacenter, whether it was acknowledged directly or passed on by
+    /// another store.
     pub fn elsewhere(&self) -> impl Iterator<Item = (u16, u64)> + '_ {
         self.datacenters.iter().map(|(&datacenter, &end)| (datacenter, end))
     }
 
-    /// On disk here and on one other store; `alone`: where the deployment has no other, here.
+    /// Returns the end below which records are durable in this store and one other. If `alone` is set, the
+    /// deployment has no other store, and this one is enough.
     pub fn stored_end(&self, alone: bool) -> u64 {
         let other = if alone { u64::MAX } else { self.stores.values().map(Told::most).max().unwrap_or(1) };
         self.durable.min(other)
     }
 
-    /// On disk in every one of `datacenters`, of which `here` is this store's.
+    /// Returns the end below which records are durable in every datacenter. `here` is the index of this
+    /// store's datacenter, and `datacenters` is their number.
     pub fn everywhere_end(&self, here: u16, datacenters: u16) -> u64 {
         let end = |datacenter| {
             let told = self.datacenters.get(&datacenter).copied().unwrap_or(1);
@@ -218,7 +240,7 @@ impl Log {
         (0..datacenters).map(end).min().unwrap_or(1)
     }
 
-    /// On disk in some datacenter other than `here`.
+    /// Returns the end below which records are durable in at least one datacenter other than `here`.
     pub fn away_end(&self, here: u16) -> u64 {
         let ends = self.datacenters.iter().filter(|&(&datacenter, _)| datacenter != here);
         ends.map(|(_, &end)| end).max().unwrap_or(1)
@@ -262,7 +284,7 @@ mod tests {
         assert_eq!((log.stored_end(false), log.stored_end(true), log.everywhere_end(0, 1)), (1, 8, 8));
         log.stored_at(NodeId(2), 1, 0, 5);
         assert_eq!((log.stored_end(false), log.away_end(0)), (5, 1));
-        assert!(log.stored_at(NodeId(3), 1, 1, 9), "news of datacenter 1");
+        assert!(log.stored_at(NodeId(3), 1, 1, 9), "datacenter 1 has advanced");
         assert_eq!((log.stored_end(false), log.everywhere_end(0, 3), log.away_end(0)), (8, 1, 9));
         assert!(log.stored_in(2, 4));
         assert!(!log.stored_in(2, 3), "an end never goes back");
@@ -272,17 +294,17 @@ mod tests {
     #[test]
     fn what_a_store_told_counts_against_its_later_boots_only() {
         let (mut log, store) = (log(), NodeId(2));
-        // (boot, told, what boots before it had told)
+        // (incarnation, acknowledged end, expected end of earlier incarnations)
         for (counter, end, before) in
             [(3, 5, 1), (3, 4, 1), (3, 9, 1), (2, 7, 1), (4, 9, 9), (3, 12, 1), (4, 12, 12)]
         {
             log.stored_at(store, counter, 0, end);
-            assert_eq!(log.told_before(store, counter), before, "boot {counter} told {end}");
+            assert_eq!(log.told_before(store, counter), before, "incarnation {counter} acknowledged {end}");
         }
         assert_eq!((log.told_before(store, 5), log.told_before(NodeId(3), 5)), (12, 1));
         assert_eq!(log.at(store), 12);
         log.close(6);
-        assert_eq!(log.told_before(store, 5), 6, "what lay beyond was dropped");
+        assert_eq!(log.told_before(store, 5), 6, "records beyond the end were dropped");
     }
 
     #[test]
@@ -309,6 +331,6 @@ mod tests {
         assert_eq!((log.accepted(), log.durable(), log.is_complete()), (5, 5, true));
         assert_eq!(log.accept(5, 4), Accepted::New(5..5));
         assert!(log.written(9).is_empty());
-        assert_eq!(log.durable(), 5, "a write under way when it was closed does not bring it back");
+        assert_eq!(log.durable(), 5, "a write in flight does not extend a closed log");
     }
 }

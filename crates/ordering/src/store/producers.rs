@@ -1,5 +1,8 @@
-//! Who has pushed what with a sequence: what the facts have decided, and what this coordinator has appended since. The
-//! group decides what is a duplicate; this is for bounds, and for a word beforehand.
+//! A store's view of producers: the sequence numbers that order events have sequenced, and those that this
+//! coordinator has appended since.
+//!
+//! The ordering group decides which records are duplicates. The store uses this view to enforce the producer
+//! limits and to flag known duplicates early.
 
 use std::collections::BTreeMap;
 
@@ -7,33 +10,37 @@ use thiserror::Error;
 use trunkline_types::limits::{PRODUCER_RANGES_MAX, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX};
 use trunkline_types::{IntervalSet, Produced, ProducerId, TopicId};
 
-/// What is known of one producer in one topic.
+/// The sequence numbers of one producer in one topic.
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// Has IDs, by facts that were taken.
+    /// The sequence numbers that have a message ID, according to staged events.
     decided: IntervalSet,
-    /// Appended here by this process and not decided yet.
+    /// The sequence numbers that this process has appended and that are not sequenced yet.
     appended: IntervalSet,
 }
 
-/// All producers that this store knows.
+/// The sequence numbers of all producers that this store tracks.
 #[derive(Clone, Debug, Default)]
 pub struct Producers {
     topics: BTreeMap<TopicId, BTreeMap<ProducerId, Known>>,
     count: usize,
 }
 
-/// A bound that a record would exceed. Nothing is ever forgotten, and no gap is closed, to make room.
+/// The producer limit that a push would exceed. The push is rejected, because evicting state to make space
+/// would break deduplication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Unfit {
+    /// The producer's sequence numbers already form the maximum number of disjoint ranges.
     #[error(
-        "the producer's sequences in this topic are {PRODUCER_RANGES_MAX} ranges, as many as are allowed: fill a gap \
-         between them, or go on as another producer"
+        "the producer's sequence numbers in this topic have reached the limit of {PRODUCER_RANGES_MAX} ranges: fill a \
+         gap between them, or use a new producer ID"
     )]
     Ranges,
-    #[error("the topic has as many producers as are allowed: {0}")]
+    /// The topic has reached this limit of producers.
+    #[error("the topic has reached its limit of {0} producers")]
     Topic(usize),
-    #[error("the store knows as many producers as are allowed: {0}")]
+    /// The store has reached this limit of producers.
+    #[error("the store has reached its limit of {0} producers")]
     Store(usize),
 }
 
@@ -47,22 +54,23 @@ impl Producers {
         let before = of.len();
         of.entry(producer).or_default();
         self.count += of.len() - before;
-        of.get_mut(&producer).expect("it is there since")
+        of.get_mut(&producer).expect("the entry was just inserted")
     }
 
-    /// How many there are, of all topics.
+    /// Returns the number of tracked (topic, producer) pairs.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Whether one more record may be stored.
+    /// Checks that a record with this deduplication key stays within the producer limits.
     ///
     /// # Errors
-    /// [`Unfit`]: the bound that it would exceed.
+    /// Returns the [`ProducerLimitError`] for the limit that the record would exceed.
     pub fn check(&self, topic: TopicId, of: &Produced) -> Result<(), Unfit> {
         let Some(known) = self.get(topic, &of.producer) else {
             let here = self.topics.get(&topic).map_or(0, BTreeMap::len);
-            // Clients that name their messages by themselves must leave room for those who rely on it.
+            // Generated producer IDs get half of each limit, so that they cannot crowd out explicitly
+            // configured producers.
             let share = if of.producer.is_drawn() { 2 } else { 1 };
             let (in_topic, in_store) = (PRODUCERS_PER_TOPIC_MAX / share, PRODUCERS_PER_STORE_MAX / share);
             return match () {
@@ -78,7 +86,8 @@ impl Producers {
         if ranges < PRODUCER_RANGES_MAX || is_next_to_some { Ok(()) } else { Err(Unfit::Ranges) }
     }
 
-    /// This coordinator has appended a record. True if it is a duplicate already, by the facts.
+    /// Records that this coordinator has appended a record. Returns `true` if the events already show it to
+    /// be a duplicate.
     pub fn appended(&mut self, topic: TopicId, of: &Produced) -> bool {
         let known = self.known(topic, of.producer);
         let is_decided = known.decided.contains(of.sequence);
@@ -88,12 +97,13 @@ impl Producers {
         is_decided
     }
 
-    /// Whether something of a producer that this coordinator has appended is not decided yet.
+    /// Returns `true` if this coordinator has appended records from `producer` that are not sequenced yet.
     pub fn waits(&self, topic: TopicId, producer: &ProducerId) -> bool {
         self.get(topic, producer).is_some_and(|known| !known.appended.is_empty())
     }
 
-    /// The facts give IDs to so many from `first` on, or, being duplicates, none.
+    /// Records that `count` sequence numbers starting at `first` have been sequenced, as new messages or as
+    /// duplicates.
     pub fn decided(&mut self, topic: TopicId, first: Produced, count: u64) {
         let known = self.known(topic, first.producer);
         let range = first.sequence..first.sequence + count;
@@ -101,12 +111,13 @@ impl Producers {
         known.decided.insert(range);
     }
 
-    /// The sequences of a producer that have IDs.
+    /// Returns the producer's sequence numbers that have message IDs.
     pub fn sequences(&self, topic: TopicId, producer: &ProducerId) -> Option<&IntervalSet> {
         self.get(topic, producer).map(|known| &known.decided)
     }
 
-    /// By the facts, what it has pushed is not remembered any more; what waits to be decided is.
+    /// Drops the sequenced numbers of a producer that the group has forgotten. Numbers that are only appended
+    /// are kept.
     pub fn forget(&mut self, topic: TopicId, producer: &ProducerId) {
         let Some(of) = self.topics.get_mut(&topic) else { return };
         let Some(known) = of.get_mut(producer) else { return };
@@ -120,7 +131,7 @@ impl Producers {
         }
     }
 
-    /// The same of all producers of a topic: which they were.
+    /// Calls [`ProducerTracker::forget`] for all producers of a topic, and returns their IDs.
     pub fn forget_all(&mut self, topic: TopicId) -> Vec<ProducerId> {
         let of = self.topics.get(&topic);
         let all: Vec<ProducerId> = of.into_iter().flat_map(BTreeMap::keys).copied().collect();
@@ -128,12 +139,13 @@ impl Producers {
         all
     }
 
-    /// The topic is deleted.
+    /// Removes all producers of a deleted topic.
     pub fn delete(&mut self, topic: TopicId) {
         self.count -= self.topics.remove(&topic).map_or(0, |of| of.len());
     }
 
-    /// As found on disk, or copied from another store: then some of what waited here is decided.
+    /// Replaces a producer's sequenced numbers with a set from disk or from an index copy, and removes them
+    /// from the appended ones.
     pub fn recover(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
         let known = self.known(topic, producer);
         sequences.iter().for_each(|range| known.appended.remove(range));
@@ -156,7 +168,7 @@ mod tests {
     fn a_duplicate_is_known_beforehand_only_from_the_facts() {
         let mut producers = Producers::default();
         assert!(!producers.appended(TOPIC, &of(1, 2)));
-        assert!(!producers.appended(TOPIC, &of(1, 2)), "which of the two is decided first, nobody knows");
+        assert!(!producers.appended(TOPIC, &of(1, 2)), "either record may be sequenced first");
         producers.decided(TOPIC, of(1, 1), 2);
         for (topic, produced, duplicate) in [
             (TOPIC, of(1, 1), true),

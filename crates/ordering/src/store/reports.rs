@@ -1,5 +1,5 @@
-//! What a session with a voter is told of one group: all that reaches beyond what is ordered at its start, then what
-//! changes, bounded per log and report.
+//! Builds a store's reports for one ordering group. A session first reports all durable records that are not
+//! ordered, and then only changes. Reports are limited in size.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,38 +11,45 @@ use super::log::LogNo;
 use super::runs::Run;
 use crate::group::{self, Predecessor};
 
-/// Logs in one report; runs in one report.
+/// Maximum number of logs in one report.
 const LOGS_PER_REPORT_MAX: usize = 512;
+/// A report takes no further logs once it has this many runs.
 const RUNS_PER_REPORT_MAX: usize = 16_384;
 
-/// What is said of one log.
+/// The part of a [`Report`] that covers one origin log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogReport {
+    /// The log's ID.
     pub log: LogName,
-    /// The runs begin here.
+    /// The sequence at which `runs` starts.
     pub from: u64,
-    /// On disk here up to, not including; 0: it is closed, and of this session no more.
+    /// The exclusive end of the durable records. 0 removes a closed log from the session.
     pub held: u64,
+    /// The topics and producers of consecutive records. They may end before `durable_end`.
     pub runs: Vec<Run>,
+    /// The preceding log, unless this is the incarnation's first for the bucket and lane.
     pub predecessor: Option<Predecessor>,
 }
 
-/// One report.
+/// A report of the records that are durable in this store and not yet ordered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
+    /// The report session, which increases with each restart.
     pub session: u64,
-    /// The first of its session: what it and those after it do not name is not held beyond what is ordered.
+    /// Whether this report starts the session and thus replaces everything that the store reported before.
     pub first: bool,
+    /// The logs that have changed since the session's previous report.
     pub logs: Vec<LogReport>,
 }
 
+/// The durable end and the end of the runs that the session has reported for a log.
 #[derive(Clone, Copy, Debug)]
 struct Told {
     held: u64,
     runs_end: u64,
 }
 
-/// One group's reports within one boot of the store.
+/// Produces the reports of one store incarnation for one ordering group.
 #[derive(Clone, Debug)]
 pub struct Reports {
     group: u16,
@@ -50,17 +57,18 @@ pub struct Reports {
     first_due: bool,
     told: BTreeMap<LogName, Told>,
     touched: BTreeSet<LogNo>,
-    /// Told, and closed since.
+    /// Reported logs that have been closed since, and must be removed from the session.
     closed: BTreeSet<LogName>,
 }
 
 impl Reports {
+    /// Creates a reporter without a session. It produces no reports until [`Reporter::restart`] is called.
     pub fn new(group: u16) -> Self {
         let (told, touched, closed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
         Self { group, session: 0, first_due: false, told, touched, closed }
     }
 
-    /// A new session: everything is told again.
+    /// Starts a new session, in which all open logs are reported again.
     pub fn restart(&mut self, catalog: &Catalog) {
         self.session += 1;
         self.first_due = true;
@@ -69,21 +77,22 @@ impl Reports {
         self.touched = catalog.open_logs(self.group).collect();
     }
 
-    /// Something of this log has changed.
+    /// Marks a log as changed, so that the next report considers it.
     pub fn touch(&mut self, log: LogNo) {
         if self.session > 0 {
             self.touched.insert(log);
         }
     }
 
-    /// A log has left the catalog: if it was told of, nothing is said of it any more.
+    /// Removes a closed and complete log from the session with the next report, if the session has reported
+    /// it.
     pub fn closed(&mut self, log: LogName) {
         if self.told.contains_key(&log) {
             self.closed.insert(log);
         }
     }
 
-    /// The next report, `None` once everything has been told.
+    /// Returns the next report, or `None` if all changes have been reported.
     pub fn next(&mut self, catalog: &Catalog) -> Option<Report> {
         let mut report = Report { session: self.session, first: self.first_due, logs: Vec::new() };
         let mut runs = 0;
@@ -110,7 +119,7 @@ impl Reports {
     fn of(&mut self, catalog: &Catalog, no: LogNo) -> Option<LogReport> {
         let log = catalog.get(no)?;
         if log.closed.is_some() {
-            return None; // What was told of it stands until it is complete here, in the digest too.
+            return None; // Its last report stays in the session and the digest until it is complete.
         }
         let (held, ordered) = (log.durable(), log.ordered());
         let before = self.told.get(&log.name).copied();
@@ -125,18 +134,18 @@ impl Reports {
             return None;
         }
         self.told.insert(log.name, Told { held, runs_end });
-        // Where more is ordered than is here, there are no runs to tell.
+        // If the ordered end is beyond the durable end, there are no runs to report.
         let from = from.min(held);
         Some(LogReport { log: log.name, from, held, runs, predecessor: log.predecessor })
     }
 
-    /// The session's number, the digest of what it was told, and of how many logs that is.
+    /// Returns the session number, the digest of the reported logs, and the number of those logs.
     pub fn digest(&self) -> (u64, u64, usize) {
         let digest = group::digest(self.told.iter().map(|(&name, told)| (name, told.held)));
         (self.session, digest, self.told.len())
     }
 
-    /// Whether everything that changed has been told: only then a digest means anything.
+    /// Returns `true` if all changes have been reported. A digest is meaningful only then.
     pub fn is_quiet(&self) -> bool {
         self.touched.is_empty() && self.closed.is_empty() && !self.first_due
     }

@@ -1,46 +1,48 @@
-//! What the records of a log beyond the ordered ones are: consecutive records alike as runs, in a bounded window that
-//! is filled again from disk as ordering goes on.
+//! A bounded window of runs that describes a log's next unordered records. It is refilled from disk as
+//! ordering advances.
 
 use std::collections::VecDeque;
 
 pub use crate::group::Run;
 
-/// The runs of [start, end) of a log.
+/// The topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
 #[derive(Clone, Debug)]
 pub struct RunWindow {
     start: u64,
     end: u64,
-    /// First sequence and run, consecutive.
+    /// Consecutive runs, each with its first sequence.
     runs: VecDeque<(u64, Run)>,
     max: usize,
 }
 
 impl RunWindow {
-    /// An empty window at `at` that keeps at most `max` runs.
+    /// Creates an empty window that starts at sequence `at` and holds at most `max` runs.
     pub fn new(at: u64, max: usize) -> Self {
         Self { start: at, end: at, runs: VecDeque::new(), max }
     }
 
-    /// First sequence that the window does not know.
+    /// Returns the window's exclusive end.
     pub fn end(&self) -> u64 {
         self.end
     }
 
+    /// Returns the number of runs in the window.
     pub fn len(&self) -> usize {
         self.runs.len()
     }
 
+    /// Returns `true` if the window has no runs.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Whether a half or more of the window is free: the moment to fill it from disk, if records lie beyond it.
+    /// Returns `true` if at least half of the window is free, so that a refill from disk is worthwhile.
     pub fn has_room(&self) -> bool {
         self.runs.len() <= self.max / 2
     }
 
-    /// Adds records from `from` on. What lies before the window's end is known already; what lies beyond it, or does
-    /// not fit, is left for a later fill.
+    /// Appends a run that starts at sequence `from`, skipping any overlap. A run that would leave a gap or
+    /// does not fit is ignored, and is loaded by a later refill.
     pub fn push(&mut self, from: u64, run: Run) {
         let last = from + run.count;
         if from > self.end || last <= self.end {
@@ -56,7 +58,7 @@ impl RunWindow {
         self.end = last;
     }
 
-    /// Forgets everything below `bound`; the window begins there at the earliest.
+    /// Drops the records below `bound`, and moves the window's start up to it.
     pub fn drop_below(&mut self, bound: u64) {
         while let Some((first, run)) = self.runs.front_mut() {
             let end = *first + run.count;
@@ -73,7 +75,7 @@ impl RunWindow {
         self.end = self.end.max(bound);
     }
 
-    /// Forgets everything from `bound` on.
+    /// Drops the records at or above `bound`.
     pub fn drop_from(&mut self, bound: u64) {
         while let Some((first, run)) = self.runs.back_mut() {
             if *first < bound {
@@ -85,12 +87,13 @@ impl RunWindow {
         self.end = self.end.min(bound.max(self.start));
     }
 
-    /// How many runs reach below `end`.
+    /// Returns the number of runs that start below `end`.
     pub fn count_below(&self, end: u64) -> usize {
         self.runs.partition_point(|&(first, _)| first < end)
     }
 
-    /// At most `max` runs of [from, until), from the window's start at the earliest; and where the last one ends.
+    /// Returns at most `max` runs that cover the part of `from..until` within the window, and the exclusive
+    /// end of the last one. The window is not modified.
     pub fn take(&self, from: u64, until: u64, max: usize) -> (Vec<Run>, u64) {
         let from = from.max(self.start);
         let mut taken = Vec::new();
@@ -146,11 +149,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_a_plain_list(
+        fn matches_list_model(
             kinds in prop::collection::vec((1u64..3, 0u8..3, 0u64..2), 1..40),
             below in 1u64..40, from in 1u64..50, until in 1u64..50,
         ) {
-            // Some with a producer, whose sequences have gaps.
+            // Some records have a producer, whose sequence numbers have gaps.
             let record = |(at, &(topic, producer, gap)): (usize, &(u64, u8, u64))| {
                 let produced = Produced { producer: ProducerId([producer; 16]), sequence: at as u64 + 1 + gap };
                 Run::of(TopicId(topic), (producer > 0).then_some(produced))

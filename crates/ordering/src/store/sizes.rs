@@ -1,39 +1,44 @@
-//! How many bytes a topic has, by ID: in chunks, so that what is beyond a limit is known to within one of them.
+//! Measures a topic's messages for size-based retention. Sizes are summed in chunks of consecutive IDs, so
+//! the trim point is accurate to within one chunk.
 
 use std::collections::VecDeque;
 
-/// Chunks are as large as this fraction of the limit, ...
+/// A chunk is full at the retention size divided by this number, clamped to the bounds below.
 const OF_THE_LIMIT: u64 = 64;
-/// ... within these bounds: what a restart counts again, and how many there are.
+/// The minimum bounds the number of chunks. The maximum bounds how much a restart must count again.
 const CHUNK_BYTES_MIN: u64 = 16 << 10;
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
-/// The messages with IDs from `first` up to `end`, exclusive.
+/// The total size of a range of consecutive messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk {
+    /// The first message ID.
     pub first: u64,
+    /// The exclusive end of the message IDs.
     pub end: u64,
+    /// The total size of the messages, in bytes.
     pub bytes: u64,
 }
 
-/// The counted messages of one topic, those left out that are there no more.
+/// The sizes of a topic's retained messages, used to find those that exceed its retention size.
 #[derive(Clone, Debug)]
 pub struct Sizes {
     limit: u64,
-    /// Consecutive; the last one grows.
+    /// Consecutive chunks. Only the last one grows.
     chunks: VecDeque<Chunk>,
     bytes: u64,
-    /// The first ID that was not counted.
+    /// The first ID that has not been counted.
     next: u64,
 }
 
 impl Sizes {
-    /// Counts from `first` on; the topic keeps `limit` bytes.
+    /// Starts counting at message ID `first`, for a topic with a retention size of `limit` bytes.
     pub fn new(limit: u64, first: u64) -> Self {
         Self { limit, chunks: VecDeque::new(), bytes: 0, next: first }
     }
 
-    /// With what was counted before: full chunks, in order. Only those that follow each other up to the last count.
+    /// Restores the count from stored `full` chunks, in ID order. If they have a gap, only the chunks after
+    /// the last gap are kept.
     pub fn recover(limit: u64, first: u64, full: impl IntoIterator<Item = Chunk>) -> Self {
         let mut sizes = Self::new(limit, first);
         for chunk in full {
@@ -47,25 +52,28 @@ impl Sizes {
         sizes
     }
 
+    /// Returns the retention size in bytes.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
+    /// Sets the retention size in bytes.
     pub fn set_limit(&mut self, limit: u64) {
         self.limit = limit;
     }
 
-    /// Where the first chunk begins that is still there.
+    /// Returns the first ID of the oldest chunk.
     pub fn first(&self) -> Option<u64> {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    /// The first ID that was not counted.
+    /// Returns the first ID that has not been counted.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// Counts the next message. A chunk that is full by that is to be remembered.
+    /// Counts the next message, whose size is `bytes`. Returns the current chunk if it is now full, so that
+    /// the driver can store it.
     pub fn add(&mut self, bytes: u64) -> Option<Chunk> {
         let full = (self.limit / OF_THE_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         let id = self.next;
@@ -81,7 +89,7 @@ impl Sizes {
         self.chunks.back().copied().filter(|last| last.bytes >= full)
     }
 
-    /// Messages below this ID are there no more.
+    /// Drops the chunks that lie entirely below the ID `below`, and skips any uncounted IDs below it.
     pub fn trim(&mut self, below: u64) {
         while self.chunks.front().is_some_and(|first| first.end <= below) {
             self.bytes -= self.chunks.pop_front().map_or(0, |gone| gone.bytes);
@@ -89,7 +97,8 @@ impl Sizes {
         self.next = self.next.max(below);
     }
 
-    /// The messages below this ID are beyond the limit: those from it on are at least that much.
+    /// Returns the ID below which messages exceed the retention size. Trimming there never leaves less than
+    /// the limit.
     pub fn beyond(&self) -> u64 {
         let mut left = self.bytes;
         let mut below = self.chunks.front().map_or(1, |first| first.first);
@@ -119,7 +128,7 @@ mod tests {
         let kept = (2_005 - beyond) * KIB;
         assert!((1 << 20..(1 << 20) + 17 * KIB).contains(&kept), "{kept} bytes are kept");
         sizes.trim(beyond);
-        assert_eq!(sizes.beyond(), beyond, "once it is gone no more is beyond");
+        assert_eq!(sizes.beyond(), beyond, "nothing more is in excess after the trim");
         sizes.set_limit(2 << 20);
         assert_eq!(sizes.beyond(), beyond);
         sizes.set_limit(512 * KIB);

@@ -1,53 +1,64 @@
-//! From whom a follower takes what it lacks of a log: a holder in its own datacenter first; else, if it is relay or the
-//! relay makes no progress while there is more, the origin, then any holder with more.
+//! Chooses the source from which a follower replicates the missing records of a log.
+//!
+//! A sibling in the follower's datacenter is preferred. The follower uses a remote source only if it is the
+//! relay, or if the relay makes no progress. It then prefers the log's origin to any other replica that has
+//! more records.
 
 use std::time::Duration;
 
 use trunkline_types::NodeId;
 
-/// The least time without progress after which another source is tried.
+/// The minimum time without progress before another source is tried.
 pub const PATIENCE_MIN: Duration = Duration::from_millis(200);
 
-/// A store that there is a stream from.
+/// A connected store that could serve as a log's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
+    /// The store's node ID.
     pub node: NodeId,
-    /// It has said that it has so much, on disk (exclusive end).
+    /// The exclusive durable end that the store has announced for the log.
     pub has: u64,
-    /// In this follower's datacenter: it sends unasked what it has.
+    /// Whether the store is in the follower's datacenter. Such a store sends its records without a request.
     pub near: bool,
-    /// It is the log's origin, and sends unasked what it has to a relay.
+    /// Whether the store is the log's origin, which sends its records to a relay without a request.
     pub origin: bool,
+    /// The round-trip time to the store.
     pub round_trip: Duration,
 }
 
-/// What to say to a holder of another datacenter.
+/// A request that the follower must send to a source in another datacenter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
+    /// Request that this store start sending the log.
     Want(NodeId),
+    /// Request that this store stop sending the log.
     Stop(NodeId),
 }
 
-/// The state of one log that somebody has more of.
+/// Chooses the source for one log in which this follower is behind, and switches sources when replication
+/// stalls.
 #[derive(Clone, Copy, Debug)]
 pub struct Pull {
-    /// Whom this log was asked from.
+    /// The store from which the log is currently requested.
     asked: Option<NodeId>,
     next: u64,
     progress_at: Duration,
 }
 
 impl Pull {
-    /// At `now` it turned out that there is more than `next`.
+    /// Creates the selector at time `now`, when the follower learns that a peer has records at or above its
+    /// `next` sequence.
     pub fn new(now: Duration, next: u64) -> Self {
         Self { asked: None, next, progress_at: now }
     }
 
+    /// Returns the store from which the log is currently requested, if any.
     pub fn asked(&self) -> Option<NodeId> {
         self.asked
     }
 
-    /// Records came from `from`: whoever else was asked is asked no more.
+    /// Records that `from` has delivered records below `next`. If it is a sibling or the origin, returns a
+    /// request to stop any other source.
     pub fn delivered(&mut self, now: Duration, next: u64, from: &Candidate) -> Option<Ask> {
         if next > self.next {
             (self.next, self.progress_at) = (next, now);
@@ -62,14 +73,15 @@ impl Pull {
         }
     }
 
-    /// The log's origin sends unasked again: whoever else was asked is asked no more.
+    /// Handles the origin's resuming to send without a request. Returns a request to stop any other source.
     pub fn origin_is_back(&mut self, now: Duration, origin: NodeId) -> Option<Ask> {
         let asked = self.asked.take_if(|asked| *asked != origin)?;
         self.progress_at = now;
         Some(Ask::Stop(asked))
     }
 
-    /// The stream from `node` has ended.
+    /// Handles the end of the stream from `node`. If it was the requested source, the next step may choose
+    /// another without the minimum wait.
     pub fn lost(&mut self, now: Duration, node: NodeId) {
         if self.asked == Some(node) {
             self.asked = None;
@@ -77,7 +89,8 @@ impl Pull {
         }
     }
 
-    /// What to ask now. `relay`: this follower is the one that fetches the bucket's records from other datacenters.
+    /// Returns the requests to send now. `next` is the first sequence that the follower lacks, and `relay` is
+    /// set if the follower is the bucket's relay.
     pub fn step(&mut self, now: Duration, next: u64, relay: bool, candidates: &[Candidate]) -> Vec<Ask> {
         if next > self.next {
             (self.next, self.progress_at) = (next, now);
@@ -95,7 +108,7 @@ impl Pull {
         }
         let origin = candidates.iter().find(|c| c.origin && !c.near);
         if self.asked.is_none() && relay && origin.is_some_and(|origin| waited < patience(origin)) {
-            return Vec::new(); // It sends unasked.
+            return Vec::new(); // The origin sends without a request.
         }
         let Some(choice) = self.choose(next, candidates) else { return Vec::new() };
         let mut asks: Vec<Ask> =
@@ -105,12 +118,13 @@ impl Pull {
         asks
     }
 
-    /// How long a sibling is waited for: it may itself wait for the farthest holder that has more.
+    /// Returns how long to wait for a sibling, which may itself be waiting for the farthest remote source.
     fn patience_far(candidates: &[Candidate]) -> Duration {
         candidates.iter().filter(|c| !c.near).map(|c| c.round_trip * 2).max().unwrap_or_default()
     }
 
-    /// The origin, then the nearest; whoever was asked without effect comes last.
+    /// Chooses a remote store that has more records: the origin, or else the nearest. The current source,
+    /// which has stalled, ranks last.
     fn choose(&self, next: u64, candidates: &[Candidate]) -> Option<NodeId> {
         candidates
             .iter()

@@ -1,42 +1,44 @@
-//! When a coordinator begins a new origin log for a bucket: one that overtakes, after an outage, so that fresh records
-//! do not queue behind the backlog.
+//! Decides when a coordinator starts an overtaking origin log for a bucket, so that new records do not queue
+//! behind the backlog of an outage.
 //!
-//! An outage is when records of one's own have been on disk in no other datacenter, without progress, for more than
-//! `OVERTAKE_AFTER`, until contact with another datacenter is there again. Records that are elsewhere and merely wait
-//! for a quorum are no backlog to overtake: order is kept for them.
+//! An outage is a period longer than `OVERTAKE_AFTER` in which the coordinator's records make no progress
+//! toward any other datacenter. It ends when another datacenter reconnects. Records that are already
+//! replicated and only wait for a Raft quorum do not count, so their order is preserved.
 
 use std::time::Duration;
 
 use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
 
-/// The state of one bucket's own current log.
+/// Detects the end of an outage for the log that this store currently writes for one bucket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Succession {
-    /// Since when there are records that no other datacenter has, without any progress.
+    /// The time since which unreplicated records have made no progress toward another datacenter.
     stuck_since: Option<Duration>,
     due: bool,
     changed_at: Option<Duration>,
 }
 
 impl Succession {
-    /// A record was appended to the current log.
+    /// Records that the current log has grown.
     pub fn appended(&mut self, now: Duration) {
         self.stuck_since.get_or_insert(now);
     }
 
-    /// Another datacenter has more of the current log than before; `all` of it, perhaps.
+    /// Records that another datacenter has acknowledged more of the current log. `all` is set if it now has
+    /// the whole log.
     pub fn progressed(&mut self, now: Duration, all: bool) {
         self.stuck_since = if all { None } else { Some(now) };
     }
 
-    /// A store of another datacenter begins to follow (again).
+    /// Records that a follower in another datacenter has connected or reconnected.
     pub fn contact(&mut self, now: Duration) {
         let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);
         let recent = self.changed_at.is_some_and(|at| now.saturating_sub(at) < OVERTAKE_INTERVAL);
         self.due |= stuck && !recent;
     }
 
-    /// Before an append: whether it goes to a new, overtaking log. True once per outage.
+    /// Returns `true` if the next record must go to a new, overtaking log. Call it before each append. It
+    /// returns `true` once per outage.
     pub fn take_due(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.due) {
             return false;
@@ -79,6 +81,6 @@ mod tests {
         assert!(!bucket.take_due(at(19)));
         bucket.progressed(at(19), true);
         bucket.contact(at(99));
-        assert!(!bucket.take_due(at(99)), "nothing waits");
+        assert!(!bucket.take_due(at(99)), "there is no backlog");
     }
 }

@@ -1,4 +1,4 @@
-//! The catalog, reports and held vectors together: tables, and random histories against a plain model.
+//! Tests of the catalog together with its reports and progress reports.
 
 mod closed_logs;
 mod facts;
@@ -30,12 +30,12 @@ fn run(counter: u64, first_id: u64, count: u64) -> OrderedRun {
     OrderedRun { topic: topic(counter), first_id, count, produced: None }
 }
 
-/// A store with everything that it wrote, in memory.
+/// A catalog with an in-memory disk.
 struct Store {
     catalog: Catalog,
     index: BTreeMap<(TopicId, u64), IndexRun>,
     records: BTreeMap<LogNo, Vec<TopicId>>,
-    /// Facts whose rows are not on disk yet.
+    /// Staged changes that have not been published.
     unsettled: Vec<Settled>,
     facts: u64,
 }
@@ -81,7 +81,7 @@ impl Store {
         self.act(effects);
     }
 
-    /// Reads from "disk" as the driver would.
+    /// Performs the requested disk reads, as the driver would.
     fn act(&mut self, mut effects: Vec<Effect>) {
         while !effects.is_empty() {
             for effect in std::mem::take(&mut effects) {

@@ -1,5 +1,5 @@
-//! What a store says of a group's topics each second, for retention: up to where they can be read here, and what is beyond
-//! the bytes that they keep. Those that have changed; and of the others some, in turn, should a word have been lost.
+//! Selects the topics for a store's once-per-second progress report, which the leader uses for retention.
+//! Each report has the changed topics, and some unchanged ones in rotation in case a report was lost.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::catalog::Catalog;
 use super::topic::Topic;
 use crate::group::HeldTopic;
 
-/// One group's.
+/// Selects the topics to include in the progress reports for one ordering group.
 #[derive(Clone, Debug)]
 pub struct ToldTopics {
     group: u16,
@@ -19,23 +19,28 @@ pub struct ToldTopics {
 }
 
 impl ToldTopics {
+    /// Creates a reporter for the ordering group with this number.
     pub fn new(group: u16) -> Self {
         Self { group, changed: BTreeSet::new(), next: TopicId(0) }
     }
 
-    /// Who hears it knows nothing yet: everything is said again.
+    /// Marks all of the group's topics as changed. Call it when the leader has lost the store's state.
     pub fn restart(&mut self, catalog: &Catalog) {
         let group = self.group;
         let own = catalog.topics().map(|(id, _)| id).filter(|id| catalog.group_of(id.bucket()) == group);
         self.changed = own.collect();
     }
 
-    /// What there is to say of the topic has changed.
+    /// Marks a topic's progress as changed.
     pub fn touch(&mut self, topic: TopicId) {
         self.changed.insert(topic);
     }
 
-    /// The next words. `beyond`: the IDs below it are beyond the bytes that a topic keeps, and how many it keeps.
+    /// Returns the topics for the next progress report. Deleted topics and those without readable messages
+    /// are omitted.
+    ///
+    /// `excess` returns the ID below which a topic's messages exceed its retention size, and that size in
+    /// bytes.
     pub fn next(
         &mut self,
         catalog: &Catalog,

@@ -1,33 +1,42 @@
-//! Which (log, sequence) each ID of a topic is, and up to which ID all is readable here.
+//! A store's index of one topic: the mapping from message IDs to (log, sequence), and the watermark up to
+//! which all messages are readable.
 
 use std::collections::VecDeque;
 
 use super::log::LogNo;
 
-/// Index runs of a topic stay in memory for as long as their records do, but so many at most: more than ten minutes of
-/// the planned load, were all of it one topic's. The others are read from disk.
+/// Maximum number of index runs that one topic keeps in memory. It covers more than ten minutes of the
+/// planned load, even if all of it goes to one topic. Older runs are read from disk.
 const RECENT_RUNS_MAX: usize = 1 << 19;
-/// So many stay without their records: rows of the last ones may still be on their way to disk.
+/// Number of recent runs that stay in memory even after their records are evicted, because their rows may not
+/// be on disk yet.
 const RECENT_RUNS_MIN: usize = 8;
-/// So many may wait for their records, or as many as are readable in memory: a moment's stall must not cost a busy topic
-/// those. A watermark that is further behind goes by the index on disk.
+/// Number of index runs that a topic keeps in memory while their records have not arrived.
+///
+/// A topic with more readable runs in memory may keep as many unreadable ones, so that a brief stall does not
+/// evict a busy topic's index. A watermark that is further behind uses the index on disk.
 pub const UNREADABLE_RUNS_MAX: usize = 256;
 
-/// IDs `first` … `first + count - 1` are the records `seq` … of a log.
+/// Maps consecutive message IDs to consecutive records of one origin log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexRun {
+    /// The first message ID.
     pub first: u64,
+    /// The log that holds the records.
     pub log: LogNo,
+    /// The sequence of the first record.
     pub seq: u64,
+    /// The number of messages.
     pub count: u64,
 }
 
 impl IndexRun {
+    /// Returns the exclusive end of the run's message IDs.
     pub fn end(&self) -> u64 {
         self.first + self.count
     }
 
-    /// The sequence of `id`, which must be in the run.
+    /// Returns the log sequence of the message `id`, which must be in the run.
     pub fn seq_of(&self, id: u64) -> u64 {
         self.seq + (id - self.first)
     }
@@ -37,46 +46,48 @@ impl IndexRun {
     }
 }
 
-/// Where a watermark has come to a halt.
+/// The reason why a topic's watermark cannot advance further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Halt {
-    /// Everything that is indexed is readable.
+    /// All indexed messages are readable.
     AtEnd,
-    /// This record is not on disk yet.
+    /// The record at this log and sequence is not durable yet.
     Record(LogNo, u64),
-    /// The runs from this ID on are not in memory.
+    /// The index run for this message ID is not in memory.
     Index(u64),
 }
 
-/// One topic.
+/// A store's state for one topic: its metadata, its recent index runs and its watermark.
 #[derive(Clone, Debug)]
 pub struct Topic {
+    /// The topic's name. It is empty if the store has not seen the topic's creation.
     pub name: String,
-    /// Opaque here.
+    /// The encoded topic options, which this crate does not interpret.
     pub options: Vec<u8>,
+    /// Whether an order event has deleted the topic.
     pub deleted: bool,
-    /// The facts' index that said so.
+    /// The event index of the deletion, or 0 if the topic exists.
     pub deleted_at: u64,
-    /// First ID that is still there, by facts that were taken.
+    /// The first ID that staged events have not trimmed.
     trimmed: u64,
-    /// What was trimmed below it has left the disk.
+    /// The records of all IDs below this one have been deleted from disk.
     pub purged: u64,
-    /// Next ID by facts that were taken, on disk or not.
+    /// The next message ID according to staged events, which may not be published yet.
     pub staged_next: u64,
-    /// The last time at which IDs were given, and the first of them, as far as facts have told since the start; on disk
-    /// or not.
+    /// The latest commit time staged since startup, as (first ID with that time, time).
     last_ordered: Option<(u64, u64)>,
-    /// Next ID by facts that are on disk.
+    /// The next message ID according to published events.
     next: u64,
-    /// First ID that is not readable.
+    /// The first ID that is not readable.
     readable: u64,
-    /// The last runs up to `next`, consecutive.
+    /// The most recent index runs, which are consecutive and end at `next_id`.
     recent: VecDeque<IndexRun>,
-    /// Runs from disk, for a watermark that is far behind.
+    /// Index runs loaded from disk for a watermark that is far behind.
     ahead: VecDeque<IndexRun>,
 }
 
 impl Topic {
+    /// Creates the state of a topic without messages.
     pub fn new(name: String, options: Vec<u8>) -> Self {
         let (recent, ahead) = (VecDeque::new(), VecDeque::new());
         Self {
@@ -95,23 +106,23 @@ impl Topic {
         }
     }
 
-    /// The IDs below it are there no more, as was committed.
+    /// Records a committed trim of the IDs below `below`.
     pub fn trim(&mut self, below: u64) {
         self.trimmed = self.trimmed.max(below);
     }
 
-    /// The first ID that is still there.
+    /// Returns the first ID that has not been trimmed.
     pub fn earliest(&self) -> u64 {
         self.trimmed
     }
 
-    /// As found on disk.
+    /// Restores the next message ID and the first unreadable ID from disk.
     pub fn recover(&mut self, next: u64, readable: u64) {
         (self.staged_next, self.next, self.readable) = (next, next, readable);
     }
 
-    /// IDs from `first` on were ordered at this time. Whether that is worth a row: times come in steps, and go on from one
-    /// row to the next.
+    /// Records the commit time of the IDs from `first` on. Returns `true` if the time is known and differs
+    /// from the previous one, so that a row must be written.
     pub(super) fn was_ordered(&mut self, first: u64, order_time_ms: u64) -> bool {
         let news = order_time_ms > 0 && self.last_ordered.is_none_or(|(_, last)| order_time_ms != last);
         if news {
@@ -120,26 +131,29 @@ impl Topic {
         news
     }
 
-    /// When an ID was ordered, if it is one of the last; else the rows on disk say it.
+    /// Returns the commit time of `id` if it is among the IDs with the latest time. Otherwise returns `None`,
+    /// and the time must be read from disk.
     pub fn recent_order_time(&self, id: u64) -> Option<u64> {
         self.last_ordered.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
     }
 
-    /// What is known of its times is on disk only.
+    /// Drops the cached commit time, so that lookups go to disk.
     pub(super) fn forget_order_time(&mut self) {
         self.last_ordered = None;
     }
 
+    /// Returns the next message ID according to published events.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// The highest ID that is readable here with all below it; 0 for none.
+    /// Returns the highest ID up to which all untrimmed messages are readable in this store, or 0 if there is
+    /// none.
     pub fn watermark(&self) -> u64 {
         self.readable - 1
     }
 
-    /// Facts on disk say so. `run` continues the topic.
+    /// Appends a published run to the index. The run must continue the topic's IDs.
     pub fn index(&mut self, run: IndexRun) {
         self.next = run.end();
         match self.recent.back_mut() {
@@ -155,7 +169,7 @@ impl Topic {
         }
     }
 
-    /// For one more run.
+    /// Evicts runs if necessary, so that one more can be added.
     fn make_room(&mut self) {
         let runs = self.recent.len();
         let far_back = runs.checked_sub(UNREADABLE_RUNS_MAX.max(runs / 2));
@@ -166,7 +180,8 @@ impl Topic {
         }
     }
 
-    /// Forgets the oldest runs that are readable and whose records have left memory: who reads those needs the disk anyway.
+    /// Evicts the oldest readable runs whose records are no longer cached, because reading those needs the
+    /// disk anyway.
     pub(super) fn forget_cold_runs(&mut self, is_in_memory: impl Fn(LogNo, u64) -> bool) {
         let is_cold =
             |run: &IndexRun| run.end() <= self.readable && !is_in_memory(run.log, run.seq_of(run.end() - 1));
@@ -178,7 +193,7 @@ impl Topic {
         }
     }
 
-    /// The index on disk goes up to `next`; its runs are not in memory.
+    /// Advances the next message ID to `next_id`, after an index copy has written runs directly to disk.
     pub fn jump(&mut self, next: u64) {
         if next > self.next {
             self.next = next;
@@ -186,12 +201,12 @@ impl Topic {
         }
     }
 
-    /// Runs from disk for a watermark that halted at [`Halt::Index`].
+    /// Supplies runs from disk after the watermark has stopped at [`WatermarkStop::Index`].
     pub fn loaded(&mut self, runs: impl IntoIterator<Item = IndexRun>) {
         self.ahead = runs.into_iter().collect();
     }
 
-    /// The run of `id`, if it is in memory.
+    /// Returns the run that contains `id`, if it is in memory.
     pub fn find(&self, id: u64) -> Option<IndexRun> {
         let in_runs = |runs: &VecDeque<IndexRun>| {
             let at = runs.partition_point(|run| run.end() <= id);
@@ -200,17 +215,19 @@ impl Topic {
         in_runs(&self.recent).or_else(|| in_runs(&self.ahead))
     }
 
-    /// Runs from the one that has `id` on, as far as they are in memory, at most `max`.
+    /// Returns at most `max` consecutive runs, starting with the one that contains `id`. The result is empty
+    /// if that is not among the recent runs.
     pub fn runs_from(&self, id: u64, max: usize) -> Vec<IndexRun> {
         let at = self.recent.partition_point(|run| run.end() <= id);
         let known = self.recent.get(at).is_some_and(|run| run.first <= id);
         if known { self.recent.range(at..).take(max).copied().collect() } else { Vec::new() }
     }
 
-    /// Moves the watermark as far as records are on disk. Returns whether it moved, and why it does not go on.
+    /// Advances the watermark past all messages whose records are durable. `durable` returns a log's durable
+    /// end. Returns whether the watermark moved, and why it stopped.
     pub fn advance(&mut self, durable: impl Fn(LogNo) -> u64) -> (bool, Halt) {
         let before = self.readable;
-        // What is there no more nobody waits for.
+        // The watermark does not wait for trimmed messages.
         self.readable = self.readable.max(self.trimmed.min(self.next));
         let halt = loop {
             let id = self.readable;
@@ -223,7 +240,7 @@ impl Topic {
             if seq >= on_disk {
                 break Halt::Record(run.log, seq);
             }
-            // A log that is closed here has no end to wait for: `on_disk` is then the highest number.
+            // The addition saturates because `on_disk` is `u64::MAX` for a closed and complete log.
             self.readable = run.end().min(self.next).min(id.saturating_add(on_disk - seq));
         };
         if self.recent.front().is_some_and(|first| first.first <= self.readable) || halt == Halt::AtEnd {
@@ -277,15 +294,16 @@ mod tests {
             topic.staged_next = next;
             assert_eq!(topic.was_ordered(first, at_ms), news, "{first}");
         }
-        assert_eq!(topic.recent_order_time(8), None, "that is for the disk to say");
+        assert_eq!(topic.recent_order_time(8), None, "older times are only on disk");
         assert_eq!((topic.recent_order_time(9), topic.recent_order_time(12)), (Some(700), Some(700)));
-        assert_eq!(topic.recent_order_time(13), None, "it has not been given yet");
+        assert_eq!(topic.recent_order_time(13), None, "the ID has not been assigned yet");
         topic.forget_order_time();
         assert_eq!(topic.recent_order_time(12), None);
         assert!(topic.was_ordered(13, 9_000) && topic.was_ordered(14, 800), "corrected clocks get a row");
     }
 
-    /// So many runs of two messages; ID 2 n is record 3 n, and those below `durable` are on disk.
+    /// Returns a topic with `count` runs of two messages. ID 2n is record 3n, and the records below `durable`
+    /// are on disk.
     fn with_runs(count: u64, durable: u64) -> Topic {
         let mut topic = Topic::new("t".to_owned(), Vec::new());
         for n in 1..=count {
@@ -299,8 +317,8 @@ mod tests {
     fn runs_leave_memory_with_their_records() {
         for (durable, in_memory_from, first_kept, why) in [
             (u64::MAX, 0, 1, "all records are in memory"),
-            (1_800, 0, 1, "a stall of 400 runs costs none"),
-            (u64::MAX, 1_500, 999, "one record of its run is"),
+            (1_800, 0, 1, "a stall of 400 runs evicts nothing"),
+            (u64::MAX, 1_500, 999, "one record of the run is in memory"),
             (u64::MAX, u64::MAX, 1_985, "the last ones stay"),
             (2_700, u64::MAX, 1_799, "the watermark needs it"),
         ] {

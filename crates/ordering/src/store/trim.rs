@@ -1,7 +1,8 @@
-//! What is there no more: messages that a committed trim lets go, what is left of deleted topics, and records that are
-//! decided to be no message, once every datacenter knows. Readers hear of it at once; the disk follows in pages.
+//! Decides which records a store deletes from disk: trimmed messages, and, once every datacenter has the
+//! event, discarded records and deleted topics. Readers see a trim at once, and the disk is purged later,
+//! page by page.
 //!
-//! **Invariant** (I10): only what was committed is gone. A record that is missing here and is not gone is wanted.
+//! **Invariant** (I10): only a committed event removes a record. Any other missing record must be replicated.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,45 +15,51 @@ use super::log::LogNo;
 use super::topic::IndexRun;
 use crate::group::OrderedRun;
 
-/// The topic of an ordered run that stands for records which are gone, whatever they were.
+/// The placeholder topic of an ordered run whose records have been deleted for any reason.
 pub const GONE: TopicId = TopicId(0);
 
-/// Records that are decided to be no message: of a deleted topic, or repeated.
+/// Consecutive records that got no message ID, because they are duplicates or their topic is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Void {
+    /// The number of records.
     pub count: u64,
+    /// The number of the ordering group that discarded them.
     pub group: u16,
-    /// The facts' index that decided it, or a later one.
+    /// The event index at which they were discarded, or a later one. They may be purged once it is durable in
+    /// every datacenter.
     pub index: u64,
 }
 
-/// How far logs of large payloads were on disk here, when it was read what goes with their records. What came since has
-/// something that was not seen.
+/// A snapshot of the durable ends of the large-payload logs, taken before a purge reads from disk. Records
+/// written later must not be purged yet, because that read did not see their payloads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written(BTreeMap<LogNo, u64>);
 
-/// What of a topic is to leave the disk, by the index that is there when this is made.
+/// A purge of one topic that has been started by [`Catalog::begin_purge`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Purge {
+    /// The topic to purge.
     pub topic: TopicId,
+    /// The message ID from which the driver must read the topic's index.
     pub from: u64,
     until: u64,
     whole: bool,
     written: Written,
 }
 
-/// One page of what leaves the disk.
+/// One page of records and index rows that the driver must delete from disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Purged {
-    /// Records, by log and place, without overlaps.
+    /// The records to delete, as non-overlapping sequence ranges of each log.
     pub records: Vec<(LogNo, Range<u64>)>,
-    /// Index rows of the topic that begin below this ID.
+    /// The topic's index rows that start below this ID must be deleted.
     pub index_below: u64,
-    /// There is another page.
+    /// Whether another page follows.
     pub more: bool,
-    /// What comes next has not arrived here yet: it is to be asked for again later. Else it would come and stay.
+    /// Whether the purge stopped at records that have not arrived yet. It must be retried later, or they
+    /// would never be deleted.
     pub waits: bool,
-    /// The topic is deleted, and nothing of it is left.
+    /// Whether the topic is deleted and this page removes the last of it.
     pub whole: bool,
 }
 
@@ -73,7 +80,8 @@ impl Catalog {
         self.group_mut(group).trims.insert(id, index);
     }
 
-    /// The fact of `index` says that facts up to `known` are on disk in every datacenter.
+    /// Stages the event at `index`, which announces that the events up to `durable_index` are durable in
+    /// every datacenter.
     pub(super) fn stage_everywhere(&mut self, group: u16, index: u64, known: u64, rows: &mut Vec<Row>) {
         let of = self.group_mut(group);
         if known <= of.everywhere {
@@ -91,7 +99,7 @@ impl Catalog {
         self.group_mut(group).trims.extend(deleted);
     }
 
-    /// More facts are on disk, and with them everything of the index that they speak of.
+    /// Requests the purges that were waiting for the group's events, and their index rows, to become durable.
     pub(super) fn trims_settled(&mut self, group: u16, effects: &mut Vec<Effect>) {
         let known = self.group_mut(group);
         let settled = known.settled;
@@ -101,12 +109,12 @@ impl Catalog {
         effects.extend(voids.map(|_| Effect::PurgeVoids(group)));
     }
 
-    /// Facts up to here are on disk in every datacenter.
+    /// Returns the Raft index up to which the group's events are durable in every datacenter.
     pub fn everywhere(&self, group: u16) -> u64 {
         self.groups.get(&group).map_or(0, |group| group.everywhere)
     }
 
-    /// Whether there is something of the topic that is kept no more.
+    /// Returns `true` if the topic has trimmed records on disk, or is deleted and may be removed entirely.
     pub fn may_purge(&self, id: TopicId) -> bool {
         let Some(topic) = self.topics.get(&id) else { return false };
         topic.purged < topic.earliest() || self.may_go_whole(id)
@@ -117,8 +125,8 @@ impl Catalog {
         self.topics.get(&id).is_some_and(|topic| topic.deleted && topic.deleted_at <= everywhere)
     }
 
-    /// What a topic keeps no more, if the index that speaks of it is on disk. If it is not, [`Effect::Purge`] comes once it
-    /// is.
+    /// Starts a purge of the topic. Returns `None` if there is nothing to purge, or if the triggering events
+    /// are not durable yet. In the second case, [`CatalogEffect::Purge`] follows when they are.
     pub fn begin_purge(&self, id: TopicId) -> Option<Purge> {
         let on_its_way = self.groups.get(&self.group_of(id.bucket()))?.trims.contains_key(&id);
         if on_its_way || !self.may_purge(id) {
@@ -129,20 +137,25 @@ impl Catalog {
         Some(Purge { topic: id, from: topic.purged, until, whole, written: self.written_now() })
     }
 
+    /// Returns a snapshot of the current durable ends of the large-payload logs.
     pub fn written_now(&self) -> Written {
         let large = self.all_open_logs().filter(|log| self.log(*log).name.lane == Lane::LARGE);
         Written(large.map(|log| (log, self.durable(log))).collect())
     }
 
-    /// Whether a log was on disk up to `end` then.
+    /// Returns `true` if `log` is durable below `end`. For a large-payload log, that must already have been
+    /// true when `snapshot` was taken.
     pub fn was_written(&self, written: &Written, log: LogNo, end: u64) -> bool {
         let is_large = self.get(log).is_some_and(|log| log.name.lane == Lane::LARGE);
         let then = written.0.get(&log).copied().unwrap_or(if is_large { 1 } else { u64::MAX });
         end <= then.min(self.durable(log))
     }
 
-    /// The next page of what a topic keeps no more. `runs` are those of its index from [`Purge::from`] on, consecutive,
-    /// and `all` of them where the index has no more.
+    /// Returns the next page to delete, and advances the topic's purge position. Returns `None` if `plan` is
+    /// stale.
+    ///
+    /// `runs` are the topic's consecutive index runs from [`PurgePlan::from`] on. `all` is set if the index
+    /// has no further runs.
     pub fn purge(&mut self, begun: &Purge, runs: &[IndexRun], all: bool) -> Option<Purged> {
         let &Purge { topic: id, from, until, whole, ref written } = begun;
         let topic = self.topics.get(&id).filter(|topic| topic.purged == from)?;
@@ -156,7 +169,7 @@ impl Catalog {
                 break;
             }
             page.records.push((run.log, records));
-            // A row that reaches beyond stays: what is left is found by it.
+            // A row that extends beyond the trim point stays, because the remaining messages need it.
             page.index_below = if run.end() <= until { run.end() } else { run.first };
             upto = to;
         }
@@ -173,13 +186,14 @@ impl Catalog {
         Some(page)
     }
 
-    /// How many of the first records of an ordered run are gone. `void`: they are decided to be no message.
+    /// Returns the number of the run's leading records that may be deleted. `discarded` is the run's discard
+    /// marker, if it has one.
     fn gone_of(&self, run: &OrderedRun, void: Option<&Void>) -> u64 {
         if run.topic == GONE || self.gone.contains(&run.topic) {
             return run.count;
         }
         if run.first_id == 0 {
-            // Where nothing says so any more, they have gone.
+            // Discarded records without a marker have already been purged.
             let may_go = void.is_none_or(|void| void.index <= self.everywhere(void.group));
             return if may_go { run.count } else { 0 };
         }
@@ -190,8 +204,11 @@ impl Catalog {
         earliest.saturating_sub(run.first_id).min(run.count)
     }
 
-    /// Up to where the records of a log from `from` on are gone. `orders` are its ordered runs from the one that has
-    /// `from` on, by their first sequence, as they are on disk; `voids` those that are no message.
+    /// Returns the exclusive end of the contiguous records, starting at sequence `from`, that committed
+    /// events have removed. Returns `from` if there are none.
+    ///
+    /// `orders` are the log's ordered runs from disk, starting with the one that contains `from`. `markers`
+    /// are its discard markers. Both are keyed by first sequence.
     pub fn gone_until(&self, from: u64, orders: &[(u64, OrderedRun)], voids: &BTreeMap<u64, Void>) -> u64 {
         let mut at = from;
         for (seq, run) in orders.iter().filter(|(seq, run)| seq + run.count > from) {
@@ -207,8 +224,10 @@ impl Catalog {
         at
     }
 
-    /// A log's records up to `end` are gone elsewhere, and need not come. They are ordered: the caller has seen
-    /// that they are gone by what is on disk here. The places that are skipped, to be written as such.
+    /// Skips the log's records below `end`, which the source has deleted, but never beyond the ordered end.
+    /// Returns the skipped sequences for the driver to write, or `None` if there are none.
+    ///
+    /// The caller must have confirmed the deletion with [`Catalog::trimmed_until`].
     pub fn skip(&mut self, no: LogNo, end: u64) -> Option<Range<u64>> {
         let log = self.find_mut(no)?;
         let (from, end) = (log.accepted(), end.min(log.ordered()));
@@ -219,7 +238,7 @@ impl Catalog {
     }
 }
 
-/// Ranges that touch, as one.
+/// Sorts the ranges and merges adjacent ones.
 fn joined(mut ranges: Vec<(LogNo, Range<u64>)>) -> Vec<(LogNo, Range<u64>)> {
     ranges.sort_unstable_by_key(|(log, range)| (*log, range.start));
     let mut joined: Vec<(LogNo, Range<u64>)> = Vec::new();

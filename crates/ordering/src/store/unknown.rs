@@ -1,5 +1,5 @@
-//! Records of a topic that no fact has told of: they wait for its creation, and their log with them. A creation that
-//! comes late is fine; one that never comes is for an operator to know.
+//! Detects logs that are blocked by records of a topic whose creation the store has not seen. A late creation
+//! is normal, but the operator must be alerted if it never arrives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +17,15 @@ struct Wait {
     told: bool,
 }
 
-/// The logs that such records hold up.
+/// Tracks how long each log has been blocked by records of an unknown topic.
 #[derive(Clone, Debug, Default)]
 pub struct UnknownTopics {
     waits: BTreeMap<LogNo, Wait>,
 }
 
 impl UnknownTopics {
-    /// Looks at all logs. How many records hold up a log, and the logs, with their topics, for which it is time to say so.
+    /// Checks all open logs. Returns the number of blocking records, and each log and topic that has now been
+    /// blocked long enough to alert the operator. Each is returned only once.
     pub fn look(&mut self, catalog: &Catalog, now: Duration) -> (u64, Vec<(LogName, TopicId)>) {
         let before = std::mem::take(&mut self.waits);
         let (mut records, mut due) = (0, Vec::new());

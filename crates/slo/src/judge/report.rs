@@ -1,4 +1,4 @@
-//! Where things stand.
+//! A snapshot of the SLO status over a time window.
 
 use std::time::Duration;
 
@@ -7,82 +7,96 @@ use crate::indicator::{Indicator, Violation};
 use crate::ledger::Ledger;
 use crate::windows::{Alert, Count, Verdict};
 
-/// Messages that were acknowledged and have no ID for longer than this are told: a datacenter that was cut off has such.
+/// The age at which an acknowledged message without an ID is reported as overdue. This happens while its
+/// datacenter is cut off.
 const OVERDUE: Duration = Duration::from_secs(60);
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// What became of pushes.
+/// The number of pushes by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Messages {
-    /// Acknowledged, or stored all the same.
+    /// Pushes that were acknowledged, or that failed but returned a receipt.
     pub stored: u64,
+    /// Pushes that were certainly not stored.
     pub refused: u64,
-    /// That may have been stored: they count neither as lost nor as invented.
+    /// Pushes with an unknown outcome. Neither their presence nor their absence is a violation.
     pub unknown: u64,
 }
 
-/// What became of messages of [`crate::schedule::LARGEST`] bytes.
+/// The number of transfers of [`crate::schedule::LARGEST`] bytes by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LargeMessages {
-    /// That got from one datacenter to another, byte for byte.
+    /// Transfers that arrived intact in the other datacenter.
     pub whole: u64,
+    /// Transfers that failed.
     pub failed: u64,
     pub(super) last_failed: bool,
 }
 
 impl LargeMessages {
-    /// The last one tells; `None` before the first.
+    /// Returns the verdict of the most recent transfer, or `None` if there was none yet.
     pub fn verdict(self) -> Option<Verdict> {
         let verdict = if self.last_failed { Verdict::Broken } else { Verdict::Kept };
         (self.whole + self.failed > 0).then_some(verdict)
     }
 }
 
-/// One indicator.
+/// The status of one indicator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Line {
+    /// The indicator that this entry describes.
     pub indicator: Indicator,
+    /// The events in the report's window.
     pub count: Count,
+    /// Whether the SLO was met in the report's window.
     pub verdict: Verdict,
-    /// Of successes: half of them, and 99 %, took at most so long, in the last half hour or hour.
+    /// The median latency of successful events over the last 30 to 60 minutes, or `None` if there were none.
     pub p50: Option<Duration>,
+    /// The 99th percentile of the same latencies.
     pub p99: Option<Duration>,
-    /// Of 28 days, as a share; below 0 it is overdrawn.
+    /// The remaining fraction of the 28-day error budget. Negative if the budget is overspent.
     pub budget_left: f64,
+    /// The first burn-rate alert that is firing, if any.
     pub alert: Option<Alert>,
-    /// How fast the budget went in the last hour: at 1 it lasts exactly for 28 days.
+    /// The burn rate over the last hour. At a rate of 1, the budget lasts exactly 28 days.
     pub burn: f64,
 }
 
-/// How often something happened that must not.
+/// The status of one kind of violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wrong {
+    /// The kind of violation.
     pub violation: Violation,
-    /// Since the probe began.
+    /// The number of occurrences since the probe started.
     pub times: u64,
+    /// `Violated` if there was an occurrence in the report's window.
     pub verdict: Verdict,
 }
 
-/// All of it, over some window.
+/// The status of all SLOs and guarantees over a time window.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
-    /// Since the probe began.
+    /// The time since the probe started.
     pub now: Duration,
+    /// The worst verdict of all entries.
     pub verdict: Verdict,
+    /// One entry per indicator.
     pub lines: Vec<Line>,
+    /// One entry per kind of violation.
     pub wrongs: Vec<Wrong>,
-    /// Since the probe began, as `overdue` is now.
+    /// The results of all pushes since the probe started.
     pub messages: Messages,
+    /// The results of all large transfers since the probe started.
     pub large: LargeMessages,
-    /// Acknowledged more than a minute ago, and without an ID.
+    /// The current number of acknowledged messages that are more than a minute old and have no ID.
     pub overdue: usize,
-    /// The newest first.
+    /// The most recent incidents, newest first.
     pub incidents: Vec<Incident>,
 }
 
 impl Report {
-    /// Promises that are broken.
+    /// Returns the number of SLOs and guarantees that are violated.
     pub fn broken(&self) -> usize {
         let lines = self.lines.iter().map(|line| line.verdict);
         let all = lines.chain(self.wrongs.iter().map(|wrong| wrong.verdict)).chain(self.large.verdict());
@@ -91,7 +105,7 @@ impl Report {
 }
 
 impl Judge {
-    /// What the last `window` shows.
+    /// Returns the status over the last `window`.
     pub fn report(&self, now: Duration, window: Duration) -> Report {
         let lines: Vec<Line> = self
             .tallies
@@ -127,22 +141,22 @@ impl Judge {
         }
     }
 
-    /// Messages that were acknowledged more than a minute ago and have no ID.
+    /// Returns the number of acknowledged messages that are more than a minute old and have no ID.
     pub fn overdue(&self, now: Duration) -> usize {
         self.ledgers.iter().map(|ledger| ledger.overdue(now, OVERDUE)).sum()
     }
 
-    /// The ID of a message of a topic that became old and is not expired.
+    /// Returns the ID of a message in `topic` that is old enough to be read from disk but has not expired.
     pub fn old(&self, now: Duration, topic: usize) -> Option<u64> {
         self.ledgers[topic].old(now)
     }
 
-    /// Whether something that was pushed is still on its way.
+    /// Returns whether any push still awaits its response, or any stored message still awaits a reader.
     pub fn is_waiting(&self) -> bool {
         self.ledgers.iter().any(Ledger::is_waiting)
     }
 
-    /// Of these not one is allowed.
+    /// Returns the status of one kind of violation. A single occurrence in the window violates the guarantee.
     fn wrong(&self, violation: Violation, now: Duration, window: Duration) -> Wrong {
         let (times, last) = self.violations.get(&violation).copied().unwrap_or_default();
         let verdict = if times > 0 && now.saturating_sub(last) <= window {

@@ -1,4 +1,4 @@
-//! One event after another, and what is said of them.
+//! Tests of how the evaluator classifies events.
 
 use super::*;
 use crate::mark::Content;
@@ -9,13 +9,13 @@ fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// nyc and sea; operations are timed at nyc.
+/// Returns an evaluator for nyc and sea that times operations in nyc.
 fn judge() -> Judge {
     let schedule = Schedule { every: ms(250), datacenters: 2, places: 2, timed: vec![0], topics: 1 };
     Judge::new(&schedule, Marks::new(7), vec!["nyc".to_owned(), "sea".to_owned()], vec!["probe-0".to_owned()])
 }
 
-/// It is awake all the time until then.
+/// Sends regular heartbeats up to `until`.
 fn awake(judge: &mut Judge, until: Duration) {
     let mut now = Duration::ZERO;
     while now <= until {
@@ -57,7 +57,8 @@ fn an_operation_is_good_late_failed_or_not_measured() {
         let event = pop(datacenter, ms(10_000 - took), failed);
         assert_eq!(outcomes(&mut judge, ms(10_000), event), expected, "{took} ms");
     }
-    // It wakes up after two seconds: what was under way was not late because of others, unless it was later still.
+    // The probe stalls for two seconds. Calls in flight count as late only if the stall does not explain
+    // their latency.
     judge.step(ms(12_000), Event::Awake, &mut Vec::new());
     assert_eq!(outcomes(&mut judge, ms(12_001), pop(0, ms(11_000), None)), [Outcome::NotMeasured]);
     assert_eq!(outcomes(&mut judge, ms(12_001), pop(0, ms(9_500), None)), [Outcome::Late]);
@@ -73,7 +74,7 @@ fn a_beat_that_is_missed_is_not_measured() {
     assert_eq!(outcomes(&mut judge, ms(900), missed), [Outcome::NotMeasured; 2]);
 }
 
-/// The message of number 0 is pushed at 1 s, and sea reads it at `at`.
+/// Returns the outcomes if message 0 is pushed at 1 s and sea reads it at `at`.
 fn fresh(at: Duration, reader_began: Duration) -> Vec<Outcome> {
     let mut judge = judge();
     awake(&mut judge, at);
@@ -93,8 +94,8 @@ fn fresh(at: Duration, reader_began: Duration) -> Vec<Outcome> {
 fn a_message_is_fresh_for_a_second_as_far_as_anyone_looked() {
     assert_eq!(fresh(ms(2_000), ms(1_900)), [Outcome::Good]);
     assert_eq!(fresh(ms(2_200), ms(0)), [Outcome::Late]);
-    assert_eq!(fresh(ms(2_200), ms(2_000)), [Outcome::Late], "it was there when the second was over");
-    assert_eq!(fresh(ms(2_200), ms(2_100)), [Outcome::NotMeasured], "nobody looked at 2 s");
+    assert_eq!(fresh(ms(2_200), ms(2_000)), [Outcome::Late], "the reader was reading at the deadline");
+    assert_eq!(fresh(ms(2_200), ms(2_100)), [Outcome::NotMeasured], "no read was active at 2 s");
 }
 
 #[test]
@@ -117,7 +118,7 @@ fn a_report_is_as_bad_as_its_worst_line() {
         outcomes(&mut judge, ms(1_000), pop(0, ms(990), Some("UNAVAILABLE")));
     }
     assert_eq!(verdict(&judge, ms(1_000)), (Verdict::Broken, Verdict::Broken));
-    assert_eq!(verdict(&judge, ms(3_600_000)), (Verdict::NotMeasured, Verdict::NotMeasured), "it is over");
+    assert_eq!(verdict(&judge, ms(3_600_000)), (Verdict::NotMeasured, Verdict::NotMeasured), "the events left the window");
     let incidents = judge.report(ms(1_000), window).incidents;
     assert_eq!((incidents.len(), incidents[0].what.as_str()), (2, "pop at nyc: UNAVAILABLE"));
     assert_eq!(incidents[0].trace.as_deref(), Some("00000000000000070000000000000009"));
@@ -139,7 +140,7 @@ fn of_large_messages_the_last_one_tells() {
     judge.step(ms(20_000), Event::Awake, &mut Vec::new());
     let large = Large { from: 0, since: ms(9_000), failed: Some("Unavailable".to_owned()), trace: 3 };
     judge.step(ms(20_000), Event::Large(large), &mut Vec::new());
-    assert_eq!(judge.report(ms(20_000), ms(60_000)).large.verdict(), Some(Verdict::Kept), "it was asleep");
+    assert_eq!(judge.report(ms(20_000), ms(60_000)).large.verdict(), Some(Verdict::Kept), "the probe was stalled");
 }
 
 #[test]
@@ -164,11 +165,11 @@ fn what_must_never_happen_breaks_the_promise_at_once() {
     let altered = Heard::Popped { consumer: 0, messages: vec![(1, Content::Altered)], expired: Vec::new() };
     let mut effects = Vec::new();
     judge.step(ms(0), Event::Topic(0, altered), &mut effects);
-    let what = "ID 1 does not fit its checksum".to_owned();
+    let what = "ID 1 does not match its checksum".to_owned();
     assert_eq!(effects, [Effect::Violated { topic: 0, violation: Violation::Altered, what, trace: None }]);
     let report = judge.report(ms(0), ms(1_000));
     assert_eq!(report.verdict, Verdict::Broken);
     let broken: Vec<_> = report.wrongs.iter().filter(|wrong| wrong.verdict != Verdict::Kept).collect();
     assert_eq!(broken, [&Wrong { violation: Violation::Altered, times: 1, verdict: Verdict::Broken }]);
-    assert_eq!(report.incidents[0].what, "altered, probe-0: ID 1 does not fit its checksum");
+    assert_eq!(report.incidents[0].what, "altered, probe-0: ID 1 does not match its checksum");
 }

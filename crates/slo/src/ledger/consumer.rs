@@ -1,4 +1,4 @@
-//! One consumer: it gets everything in order, and what it has acknowledged never again.
+//! Checks that a consumer receives every message in order, and never receives an acknowledged message again.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -8,24 +8,27 @@ use trunkline_types::IntervalSet;
 use super::{Finding, covers, credible};
 use crate::indicator::Violation;
 
-/// IDs of which it is remembered that they were acknowledged: far more than a topic keeps.
+/// The number of recent IDs for which acknowledgements are remembered. This is far more than a probe topic
+/// retains.
 const IDS_MAX: u64 = 4_096;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Consumer {
     highest: Option<u64>,
-    /// Exactly those: what lies between may have been given to a client before this one, and comes again.
+    /// The exact set of acknowledged IDs. IDs in the holes may have been delivered to an earlier client, and
+    /// may be redelivered.
     acked: IntervalSet,
-    /// When it last got something.
+    /// The time of the last pop that returned anything.
     got: Option<Duration>,
 }
 
 impl Consumer {
-    /// It pops something. What of `expired` can be so.
+    /// Records a pop, and returns the plausible ranges of `expired`.
     pub(super) fn pops(&mut self, now: Duration, expired: Vec<Range<u64>>) -> Vec<Range<u64>> {
         credible(expired, self.got.replace(now), now)
     }
 
+    /// Checks one delivered ID for a redelivery after its ack, or for a gap.
     pub(super) fn popped(&mut self, id: u64, expired: &[Range<u64>]) -> Option<Finding> {
         let before = self.highest;
         self.highest = before.max(Some(id));
@@ -34,7 +37,7 @@ impl Consumer {
             return Some(Finding::wrong(Violation::WentBack, None, what));
         }
         let highest = before.filter(|highest| id > highest + 1 && !covers(expired, highest + 1..id))?;
-        let what = format!("a consumer was given ID {id} after {highest}");
+        let what = format!("a consumer received ID {id} after {highest}");
         Some(Finding::wrong(Violation::Gap, None, what))
     }
 

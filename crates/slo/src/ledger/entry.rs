@@ -1,4 +1,4 @@
-//! One message, as long as not all is known of it.
+//! The state of one pushed message, which is tracked until it has a response and all readers have seen it.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use super::{Answer, Finding, Fresh};
 use crate::indicator::Violation;
 use crate::schedule::Push;
 
-/// What a reader knows of a message.
+/// Whether one reader has seen a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sight {
     Awaited,
-    /// It counts as late already, and may still come.
+    /// The message has already been counted as late, but may still arrive.
     GivenUp,
-    /// At this ID.
+    /// The reader saw the message at this ID.
     Seen(u64),
 }
 
@@ -21,13 +21,13 @@ pub(super) struct Entry {
     number: u64,
     from: usize,
     pub(super) at: Duration,
-    /// IDs up to this one were acknowledged before it was pushed: its own is higher.
+    /// The highest ID acknowledged before this push. The message must get a higher ID.
     above: u64,
     pub(super) answer: Option<Answer>,
     pub(super) id: Option<u64>,
-    /// By reader.
+    /// The state for each reader, by index.
     pub(super) sights: Vec<Sight>,
-    /// How old it was when it was last asked about.
+    /// The age of the message at its last receipt lookup.
     asked: Option<Duration>,
 }
 
@@ -45,17 +45,18 @@ impl Entry {
         }
     }
 
-    /// It is seen, or said, to have this ID.
+    /// Records an observed or reported ID. Returns a violation if the ID is too low or differs from an
+    /// earlier one.
     pub(super) fn has(&mut self, id: u64) -> Option<Finding> {
         let (number, above) = (self.number, self.above);
         match self.id.replace(id) {
             None if id <= above => {
                 let what =
-                    format!("message {number} has ID {id}, and {above} was acknowledged before its push");
+                    format!("message {number} has ID {id}, but {above} was acknowledged before its push");
                 Some(Finding::wrong(Violation::Reordered, number, what))
             }
             Some(other) if other != id => {
-                let what = format!("message {number} has ID {id}, and elsewhere {other}");
+                let what = format!("message {number} has ID {id}, but {other} elsewhere");
                 Some(Finding::wrong(Violation::Reordered, number, what))
             }
             _ => None,
@@ -66,7 +67,7 @@ impl Entry {
         Fresh { number: self.number, from: self.from, to: reader, since: self.at, watched }
     }
 
-    /// Of a message that must not be lost.
+    /// Returns the receipt. A message that has one must not be lost.
     pub(super) fn receipt(&self) -> Option<&String> {
         match &self.answer {
             Some(Answer::Stored { receipt, .. }) => receipt.as_ref(),
@@ -78,8 +79,8 @@ impl Entry {
         self.id.is_none() && self.receipt().is_some()
     }
 
-    /// Its receipt, where it is time to ask what became of it: each time when it is twice as old as the time before, for
-    /// an outage of hours leaves thousands.
+    /// Returns the receipt if a lookup is due. A lookup is due each time the message's age has doubled,
+    /// because a long outage leaves thousands of messages pending.
     pub(super) fn ask(&mut self, now: Duration) -> Option<String> {
         let age = now.saturating_sub(self.at);
         if self.asked.is_some_and(|asked| age < asked * 2) || !self.awaits_id() {

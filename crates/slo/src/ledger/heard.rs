@@ -1,4 +1,4 @@
-//! What a ledger is told, and what it says.
+//! The inputs and outputs of the topic checker.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,90 +7,122 @@ use crate::indicator::Violation;
 use crate::mark::Content;
 use crate::schedule::Push;
 
-/// What has happened in a topic.
+/// An observation about one topic. Reader and consumer fields are indexes into the probe's client list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
+    /// A push is starting.
     Pushing(Push),
+    /// A push has finished.
     Pushed {
+        /// The probe's number for the message.
         number: u64,
+        /// The result of the push.
         answer: Answer,
     },
-    /// What its receipt says of a message that was acknowledged and not seen.
+    /// A receipt lookup for an acknowledged but unseen message has returned.
     Receipt {
+        /// The probe's number for the message.
         number: u64,
+        /// The state that the lookup returned.
         fate: Fate,
     },
-    /// A reader got these, by a call that it made at `since`, and will ask for `next`.
+    /// A read has succeeded.
     Read {
+        /// The index of the reader.
         reader: usize,
+        /// The time at which the call started.
         since: Duration,
+        /// The ID and content of each returned message.
         messages: Vec<(u64, Content)>,
+        /// The ID ranges that were reported as expired.
         expired: Vec<Range<u64>>,
+        /// The ID from which the reader continues.
         next: u64,
     },
+    /// A read has failed.
     ReadFailed {
+        /// The index of the reader.
         reader: usize,
     },
-    /// A consumer begins, or begins anew for its subscription was gone: what comes first says nothing.
+    /// A consumer has subscribed, initially or because its subscription was deleted. Its first delivery may
+    /// have any ID.
     Subscribed {
+        /// The index of the consumer.
         consumer: usize,
     },
+    /// A pop has returned messages or expired ranges.
     Popped {
+        /// The index of the consumer.
         consumer: usize,
+        /// The ID and content of each delivered message.
         messages: Vec<(u64, Content)>,
+        /// The ID ranges that were reported as expired.
         expired: Vec<Range<u64>>,
     },
-    /// What was there before was read once more, from [`crate::Judge::old`] on.
+    /// An old message was read again. See [`crate::SloEvaluator::old_message_id`].
     ReadAgain {
+        /// The ID and content of each returned message.
         messages: Vec<(u64, Content)>,
+        /// The ID ranges that were reported as expired. Each one is a violation.
         expired: Vec<Range<u64>>,
     },
-    /// The acknowledgement of these is committed.
+    /// An acknowledgement has been committed.
     Acked {
+        /// The index of the consumer.
         consumer: usize,
+        /// The acknowledged IDs.
         ids: Vec<u64>,
     },
     /// The consumer's client has switched to another datacenter since its previous pop.
     FailedOver {
+        /// The index of the consumer.
         consumer: usize,
     },
-    /// Some time has passed.
+    /// A periodic tick, which triggers the timeout checks.
     Time,
 }
 
-/// How a push was answered.
+/// The result of a push, as far as it affects the checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It is stored. Without a receipt nothing of it is promised.
-    Stored { id: Option<u64>, receipt: Option<String> },
-    /// Certainly not stored.
+        /// The message is stored.
+    Stored {
+        /// The message ID, if the push returned one.
+        id: Option<u64>,
+        /// The receipt. A message without one has no durability guarantee.
+        receipt: Option<String>,
+    },
+    /// The message was certainly not stored.
     Refused,
-    /// It may have been stored.
+    /// The message may have been stored.
     Unknown,
 }
 
-/// What a receipt says.
+/// The result of a receipt lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
+    /// The message has no known ID yet.
     Pending,
+    /// The message has this ID.
     Ordered(u64),
+    /// The message was never stored and will not be delivered.
     NeverStored,
-    /// Expired, or its topic is deleted: nothing can be said any more.
+    /// The message has expired or its topic was deleted, so it can no longer be checked.
     Gone,
 }
 
-/// What that means.
+/// An output of the topic checker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
-    /// A message could first be read in a datacenter, or could not for too long.
+    /// A message became readable in a datacenter, or timed out there.
     Fresh(Fresh),
     Wrong {
         violation: Violation,
-        /// Of the message, where it is known.
+        /// The number of the affected message, if it is known.
         number: Option<u64>,
         what: String,
     },
-    /// Ask what became of it.
+    /// Requests a receipt lookup for a message.
     Ask { number: u64, receipt: String },
 }
 
@@ -100,13 +132,15 @@ impl Finding {
     }
 }
 
+/// The data for one freshness measurement, which ends at the time of the finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fresh {
     pub(crate) number: u64,
     pub(crate) from: usize,
     pub(crate) to: usize,
-    /// When its push was to begin.
+    /// The time at which the push was scheduled to start.
     pub(crate) since: Duration,
-    /// Since when the reader has read without a failure; `None` while it cannot.
+    /// The time since which the reader has been reading without a failure, or `None` if its last read failed
+    /// or it has not read yet.
     pub(crate) watched: Option<Duration>,
 }

@@ -1,15 +1,16 @@
-//! One message of a topic that has become old, to be read again.
+//! Remembers message IDs of a topic, so that the probe can read them again when they are old.
 
 use std::time::Duration;
 
 use crate::schedule::{OLD, RETENTION};
 
-/// After so long another one is remembered, so that there is always one that is old and not yet expired.
+/// The interval at which a new message is remembered. It ensures that one of the two is always old but not
+/// expired.
 const EVERY: Duration = Duration::from_secs(1_200);
-/// Nearer to its end a message may go at any moment.
+/// The greatest age at which a message is read again. An older message is too close to expiring.
 const OLDEST: Duration = RETENTION.saturating_sub(OLD);
 
-/// When it was pushed, and its ID.
+/// The push time and ID of a message.
 type Seen = (Duration, u64);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,13 +20,14 @@ pub(super) struct Old {
 }
 
 impl Old {
-    /// A message that was pushed at that time is read for the first time.
+    /// Offers a message that was pushed at `pushed` and has just been read for the first time.
     pub(super) fn see(&mut self, pushed: Duration, id: u64) {
         if self.latest.is_none_or(|(before, _)| pushed.saturating_sub(before) >= EVERY) {
             self.before = self.latest.replace((pushed, id));
         }
     }
 
+    /// Returns the ID of a remembered message that is old enough and not about to expire.
     pub(super) fn id(&self, now: Duration) -> Option<u64> {
         let is_old = |(at, _): &Seen| (OLD..OLDEST).contains(&now.saturating_sub(*at));
         [self.latest, self.before].into_iter().flatten().find(is_old).map(|(_, id)| id)

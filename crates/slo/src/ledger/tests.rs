@@ -1,4 +1,4 @@
-//! What happens in a topic, and what follows.
+//! Tests of the violations that the topic checker finds.
 
 use Content::Own;
 
@@ -13,7 +13,7 @@ fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// A ledger of a topic that nyc and sea push to and read, one event after another.
+/// A checker and a clock for a topic that nyc and sea use.
 struct Topic {
     ledger: Ledger,
     now: Duration,
@@ -30,7 +30,7 @@ impl Topic {
         findings
     }
 
-    /// What of it was wrong.
+    /// Processes an event and returns only the violations.
     fn wrongs(&mut self, heard: Heard) -> Vec<Violation> {
         let violation = |finding| match finding {
             Finding::Wrong { violation, .. } => Some(violation),
@@ -39,7 +39,7 @@ impl Topic {
         self.hears(heard).into_iter().filter_map(violation).collect()
     }
 
-    /// nyc pushes it now.
+    /// Starts a push in nyc at the current time.
     fn push(&mut self, number: u64) {
         let operation = Operation::PushLocal;
         let push =
@@ -57,7 +57,7 @@ fn stored(number: u64, id: Option<u64>) -> Heard {
     Heard::Pushed { number, answer: Answer::Stored { id, receipt: Some(format!("receipt of {number}")) } }
 }
 
-/// These stand from `first` on.
+/// Returns a read of `contents` at consecutive IDs starting at `first`.
 fn read(reader: usize, first: u64, contents: &[Content]) -> Heard {
     let messages: Vec<_> = (first..).zip(contents.iter().copied()).collect();
     let next = first + messages.len() as u64;
@@ -85,7 +85,7 @@ fn a_message_is_fresh_once_in_each_datacenter_and_then_forgotten() {
 #[test]
 fn what_must_not_be_is_found() {
     use Violation::{Altered, Doubled, Gap, Invented, Reordered};
-    // Messages 1 to 3 are pushed; nyc reads IDs 1 and 2, sea what it is given.
+    // Messages 1 to 3 are pushed. nyc reads IDs 1 and 2, and sea reads the contents in the table.
     let table: [(&[Content], &[Violation]); 9] = [
         (&[Own(1), Own(2), Own(3)], &[]),
         (&[Content::Before, Own(2)], &[Reordered]),
@@ -103,7 +103,7 @@ fn what_must_not_be_is_found() {
         assert_eq!(topic.wrongs(read(NYC, 1, &[Own(1), Own(2)])), []);
         assert_eq!(topic.wrongs(read(SEA, 1, contents)), violations, "{contents:?}");
         let next = contents.len() as u64 + 1;
-        assert_eq!(topic.wrongs(read(SEA, next + 1, &[Content::Before])), [Gap], "{next} is passed over");
+        assert_eq!(topic.wrongs(read(SEA, next + 1, &[Content::Before])), [Gap], "{next} is skipped");
     }
 }
 
@@ -114,7 +114,7 @@ fn an_answer_must_agree_with_what_is_read() {
     assert_eq!(topic.wrongs(stored(1, Some(1))), []);
     assert_eq!(topic.wrongs(read(NYC, 1, &[Own(1), Own(2), Own(3)])), []);
     assert_eq!(topic.wrongs(stored(2, Some(2))), []);
-    assert_eq!(topic.wrongs(stored(4, Some(3))), [Violation::Reordered], "3 stands there");
+    assert_eq!(topic.wrongs(stored(4, Some(3))), [Violation::Reordered], "ID 3 holds message 3");
     let refused = Heard::Pushed { number: 3, answer: Answer::Refused };
     assert_eq!(topic.wrongs(refused), [Violation::Invented], "it was read");
     topic.push(5);
@@ -186,7 +186,7 @@ fn a_consumer_gets_everything_once_it_is_acknowledged_never_again() {
         (popped(8, before), vec![Violation::WentBack]),
         (popped(11, before), vec![Violation::Gap]),
         (popped(12, before), vec![]),
-        // What a client before this one was given and did not acknowledge comes again after a while.
+        // Messages that an earlier client received but did not acknowledge are redelivered later.
         (Heard::Acked { consumer: SEA, ids: vec![11, 12] }, vec![]),
         (popped(7, before), vec![]),
         (popped(12, before), vec![Violation::WentBack]),
@@ -244,7 +244,7 @@ fn a_datacenter_that_was_cut_off_for_longer_than_messages_are_kept_finds_them_ex
     for expired in [Vec::new(), vec![2..9]] {
         let next = expired.last().map_or(2, |range: &Range<u64>| range.end);
         let nothing = Heard::Read { reader: SEA, since: topic.now, messages: Vec::new(), expired, next };
-        assert_eq!(topic.wrongs(nothing), [], "it could be read there all the time");
+        assert_eq!(topic.wrongs(nothing), [], "reads succeeded throughout the outage");
         topic.now += secs(20);
     }
 }

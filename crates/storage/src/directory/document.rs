@@ -1,6 +1,8 @@
-//! Small files that are replaced as a whole: write beside, fsync, rename, fsync the folder.
+//! Small files that are replaced atomically: write a temporary file, fsync it, rename it, and fsync the
+//! folder.
 //!
-//! Each file is a JSON object. Its first member, `checksum`, is the XXH3-64 of the object without that member.
+//! Each file is a JSON object. Its first member, `checksum`, is the XXH3-64 of the object without that
+//! member.
 
 use std::fs::{self, File, Metadata};
 use std::io::{ErrorKind, Write as _};
@@ -12,11 +14,14 @@ use super::DirectoryError;
 
 pub(super) const FOLDER: &str = "documents";
 
+/// Returns the path of the document `name`.
+///
 /// # Panics
-/// For a name that could leave the folder: names stand in the code.
+/// Panics if `name` is empty or has characters other than letters, digits and `-`. Names are constants in the
+/// code.
 pub(super) fn path(directory: &Path, name: &str) -> PathBuf {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    assert!(!name.is_empty() && name.chars().all(plain), "{name:?} is no name for a document");
+    assert!(!name.is_empty() && name.chars().all(plain), "{name:?} is not a valid document name");
     directory.join(FOLDER).join(name)
 }
 
@@ -57,11 +62,11 @@ pub(super) fn save_with(
     let beside = path.with_extension("new");
     write(&beside, content).map_err(DirectoryError::disk(&beside))?;
     fs::rename(&beside, path).map_err(DirectoryError::disk(path))?;
-    let folder = path.parent().expect("a document stands in a folder");
+    let folder = path.parent().expect("a document has a parent folder");
     sync_folder(folder)
 }
 
-/// Makes the folder's names durable, as fsync of a file does not.
+/// Makes the folder's entries durable, which an fsync of a file does not do.
 fn sync_folder(folder: &Path) -> Result<(), DirectoryError> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(DirectoryError::disk(folder))
 }

@@ -1,4 +1,4 @@
-//! Who the node is, and which start of it this is.
+//! The node's identity and its incarnation counter, as stored in the data directory.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -30,11 +30,11 @@ struct Identity {
     format: u64,
     node: NodeId,
     role: String,
-    /// Milliseconds since 1970, for people.
+    /// The creation time in milliseconds since the Unix epoch. Informational only.
     created_ms: u64,
 }
 
-/// The node whose directory this is; a new one where there is none.
+/// Returns the ID of the directory's node, creating a new identity if there is none.
 pub(super) fn open(directory: &Path, role: Role) -> Result<NodeId, DirectoryError> {
     let path = directory.join(IDENTITY);
     let outdated = |found| DirectoryError::Outdated { path: directory.to_owned(), found, known: FORMAT };
@@ -78,7 +78,7 @@ fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, Directory
         let why = "the directory holds a store and no identity: empty it, and it is a new node".into();
         return Err(DirectoryError::Unreadable { path: directory.to_owned(), why });
     }
-    // The counter first: an identity without one is a directory from which something was taken.
+    // Write the counter first, so that an identity without a counter always means that a file was removed.
     save(&directory.join(BOOT), &Boot::default())?;
     SequenceFile::create(directory, Synced::default())?;
     let node = NodeId(rand::rng().next_u64().max(1));
@@ -86,7 +86,7 @@ fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, Directory
     Ok(node)
 }
 
-/// Counts this start, on disk before anyone uses it.
+/// Increments the incarnation counter durably and returns the new incarnation.
 pub(super) fn next_boot(directory: &Path) -> Result<Boot, DirectoryError> {
     let path = directory.join(BOOT);
     let unreadable = |why: &str| DirectoryError::Unreadable { path: path.clone(), why: why.into() };
@@ -94,7 +94,7 @@ pub(super) fn next_boot(directory: &Path) -> Result<Boot, DirectoryError> {
         return Err(unreadable(&format!("it is missing. {REMEDY}")));
     };
     let last: Boot = parse(&path, &bytes)?;
-    let counter = last.counter.checked_add(1).ok_or_else(|| unreadable("the counter is at its end"))?;
+    let counter = last.counter.checked_add(1).ok_or_else(|| unreadable("the counter has overflowed"))?;
     let boot = Boot { counter, random: rand::rng().next_u64() };
     save(&path, &boot)?;
     Ok(boot)
@@ -111,7 +111,7 @@ fn save(path: &Path, value: &impl Serialize) -> Result<(), DirectoryError> {
     document::save(path, &bytes)
 }
 
-#[allow(clippy::disallowed_methods, reason = "no process port exists yet, and only people read it")]
+#[allow(clippy::disallowed_methods, reason = "no process port exists yet, and the value is informational")]
 fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

@@ -17,10 +17,11 @@ use super::{DirectoryError, document};
 
 const FILE: &str = "sequence.json";
 
-/// What the database has fsynced at least.
+/// A lower bound of the database's fsynced state.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Synced {
+    /// The RocksDB sequence number.
     pub(crate) sequence: u64,
     /// The number and the size in bytes of the MANIFEST file.
     pub(crate) manifest: (u64, u64),
@@ -31,7 +32,7 @@ fn encode(Synced { sequence, manifest: (number, bytes) }: Synced) -> String {
     format!("{{\"sequence\": {sequence:20}, \"manifest\": [{number:20}, {bytes:20}]}}\n")
 }
 
-/// The open file.
+/// An open `sequence.json`.
 #[derive(Debug)]
 pub(crate) struct SequenceFile(File);
 

@@ -1,9 +1,9 @@
-//! Chunks of large payloads pass by the database: each lies in a plain file, and a row says where. So it is written once, not
-//! to the log and to a table as well, and no row waits behind it.
+//! Stores the chunks of large payloads in plain files outside RocksDB, with a row that points to each chunk.
 //!
-//! One thread writes them, those that wait together with one fsync for each file. A chunk's row goes to the `intake` when the
-//! chunk is on disk, and nowhere if it was deleted meanwhile. A payload's file goes once the deletion of its rows is on disk;
-//! what a crash leaves in between goes at the next start.
+//! A chunk is thus written once, instead of to both the write-ahead log and a table, and it does not delay
+//! other rows. One thread writes the queued chunks, with one fsync per file. It then passes their rows to the
+//! write queue, unless the payload was deleted in the meantime. A payload's file is removed once the deletion
+//! of its rows is durable. Files orphaned by a crash are removed at the next start.
 
 mod files;
 
@@ -23,9 +23,10 @@ use super::reader::{self, Direction, Miss, Range, Reach};
 use super::shared::{Shared, overrun};
 use super::writer::Alarm;
 
-/// Behind the key of a chunk in the key of its row. A row without it has the chunk itself: so version 0.1 wrote them.
+/// Appended to a chunk's key to form the key of its location row. A row without the suffix contains the chunk
+/// itself, as version 0.1 wrote it.
 const PLACE: u8 = 0;
-/// Batches whose chunks share an fsync.
+/// Maximum number of batches whose chunks share an fsync.
 const TOGETHER_MAX: usize = 32;
 
 pub(super) fn place_key(chunk: &[u8]) -> Bytes {
@@ -37,7 +38,7 @@ fn payload_of(key: &[u8]) -> u64 {
     u64::from_be_bytes(*number)
 }
 
-/// Whether a batch has chunks to be written.
+/// Returns whether a batch writes chunks.
 pub(super) fn has_some(batch: &Batch) -> bool {
     chunks(batch).next().is_some()
 }
@@ -49,7 +50,7 @@ fn chunks(batch: &Batch) -> impl Iterator<Item = &Bytes> {
     })
 }
 
-/// Payloads that a batch deletes.
+/// Returns the IDs of the payloads that a batch deletes.
 pub(super) fn deleted(batch: &Batch) -> Vec<u64> {
     let payload = |change: &Change| match change {
         Change::DeleteRange(space, from, _) if space.chunks => Some(payload_of(from)),
@@ -58,11 +59,11 @@ pub(super) fn deleted(batch: &Batch) -> Vec<u64> {
     batch.changes.iter().filter_map(payload).collect()
 }
 
-/// A batch with chunks, on its way.
+/// A queued batch that contains chunks.
 #[derive(Debug)]
 struct Coming {
     job: Job,
-    /// Its payload was deleted since.
+    /// Whether its payload was deleted after it was queued.
     is_void: bool,
 }
 
@@ -74,22 +75,23 @@ impl Coming {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Each stays until its chunks are on disk.
+    /// A batch stays in this queue until its chunks are durable.
     coming: VecDeque<Coming>,
-    /// Payloads that may have no rows any more: then their files go.
+    /// Payloads that may have no rows left, in which case their files are removed.
     gone: Vec<u64>,
-    /// Chunks were written last: then it is the turn of those.
+    /// Whether the last step was a write. Writes and cleanups alternate.
     has_written: bool,
     shut: bool,
 }
 
-/// What the thread does next.
+/// The next step of the chunk thread.
 enum Next {
     Write(Vec<Batch>),
     LookFor(u64),
     End,
 }
 
+/// The queue of the chunk thread, and the files that it writes.
 #[derive(Debug)]
 pub(super) struct Chunks {
     files: Files,
@@ -119,7 +121,8 @@ impl Chunks {
         Ok(())
     }
 
-    /// `put` hands on a batch that deletes payloads: what is still coming of them will have no rows.
+    /// Discards the queued chunks of the payloads that `job` deletes, and passes `job` to `put` under the
+    /// same lock.
     pub(super) fn delete<T>(&self, job: Job, put: impl FnOnce(Job) -> T) -> T {
         let mut state = self.lock();
         for coming in &mut state.coming {
@@ -128,7 +131,7 @@ impl Chunks {
         put(job)
     }
 
-    /// The deletion of their rows is on disk.
+    /// Schedules the removal of payload files after the deletion of their rows has become durable.
     pub(super) fn are_gone(&self, mut payloads: Vec<u64>) {
         if !payloads.is_empty() {
             self.lock().gone.append(&mut payloads);
@@ -136,19 +139,19 @@ impl Chunks {
         }
     }
 
-    /// Nothing more comes in; what waits is still written.
+    /// Rejects further batches. Those already queued are still written.
     pub(super) fn shut(&self) {
         self.lock().shut = true;
         self.arrived.notify_all();
     }
 
-    /// Nothing more comes in, and what waits is given back.
+    /// Rejects further batches and returns those that are queued.
     pub(super) fn abandon(&self) -> impl Iterator<Item = Job> + use<> {
         self.shut();
         std::mem::take(&mut self.lock().coming).into_iter().map(|coming| coming.job)
     }
 
-    /// The chunk that a row speaks of, into this room.
+    /// Reads the chunk that the location `row` points to into `buffer`.
     pub(super) fn read(&self, key: &[u8], row: &[u8], room: BytesMut) -> Result<Bytes, StorageError> {
         self.files.read(payload_of(key), row, room)
     }
@@ -165,7 +168,7 @@ impl Chunks {
         }
     }
 
-    /// Writes the chunks of these batches. What is left of them says where they are.
+    /// Writes and fsyncs the chunks of `batches`, and replaces each chunk in them with its location row.
     fn write(&self, batches: &mut [Batch]) -> std::io::Result<()> {
         let mut written = Unsynced::default();
         for change in batches.iter_mut().flat_map(|batch| &mut batch.changes) {
@@ -179,13 +182,13 @@ impl Chunks {
         self.files.sync(written)
     }
 
-    /// The chunks of as many that are coming, from the first on, are on disk. `put` hands on their rows, or nothing where they
-    /// were deleted: that is answered when the deletion is on disk.
+    /// Dequeues the batches whose chunks are now durable and passes their rows to `put`. A discarded batch is
+    /// passed on empty, so that it completes once the deletion is durable.
     fn written(&self, batches: Vec<Batch>, put: impl Fn(Job) -> Result<(), Refused>) -> Result<(), Refused> {
         let mut state = self.lock();
         state.has_written = true;
         for rows in batches {
-            // Otherwise the store has failed meanwhile, and whoever waited knows.
+            // The queue is empty only if the database has failed, and the callers were notified then.
             if let Some(Coming { job, is_void }) = state.coming.pop_front() {
                 put(job.with(if is_void { Batch::new() } else { rows }))?;
             }
@@ -198,11 +201,11 @@ impl Chunks {
     }
 }
 
-/// Where there is a space of chunks.
+/// Starts the chunk thread. Returns `None` if no column family stores chunks.
 pub(super) fn start(shared: Arc<Shared>) -> std::io::Result<Option<JoinHandle<()>>> {
     let Some(space) = shared.spaces.iter().copied().find(|space| space.chunks) else { return Ok(None) };
     shared.chunks.files.open()?;
-    // Listed before anything is written: what is written has no rows at first.
+    // List the files before any write, because a new file has no rows at first and would look orphaned.
     shared.chunks.are_gone(shared.chunks.files.payloads()?);
     thread::Builder::new().name("storage-chunks".into()).spawn(move || run(&shared, space)).map(Some)
 }
@@ -219,7 +222,7 @@ fn run(shared: &Shared, space: Space) {
             }
             Next::LookFor(payload) => {
                 if let Err(error) = clear(shared, space, payload) {
-                    tracing::debug!(payload, %error, "the file of a payload stays until the next start");
+                    tracing::debug!(payload, %error, "cannot remove a payload file; it remains until the next start");
                 }
             }
             Next::End => return,
@@ -227,7 +230,8 @@ fn run(shared: &Shared, space: Space) {
     }
 }
 
-/// `is_marked`: the store says that there are chunks, which the version before does not find.
+/// Writes one group of batches. Before the first one it raises the format version, because the previous
+/// version cannot find chunks in files.
 fn write(shared: &Shared, mut batches: Vec<Batch>, is_marked: &mut bool) -> Result<(), String> {
     if !std::mem::replace(is_marked, true) {
         let marked = shared.with(open::mark_chunks).map_err(|error| error.to_string())?;
@@ -237,11 +241,11 @@ fn write(shared: &Shared, mut batches: Vec<Batch>, is_marked: &mut bool) -> Resu
     shared.chunks.write(&mut batches).map_err(|error| format!("a chunk cannot be written: {error}"))?;
     shared.metrics.bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     let handed_on = shared.chunks.written(batches, |job| shared.intake.put(job));
-    // Where the store is closed, whoever waits hears so.
+    // If the database is closed, the callers see their completion channel close.
     if handed_on == Err(Refused::Overrun) { Err(overrun()) } else { Ok(()) }
 }
 
-/// Removes the file of a payload of which there are no rows.
+/// Removes a payload's file if the payload has no rows.
 fn clear(shared: &Shared, space: Space, payload: u64) -> Result<(), String> {
     if has_rows(shared, space, payload).map_err(|error| error.to_string())? {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What waits for the writer, in call order.
+//! The queue of batches that wait for the writer thread, in call order.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -8,20 +8,20 @@ use tokio::sync::oneshot;
 use trunkline_ports::storage::Change;
 use trunkline_ports::{Batch, StorageError};
 
-/// A key's or value's own cost beside its bytes.
+/// The estimated overhead of one change, in addition to its key and value.
 const CHANGE_BYTES: usize = 32;
 
-/// One `write`: its batch, and who waits for it.
+/// One call of `write`: its batch, and the channel for its result.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) batch: Batch,
     pub(super) bytes: usize,
-    /// Payloads whose chunks it deletes.
+    /// The payloads whose chunks the batch deletes.
     pub(super) deleted: Vec<u64>,
     pub(super) done: oneshot::Sender<Result<(), StorageError>>,
 }
 
-/// What the caller of a `write` waits for.
+/// The channel on which the caller of `write` receives the result.
 pub(super) type Answer = oneshot::Receiver<Result<(), StorageError>>;
 
 impl Job {
@@ -31,35 +31,37 @@ impl Job {
         (Self { batch, bytes, deleted, done }, answer)
     }
 
-    /// The same with another batch.
+    /// Returns the job with its batch replaced.
     pub(super) fn with(self, batch: Batch) -> Self {
         Self { bytes: size(&batch), batch, ..self }
     }
 }
 
+/// The result of waiting for queued jobs.
 pub(super) enum Taken {
-    /// All that waited, up to the bound; at least one.
+    /// The queued jobs up to the size limit, and at least one.
     Group(Vec<Job>),
-    /// Nothing came for a while.
+    /// The timeout passed with an empty queue.
     Nothing,
-    /// Closed, and everything has been taken.
+    /// The queue is closed and empty.
     End,
 }
 
+/// The reason why a job was not queued.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// The store was closed or has failed.
+    /// The database was closed or has failed.
     Shut,
-    /// More waits than the disk can be behind: see [`trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX`].
+    /// The queue is over its limit. See [`trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX`].
     Overrun,
 }
 
-/// The queue between `write` and the writer.
+/// The queue between `write` and the writer thread.
 ///
-/// A call must be queued when it is made, for its order, and it must not wait, for it is not async: so nobody waits
-/// *here*. Who calls waits for the answer instead, and bounds what it has under way by that (a coordinator counts the
-/// bytes of its appends, Raft awaits each append). The bound here is the last one, for an owner that forgot its own:
-/// beyond it the store fails, because to refuse one batch and take the next would break the order that is promised.
+/// `write` must enqueue immediately to preserve call order, and it cannot wait because it is not async.
+/// Backpressure is therefore up to the callers, which limit their writes in flight: a coordinator counts the
+/// bytes of its appends, and Raft awaits each append. The limit here is a last resort. Exceeding it fails the
+/// database, because rejecting one batch and accepting the next would break the order guarantee.
 #[derive(Debug)]
 pub(super) struct Intake {
     bytes_max: usize,
@@ -94,7 +96,7 @@ impl Intake {
         Ok(())
     }
 
-    /// Waits until something is there, for at most `patience`.
+    /// Waits up to `timeout` for jobs, and takes as many as fit in `bytes_max`.
     pub(super) fn take(&self, bytes_max: usize, patience: Duration) -> Taken {
         let state = self.lock();
         let (mut state, _) = self
@@ -117,13 +119,13 @@ impl Intake {
         Taken::Group(group)
     }
 
-    /// Nothing more comes in; what waits can still be taken.
+    /// Rejects further jobs. Those already queued can still be taken.
     pub(super) fn shut(&self) {
         self.lock().shut = true;
         self.arrived.notify_all();
     }
 
-    /// Nothing more comes in, and what waits is given back.
+    /// Rejects further jobs and returns those that are queued.
     pub(super) fn abandon(&self) -> Vec<Job> {
         let mut state = self.lock();
         state.shut = true;
@@ -143,7 +145,7 @@ impl Intake {
     }
 }
 
-/// What a batch takes of the log, nearly.
+/// Returns the approximate size of a batch in the write-ahead log.
 pub(super) fn size(batch: &Batch) -> usize {
     let changes = batch.changes.iter().map(|change| match change {
         Change::Put(_, key, value) => key.len() + value.len(),

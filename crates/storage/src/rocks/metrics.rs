@@ -1,4 +1,4 @@
-//! What a store says of itself to Prometheus, and of its disk in `trunkline status`.
+//! A database's Prometheus metrics, and its disk stats for `trunkline status`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -21,9 +21,9 @@ pub(super) struct Metrics {
     pub(super) group: Histogram,
     pub(super) waiting: Gauge,
     free: Gauge,
-    /// NaN while it is not known.
+    /// NaN while it is unknown.
     growth: Gauge<f64, AtomicU64>,
-    /// NaN while it is not known, infinite where the disk does not fill up.
+    /// NaN while it is unknown, and infinite if the disk is not filling up.
     days_left: Gauge<f64, AtomicU64>,
     pub(super) disk_reads: Counter,
     pub(super) memory_reads: Counter,
@@ -32,14 +32,14 @@ pub(super) struct Metrics {
     pub(super) filtered: Gauge,
 }
 
-/// What reading has cost since a store was opened.
+/// RocksDB's read counters since the database was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reads {
-    /// Of files: of tables what no cache had of keys, indexes and filters, and payloads.
+    /// The number of file reads: table blocks that were not cached, and payloads.
     pub files: u64,
-    /// Bytes of payloads, of blob files.
+    /// The bytes read from blob files, which hold payloads.
     pub payload_bytes: u64,
-    /// Tables that were not looked into, for a filter said that what was looked for is not there.
+    /// The number of table lookups that a Bloom filter has avoided.
     pub filtered: u64,
 }
 
@@ -87,7 +87,7 @@ impl Metrics {
         self.filtered.set(i64::try_from(reads.filtered).unwrap_or(i64::MAX));
     }
 
-    /// `history`: up to now.
+    /// Updates the disk gauges. `history` must include the latest sample.
     pub(super) fn disk(&self, disk: Disk, history: &History) {
         self.free.set(i64::try_from(disk.free).unwrap_or(i64::MAX));
         self.growth.set(history.growth().map_or(f64::NAN, f64::round));
@@ -98,8 +98,8 @@ impl Metrics {
         });
     }
 
-    /// The same for `trunkline status`. What is not known, or has no end, is left out.
-    #[allow(clippy::cast_precision_loss, reason = "figures are for people")]
+    /// Returns the disk gauges for `trunkline status`, without unknown and infinite values.
+    #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
     pub(super) fn figures(&self) -> BTreeMap<String, f64> {
         let figures = [
             ("storage_free_bytes", self.free.get() as f64),
@@ -160,7 +160,7 @@ mod tests {
 
     const DISK: Disk = Disk { used: 50, free: 70_000, above_reserve: 60_000 };
 
-    /// What both say after two hours.
+    /// Returns the Prometheus text and the status stats after two hours of samples.
     fn told(used: fn(u64) -> u64) -> (String, BTreeMap<String, f64>) {
         let (metrics, mut history) = (Metrics::default(), History::new(Duration::from_secs(3_600)));
         (0..7_200).for_each(|second| history.see(Duration::from_secs(second), used(second)));

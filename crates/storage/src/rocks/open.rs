@@ -1,4 +1,4 @@
-//! Opens the database with every space, and holds its format against what this version knows.
+//! Opens the database with all its column families, and checks its format version.
 
 use std::path::Path;
 
@@ -11,12 +11,12 @@ use crate::error::OpenError;
 use crate::memory::SharedMemory;
 use crate::options::Options;
 
-/// The store's own keys. RocksDB always has this column family, so it is nobody's space.
+/// The column family for this crate's own keys. RocksDB always creates it, so callers cannot use the name.
 pub(crate) const OWN_SPACE: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
-/// Raised when what is on disk can no longer be read by the version before.
+/// The format version. Raise it when the previous version can no longer read the data.
 pub(crate) const FORMAT: u32 = 2;
-/// Of a store in which no chunk lies in a file of its own: version 0.1 reads it.
+/// The format of a database without chunk files, which version 0.1 can read.
 const FORMAT_WITHOUT_CHUNKS: u32 = 1;
 
 pub(super) fn open(
@@ -31,7 +31,7 @@ pub(super) fn open(
     create_durably(path)
         .map_err(|error| OpenError::Disk { path: path.to_owned(), why: error.to_string() })?;
     let of_database = tuning::of_database(options, memory);
-    // A space that this version does not know stays untouched: RocksDB insists on opening all that there are.
+    // RocksDB requires opening every existing column family, so unknown ones are opened and left untouched.
     let present = if path.join("CURRENT").exists() {
         DB::list_cf(&of_database, path).map_err(|error| OpenError::from_rocksdb(path, &error))?
     } else {
@@ -53,7 +53,7 @@ pub(super) fn open(
     Ok((database, of_database))
 }
 
-/// From now on there are chunks in files.
+/// Raises the format version to record that the database has chunk files.
 pub(super) fn mark_chunks(database: &DB) -> Result<(), rocksdb::Error> {
     put_format(database, FORMAT)
 }

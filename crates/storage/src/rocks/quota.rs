@@ -1,5 +1,7 @@
-//! How much replays may read while others write: a replay as fast as it goes would take the disk and the processor from
-//! who pushes and reads what is fresh. Where nobody writes there is nobody to leave room for.
+//! Rate-limits replays (bulk reads of old rows) while the database is being written to.
+//!
+//! An unthrottled replay would take disk and CPU time from pushes and from reads of recent messages. Without
+//! writes there is no limit.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -7,12 +9,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use trunkline_types::ByteSize;
 
-/// For so long after a write others are at work.
+/// The limit applies for this long after each write.
 const AT_WORK: Duration = Duration::from_secs(1);
-/// What no replay has used in this time the next ones have at once: enough for who was away for a moment.
+/// Unused budget accumulates for up to this long, so that a consumer that was briefly away can catch up at
+/// once.
 const SAVED: Duration = Duration::from_secs(1);
-/// What one replay reads in a turn while others are at work: so little that many of them have their turn before whoever
-/// asks takes the store for dead.
+/// Maximum bytes of one throttled replay. It is small so that many queued replays finish before their callers
+/// time out.
 const TURN_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
@@ -44,14 +47,14 @@ impl Quota {
         self.lock().written_at = Some(Instant::now());
     }
 
-    /// Waits until another replay may begin; how many bytes it may read.
+    /// Waits until the next replay may start, and returns the number of bytes that it may read.
     pub(super) async fn turn(&self) -> usize {
         let free_at = self.lock().free_at;
         sleep_until(free_at).await;
         if self.lock().others_write(Instant::now()) { TURN_BYTES } else { usize::MAX }
     }
 
-    /// A replay has read so much.
+    /// Charges `bytes` that a replay has read to the budget.
     pub(super) fn take(&self, bytes: usize) {
         let mut state = self.lock();
         let now = Instant::now();
@@ -76,7 +79,8 @@ mod tests {
         Quota::new(ByteSize(SECOND_S_WORTH as u64))
     }
 
-    /// How long it takes to read as much as in 20 seconds. `writes`: somebody writes all the while.
+    /// Returns the time needed to replay 20 seconds' worth of bytes, with continuous writes if `writes` is
+    /// set.
     async fn replay(quota: &Quota, writes: bool) -> Duration {
         let begun = Instant::now();
         let mut left = 20 * SECOND_S_WORTH;

@@ -1,4 +1,5 @@
-//! Reads: from memory where they stand, else on a bounded pool of blocking threads.
+//! The read path. A read runs inline if its data is in memory, and otherwise on a bounded pool of blocking
+//! threads.
 
 use std::sync::Arc;
 
@@ -13,23 +14,23 @@ use super::chunks::place_key;
 use super::shared::{Shared, closed};
 use crate::error;
 
-/// What a read may do on the async runtime before it goes to the pool: a fraction of a millisecond.
+/// Limits of an inline read, which keep it to a fraction of a millisecond on the async runtime.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 const INLINE_ROWS_MAX: usize = 1_024;
 const INLINE_SKIPPED_MAX: u64 = 1_024;
 
-/// How far a read may go.
+/// The storage tiers that a read may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// Memtables and caches, and no more than a little of them.
+    /// Only memtables and caches, within the inline limits.
     Memory,
     Disk,
 }
 
-/// Why a read has no result.
+/// The reason why a read has no result.
 #[derive(Debug)]
 pub(super) enum Miss {
-    /// Within [`Reach::Memory`] it cannot be answered.
+    /// The read needs the disk or exceeds the inline limits.
     OutOfReach,
     Failed(StorageError),
 }
@@ -49,7 +50,7 @@ pub(super) enum Direction {
     Descending,
 }
 
-/// Keys in [from, to).
+/// The keys from `from` (inclusive) to `to` (exclusive).
 #[derive(Clone, Debug)]
 pub(super) struct Range {
     pub(super) from: Bytes,
@@ -61,14 +62,14 @@ impl Range {
         self.from >= self.to
     }
 
-    /// Whether all its keys, and its end, begin with the same so many bytes; false for 0.
+    /// Returns whether both bounds share their first `prefix` bytes. Returns false if `prefix` is 0.
     fn is_within(&self, prefix: u8) -> bool {
         let begin = |key: &Bytes| key.get(..usize::from(prefix)).map(<[u8]>::to_vec);
         prefix > 0 && begin(&self.from).is_some() && begin(&self.from) == begin(&self.to)
     }
 }
 
-/// Reads from memory, and where that is not enough, once more from disk.
+/// Runs `read_fn` inline on memory, and again on the pool with disk access if that is not enough.
 pub(super) async fn read<T, F>(shared: &Arc<Shared>, act: F) -> Result<T, StorageError>
 where
     T: Send + 'static,
@@ -81,7 +82,7 @@ where
     on_the_pool(permit, shared.clone(), move |shared| act(shared, Reach::Disk)).await
 }
 
-/// The same of one value.
+/// Like [`read`], for a single value.
 pub(super) async fn get(
     shared: &Arc<Shared>,
     space: Space,
@@ -96,8 +97,8 @@ pub(super) async fn get(
     on_the_pool(permit, shared.clone(), act).await
 }
 
-/// A chunk is always on disk. It takes the memory for it along to the pool: allocators keep memory by thread, and there are
-/// many threads there.
+/// Reads a chunk, which always needs the disk. The buffer is allocated before moving to the pool, because
+/// allocators cache memory per thread and the pool has many threads.
 pub(super) async fn chunk(
     shared: &Arc<Shared>,
     space: Space,
@@ -114,7 +115,7 @@ pub(super) async fn chunk(
     on_the_pool(permit, shared.clone(), act).await
 }
 
-/// What memory says; `None` where it is not enough.
+/// Counts an inline attempt and returns its result, or `None` if the read must go to disk.
 fn at_once<T>(shared: &Shared, said: Result<T, Miss>) -> Option<Result<T, StorageError>> {
     match said {
         Ok(result) => {
@@ -129,8 +130,8 @@ fn at_once<T>(shared: &Shared, said: Result<T, Miss>) -> Option<Result<T, Storag
     }
 }
 
-/// Reads from disk at once, beside and not among the others: these wait for one another in the order in which they
-/// came, so that each has its turn, and for their quota.
+/// Reads old rows from disk without an inline attempt. Replays have their own FIFO queue, separate from other
+/// reads, and are rate-limited.
 pub(super) async fn replay(
     shared: &Arc<Shared>,
     space: Space,
@@ -166,11 +167,11 @@ where
         Ok(Ok(result)) => Ok(result),
         Ok(Err(Miss::Failed(error))) => Err(error),
         Ok(Err(Miss::OutOfReach)) => Err(StorageError::Failed("a read from disk was incomplete".into())),
-        Err(_) => Err(StorageError::Failed("a read from disk was cut short".into())),
+        Err(_) => Err(StorageError::Failed("a read from disk was interrupted".into())),
     }
 }
 
-/// Into this room.
+/// Reads one value into `buffer`.
 fn value(
     shared: &Shared,
     space: Space,
@@ -200,14 +201,15 @@ pub(super) fn rows(
 ) -> Result<Vec<Row>, Miss> {
     let family = database.cf_handle(space.name).expect("every space was opened with the store");
     let mut options = options(reach);
-    // Filters know prefixes: a range within one need not look at what has none of it.
+    // Bloom filters cover prefixes, so a range within one prefix can skip the tables without it.
     options.set_total_order_seek(!range.is_within(space.prefix));
     options.set_iterate_lower_bound(range.from.as_ref());
     options.set_iterate_upper_bound(range.to.as_ref());
     let mut cursor = database.raw_iterator_cf_opt(&family, options);
     if matches!(direction, Direction::Descending) && reach == Reach::Memory {
-        // Where there is nothing, a search backwards goes on through all ranges that were deleted before this one; a search
-        // forwards ends with it. From disk it would be one more read.
+        // On an empty range, a backward seek walks through all earlier deleted ranges, while a forward seek
+        // stops at the bound. Check forward first, but only in memory, because on disk it would cost another
+        // read.
         cursor.seek_to_first();
         if !cursor.valid() && cursor.status().is_ok() {
             return Ok(Vec::new());
@@ -227,12 +229,12 @@ pub(super) fn rows(
             Direction::Descending => cursor.prev(),
         }
     }
-    // An iterator that fails looks like one that has come to its end.
+    // A failed iterator is indistinguishable from an exhausted one without this check.
     cursor.status()?;
     Ok(taken.rows)
 }
 
-/// Rows of one part after the other, by one cursor.
+/// Reads the rows of each part in turn, with one iterator.
 fn parts(shared: &Shared, space: Space, parts: &[Part], limit: ScanLimit) -> Result<Vec<Row>, Miss> {
     shared
         .with(|database| {
@@ -250,7 +252,7 @@ fn parts(shared: &Shared, space: Space, parts: &[Part], limit: ScanLimit) -> Res
                     if !taken.add(key, value)? {
                         return Ok(taken.rows);
                     }
-                    // What is behind the last row may be of another's, and large.
+                    // Do not advance past the last row, because the next one may be unrelated and large.
                     if row < part.rows {
                         cursor.next();
                     }
@@ -273,7 +275,7 @@ fn options(reach: Reach) -> ReadOptions {
     options
 }
 
-/// The rows of one scan, within its limit and its reach.
+/// Collects the rows of one scan within its limits.
 struct Taken {
     rows: Vec<Row>,
     bytes: usize,
@@ -286,7 +288,7 @@ impl Taken {
         Self { rows: Vec::new(), bytes: 0, limit, reach }
     }
 
-    /// Whether there is room for another row after this one. A row beyond the limit is left.
+    /// Adds a row unless it exceeds the byte limit. Returns whether the scan should continue.
     fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Miss> {
         let bytes = self.bytes.saturating_add(key.len() + value.len());
         if !self.rows.is_empty() && bytes > self.limit.bytes {
@@ -341,6 +343,6 @@ mod tests {
         let skipped = report.split(", ").find_map(|count| count.strip_prefix("prev_on_memtable_count = "));
         let skipped: u32 = skipped.expect("RocksDB counts it").parse().unwrap();
         assert!(found.unwrap().is_empty());
-        assert!(skipped < 10, "{skipped} deleted rows were gone through");
+        assert!(skipped < 10, "{skipped} deleted rows were visited");
     }
 }

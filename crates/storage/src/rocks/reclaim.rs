@@ -1,10 +1,12 @@
-//! Gives the room of what was deleted back to the disk.
+//! Frees the disk space of deleted rows.
 //!
-//! A deletion is a note beside what it deletes until a compaction brings the two together. So the ranges are compacted,
-//! which moves keys and no payloads: a blob file that holds nothing else any more goes as a whole. Where retention drops
-//! everything of a time, that is all of it. Where topics that keep for long have payloads among those of topics that
-//! keep for short, files stay for the sake of a few: once half of all payload bytes are such garbage, what is left in the
-//! oldest half of the files is moved to new ones. So a byte is moved about once for each byte that is given back.
+//! A deletion is only a tombstone until a compaction merges it with the data, so the deleted ranges are
+//! compacted. That rewrites keys but not payloads, and a blob file is removed once it has no live payload.
+//! This is enough when all data of a period expires together.
+//!
+//! When topics with long and short retention share blob files, a few live payloads keep whole files alive.
+//! Once half of all blob bytes are garbage, the live payloads in the oldest half of the files are moved to
+//! new files. About one byte is thus rewritten for each byte freed.
 
 use std::sync::Arc;
 
@@ -14,19 +16,20 @@ use trunkline_ports::{Space, StorageError};
 
 use super::shared::Shared;
 
-/// Payloads are moved at most so often in a row: the next time goes on.
+/// Maximum number of garbage collection passes per call. The next call continues.
 const PASSES_MAX: usize = 4;
-/// Garbage below it is not worth moving anything.
+/// Minimum garbage for which payloads are moved.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
-/// Part of the files, the oldest, of which payloads are moved in one pass.
+/// The fraction of blob files, oldest first, that one pass rewrites.
 const PASS_OF_FILES: &str = "0.5";
 
+/// Compacts `ranges`, collects blob garbage if worthwhile, and returns the bytes freed.
 pub(super) async fn reclaim(
     shared: Arc<Shared>,
     space: Space,
     ranges: Vec<(Bytes, Bytes)>,
 ) -> Result<u64, StorageError> {
-    #[allow(clippy::disallowed_methods, reason = "this is the adapter; one at a time is its caller's bound")]
+    #[allow(clippy::disallowed_methods, reason = "this is the adapter; the caller runs one at a time")]
     let job = tokio::task::spawn_blocking(move || {
         let before = shared.with(|database| used(database, space))?;
         for (from, to) in &ranges {
@@ -47,7 +50,7 @@ pub(super) async fn reclaim(
         let after = shared.with(|database| used(database, space))?;
         Ok(before.saturating_sub(after))
     });
-    job.await.unwrap_or_else(|_| Err(StorageError::Failed("giving room back was cut short".into())))
+    job.await.unwrap_or_else(|_| Err(StorageError::Failed("reclaiming disk space was interrupted".into())))
 }
 
 fn compact(database: &DB, space: Space, range: Option<(&Bytes, &Bytes)>) {
@@ -55,13 +58,14 @@ fn compact(database: &DB, space: Space, range: Option<(&Bytes, &Bytes)>) {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     if range.is_none() {
-        // Also what lies as deep as it can already.
+        // Also rewrite the files that are already at the bottom level.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
     }
     database.compact_range_cf_opt(&family, range.map(|(from, _)| from), range.map(|(_, to)| to), &options);
 }
 
-/// What is alive in the oldest files goes to new ones. Only now: compactions in between leave payloads where they are.
+/// Moves the live payloads of the oldest blob files to new files. Blob garbage collection is enabled only
+/// during this call.
 fn move_payloads(database: &DB, space: Space) -> Result<(), StorageError> {
     let family = database.cf_handle(space.name).expect("every space was opened with the store");
     let set = |moves: &str| {
@@ -76,7 +80,7 @@ fn move_payloads(database: &DB, space: Space) -> Result<(), StorageError> {
     set("false")
 }
 
-/// (bytes of payload files, of which no row speaks any more), and all of them.
+/// Returns the garbage bytes and the total bytes of the blob files.
 fn garbage(database: &DB, space: Space) -> (u64, u64) {
     let of = |name| property(database, space, name);
     (of("rocksdb.live-blob-file-garbage-size"), of("rocksdb.live-blob-file-size"))
@@ -86,7 +90,7 @@ fn is_worth_moving((garbage, all): (u64, u64)) -> bool {
     garbage >= GARBAGE_BYTES_MIN && garbage >= all / 2
 }
 
-/// Bytes of the space's files, those of an older state that somebody reads among them.
+/// Returns the size of the column family's files, including obsolete ones that readers still hold.
 fn used(database: &DB, space: Space) -> u64 {
     let of = |name| property(database, space, name);
     of("rocksdb.total-sst-files-size") + of("rocksdb.total-blob-file-size")

@@ -1,4 +1,4 @@
-//! Whether the disk has room for new pushes.
+//! Monitors whether the disk has enough free space for new pushes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_MAX: u64 = 20 << 30;
 const RESERVE_SHARE: u64 = 20;
 
-/// Whether there is enough, as the writer has last seen it.
+/// The result of the writer thread's last check of the free space.
 #[derive(Debug)]
 pub(super) struct Room {
     path: PathBuf,
@@ -18,12 +18,12 @@ pub(super) struct Room {
     enough: AtomicBool,
 }
 
-/// What the file system says, whoever uses it, in bytes.
+/// The usage of the whole file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Disk {
     pub(super) used: u64,
     pub(super) free: u64,
-    /// Of what is free: pushes are refused once this is used.
+    /// The free bytes that can be used before pushes are rejected.
     pub(super) above_reserve: u64,
 }
 
@@ -38,7 +38,8 @@ impl Room {
         self.enough.load(Ordering::Relaxed)
     }
 
-    /// Asks the file system. Where it does not answer, the last answer stands.
+    /// Queries the file system and updates the result. If the query fails, returns `None` and keeps the
+    /// previous result.
     pub(super) fn look(&self) -> Option<Disk> {
         let disk = fs2::statvfs(&self.path).ok()?;
         let (total, free) = (disk.total_space(), disk.available_space());

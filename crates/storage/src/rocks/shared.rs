@@ -1,4 +1,4 @@
-//! What the handle, the writer and the readers of one store share.
+//! The state that a database's handle, writer threads and readers share.
 
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
@@ -15,26 +15,27 @@ use super::quota::Quota;
 use super::room::Room;
 use crate::options::Options;
 
-/// Why a store fails whose queue is full.
+/// Returns the failure message for a write queue that has overflowed.
 pub(super) fn overrun() -> String {
     format!("more than {STORAGE_QUEUE_BYTES_MAX} bytes wait for the disk")
 }
 
 pub(super) struct Shared {
-    /// `None` once closed. Whoever reads or writes holds the lock for that long, so that closing waits for them.
+    /// `None` once closed. Reads and writes hold the read lock while they run, so that closing waits for
+    /// them.
     database: RwLock<Option<DB>>,
     pub(super) spaces: Vec<Space>,
     pub(super) intake: Intake,
     pub(super) chunks: Chunks,
     pub(super) room: Room,
     pub(super) metrics: Metrics,
-    /// Reads that may be at the disk at a time.
+    /// Limits the concurrent disk reads.
     pub(super) reads: Arc<Semaphore>,
-    /// The same of replays, beside them.
+    /// Limits the concurrent replays, separately from `reads`.
     pub(super) replays: Arc<Semaphore>,
-    /// What these may read.
+    /// Limits the bytes per second of replays.
     pub(super) quota: Quota,
-    /// Of the database, for its counters.
+    /// The database's options, which hold its statistics counters.
     pub(super) tuning: rocksdb::Options,
     /// `None` for a database outside a node's data directory.
     pub(super) integrity: Option<Integrity>,
@@ -70,7 +71,7 @@ impl Shared {
         }
     }
 
-    /// A space that was not named at open is a mistake of the caller's code.
+    /// Panics if `family` was not declared when the database was opened, which is a bug in the caller.
     pub(super) fn check(&self, space: Space) {
         assert!(
             self.spaces.contains(&space),
@@ -79,7 +80,7 @@ impl Shared {
         );
     }
 
-    /// Takes a batch to be written, in call order.
+    /// Queues a batch for writing, in call order.
     pub(super) fn put(&self, batch: Batch) -> Result<Answer, Refused> {
         let deleted = chunks::deleted(&batch);
         let (job, answer) = Job::new(batch, deleted);
@@ -97,6 +98,7 @@ impl Shared {
         self.failed.get().is_some()
     }
 
+    /// Runs `f` on the database, unless it has failed or is closed.
     pub(super) fn with<T>(&self, act: impl FnOnce(&DB) -> T) -> Result<T, StorageError> {
         if self.has_failed() {
             return Err(self.why_not());
@@ -105,8 +107,8 @@ impl Shared {
         database.as_ref().map(act).ok_or_else(closed)
     }
 
-    /// Closes the database when nobody uses it any more, which reads and the writer's last group end soon. What gives room
-    /// back is cut short.
+    /// Closes the database once the running reads and writes have finished. Interrupts compactions that
+    /// reclaim space.
     pub(super) fn shut(&self) {
         if let Some(database) = self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref() {
             database.cancel_all_background_work(false);
@@ -114,14 +116,14 @@ impl Shared {
         drop(self.database.write().unwrap_or_else(PoisonError::into_inner).take());
     }
 
-    /// What is on disk is unknown: nobody is answered anything else from now on, and the process ends. It is told
-    /// first, so that nobody acts on the answers.
+    /// Fails the database permanently, because its state on disk is unknown. The process is failed before the
+    /// queued writes are, so that no caller acts on their errors.
     pub(super) fn fail(&self, why: &str) {
         if self.failed.set(why.to_owned()).is_ok() {
             self.process.fail(why);
         }
         for job in self.intake.abandon().into_iter().chain(self.chunks.abandon()) {
-            // Who no longer waits need not know.
+            // The caller may have stopped waiting.
             let _ = job.done.send(Err(self.why_not()));
         }
     }
@@ -142,7 +144,7 @@ impl Shared {
         format!("the store cannot be written: {error}")
     }
 
-    /// Why calls are refused.
+    /// Returns the error for calls to a failed or closed database.
     pub(super) fn why_not(&self) -> StorageError {
         self.failed.get().map_or_else(closed, |why| StorageError::Failed(why.clone()))
     }

@@ -1,4 +1,4 @@
-//! How RocksDB is set up, and why.
+//! The RocksDB options, with the reason for each.
 
 use rocksdb::statistics::StatsLevel;
 use rocksdb::{
@@ -10,23 +10,26 @@ use trunkline_ports::storage::Usage;
 use crate::memory::SharedMemory;
 use crate::options::{Compression, Options};
 
-/// Values from here on go to blob files, in spaces of payloads.
+/// In column families of payloads, values of at least this size go to blob files.
 const BLOB_BYTES_MIN: u64 = 1 << 10;
 const BLOCK_BYTES: usize = 16 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// So many new table files are merged with older ones together.
+/// The number of level-0 files that triggers a compaction.
 const NEW_FILES: i32 = 16;
-/// The same of payloads: these files are many, and tiny, for they hold places only.
+/// The same for column families of payloads, whose table files are many and tiny because they hold only blob
+/// references.
 const NEW_FILES_OF_PLACES: i32 = 32;
-/// With so many, writes are slowed down until some are merged; with a third more, they wait for it.
+/// The number of level-0 files at which writes slow down. With a third more they stop.
 const NEW_FILES_MAX: i32 = 96;
-/// Small steps, so that a space that is hardly used hardly costs.
+/// A small block size keeps rarely used column families cheap.
 const ARENA_BLOCK_BYTES: usize = 256 << 10;
-/// Written back in steps, so that a flush does not pile up dirty pages that the next fsync of the log waits for.
+/// Files are written back incrementally, so that a flush does not accumulate dirty pages that delay the next
+/// WAL fsync.
 const BYTES_PER_SYNC: u64 = 1 << 20;
-/// Flushes that have a limit write a step so often.
+/// The refill period of the flush rate limiter.
 const FLUSH_STEP_MICROS: i64 = 8_000;
-/// Of so many steps that both want, a compaction gets one. As RocksDB advises.
+/// When both are waiting, a compaction goes before a flush once in this many refills. This is RocksDB's
+/// recommended value.
 const FLUSH_FAIRNESS: i32 = 10;
 const LOG_FILE_BYTES: usize = 4 << 20;
 const LOG_FILES: usize = 2;
@@ -36,8 +39,8 @@ pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::
     database.create_if_missing(true);
     database.create_missing_column_families(true);
 
-    // A torn tail is what a crash leaves, and is dropped; anything else that does not fit is refused. The default,
-    // point in time, would take the first bad byte anywhere for the end. Recycled log files would hide the tail.
+    // A crash leaves a torn tail, which is dropped. Any other corruption is an error. The default mode, point
+    // in time, would treat the first bad byte anywhere as the end. Recycled log files would hide the tail.
     database.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     database.set_recycle_log_file_num(0);
     database.set_track_and_verify_wals_in_manifest(true);
@@ -51,18 +54,19 @@ pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::
     if let Some(limit) = options.flushed_per_second {
         let bytes = i64::try_from(limit.bytes()).unwrap_or(i64::MAX);
         database.set_ratelimiter(bytes, FLUSH_STEP_MICROS, FLUSH_FAIRNESS);
-        // The page cache would gather the steps into bursts again.
+        // The page cache would merge the small writes into bursts again.
         database.set_use_direct_io_for_flush_and_compaction(true);
     }
-    // A compaction keeps a core busy for most of a second, and can wait; whoever pushes and pops cannot. (A flush cannot
-    // either: writes may wait for it.) Where no core is ever free, writes are slowed down until it has had its turn.
-    let mut environment = Env::new().expect("the system's own");
+    // A compaction uses a core for most of a second and can wait, unlike pushes and pops. Flushes keep their
+    // priority because writes may wait for them. If no core is ever free, writes slow down until the
+    // compaction has run.
+    let mut environment = Env::new().expect("the default environment exists");
     environment.lower_thread_pool_cpu_priority();
     database.set_env(&environment);
     // One thread writes, so there is nothing to coordinate.
     database.set_allow_concurrent_memtable_write(false);
 
-    // The system reads ahead where someone reads in order, as a replay does; what is read here and there it leaves.
+    // Keep the kernel's readahead, which helps sequential replays and does not trigger for random reads.
     database.set_advise_random_on_open(false);
     database.set_use_direct_reads(options.direct_reads);
 
@@ -77,7 +81,8 @@ pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::
     database
 }
 
-/// `space` is `None` for what is not one of ours: the store's own keys, and spaces of another version.
+/// Returns the options of a column family. `family` is `None` for the default one and for those of another
+/// version.
 pub(super) fn of_space(space: Option<Space>, options: &Options, memory: &SharedMemory) -> rocksdb::Options {
     let mut family = of_write_buffer(space.map_or(Usage::Any, |space| space.usage));
     let write_buffer = options.write_buffer.as_usize();
@@ -98,30 +103,31 @@ pub(super) fn of_space(space: Option<Space>, options: &Options, memory: &SharedM
         family.set_prefix_extractor(SliceTransform::create_fixed_prefix(prefix));
     }
     if has_places {
-        // Written once, never moved by a compaction: keys and places are sorted, payloads stay where they are.
-        // What is deleted gives its space back when a file holds nothing else, see `reclaim`.
+        // Payloads are written once, and compactions move only their keys and references. Space is freed when
+        // a blob file has no live payload; see `reclaim`.
         family.set_enable_blob_files(true);
         family.set_min_blob_size(BLOB_BYTES_MIN);
         family.set_blob_file_size(options.blob_file.bytes());
         family.set_blob_compression_type(DBCompressionType::None);
         family.set_enable_blob_gc(false);
-        // No cache for them: what is recent the service has in memory, and who reads what is old reads it once. So
-        // the cache belongs to keys and filters, which tell where the rest is.
+        // There is no blob cache, because the service keeps recent payloads in memory and old ones are read
+        // once. The block cache is left to keys and filters.
     }
     family
 }
 
-/// A write buffer is a skip list, and the search for a key's place in it misses the processor's cache at each step.
+/// Selects the memtable for an access pattern. The default skip list misses the CPU cache at every step of an
+/// insert.
 fn of_write_buffer(usage: Usage) -> rocksdb::Options {
     let mut family = rocksdb::Options::default();
     match usage {
         Usage::Any => {}
-        // The search begins where the last key of that prefix went. The bindings have no setter for it.
+        // Start each insert at the previous key with the same prefix. The bindings have no setter for this.
         Usage::Appended { prefix } => {
             let hint = format!("memtable_insert_with_hint_prefix_extractor=fixed:{prefix}");
             family = family.get_options_from_string(hint).expect("an option that RocksDB has");
         }
-        // No search: keys are sorted when they are flushed, or read.
+        // Inserts only append. Keys are sorted when they are flushed or read.
         Usage::ReadAtStart => family.set_memtable_factory(MemtableFactory::Vector),
     }
     family
@@ -132,7 +138,7 @@ fn of_tables(memory: &SharedMemory) -> BlockBasedOptions {
     tables.set_block_cache(&memory.cache);
     tables.set_block_size(BLOCK_BYTES);
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
-    // Indexes and filters count against the one cache, and leave it last.
+    // Indexes and filters count against the shared cache and are evicted last.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_cache_index_and_filter_blocks_with_high_priority(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);

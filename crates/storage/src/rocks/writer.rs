@@ -1,6 +1,7 @@
-//! The one thread that writes rows: takes all that waits, one write, one fsync, answers in order.
+//! The writer thread, which performs group commit: it writes all queued batches with one fsync and completes
+//! them in order.
 //!
-//! While it syncs, the next group gathers: the more load, the larger the groups, with no timer to tune.
+//! The next group accumulates during the fsync, so groups grow with the load and no timer is needed.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -18,7 +19,7 @@ use super::room;
 use super::shared::Shared;
 use crate::forecast::History;
 
-/// `history` is that of the disk, which begins now.
+/// Starts the writer thread, which also samples the disk usage into `history`.
 pub(super) fn start(shared: Arc<Shared>, history: History) -> std::io::Result<JoinHandle<()>> {
     thread::Builder::new().name("storage-writer".into()).spawn(move || run(&shared, history))
 }
@@ -52,6 +53,7 @@ fn run(shared: &Shared, mut history: History) {
     }
 }
 
+/// Runs the periodic checks: records the MANIFEST size and samples the disk usage.
 fn look(shared: &Shared, history: &mut History, at: Duration) {
     if let Some(integrity) = &shared.integrity {
         integrity.record_manifest();
@@ -62,7 +64,7 @@ fn look(shared: &Shared, history: &mut History, at: Duration) {
     }
 }
 
-/// Writes the jobs' changes as one record of the log, and syncs it. `Err` says why; what was written is unknown.
+/// Writes the jobs' changes as one WAL record and fsyncs it. After an error, the state on disk is unknown.
 fn commit(shared: &Shared, jobs: &[Job]) -> Result<(), String> {
     let began = Instant::now();
     let bytes: usize = jobs.iter().map(|job| job.bytes).sum();
@@ -84,7 +86,7 @@ fn write(database: &DB, jobs: &[Job], bytes: usize) -> Result<(), rocksdb::Error
         add(&mut batch, database, change);
     }
     if batch.is_empty() {
-        // Everything before is on disk already: that is what its answer says.
+        // All earlier batches are already durable, which is all that an empty batch guarantees.
         return Ok(());
     }
     let mut durable = WriteOptions::default();
@@ -98,7 +100,7 @@ fn add(batch: &mut WriteBatch, database: &DB, change: &Change) {
     match change {
         Change::Put(space, key, value) => batch.put_cf(&family(space), key, value),
         Change::Delete(space, key) => batch.delete_cf(&family(space), key),
-        // RocksDB would take a range that ends before it begins for an error of the whole group.
+        // RocksDB would fail the whole group for a range that ends before it begins.
         Change::DeleteRange(_, from, to) if from >= to => {}
         Change::DeleteRange(space, from, to) => batch.delete_range_cf(&family(space), from, to),
     }
@@ -106,7 +108,7 @@ fn add(batch: &mut WriteBatch, database: &DB, change: &Change) {
 
 fn answer(jobs: Vec<Job>, outcome: &Result<(), StorageError>) {
     for job in jobs {
-        // Who no longer waits need not know.
+        // The caller may have stopped waiting.
         let _ = job.done.send(outcome.clone());
     }
 }
@@ -116,13 +118,13 @@ fn count(number: usize) -> f64 {
     number as f64
 }
 
-/// A thread that writes and ends by a panic takes the store with it, instead of leaving its callers to wait for ever.
+/// Fails the database if a writer thread panics, so that callers do not wait forever.
 pub(super) struct Alarm<'a>(pub(super) &'a Shared);
 
 impl Drop for Alarm<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.0.fail("a thread that writes panicked");
+            self.0.fail("a writer thread panicked");
         }
     }
 }

@@ -6,7 +6,7 @@ use opentelemetry_sdk::trace::{SpanData, SpanExporter as Exporter};
 use super::*;
 use crate::trace::{Beginning, current_traceparent, span_from, traces};
 
-/// Whether a span is made is remembered per place in the code, for all subscribers of the process: one test at a time.
+/// Serializes the tests, because `tracing` caches per call site and process whether a span is enabled.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
@@ -23,7 +23,7 @@ impl Exporter for Recorded {
     }
 }
 
-/// What is recorded while `work` runs, with logs and traces on.
+/// Runs `work` with logging and tracing on, and returns the exported spans.
 fn record(share: f64, work: impl FnOnce()) -> Vec<SpanData> {
     let _alone = alone();
     let recorded = Recorded::default();

@@ -1,4 +1,4 @@
-//! Broken ways to hand out and to remember it.
+//! Mutants in message delivery and acknowledgement tracking.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ fn decoded<M: Message + Default>(bytes: &Bytes) -> M {
     M::decode(bytes.clone()).unwrap_or_default()
 }
 
-/// The subscription that an answer to `ACQUIRE` hands to a dispatcher.
+/// Returns the subscription in an `ACQUIRE` response, or `None` for other methods.
 fn acquired(path: &str, answer: &Bytes) -> Option<StoredSubscription> {
     (path == position_service::ACQUIRE.path())
         .then(|| decoded::<AcquireResponse>(answer).subscription)
@@ -36,7 +36,7 @@ fn edit_commits(path: &str, request: Bytes, change: impl Fn(&mut CommitRequest))
 /// (topic, consumer).
 type Subscription = (String, String);
 
-/// The highest ID that each subscription was handed out, by whichever dispatcher.
+/// The highest ID that any dispatcher has delivered, per subscription.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HandedOut(Arc<Mutex<BTreeMap<Subscription, u64>>>);
 
@@ -50,8 +50,7 @@ impl HandedOut {
     }
 }
 
-/// A take-over counts handed-out as delivered: what a dispatcher is given to begin with holds all that its predecessor
-/// has handed out.
+/// After a takeover, marks everything that the previous dispatcher delivered as acknowledged.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TakesHandedOutForDelivered(pub(super) HandedOut);
 
@@ -89,10 +88,10 @@ impl Tamper for TakesHandedOutForDelivered {
     }
 }
 
-/// The position as a high-water mark: acknowledging an ID acknowledges all below it.
+/// Treats the position as a high-water mark: acknowledging an ID also acknowledges all lower IDs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CommitsHighWaterMarks {
-    /// (topic id, consumer) → the first ID that was ever to be delivered.
+    /// Maps (topic ID, consumer) to the subscription's start ID.
     begins: Arc<Mutex<BTreeMap<(u64, String), u64>>>,
 }
 
@@ -121,10 +120,10 @@ impl Tamper for CommitsHighWaterMarks {
     }
 }
 
-/// The fencing token of a commit is ignored: each counts as one of the present dispatcher.
+/// Replaces the fencing token of every commit with the current dispatcher's token.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CommitsWithoutToken {
-    /// (topic id, consumer) → the newest token.
+    /// Maps (topic ID, consumer) to the newest fencing token.
     newest: Arc<Mutex<BTreeMap<(u64, String), u64>>>,
 }
 
@@ -153,10 +152,10 @@ impl Tamper for CommitsWithoutToken {
     }
 }
 
-/// Tokens without a generation: one of before a seek is taken for one of after it.
+/// Signs ack tokens again with the current generation, so tokens from before a seek stay valid.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForgetsGenerations {
-    /// By what a subscription was last acquired.
+    /// The signing parameters from each subscription's latest acquire.
     present: Arc<Mutex<BTreeMap<Subscription, Signer>>>,
 }
 
@@ -209,10 +208,10 @@ impl Tamper for ForgetsGenerations {
     }
 }
 
-/// Pop acknowledges what the caller last got, whether its answer has reached the caller or not.
+/// Makes a pop acknowledge the previous response, even if the client never received it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AcknowledgesLastAnswer {
-    /// By topic, consumer and client.
+    /// The tokens of the last response to each client.
     last: Arc<Mutex<BTreeMap<Caller, Vec<Bytes>>>>,
 }
 

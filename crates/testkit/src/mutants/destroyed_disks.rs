@@ -1,5 +1,5 @@
-//! Voters that keep what a store has said by its name: once its disk was destroyed and another store has taken its place, the
-//! old word still counts.
+//! A mutant in which voters track reports by store name, so the reports of a store whose disk was destroyed
+//! still count for its replacement.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,24 +12,24 @@ use trunkline_wire::internal::{LogReport, Report, order_service, session_request
 use super::sessions::{ByName, no_digest, requests};
 use super::tamper::{Tamper, TamperStream, lock};
 
-/// Believes whoever takes a store's place to have on disk what the one before had said.
+/// Adds the reports of a replaced store to those of its replacement.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BelievesDestroyedDisks {
     stores: Arc<Mutex<Stores>>,
-    /// Whose session this is.
+    /// Node ID of the store that opened this session.
     store: u64,
 }
 
 #[derive(Debug, Default)]
 struct Stores {
-    /// Store → its name, which is also that of whoever takes its place.
+    /// Maps a store's node ID to its name. A replacement has the same name.
     names: BTreeMap<u64, String>,
-    /// (store, group) → how far it has said to have each log.
+    /// Maps (store, group) to the progress that the store has reported for each log.
     said: BTreeMap<(u64, u32), BTreeMap<LogName, LogReport>>,
 }
 
 impl BelievesDestroyedDisks {
-    /// Learns the names of those that start.
+    /// Records the name of a store that is starting.
     pub(super) fn host(&self, host: Host) -> Host {
         if host.identity.role == Role::MessageStore {
             lock(&self.stores).names.insert(host.identity.node.0, host.identity.name.clone());
@@ -62,7 +62,7 @@ impl TamperStream for BelievesDestroyedDisks {
 }
 
 impl Stores {
-    /// Those whose place a store has taken.
+    /// Returns the other stores with the same name, which are the ones that `store` has replaced.
     fn before(&self, store: u64) -> impl Iterator<Item = u64> + '_ {
         let name = self.names.get(&store);
         let same = self.names.iter().filter(move |(other, known)| **other != store && Some(*known) == name);

@@ -1,24 +1,26 @@
-//! Broken ways to tell duplicates: the entries are changed on their way into the state machine, on all voters alike, so
-//! that it decides as the shortcut would.
+//! Deduplication mutants. They rewrite entries identically on all voters before the entries are applied, so
+//! the real state machine produces the buggy result.
 
 use trunkline_ordering::group::{Entry, Kind, LogPart, LogReference, PartRun, ProducerReference, Run, State};
 use trunkline_types::{Bucket, NodeId, Produced, ProducerId, TopicId};
 
-/// Entries after which a producer is taken for forgotten.
+/// Number of entries after which [`Dedupe::Forgets`] forgets all producers.
 const FORGOTTEN_AFTER: u64 = 200;
 
+/// An incorrect way to detect duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dedupe {
-    /// Whatever is not above the highest sequence seen is a duplicate.
+    /// Any sequence number up to the highest one seen is a duplicate.
     HighWater,
-    /// Each coordinator knows what went through itself.
+    /// Only retries through the same coordinator are detected.
     ByCoordinator,
-    /// What was pushed some entries ago is forgotten, whoever may still hold a repetition.
+    /// Producers are forgotten after a fixed number of entries, even if a store still has an unordered retry.
     Forgets,
 }
 
 impl Dedupe {
-    /// The entry at `index` as the shortcut has it. `state` is what the changed entries before it have made.
+    /// Rewrites the entry at `index` to produce the bug. `state` is the result of applying the earlier
+    /// rewritten entries.
     pub(super) fn changed(self, index: u64, entry: Entry, state: &State) -> Entry {
         let Entry::Assign(mut assignment) = entry else { return entry };
         for part in &mut assignment.logs {
@@ -51,7 +53,7 @@ impl Dedupe {
                 continue;
             }
             let known = Run { count, ..known };
-            // What is as the record before it was changed with that one.
+            // An `AsBefore` run continues the previous record, which has already been rewritten.
             let changed = match run.kind {
                 Kind::AsBefore => vec![known],
                 _ => self.runs(index, name.node, known, state),
@@ -83,7 +85,7 @@ impl Dedupe {
     }
 }
 
-/// What a run's records are, from the first that is not skipped on.
+/// Resolves the topic and producer sequence of a run's first record after the `skipped` ones.
 fn resolved(state: &State, bucket: Bucket, before: Option<Run>, kind: Kind, skipped: u64) -> Option<Run> {
     let (topic, produced) = match kind {
         Kind::AsBefore => (before?.topic, before?.next()),
@@ -109,7 +111,7 @@ fn explicit(run: Run) -> PartRun {
     PartRun { kind, count: run.count }
 }
 
-/// The same messages of another producer.
+/// Returns the run with `salt` mixed into its producer ID.
 fn renamed(run: Run, of: Produced, salt: u64) -> Run {
     let id = u128::from_be_bytes(of.producer.0) ^ u128::from(salt);
     Run { produced: Some(Produced { producer: ProducerId(id.to_be_bytes()), ..of }), ..run }

@@ -1,4 +1,4 @@
-//! Broken ways to propose and to apply what orders messages.
+//! Mutants in how ordering groups propose and apply entries.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,27 +20,28 @@ use trunkline_types::{GroupId, NodeId};
 use super::duplicates::Dedupe;
 use super::tamper::lock;
 
-/// Entries that a new leader remembers from before.
+/// Number of recent entries that a new leader proposes again.
 const REMEMBERED: usize = 16;
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// The bug to inject into the ordering groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Breaks {
-    /// A new leader proposes again what it remembers, and what is already ordered is not skipped.
+    /// A new leader proposes recent entries again, and records that are already ordered are not skipped.
     AppliesAsWritten,
-    /// Facts are forgotten as soon as they are applied, whoever has them.
+    /// Order events are dropped as soon as they are applied, even if no store has them.
     ForgetsFacts,
-    /// Retention time is what the leader's own clock shows.
+    /// Retention time is the leader's wall clock.
     OwnClock,
     /// Retention time is the wall-clock time that the voters agree on.
     AgreedClock,
-    /// Order time stays ahead after a forward jump of the clocks has been corrected.
+    /// Commit time stays ahead after a forward clock jump has been corrected.
     MonotonicOrderTime,
-    /// Duplicates are told in another way.
+    /// Duplicates are detected incorrectly.
     Duplicates(Dedupe),
 }
 
-/// Groups of which those that order messages are broken.
+/// A consensus port that injects a bug into the ordering groups and leaves other groups unchanged.
 pub(super) struct BrokenConsensus {
     inner: Arc<dyn Consensus>,
     breaks: Breaks,
@@ -53,10 +54,11 @@ impl BrokenConsensus {
     }
 }
 
+/// State shared between a voter's state machine wrapper and its group wrapper.
 #[derive(Default)]
 struct Seen {
     applied: AtomicU64,
-    /// The highest order time that this voter has proposed, in milliseconds.
+    /// The highest commit time that this voter has proposed, in milliseconds.
     order_ms: AtomicU64,
     last: Mutex<VecDeque<Bytes>>,
 }
@@ -98,7 +100,7 @@ impl Consensus for BrokenConsensus {
     }
 }
 
-/// With each leadership, what this voter saw before it.
+/// Proposes the most recently applied entries again whenever this voter becomes the leader.
 async fn proposes_again(group: Arc<dyn Group>, seen: Arc<Seen>) {
     let mut leadership = group.leadership();
     let mut led = 0;
@@ -121,13 +123,13 @@ struct BrokenMachine {
     inner: Box<dyn StateMachine>,
     breaks: Breaks,
     shape: Shape,
-    /// What the same entries have made here: how far each log is.
+    /// A copy of the group's state, used to look up how far each log is ordered.
     state: State,
     seen: Arc<Seen>,
 }
 
 impl BrokenMachine {
-    /// The entry so that nothing of it is skipped.
+    /// Shifts the entry's ranges so that already ordered records are ordered again instead of skipped.
     fn as_written(&self, mut entry: Entry) -> Entry {
         if let Entry::Assign(assignment) = &mut entry {
             for part in &mut assignment.logs {

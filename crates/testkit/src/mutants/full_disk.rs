@@ -1,5 +1,5 @@
-//! A store that takes what comes while its disk is full, and finds out when it has written: then it says for certain that
-//! nothing was stored.
+//! A mutant in which a store accepts pushes while its disk is full, and afterwards reports them as definitely
+//! not stored.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ impl FullDisks {
     }
 }
 
-/// It never says that it is full.
+/// A storage wrapper that always reports free space.
 struct Unnoticed(Arc<dyn Storage>);
 
 impl Storage for Unnoticed {
@@ -67,6 +67,7 @@ impl Storage for Unnoticed {
     }
 }
 
+/// Turns every append result into a "not stored" error while the disk is full.
 #[derive(Clone)]
 pub(super) struct NoticedLate(Option<Arc<dyn Storage>>);
 

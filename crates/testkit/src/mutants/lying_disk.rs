@@ -1,4 +1,4 @@
-//! A disk that says "written" at once and writes later.
+//! A storage wrapper that confirms writes immediately and performs them later.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,8 @@ use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
 
 use super::tamper::lock;
 
-/// What is written goes to the disk with the first call that comes so much later; or with a read, which must see it.
+/// Buffers each write until another write arrives at least `delay` later. A read flushes the whole buffer,
+/// because it must see all writes.
 pub(super) struct LyingDisk {
     inner: Arc<dyn Storage>,
     late: Duration,
@@ -29,7 +30,7 @@ impl LyingDisk {
         let mut cached = lock(&self.cached);
         while cached.front().is_some_and(|(at, _)| *at <= before) {
             let Some((_, batch)) = cached.pop_front() else { return };
-            // Called is written; when that will be on disk nobody here asks.
+            // Calling `write` starts the write. There is no need to wait for it to become durable.
             drop(self.inner.write(batch));
         }
     }

@@ -1,4 +1,4 @@
-//! Broken ways to hear what stores say of their logs.
+//! Mutants in how voters process the stores' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,19 +18,20 @@ use trunkline_wire::short::Restoring;
 
 use super::tamper::{Tamper, TamperStream, edit, lock};
 
-/// Changes each of the requests that come together.
+/// Applies `change` to every request in a frame.
 pub(super) fn requests(frame: Bytes, change: impl FnMut(&mut SessionRequest)) -> Bytes {
     edit(frame, |message: &mut SessionRequests| message.requests.iter_mut().for_each(change))
 }
 
-/// A digest over what was tampered with would only have it said again.
+/// Replaces a digest with a heartbeat. The digest would not match the modified reports, and the store would
+/// resend them.
 pub(super) fn no_digest(what: &mut Option<session_request::What>) {
     if let Some(session_request::What::Digest(Digest { .. })) = what {
         *what = Some(session_request::What::Heartbeat(Heartbeat {}));
     }
 }
 
-/// Reads the logs of a session's requests by name.
+/// Resolves log aliases to full log IDs before passing requests to the inner interceptor.
 pub(super) struct ByName<T> {
     names: Restoring,
     reads: T,
@@ -44,7 +45,7 @@ impl<T: TamperStream> ByName<T> {
 
 impl<T: TamperStream> TamperStream for ByName<T> {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        let whole = requests(frame, |request| self.names.restore(request).expect("what a store says itself"));
+        let whole = requests(frame, |request| self.names.restore(request).expect("a store sends only aliases that it has defined"));
         self.reads.request(whole)
     }
 
@@ -92,7 +93,7 @@ impl TamperStream for LocalReportsOnly {
     }
 }
 
-/// Stragglers are forgotten: once a node has started again, what was written in its earlier boots is not heard any more.
+/// Drops reports about the logs of a node's earlier incarnations once the node has restarted.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForgetsStragglers {
     newest: Arc<Mutex<BTreeMap<u64, u32>>>,
@@ -125,19 +126,20 @@ impl TamperStream for ForgetsStragglers {
     }
 }
 
-/// (group, store) → the topics that the store was told of.
+/// Maps (group, store) to the topics whose creation the store has received.
 type Told = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
 
-/// Records of a topic that their store has not been told of are taken for those of a deleted one.
+/// Treats records of a topic that their store does not know yet as records of a deleted topic.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TakesUnknownForDeleted {
     told: Arc<Mutex<Told>>,
-    /// Whose session this is.
+    /// Node ID of the store that opened this session.
     store: u64,
 }
 
 impl TakesUnknownForDeleted {
-    /// An id of the same bucket that its group takes for a deleted topic's: its counter is that of a topic elsewhere.
+    /// Returns a topic ID in the same bucket that the group considers deleted, because its counter belongs to
+    /// a topic in another bucket.
     fn deleted(created: &BTreeSet<TopicId>, unknown: TopicId) -> Option<TopicId> {
         let elsewhere = created.iter().find(|topic| topic.bucket() != unknown.bucket())?;
         Some(TopicId::new(elsewhere.counter(), unknown.bucket()))
@@ -188,19 +190,21 @@ impl TamperStream for TakesUnknownForDeleted {
     }
 }
 
-/// A closed log leaves no trace: stores that lag report it from 1, and a new leader orders it again. (To the state, it
-/// is a log of another lane; to stores, it is the closed one.)
+/// Simulates a group that forgets closed logs: a lagging store reports the log from sequence 1, and a new
+/// leader orders it again.
+///
+/// The state machine sees the log under a different lane. Stores see the original log ID.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OrdersClosedLogsAgain(Arc<Mutex<Logs>>);
 
-/// No production log has a lane as high.
+/// Added to the lane of a log that is ordered again. Real lanes are much lower.
 const AGAIN: u32 = 200;
 
 #[derive(Debug, Default)]
 struct Logs {
-    /// (group, short number) → log.
+    /// Maps (group, log number) to the log ID.
     numbers: BTreeMap<(u32, u32), LogName>,
-    /// What the records of each log are: sequence → topic.
+    /// The topic ID of every record, by log and sequence.
     records: BTreeMap<LogName, BTreeMap<u64, u64>>,
     /// Closed logs with their ends, by group.
     closed: BTreeMap<u32, BTreeMap<LogName, u64>>,
@@ -234,7 +238,8 @@ impl TamperStream for OrdersClosedLogsAgain {
 }
 
 impl Logs {
-    /// Learns of logs by the facts; those ordered again come to stores under their own names.
+    /// Tracks opened and closed logs from the order events, and restores the original ID of logs that are
+    /// ordered again.
     fn hear(&mut self, response: &mut SessionResponse) {
         let Some(session_response::What::Facts(facts)) = &mut response.what else { return };
         for fact in facts.at.iter_mut().flat_map(|at| &mut at.facts) {
@@ -284,13 +289,13 @@ impl Logs {
     }
 }
 
-/// Silence of a store is taken for "held": replicas that are not heard are not asked.
+/// Treats an unreachable store as if it had stored everything, by removing it from the voters' cluster maps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TakesSilenceForHeld(Arc<Mutex<Stores>>);
 
 #[derive(Debug, Default)]
 struct Stores {
-    /// Store → open sessions, and since when there are none.
+    /// Maps a store to its number of open sessions and the time when the last one closed.
     heard: BTreeMap<u64, (usize, Instant)>,
     maps: Vec<Voter>,
 }
@@ -302,7 +307,7 @@ struct Voter {
 }
 
 impl TakesSilenceForHeld {
-    /// A voter's map holds only the stores that are heard.
+    /// Gives a voter a cluster map that omits unreachable stores.
     pub(super) fn host(&self, mut host: Host) -> Host {
         if host.identity.role != Role::MessageId {
             return host;
@@ -376,7 +381,7 @@ impl Drop for Listens {
     }
 }
 
-/// Only late reports: what a store says of its logs and of the index comes so much later.
+/// Delays all session requests of stores, including their reports, by the given duration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReportsLate(pub(super) Duration);
 

@@ -1,4 +1,4 @@
-//! Broken ways to take, to follow and to relay: what one frame says.
+//! Mutants that modify individual frames of appends, replication and report forwarding.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use trunkline_wire::v1::{AckLevel, PushResponse, push_service};
 
 use super::tamper::{Tamper, TamperStream, edit};
 
-/// A holder serves its own logs only.
+/// Makes a source replica serve only the logs that it wrote itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServesOwnLogsOnly(pub(super) NodeId);
 
@@ -35,7 +35,7 @@ struct OwnLogs {
 impl TamperStream for OwnLogs {
     fn response(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |response: &mut FollowResponse| {
-            self.names.restore(response).expect("what a store says itself");
+            self.names.restore(response).expect("a store sends only aliases that it has defined");
             response.ends.retain(|end| end.log.is_some_and(|log| log.node == self.node));
             response.records.retain(|records| records.log.is_some_and(|log| log.node == self.node));
         })
@@ -62,7 +62,7 @@ impl TamperStream for DropsPeerProgress {
     }
 }
 
-/// A coordinator's answers come so much later.
+/// Delays a coordinator's append responses by the given duration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AnswersLate(pub(super) Duration);
 
@@ -78,7 +78,7 @@ impl TamperStream for AnswersLate {
     }
 }
 
-/// A coordinator answers LOCAL only once the record is ordered.
+/// Makes a coordinator acknowledge a LOCAL push only after the record is ordered.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LocalWaitsForOrder;
 
@@ -91,7 +91,7 @@ impl Tamper for LocalWaitsForOrder {
 
 #[derive(Debug, Default)]
 struct HoldsBack {
-    /// By tag: what is said once the record is ordered.
+    /// The "stored" results, by tag, that are withheld until the record is ordered.
     stored: BTreeMap<u64, appended::What>,
 }
 
@@ -128,7 +128,7 @@ impl TamperStream for HoldsBack {
     }
 }
 
-/// A coordinator appends what comes in one message in the order of its own choosing.
+/// Makes a coordinator append the records of each request in reverse order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AppendsBackwards;
 
@@ -144,7 +144,7 @@ impl TamperStream for AppendsBackwards {
     }
 }
 
-/// Every failure of a push is called certain.
+/// Reports every failed push as definitely not stored.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallsFailuresCertain;
 

@@ -1,4 +1,5 @@
-//! Changes what a node is asked and what it answers, as a broken service would have understood and said it.
+//! Intercepts and modifies a node's requests and responses, to make a correct service behave like a buggy
+//! one.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,19 +16,21 @@ use trunkline_wire::{Message, Status};
 
 const QUEUE_MAX: usize = 64;
 
-/// What a mutant remembers, also after a node that used it has panicked.
+/// Locks a mutant's state, even if a node panicked while holding the lock.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 type Frames = BoxStream<'static, Result<Bytes, Status>>;
 
-/// What passes between a node and others. Calls and streams that it does not care for go by as they are.
+/// An interceptor for a node's incoming calls and streams. The default methods change nothing.
 pub(super) trait Tamper: Send + Sync + 'static {
+    /// Modifies a unary request before the handler sees it.
     fn request(&self, _path: &'static str, request: Bytes) -> Bytes {
         request
     }
 
+    /// Modifies the result of a unary call.
     fn answer(
         &self,
         _path: &'static str,
@@ -37,13 +40,13 @@ pub(super) trait Tamper: Send + Sync + 'static {
         answer
     }
 
-    /// Who changes the frames of one stream that begins.
+    /// Returns the interceptor for a new stream, or `None` to leave the stream unchanged.
     fn stream(&self, _path: &'static str) -> Option<Box<dyn TamperStream>> {
         None
     }
 }
 
-/// What passes on one stream.
+/// An interceptor for the frames of one stream.
 pub(super) trait TamperStream: Send + 'static {
     fn request(&mut self, frame: Bytes) -> Bytes {
         frame
@@ -53,21 +56,21 @@ pub(super) trait TamperStream: Send + 'static {
         frame
     }
 
-    /// Each response is so much later.
+    /// Returns the delay added to each response.
     fn response_delay(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Each request is so much later.
+    /// Returns the delay added to each request.
     fn request_delay(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// A message changed where it lies.
+/// Decodes a message, applies `change` and encodes it again. Returns `bytes` unchanged if decoding fails.
 pub(super) fn edit<M: Message + Default>(bytes: Bytes, change: impl FnOnce(&mut M)) -> Bytes {
     let Ok(mut message) = M::decode(bytes.clone()) else { return bytes };
-    assert!(message.encoded_len() == bytes.len(), "another type than what is sent");
+    assert!(message.encoded_len() == bytes.len(), "the frame was decoded as the wrong message type");
     change(&mut message);
     message.encode_to_vec().into()
 }
@@ -89,7 +92,7 @@ struct Passing {
     ended: bool,
 }
 
-/// The frames of one direction as `tamper` wants them.
+/// Modifies and delays the frames of one direction according to `tamper`.
 fn passing(frames: Frames, tamper: &Shared, direction: Direction) -> Frames {
     let delay = {
         let tamper = lock(tamper);
@@ -150,7 +153,7 @@ fn received(receiver: mpsc::Receiver<Bytes>) -> Frames {
     .boxed()
 }
 
-/// What a node answers, with `tamper` at its door.
+/// Wraps every handler of `router` with `tamper`.
 pub(super) fn at_the_door(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
     router.map(|path, handler| match handler {
         Handler::Unary(handler) => {

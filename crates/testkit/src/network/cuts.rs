@@ -1,4 +1,4 @@
-//! Which links are cut, and since when.
+//! Tracks which links are cut, and since when.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,19 +8,20 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use trunkline_types::{DatacenterName, hash64};
 
-/// Where a node is: its name and its datacenter.
+/// A network endpoint: a node's name and datacenter.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) name: String,
     pub(crate) datacenter: DatacenterName,
-    /// Of its name.
+    /// Hash of `name`.
     pub(crate) hash: u64,
-    /// The same for the same name and datacenter, as is the datacenter's own: every message looks something up by them.
+    /// Interned ID of (name, datacenter). It keeps the lookups for each message cheap.
     pub(crate) number: u32,
+    /// Interned ID of the datacenter.
     pub(crate) datacenter_number: u32,
 }
 
-/// All places of a network.
+/// Interns the endpoints and datacenters of a network.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     places: Vec<Arc<Place>>,
@@ -54,28 +55,32 @@ impl Places {
 }
 
 fn count(places: usize) -> u32 {
-    u32::try_from(places).expect("far fewer places than that")
+    u32::try_from(places).expect("the number of endpoints fits in u32")
 }
 
-/// One end of a cut.
+/// The set of nodes on one side of a link fault.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
+    /// The node with this name.
     Node(String),
+    /// All nodes of a datacenter.
     Datacenter(DatacenterName),
-    /// Everyone but the other end.
+    /// All nodes that are not on the opposite side.
     Others,
 }
 
 impl Side {
+    /// Selects the node with this name.
     pub fn node(name: impl Into<String>) -> Self {
         Self::Node(name.into())
     }
 
+    /// Selects all nodes of the named datacenter.
     pub fn datacenter(name: &str) -> Self {
         Self::Datacenter(name.into())
     }
 
-    /// Whether a message from `from` to `to` goes from `a` to `b`.
+    /// Returns whether `from` is on side `a` and `to` is on side `b`.
     pub(crate) fn join(a: &Self, b: &Self, from: &Place, to: &Place) -> bool {
         a.holds(from, b) && b.holds(to, a)
     }
@@ -89,11 +94,11 @@ impl Side {
     }
 }
 
-/// The cuts in force, by direction.
+/// The active cuts, by direction.
 #[derive(Debug, Default)]
 pub(crate) struct Cuts {
     since: BTreeMap<(Side, Side), Instant>,
-    /// What follows from it, by the places' numbers: each message asks.
+    /// Caches the result of [`Cuts::since`] by endpoint numbers, because every message needs it.
     links: RefCell<FxHashMap<(u32, u32), Option<Instant>>>,
 }
 
@@ -108,14 +113,14 @@ impl Cuts {
         self.links.get_mut().clear();
     }
 
-    /// Since when nothing goes from `from` to `to`; `None` while it does.
+    /// Returns when traffic from `from` to `to` was cut, or `None` if it is not cut.
     pub(crate) fn since(&self, from: &Place, to: &Place) -> Option<Instant> {
         let cut = |(a, b): &(Side, Side)| Side::join(a, b, from, to);
         let first = || self.since.iter().filter(|(ends, _)| cut(ends)).map(|(_, since)| *since).min();
         *self.links.borrow_mut().entry((from.number, to.number)).or_insert_with(first)
     }
 
-    /// The same for either direction.
+    /// Returns the earliest time at which either direction was cut.
     pub(crate) fn since_either_way(&self, a: &Place, b: &Place) -> Option<Instant> {
         [self.since(a, b), self.since(b, a)].into_iter().flatten().min()
     }

@@ -1,4 +1,4 @@
-//! What travels, and what is known of a call or stream under way.
+//! The messages of the simulated network, and the state of a call or stream in flight.
 
 use std::sync::Arc;
 
@@ -12,11 +12,12 @@ use trunkline_wire::Status;
 use super::cuts::Place;
 use super::incoming::Served;
 
-/// A frame of a stream, with its share of the window until it is taken.
+/// A stream frame with its flow-control permit, which is released when the frame is read.
 pub(super) type Frame = (Bytes, OwnedSemaphorePermit);
 pub(super) type Frames = mpsc::Sender<Result<Frame, Status>>;
 
-/// What travels. The first four go to the callee, the rest to the caller.
+/// A message on the simulated network. The first four variants go to the callee, `Frame` goes either way, and
+/// the rest go to the caller.
 pub(super) enum Message {
     Call {
         path: &'static str,
@@ -29,24 +30,24 @@ pub(super) enum Message {
         deadline: Instant,
         trace: Option<String>,
     },
-    /// The caller has no more frames.
+    /// The caller has closed its sending half.
     LastRequest,
-    /// The caller is gone.
+    /// The caller has dropped the call or stream.
     Cancel,
     Accepted,
     Answer(Result<Bytes, Status>),
     Finished(Result<(), Status>),
-    /// Either way, by the exchange's direction flag.
+    /// A stream frame in either direction.
     Frame(Frame),
 }
 
-/// What the caller waits with.
+/// The channels on which the caller receives results.
 pub(super) enum Waiting {
     Call(oneshot::Sender<Result<Bytes, Status>>),
     Stream { opened: Option<oneshot::Sender<()>>, frames: Frames, _ended: oneshot::Sender<()> },
 }
 
-/// One call or stream, from its begin until one side has ended it.
+/// One call or stream, from its start until either side ends it.
 pub(super) struct Exchange {
     pub(super) caller: u64,
     pub(super) from: Arc<Place>,
@@ -61,6 +62,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
+    /// Returns the sender and the receiver of a message in the given direction.
     pub(super) fn ends(&self, to_callee: bool) -> (&Arc<Place>, &Arc<Place>) {
         if to_callee { (&self.from, &self.to) } else { (&self.to, &self.from) }
     }
@@ -71,7 +73,7 @@ impl Exchange {
 }
 
 impl Message {
-    /// The method that it begins.
+    /// Returns the method path of a `Call` or `Open`, and an empty string for other messages.
     pub(super) fn path(&self) -> &'static str {
         match self {
             Self::Call { path, .. } | Self::Open { path, .. } => path,
@@ -79,7 +81,7 @@ impl Message {
         }
     }
 
-    /// What it is, and a hash of what it carries.
+    /// Returns a code for the message's kind and a hash of its content.
     pub(super) fn fingerprint(&self) -> (u64, u64) {
         match self {
             Self::Call { path, body, .. } => (1, hash64(path.as_bytes()) ^ hash64(body)),

@@ -1,4 +1,4 @@
-//! Carries messages: one ordered queue of what arrives when, one task that delivers it.
+//! Message delivery: one queue ordered by arrival time, and one task that drains it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -28,11 +28,11 @@ enum Event {
         to_callee: bool,
         message: Message,
     },
-    /// Reset what runs over links that were cut for long.
+    /// Resets the calls and streams on links that have been cut for too long.
     Reset,
 }
 
-/// One direction of a connection, by the places' numbers.
+/// One direction of a connection: the sender's and receiver's endpoint numbers, and the traffic class.
 type Link = (u32, u32, Class);
 
 pub(super) struct State {
@@ -42,23 +42,24 @@ pub(super) struct State {
     declared: BTreeMap<String, Arc<Place>>,
     pub(super) processes: BTreeMap<u64, SimulatedProcess>,
     pub(super) listeners: BTreeMap<String, (u64, Router)>,
-    /// By the datacenters' numbers.
+    /// One-way latency by (source, destination) datacenter number.
     latency: FxHashMap<(u32, u32), Duration>,
     pub(super) jitter: Duration,
     cuts: Cuts,
     pub(super) trouble: Trouble,
     events: BTreeMap<(Instant, u64), Event>,
-    /// The last arrival per direction of a connection: the next one is not earlier.
+    /// The latest scheduled arrival on each link. Later messages never arrive before it.
     last_arrival: FxHashMap<Link, Instant>,
+    /// Messages blocked by a cut, as (exchange ID, to callee, message).
     held: VecDeque<(u64, bool, Message)>,
     pub(super) exchanges: FxHashMap<u64, Exchange>,
-    /// When the carrier looks by itself; `None` while it waits to be told.
+    /// When the delivery task's timer fires, or `None` if the task only waits for a notification.
     looks_at: Option<Instant>,
-    /// Something has to be delivered before that.
+    /// Whether an event was scheduled before `wakes_at`.
     is_early: bool,
     next: u64,
     pub(super) fingerprint: u64,
-    /// Messages that were delivered, by method, to the callee or back.
+    /// Number of delivered messages by method path and direction (`true` means to the callee).
     pub(super) tally: BTreeMap<(&'static str, bool), u64>,
 }
 
@@ -122,7 +123,7 @@ impl Fabric {
         state.declared.insert(address.to_owned(), place);
     }
 
-    /// A process begins; its number and its randomness.
+    /// Registers a new process and returns its number and random number generator.
     pub(super) fn arrive(&self, name: &str, datacenter: &DatacenterName) -> (u64, Random) {
         let mut state = self.lock();
         let number = state.number();
@@ -141,7 +142,7 @@ impl Fabric {
         }
     }
 
-    /// A process has ended: its listeners refuse, what it took part in is reset.
+    /// Unregisters a process that has stopped. Removes its listeners and resets its calls and streams.
     pub(super) fn leave(&self, number: u64) {
         let mut state = self.lock();
         state.processes.remove(&number);
@@ -176,7 +177,7 @@ impl Fabric {
         self.carry_on(state);
     }
 
-    /// Begins a call or a stream of `process` to whoever listens at `address`.
+    /// Starts a call or stream from `process` to `address` and returns the exchange ID.
     pub(super) fn begin(
         &self,
         process: &SimulatedProcess,
@@ -189,7 +190,7 @@ impl Fabric {
         let caller = state.number_of(process).ok_or_else(|| lost("the process has ended"))?;
         let from = state.places.get(&caller).cloned().ok_or_else(|| lost("the process has ended"))?;
         let to =
-            state.declared.get(&**address).cloned().ok_or_else(|| lost(format!("nobody is at {address}")))?;
+            state.declared.get(&**address).cloned().ok_or_else(|| lost(format!("unknown address {address}")))?;
         let id = state.number();
         let is_cut = state.cuts.since_either_way(&from, &to).is_some();
         let exchange = Exchange {
@@ -219,7 +220,7 @@ impl Fabric {
         self.carry_on(state);
     }
 
-    /// The caller is gone: nobody waits any more, and the callee will learn it.
+    /// Cancels an exchange on behalf of the caller and notifies the callee.
     pub(super) fn cancel(&self, exchange: u64) {
         let mut state = self.lock();
         if let Some(known) = state.exchanges.get_mut(&exchange) {
@@ -229,7 +230,7 @@ impl Fabric {
         self.carry_on(state);
     }
 
-    /// The carrier is told where it would look too late.
+    /// Wakes the delivery task if an event is due before its timer fires.
     fn carry_on(&self, mut state: MutexGuard<'_, State>) {
         if std::mem::take(&mut state.is_early) {
             drop(state);
@@ -237,7 +238,7 @@ impl Fabric {
         }
     }
 
-    /// Delivers what is due; when to look again.
+    /// Delivers all events that are due and returns the time of the next one.
     fn deliver_due(self: &Arc<Self>) -> Option<Instant> {
         let now = Instant::now();
         let mut state = self.lock();
@@ -293,7 +294,7 @@ impl Drop for Fabric {
     }
 }
 
-/// Holds on to the fabric only while it delivers.
+/// The delivery task. It holds a strong reference to the fabric only while it delivers.
 async fn carry(fabric: Weak<Fabric>, changed: Arc<Notify>) {
     loop {
         let Some(next) = fabric.upgrade().map(|fabric| fabric.deliver_due()) else { return };
@@ -320,14 +321,15 @@ impl State {
         self.processes.iter().find(|(_, known)| known.is_same(process)).map(|(number, _)| *number)
     }
 
-    /// Who answers an exchange, and how; without a handler where the method is not served there.
+    /// Returns the number, handler and process of an exchange's callee. The handler is `None` if the callee
+    /// does not serve `path`.
     pub(super) fn callee_of(&self, id: u64, path: &str) -> Option<(u64, Option<Handler>, SimulatedProcess)> {
         let exchange = self.exchanges.get(&id)?;
         let (number, router) = self.listeners.get(&*exchange.address)?;
         Some((*number, router.handler(path).cloned(), self.processes.get(number)?.clone()))
     }
 
-    /// Those that `which` is true of, in the order in which they began.
+    /// Returns the IDs of the exchanges that match `predicate`, oldest first.
     fn exchanges_that(&self, which: impl Fn(&Exchange) -> bool) -> Vec<u64> {
         let mut ids: Vec<u64> =
             self.exchanges.iter().filter(|(_, exchange)| which(exchange)).map(|(id, _)| *id).collect();
@@ -364,7 +366,8 @@ impl State {
         self.schedule(at, Event::Arrival { exchange: id, to_callee, message });
     }
 
-    /// What cuts have held goes on, and what is under way on the same links stays behind it.
+    /// Resends the messages that cuts have blocked, and reschedules later messages on the same links behind
+    /// them.
     fn release_held(&mut self) {
         let held = std::mem::take(&mut self.held);
         let links: BTreeSet<Link> = held.iter().filter_map(|(id, way, _)| self.link(*id, *way)).collect();
@@ -403,7 +406,8 @@ impl State {
             }
             Message::Frame(frame) => {
                 if let Some(Waiting::Stream { frames, .. }) = &exchange.waiting {
-                    // The window is smaller than the queue: it cannot be full, only closed.
+                    // The flow-control window is smaller than the queue, so this fails only if the queue is
+                    // closed.
                     let _ = frames.try_send(Ok(frame));
                 }
             }
@@ -413,7 +417,7 @@ impl State {
         }
     }
 
-    /// The exchange is over for both sides; the caller is told how.
+    /// Ends the exchange on both sides and passes the result to the caller.
     fn end(&mut self, id: u64, how: Result<Option<Bytes>, Status>) {
         let Some(exchange) = self.exchanges.remove(&id) else { return };
         match exchange.waiting {
@@ -446,7 +450,7 @@ impl State {
     }
 }
 
-/// `UNAVAILABLE`, reason `UNREACHABLE`: says nothing about whether the peer has seen the request.
+/// Returns `UNAVAILABLE` with reason `UNREACHABLE`. The peer may or may not have received the request.
 pub(super) fn lost(why: impl Into<String>) -> Status {
     unavailable(reason::UNREACHABLE, why)
 }

@@ -1,4 +1,4 @@
-//! The callee's side: handlers run as tasks of the process that listens.
+//! The callee's side of the simulated network. Handlers run as tasks of the listening process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use super::exchange::{Frames, Message};
 use super::fabric::{Fabric, State, lost};
 use super::outgoing::{forward, frames_of, window};
 
-/// What the callee has of an exchange. Dropping it aborts the handler.
+/// The callee's state for one exchange. Dropping it aborts the handler.
 pub(super) struct Served {
     _handler: TaskGuard,
     requests: Option<Frames>,
 }
 
-/// A message has arrived at the callee.
+/// Handles a message that has arrived at the callee.
 pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: Message) {
     match message {
         Message::Call { path, body, deadline, trace } => {
@@ -34,7 +34,8 @@ pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: 
         }
         Message::Frame(frame) => {
             if let Some(Served { requests: Some(requests), .. }) = served(state, id) {
-                // The window is smaller than the queue: it cannot be full, only closed.
+                // The flow-control window is smaller than the queue, so this fails only if the queue is
+                // closed.
                 let _ = requests.try_send(Ok(frame));
             }
         }
@@ -100,7 +101,7 @@ fn begin(
     }
 }
 
-/// Runs a handler beside the task that sends what it responds; both are done when this returns.
+/// Runs a streaming handler and forwards its responses. Returns when both have finished.
 async fn serve_stream<F>(
     fabric: &Arc<Fabric>,
     id: u64,
@@ -126,7 +127,7 @@ fn too_late() -> Status {
     Status::deadline_exceeded("the deadline has passed")
 }
 
-/// Until when a stream without a deadline may run.
+/// Returns the deadline for a stream that has none: one year from now.
 pub(super) fn far_away() -> Instant {
     Instant::now() + Duration::from_secs(365 * 24 * 3_600)
 }

@@ -1,4 +1,4 @@
-//! The caller's side: the transport that a process is given.
+//! The caller's side of the simulated network: the transport of one process.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::fabric::{Fabric, lost};
 use super::incoming::far_away;
 use crate::process::SimulatedProcess;
 
-/// Bytes of a stream under way in one direction.
+/// Maximum number of bytes in flight in one direction of a stream.
 const WINDOW: usize = STREAM_WINDOW_BYTES as usize;
 
 pub(super) fn window() -> Arc<Semaphore> {
@@ -79,7 +79,7 @@ impl Transport for Outgoing {
             let cancel = Arc::new(CancelOnDrop { fabric: fabric.clone(), id });
             match tokio::time::timeout_at(deadline, opened).await {
                 Ok(Ok(())) => {}
-                // Ended before it was accepted: the reason is what the stream ended with.
+                // The stream ended before it was accepted, so return its final status.
                 Ok(Err(_)) => {
                     return Err(match taken.recv().await {
                         Some(Err(status)) => status,
@@ -107,7 +107,7 @@ impl Transport for Outgoing {
     }
 }
 
-/// Ends the exchange when nobody waits for it any more. Harmless once it has ended by itself.
+/// Cancels the exchange when dropped. Has no effect if the exchange has already ended.
 struct CancelOnDrop {
     fabric: Arc<Fabric>,
     id: u64,
@@ -119,7 +119,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// A stream that ends with its deadline, and holds on to the exchange until it is dropped.
+/// Wraps `frames` so that they end at `deadline`. The exchange stays open until the returned stream is
+/// dropped.
 fn until(
     deadline: Instant,
     frames: BoxStream<'static, Result<Bytes, Status>>,
@@ -145,7 +146,7 @@ fn until(
     .boxed()
 }
 
-/// Frames as they are taken: each gives back its share of the window.
+/// Converts a frame queue into a stream. Reading a frame releases its flow-control permit.
 pub(super) fn frames_of(
     taken: mpsc::Receiver<Result<Frame, Status>>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
@@ -156,8 +157,8 @@ pub(super) fn frames_of(
     .boxed()
 }
 
-/// Sends what is queued, as the window allows, until the queue is closed. Once `stop` resolves, only what is queued
-/// by then.
+/// Sends queued frames as flow control allows, until the queue is closed. After `stop` resolves, sends only
+/// the frames that are already queued.
 pub(super) async fn forward(
     fabric: Arc<Fabric>,
     id: u64,
@@ -188,7 +189,8 @@ pub(super) async fn forward(
     }
 }
 
-/// Waits for room for a frame of so many bytes; each counts enough that frames are bounded too.
+/// Acquires a flow-control permit for a frame of `bytes` bytes. Each frame has a minimum cost, which also
+/// limits the number of frames.
 async fn admit(window: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
     let cost = bytes.clamp(WINDOW / STREAM_FRAMES_MAX, WINDOW);
     window.clone().acquire_many_owned(u32::try_from(cost).unwrap_or(u32::MAX)).await.ok()

@@ -1,4 +1,4 @@
-//! The network as services see it: through typed methods and routers.
+//! Tests of the simulated network through typed methods and routers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -27,7 +27,7 @@ struct Two {
     running: Arc<AtomicU32>,
 }
 
-/// Counts what runs.
+/// Counts running handlers.
 struct Running(Arc<AtomicU32>);
 
 impl Running {
@@ -69,7 +69,7 @@ fn router(running: &Arc<AtomicU32>) -> Router {
         })
 }
 
-/// nyc and sea, 35 ms apart; sea answers.
+/// Creates a client in nyc and a server in sea, with a one-way latency of 35 ms.
 fn two() -> Two {
     let map = MapBuilder::three_datacenters().build();
     let network = SimulatedNetwork::new(&Random::new(1));
@@ -123,7 +123,7 @@ async fn what_a_cut_has_held_comes_before_what_was_sent_later() {
         sender.send(&number).await.unwrap();
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // The last 35 are under way, and would arrive after the heal.
+    // The last 35 frames are still in flight and would arrive after the heal.
     two.network.heal(&nyc, &sea);
     for number in 0..100 {
         assert_eq!(receiver.next().await.unwrap(), Some(number * 2));

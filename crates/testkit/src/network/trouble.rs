@@ -1,4 +1,4 @@
-//! Links that work badly: slow ones, and such that lose messages.
+//! Degraded links, which delay or lose messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::cuts::{Place, Side};
 
 type Directed<T> = BTreeMap<(Side, Side), T>;
 
-/// What is wrong with links, by direction.
+/// The extra latency and the loss rate of links, by direction.
 #[derive(Debug, Default)]
 pub(crate) struct Trouble {
     slow: Directed<Duration>,
@@ -28,12 +28,12 @@ impl Trouble {
         self.loss.retain(|(from, to), _| !which(from, to));
     }
 
-    /// How much longer a message takes from `from` to `to`.
+    /// Returns the extra latency from `from` to `to`.
     pub(crate) fn delay(&self, from: &Place, to: &Place) -> Duration {
         of(&self.slow, from, to).max().unwrap_or_default()
     }
 
-    /// One message in how many is lost; `None` where none is.
+    /// Returns `n` if one in `n` messages from `from` to `to` is lost, or `None` if there is no loss.
     pub(crate) fn one_in(&self, from: &Place, to: &Place) -> Option<u64> {
         of(&self.loss, from, to).min()
     }

@@ -1,4 +1,4 @@
-//! Rows in memory: batches applied and taken back, ranges read.
+//! In-memory rows: applying and reverting batches, and scanning ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,17 +8,17 @@ use rustc_hash::FxHashMap;
 use trunkline_ports::storage::{Change, Row};
 use trunkline_ports::{Batch, ScanLimit};
 
-/// What a change has replaced.
+/// The data that a change overwrote or deleted.
 #[derive(Clone, Debug)]
 pub(super) enum Undo {
     Row(Option<Bytes>),
     Range(Vec<Row>),
 }
 
-/// By the names of their spaces.
+/// Rows by column family name and key.
 pub(super) type Rows = FxHashMap<&'static str, BTreeMap<Bytes, Bytes>>;
 
-/// Takes a batch back that was applied last; without `undo` it was not applied.
+/// Reverts the most recently applied batch. An empty `undo` means that the batch was not applied.
 pub(super) fn take_back(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
     for (change, before) in batch.changes.iter().zip(undo).rev() {
         let (Change::Put(space, key, _) | Change::Delete(space, key) | Change::DeleteRange(space, key, _)) =
@@ -32,7 +32,7 @@ pub(super) fn take_back(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
     }
 }
 
-/// Applies a batch; what takes it back.
+/// Applies a batch and returns the records needed to revert it.
 pub(super) fn apply(rows: &mut Rows, batch: &Batch) -> Vec<Undo> {
     let apply = |change: &Change| match change {
         Change::Put(space, key, value) => {
@@ -71,7 +71,7 @@ pub(super) fn take<'a>(rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>, limit
     taken
 }
 
-/// The last bit is another.
+/// Returns `value` with its last bit flipped.
 pub(super) fn flipped(value: &Bytes) -> Bytes {
     let mut value = value.to_vec();
     value.iter_mut().next_back().into_iter().for_each(|last| *last ^= 1);

@@ -1,4 +1,4 @@
-//! What a crash takes, who shares an fsync, what scans return.
+//! Tests of crashes, shared fsyncs, scans and corruption.
 
 use super::*;
 
@@ -124,7 +124,7 @@ async fn a_spoiled_row_is_spoiled_until_it_is_written_again() {
         assert_eq!(scan.await.is_err(), damage == Damage::Unreadable);
         let before =
             storage.scan(SPACE, Bytes::from_static(&[5]), Bytes::from_static(&[9]), ScanLimit::rows(2));
-        assert_eq!(before.await.unwrap().len(), 2, "it is not met");
+        assert_eq!(before.await.unwrap().len(), 2, "the scan stops before the damaged row");
         storage.write(put(7)).await.unwrap();
         assert_eq!(get().await, Ok(Some(Bytes::from_static(&[7]))));
     }

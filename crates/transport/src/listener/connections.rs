@@ -20,7 +20,7 @@ use super::limits::{CallClass, ClientLimits, is_bulk_read};
 const LINGER: Duration = Duration::from_secs(5);
 /// Calls of one listener that linger at once. Further calls are reset immediately.
 const LINGERING_MAX: usize = 16_384;
-/// How long a message of a stream waits for room in the request budget.
+/// How long a message of a stream waits for capacity in the request budget.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// Maximum bytes of incomplete request messages at an internal or admin listener.
 const INCOMPLETE_BYTES_MAX: usize = 256 << 20;

@@ -26,7 +26,7 @@ type TonicService = BoxCloneSyncService<http::Request<Body>, Response, Infallibl
 /// The largest request of the health and reflection services. Their errors repeat parts of it.
 const TONIC_REQUEST_BYTES_MAX: usize = 1_024;
 
-/// Answers every request of a listener.
+/// Routes every request of one listener.
 pub(super) struct Entrance {
     process: Process,
     pages: Option<Pages>,
@@ -134,7 +134,7 @@ fn page(pages: &Pages, path: &str) -> Response {
     response
 }
 
-/// Both versions, for clients still ask for either.
+/// Returns the v1 and v1alpha reflection services, because clients still use both.
 fn reflection() -> (TonicService, TonicService) {
     let builder = || {
         Builder::configure()

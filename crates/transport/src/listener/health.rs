@@ -1,4 +1,4 @@
-//! grpc.health.v1: what the node says of itself, asked each time.
+//! The grpc.health.v1 service, which evaluates the node's health on every check.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::hosting::Routes;
 
-/// A service that is always there: whoever starts processes anew asks for it, since a node that waits for others is not
-/// helped by that.
+/// The service name for liveness probes. It is always `SERVING`, because restarting a node that waits for
+/// other nodes does not help.
 const ALIVE: &str = "alive";
-/// How soon a watcher learns of a change.
+/// How often `Watch` checks for a change.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
@@ -33,7 +33,7 @@ impl Health {
         HealthServer::new(self)
     }
 
-    /// `None` for a service that is not here. The empty name is the node itself.
+    /// Returns `None` if the service is not served here. The empty name stands for the whole node.
     fn status(&self, service: &str) -> Option<ServingStatus> {
         if service == ALIVE {
             return Some(ServingStatus::Serving);

@@ -1,4 +1,4 @@
-//! The beginning of a caller's connection, until its first bytes have come.
+//! Times out accepted connections that do not send their first bytes.
 
 use std::io;
 use std::pin::Pin;
@@ -10,10 +10,10 @@ use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
 
 use crate::socket::Socket;
 
-/// How HTTP/2 begins. Before it there are no pings that could tell a caller that is slow from one that is gone.
+/// Length of the HTTP/2 preface. Keepalive pings cannot detect a dead client until it has arrived.
 pub(super) const PREFACE_BYTES: usize = 24;
 
-/// A socket whose reader fails where the first bytes do not come in time.
+/// A socket whose reads fail if the first bytes do not arrive in time.
 pub(super) struct Opening {
     socket: Box<dyn Socket>,
     awaited: usize,

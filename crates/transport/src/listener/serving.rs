@@ -1,4 +1,4 @@
-//! One connection of a caller, from its first byte to its last.
+//! Serves one accepted connection until it closes.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -37,11 +37,12 @@ pub(super) async fn serve(
     if !entrance.speaks_http1() {
         builder = builder.http2_only();
     }
-    // Over HTTP/1 a request's head has a timeout of its own.
+    // HTTP/1 has its own timeout for request headers.
     builder.http1().timer(TokioTimer::new());
     let awaited = if entrance.speaks_http1() { 1 } else { PREFACE_BYTES };
     let socket = Opening::new(socket, awaited);
-    // Callers take calls back by the hundred when they stop or their deadlines pass: no attack.
+    // Callers cancel hundreds of calls at once when they stop or time out, which must not be treated as an
+    // attack.
     let resets = STREAM_RESETS_MAX;
     let (window, connection_window) = if entrance.is_for_clients() {
         (CLIENT_STREAM_WINDOW_BYTES, CLIENT_CONNECTION_WINDOW_BYTES)
@@ -83,7 +84,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Resolves when draining begins, or the listener is gone.
+/// Resolves when draining begins or the listener is dropped.
 async fn told(draining: &mut watch::Receiver<bool>) {
     let _ = draining.wait_for(|draining| *draining).await;
 }

@@ -1,4 +1,4 @@
-//! The transport port's contract, over real sockets and between neighbors.
+//! Contract tests of the transport port, over TCP and over the in-process transport.
 
 mod limits;
 mod neighbors;
@@ -33,7 +33,7 @@ const CHAT: Streaming<Frame, Answer> = Streaming::new("/test.Service/Chat");
 const HANG_STREAM: Streaming<Frame, Answer> = Streaming::new("/test.Service/HangStream");
 const REFUSE: Streaming<Frame, Answer> = Streaming::new("/test.Service/Refuse");
 
-/// Says when the handler that holds it is dropped.
+/// Sends an event when the handler that owns it is dropped.
 struct Dropped(mpsc::Sender<&'static str>);
 
 impl Drop for Dropped {
@@ -85,6 +85,7 @@ fn router(events: mpsc::Sender<&'static str>) -> Router {
         .streaming(REFUSE, |_, _, _| async { Err(Status::permission_denied("not you")) })
 }
 
+/// A test server and a client connected to it.
 struct World {
     network: Network,
     listener: Option<Listener>,
@@ -122,7 +123,7 @@ impl World {
         Self { network, listener, neighbors, joined, address, served, routes, healthy, events }
     }
 
-    /// Caller and callee are neighbors, and there is no other way.
+    /// Creates a fixture in which the server is reachable only in process.
     async fn beside() -> Self {
         let mut world = Self::with(Door::Internal).await;
         world.listener = None;
@@ -162,7 +163,7 @@ async fn next(events: &mut mpsc::Receiver<&'static str>) -> &'static str {
     timeout(Duration::from_secs(5), events.recv()).await.expect("an event").expect("the router lives")
 }
 
-/// A callee that takes its leave lets a CHAT come to its end, and waits no longer than that.
+/// Checks that `leave` lets an open CHAT stream finish, and returns as soon as it has.
 async fn ends_with_the_last_stream(
     leave: impl Future<Output = ()>,
     (sender, mut receiver): (Sender<Frame>, Receiver<Answer>),
@@ -196,7 +197,7 @@ async fn a_call_brings_its_answer_or_its_error_with_details() {
 #[tokio::test]
 async fn deadlines_travel_and_end_calls_on_both_sides() {
     for mut world in World::both().await {
-        // As it is asked for, the default, and the most there is.
+        // A requested deadline, the default, and the maximum.
         for (asked_seconds, given_ms) in [(Some(2), 2_000_u128), (None, 10_000), (Some(600), 60_000)] {
             let began = Instant::now();
             let deadline = asked_seconds.map(|seconds| began + Duration::from_secs(seconds));
@@ -204,7 +205,7 @@ async fn deadlines_travel_and_end_calls_on_both_sides() {
             let said =
                 world.network.call(&world.peer(), DEADLINE, &frame(""), options).await.expect("an answer");
             let left: u128 = std::str::from_utf8(&said.map).expect("digits").parse().expect("digits");
-            // Less by what the call took, and by rounding.
+            // Allow for the duration of the call and for rounding.
             let least = given_ms.saturating_sub(began.elapsed().as_millis() + 10);
             assert!((least..=given_ms).contains(&left), "{left} ms of {given_ms}");
         }
@@ -245,7 +246,7 @@ async fn a_stream_goes_both_ways_and_ends_with_its_handlers_status() {
             assert_eq!(receiver.next().await.expect("open").expect("an echo").map, round.to_string());
         }
         drop(sender);
-        assert_eq!(receiver.next().await.expect("open").expect("the last word").map, "bye");
+        assert_eq!(receiver.next().await.expect("open").expect("the last message").map, "bye");
         assert!(receiver.next().await.expect("a clean end").is_none());
 
         let (sender, mut receiver) = world.network.open(&world.peer(), CHAT, soon()).await.expect("open");

@@ -1,4 +1,4 @@
-//! How neighbors come and go.
+//! Tests of nodes that join and leave the in-process transport.
 
 use super::*;
 

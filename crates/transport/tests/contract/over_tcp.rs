@@ -1,4 +1,5 @@
-//! What there is only over sockets: limits, doors, health, distances.
+//! Tests of behavior that exists only over sockets: limits, listener kinds, health checks and the emulated
+//! WAN.
 
 use http_body_util::BodyExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -11,7 +12,7 @@ fn clients(calls_max: usize) -> Door {
     Door::Clients(ClientLimits::new(ClientOptions { calls_max, ..ClientOptions::default() }))
 }
 
-/// What a client without limits of its own sends: each frame's length, and its bytes as far as they matter.
+/// Encodes raw gRPC frames from a declared length and a body, which may be shorter than declared.
 fn frames(of: &[(u32, &[u8])]) -> Bytes {
     let mut sent = Vec::new();
     for (length, bytes) in of {
@@ -22,7 +23,7 @@ fn frames(of: &[(u32, &[u8])]) -> Bytes {
     sent.into()
 }
 
-/// Makes a call over a connection of its own; the status with which it ends.
+/// Makes a call on a new connection and returns its final status.
 async fn ends_with(address: &str, path: &str, sent: Bytes) -> Status {
     let socket = TcpStream::connect(address).await.expect("it listens");
     let (mut sender, connection) =

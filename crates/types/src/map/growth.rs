@@ -1,7 +1,12 @@
-//! A cluster gets further datacenters, in three versions of the map. The first names them: their stores copy what the others
-//! have, for as long as that takes, and nothing needs them. By the second, once they have it, their voters join their groups.
-//! The third counts them: what is ordered is on their disks as on others'. In between only the map says how far it has come,
-//! so whoever goes on with it may have been interrupted anywhere.
+//! Adds datacenters to a cluster in three versions of the map.
+//!
+//! - The first lists the new datacenters. Their stores copy the existing data, and nothing depends on them
+//!   yet.
+//! - The second follows when the copy is complete, and adds their voters to the Raft groups.
+//! - The third makes them active, so that they count toward the durability of ordered messages.
+//!
+//! The map is the only record of progress, so the procedure can be resumed after an interruption at any
+//! point.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -10,61 +15,71 @@ use super::{ClusterMap, Datacenter, InvalidMap, Node, Replaced};
 use crate::ids::NodeId;
 use crate::limits::REPLACED_NODES_MAX;
 
-/// How a datacenter has come to a cluster that was there before it.
+/// The stage that a datacenter has reached in joining an existing cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Arrival {
-    /// Its stores copy what the others have, and count for nothing.
+    /// Its stores are copying the existing data and do not count toward durability.
     Copying,
-    /// They have it; its voters join their groups.
+    /// Its stores have finished copying, and its voters are joining their groups.
     Voting,
-    /// It counts since this version of the map.
+    /// It has been active since this version of the map.
     Since(u64),
 }
 
-/// Who is fenced off in every ordering group when further datacenters begin to count: no node has this id. What was
-/// proposed under an older map, when fewer disks were enough, is refused from there on.
+/// The pseudo node ID under which each ordering group commits a fence when new datacenters become active. No
+/// real node has this ID.
+///
+/// The fence rejects assignments proposed under an older map, which required fewer durable copies.
 pub const FEWER_DATACENTERS: NodeId = NodeId(0);
 
-/// Why datacenters cannot be added. Nothing was changed.
+/// The reason why datacenters cannot be added. The map is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GrowError {
-    #[error("{0}: is {1} in this cluster, for good, and not {2}")]
+    /// An immutable setting differs. The fields are its key, the cluster's value and the requested value.
+    #[error("{0}: is {1} in this cluster and cannot be changed to {2}")]
     Fixed(&'static str, u64, u64),
+    /// The named node is being replaced.
     #[error("{0} is being replaced: one change at a time")]
     Busy(String),
+    /// The named datacenters are still being added.
     #[error("{0} are being added: one change at a time")]
     Growing(String),
-    #[error("the map remembers {REPLACED_NODES_MAX} nodes that were replaced, which is all that it can")]
+    /// The list of replaced nodes is full.
+    #[error("the map has reached its limit of {REPLACED_NODES_MAX} replaced nodes")]
     TooMany,
+    /// The request adds a node (first field) to an existing datacenter (second field).
     #[error(
         "node {0} is not a member of datacenter {1}, and `cluster add` adds only whole datacenters; remove the node \
          from the file, or use `trunkline nodes replace`"
     )]
     UnknownNode(String, String),
+    /// The resulting map would be invalid.
     #[error(transparent)]
     Invalid(#[from] InvalidMap),
 }
 
 impl Datacenter {
-    /// Whether what is ordered must be on its disks as on others'.
+    /// Returns `true` if the datacenter has finished joining, and so counts toward durability.
     pub fn counts(&self) -> bool {
         !matches!(self.arrival, Some(Arrival::Copying | Arrival::Voting))
     }
 }
 
 impl ClusterMap {
-    /// The datacenters that count. They come before those that do not yet.
+    /// Returns the datacenters that have finished joining. In the map, they precede those that are still
+    /// joining.
     pub fn counting(&self) -> impl Iterator<Item = &Datacenter> + Clone + '_ {
         self.datacenters.iter().filter(|datacenter| datacenter.counts())
     }
 
-    /// Whether datacenters are there that do not count yet.
+    /// Returns `true` if any datacenter is still joining.
     pub fn is_growing(&self) -> bool {
         self.datacenters.iter().any(|datacenter| !datacenter.counts())
     }
 
-    /// The version since which the newest datacenters count; `None` where all were there from the beginning.
+    /// Returns the map version at which the newest datacenters became active, or `None` if no added
+    /// datacenter has.
     pub fn grown_since(&self) -> Option<u64> {
         let since = |datacenter: &Datacenter| match datacenter.arrival {
             Some(Arrival::Since(version)) => Some(version),
@@ -73,12 +88,14 @@ impl ClusterMap {
         self.datacenters.iter().filter_map(since).max()
     }
 
-    /// The next map, which has the datacenters of `wanted` that this one lacks, with their nodes; `None` if it has all.
-    /// Nodes of the others are as they are here: some may have been replaced. Of datacenters that still copy, nodes that were
-    /// started anew are taken anew.
+    /// Returns the next map version, which adds the new datacenters of `wanted` and their nodes. Returns
+    /// `None` if nothing would change.
+    ///
+    /// Existing datacenters keep their current nodes, because some may have been replaced. The exception is a
+    /// datacenter that is still copying: its nodes are updated if they were recreated with new IDs.
     ///
     /// # Errors
-    /// [`GrowError`].
+    /// Returns a [`GrowError`] if `wanted` conflicts with this map or another change is in progress.
     pub fn grow(&self, wanted: &Self) -> Result<Option<Self>, GrowError> {
         let fixed = [
             (
@@ -132,6 +149,7 @@ impl ClusterMap {
         Ok(Some(next))
     }
 
+    /// Returns the next map version if nodes of a copying datacenter have new IDs in `wanted`.
     fn begun_anew(&self, wanted: &Self) -> Result<Option<Self>, GrowError> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         let copies = |node: &&mut Node| {
@@ -154,7 +172,8 @@ impl ClusterMap {
         Ok(Some(next))
     }
 
-    /// The next map, by which the datacenters that do not count yet are one step further; `None` where all do.
+    /// Returns the next map version, which moves the joining datacenters to their next stage. Returns `None`
+    /// if no datacenter is joining.
     pub fn growth_goes_on(&self) -> Option<Self> {
         let version = self.version + 1;
         let copies = self.datacenters.iter().any(|datacenter| datacenter.arrival == Some(Arrival::Copying));
@@ -162,7 +181,7 @@ impl ClusterMap {
         self.is_growing().then(|| Self { version, ..self.clone().with_arrival(arrival) })
     }
 
-    /// Of those that do not count yet.
+    /// Sets the stage of all joining datacenters.
     pub(super) fn with_arrival(mut self, arrival: Arrival) -> Self {
         let others = self.datacenters.iter_mut().filter(|datacenter| !datacenter.counts());
         others.for_each(|datacenter| datacenter.arrival = Some(arrival));
@@ -176,7 +195,7 @@ mod tests {
     use super::*;
     use crate::Role;
 
-    /// nyc alone, as the map of three names it.
+    /// Returns a map with only nyc, the first of the three test datacenters.
     fn one() -> ClusterMap {
         let mut map = three();
         map.datacenters.truncate(1);
@@ -207,7 +226,7 @@ mod tests {
         assert_eq!(done.gone(Role::MessageStore).collect::<Vec<_>>(), [(FEWER_DATACENTERS, 8)]);
         assert_eq!(done.gone(Role::MessageId).count(), 0);
         assert_eq!(done.round_trip(&"nyc".into(), &"sea".into()).as_millis(), 70);
-        assert_eq!((begun.grow(&three()), done.grow(&three())), (Ok(None), Ok(None)), "a command repeated");
+        assert_eq!((begun.grow(&three()), done.grow(&three())), (Ok(None), Ok(None)), "repeating the command changes nothing");
     }
 
     #[test]
@@ -216,7 +235,7 @@ mod tests {
             |map: &ClusterMap, wanted: &ClusterMap| map.grow(wanted).expect_err("refused").to_string();
         let one = one();
         let other = ClusterMap { buckets: 512, ..three() };
-        assert_eq!(refused(&one, &other), "buckets: is 256 in this cluster, for good, and not 512");
+        assert_eq!(refused(&one, &other), "buckets: is 256 in this cluster and cannot be changed to 512");
         let mut empty = three();
         empty.nodes.retain(|node| node.name != "mci-message-store");
         assert_eq!(refused(&one, &empty), "nodes: \"mci\" has no message-store");
@@ -245,12 +264,12 @@ mod tests {
     #[test]
     fn a_node_that_is_lost_meanwhile_can_be_replaced() {
         let growing = one().grow(&three()).unwrap().unwrap();
-        let lost = growing.nodes.last().expect("one of sea").clone();
+        let lost = growing.nodes.last().expect("the last node is in sea").clone();
         let replacing = growing.replace(lost.id, Node { id: NodeId(77), ..lost }).unwrap().unwrap();
         let target = replacing.target();
-        assert!(!target.is_growing() && target.node(NodeId(77)).is_some(), "what both come to");
+        assert!(!target.is_growing() && target.node(NodeId(77)).is_some(), "the target includes both changes");
         let replaced = replacing.replacement_done().unwrap();
-        assert!(replaced.is_growing() && replaced.node(NodeId(77)).is_some(), "one after the other");
+        assert!(replaced.is_growing() && replaced.node(NodeId(77)).is_some(), "the replacement finishes independently");
         assert_eq!(replaced.growth_goes_on().unwrap().validate(), Ok(()));
     }
 
@@ -263,6 +282,6 @@ mod tests {
         assert_eq!((anew.version, anew.validate(), anew.replaced.len()), (7, Ok(()), 6));
         assert_eq!((&anew.nodes, anew.grow(&wanted)), (&wanted.nodes, Ok(None)));
         let voting = begun.growth_goes_on().unwrap();
-        assert_eq!(voting.grow(&wanted), Ok(None), "they vote: one is replaced after the other");
+        assert_eq!(voting.grow(&wanted), Ok(None), "voting nodes must be replaced individually");
     }
 }

@@ -1,7 +1,11 @@
-//! One node takes another's place, in two versions of the map. The first says that it is to: from then on the old one
-//! counts no more, a new voter joins its groups, and ordering groups fence off a store that is gone. The second, once
-//! that is done, names the new one. In between only the map says how far it has come, so whoever goes on with it may
-//! have been interrupted anywhere.
+//! Replaces a node in two versions of the map.
+//!
+//! The first version announces the replacement. From then on the old node no longer counts, a new voter joins
+//! its groups, and the ordering groups fence an old store. The second version follows when that is done, and
+//! gives the new node the old one's slot.
+//!
+//! The map is the only record of progress, so the procedure can be resumed after an interruption at any
+//! point.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -10,72 +14,87 @@ use super::{Arrival, ClusterMap, FEWER_DATACENTERS, InvalidMap, Node, Role};
 use crate::ids::NodeId;
 use crate::limits::REPLACED_NODES_MAX;
 
-/// A node is to take another's place.
+/// A node replacement that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Replacement {
+    /// The node that is being replaced.
     pub old: NodeId,
-    /// With the old one's place.
+    /// The new node, which inherits the old node's slot.
     pub new: Node,
-    /// The version of the map that first said that the old one is to be replaced.
+    /// The map version that first announced the replacement of the old node.
     pub since: u64,
 }
 
-/// A node that is no more.
+/// The permanent record of a node that has been replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Replaced {
+    /// The replaced node.
     pub node: NodeId,
+    /// The replaced node's role.
     pub role: Role,
+    /// The node that replaced it.
     pub by: NodeId,
-    /// [`Replacement::since`].
+    /// The map version that first announced the replacement.
     pub since: u64,
 }
 
-/// What a node is to the cluster.
+/// A node's membership status according to the cluster map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing<'a> {
-    /// The map does not know it: it waits.
+    /// The map does not list the node, so it waits to be added.
     Unknown,
-    /// It is to take another's place.
+    /// The node is the new node of the replacement in progress.
     Joining,
+    /// The node is a full member.
     Member,
-    /// It is no more, and stops.
+    /// The node has been replaced and must stop.
     Replaced(&'a Replaced),
 }
 
-/// Why a node cannot take another's place. Nothing was changed.
+/// The reason why a node cannot be replaced. The map is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ReplaceError {
+    /// The old node is not in the map.
     #[error("{0} is not a node of the map")]
     UnknownNode(NodeId),
+    /// The old node (first field) has already been replaced by a different node (second field).
     #[error("{0} was replaced by {1} already")]
     ReplacedByAnother(NodeId, NodeId),
+    /// The new node is already a member.
     #[error("node {0} is in the map already: start the new node with an emptied data directory")]
     NotNew(NodeId),
+    /// The new node was itself replaced earlier.
     #[error("node {0} was replaced itself: start the new node with an emptied data directory")]
     NewIsReplaced(NodeId),
+    /// The new node's role or datacenter is wrong. The fields are the attribute, the new node's value and the
+    /// old node's value.
     #[error("its {0} is {1}, not {2}")]
     DoesNotFit(&'static str, String, String),
+    /// Another node already has the new node's name.
     #[error("the map has another node of the name {0:?}")]
     NameTaken(String),
+    /// The named node is being replaced, and only one replacement may be in progress.
     #[error("{0} is being replaced: one at a time")]
     Busy(String),
-    #[error("the map remembers {REPLACED_NODES_MAX} nodes that were replaced, which is all that it can")]
+    /// The list of replaced nodes is full.
+    #[error("the map has reached its limit of {REPLACED_NODES_MAX} replaced nodes")]
     TooMany,
 }
 
 impl ClusterMap {
-    /// A node of the map, or the one that is to become one: whoever may be spoken to.
+    /// Returns the node with this ID, if it is a full member or the new node of the replacement in progress.
     pub fn member(&self, id: NodeId) -> Option<&Node> {
         self.node(id).or_else(|| self.joining().filter(|node| node.id == id))
     }
 
-    /// The node that is to take another's place.
+    /// Returns the new node of the replacement in progress.
     pub fn joining(&self) -> Option<&Node> {
         self.replacing.as_ref().map(|replacement| &replacement.new)
     }
 
+    /// Returns the membership status of the node with this ID.
     pub fn standing(&self, id: NodeId) -> Standing<'_> {
         if let Some(replaced) = self.replaced.iter().find(|replaced| replaced.node == id) {
             Standing::Replaced(replaced)
@@ -88,7 +107,9 @@ impl ClusterMap {
         }
     }
 
-    /// Whether a node does its work: a voter from the moment that it joins its groups, a store once it has its place.
+    /// Returns `true` if `node` should run its service under this map. A new voter runs as soon as it is
+    /// joining, and a new store once it is a full member. Stateless roles run as soon as the cluster is
+    /// initialized.
     pub fn has_work_for(&self, node: NodeId, role: Role) -> bool {
         let is_there = match self.standing(node) {
             Standing::Member => true,
@@ -98,8 +119,10 @@ impl ClusterMap {
         self.version > 0 && (is_there || !role.is_stateful())
     }
 
-    /// Nodes of a role that count no more, with the version of the map that said so first: those that are to be
-    /// replaced and those that were. Among stores also [`FEWER_DATACENTERS`].
+    /// Returns the nodes with `role` that have been or are being replaced, each with the map version that
+    /// first announced it.
+    ///
+    /// For stores, the result also includes [`EXPANSION_FENCE`] if added datacenters have become active.
     pub fn gone(&self, role: Role) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         let replacing = self.replacing.iter().filter(move |replacement| replacement.new.role == role);
         let replaced = self.replaced.iter().filter(move |replaced| replaced.role == role);
@@ -109,14 +132,14 @@ impl ClusterMap {
         replacing.map(|replacement| (replacement.old, replacement.since)).chain(replaced).chain(grown)
     }
 
-    /// The map as it is to become: the new node in its place, every datacenter counting. The same where nothing is to
-    /// change.
+    /// Returns the map as it will be when the replacement and growth in progress have finished. The version
+    /// is unchanged.
     pub fn target(&self) -> Self {
         self.with_new_node().with_arrival(Arrival::Since(self.version + 1))
     }
 
-    /// The map by which groups are to have their voters now: the new node in its place, and those datacenters whose turn
-    /// to vote has come.
+    /// Returns the map from which Raft membership is derived now. It includes the new node of a replacement,
+    /// and treats joining datacenters as active once they have finished copying.
     pub fn electing(&self) -> Self {
         let is_copied =
             self.datacenters.iter().all(|datacenter| datacenter.arrival != Some(Arrival::Copying));
@@ -132,11 +155,13 @@ impl ClusterMap {
         target
     }
 
-    /// The next map, which says that `new` is to take the place of `old`; `None` if that is said already, or done. The
-    /// new node may be named anew until it is done.
+    /// Returns the next map version, which announces that `new` replaces `old`. Returns `None` if that is
+    /// already announced or done.
+    ///
+    /// A different new node may be chosen until the replacement has finished.
     ///
     /// # Errors
-    /// [`ReplaceError`].
+    /// Returns a [`ReplaceError`] if `new` cannot replace `old` or another replacement is in progress.
     pub fn replace(&self, old: NodeId, new: Node) -> Result<Option<Self>, ReplaceError> {
         if let Standing::Replaced(known) = self.standing(old) {
             let done = known.by == new.id;
@@ -166,7 +191,7 @@ impl ClusterMap {
         Ok(Some(next))
     }
 
-    /// Whether `new` can take the place of `old`.
+    /// Checks that `new` is a valid replacement for `old`.
     fn fits(&self, old: &Node, new: &Node) -> Result<(), ReplaceError> {
         match self.standing(new.id) {
             Standing::Unknown | Standing::Joining => {}
@@ -186,7 +211,8 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// The next map, in which the new node has its place; `None` where nothing is to be replaced.
+    /// Returns the next map version, in which the new node has the old node's slot. Returns `None` if no
+    /// replacement is in progress.
     pub fn replacement_done(&self) -> Option<Self> {
         self.replacing.is_some().then(|| Self { version: self.version + 1, ..self.with_new_node() })
     }
@@ -237,7 +263,7 @@ mod tests {
         assert_eq!(done.replacement_done(), None);
         let again = Node { name: "other".to_owned(), ..new(78) };
         let again = done.replace(NodeId(77), again).unwrap().unwrap().replacement_done().unwrap();
-        assert_eq!(again.node(NodeId(78)).map(Node::place), Some(OLD), "a place outlives its nodes");
+        assert_eq!(again.node(NodeId(78)).map(Node::place), Some(OLD), "the slot survives repeated replacement");
         assert_eq!(again.validate(), Ok(()));
     }
 
@@ -257,7 +283,7 @@ mod tests {
             matches!(other.standing(NodeId(77)), Standing::Replaced(given_up) if given_up.by == NodeId(78))
         );
         let gone: Vec<_> = other.gone(Role::MessageStore).collect();
-        assert_eq!(gone, [(OLD, 2), (NodeId(77), 3)], "the fence stands where it stood");
+        assert_eq!(gone, [(OLD, 2), (NodeId(77), 3)], "the old node keeps its fence version");
         let moved = Node { address: "127.0.0.1:9001".to_owned(), ..new(78) };
         let moved = other.replace(OLD, moved).unwrap().unwrap();
         assert_eq!((moved.version, moved.standing(NodeId(78))), (4, Standing::Joining));

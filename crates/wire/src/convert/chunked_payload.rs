@@ -1,4 +1,4 @@
-//! A large payload as a record names it: so many bytes, in chunks of one size but for the last.
+//! The description of a large payload in a record. All chunks except the last have the same size.
 
 use trunkline_types::checksum;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_CHUNKS_MAX};
@@ -8,10 +8,10 @@ use crate::internal::{ChunkedPayload, RecordBody};
 use crate::v1::LargePayload;
 
 impl ChunkedPayload {
-    /// What a record of a large payload says of it.
+    /// Decodes and validates the description of the large payload in an encoded `RecordBody`.
     ///
     /// # Errors
-    /// [`Malformed`] where the body is none, says nothing of a large payload, or contradicts itself.
+    /// [`Malformed`] if the body cannot be decoded, has no large payload, or fails [`ChunkedPayload::check`].
     pub fn of_body(body: bytes::Bytes) -> Result<Self, Malformed> {
         let body = <RecordBody as prost::Message>::decode(body).map_err(|_| Malformed("record.body"))?;
         let payload = body.large.ok_or(Malformed("record.large"))?;
@@ -19,8 +19,10 @@ impl ChunkedPayload {
         Ok(payload)
     }
 
+    /// Checks that the sizes are within their limits and that there is one checksum per chunk.
+    ///
     /// # Errors
-    /// [`Malformed`] beyond a limit, or where there are not as many checksums as chunks.
+    /// [`Malformed`] with the invalid field.
     pub fn check(&self) -> Result<(), Malformed> {
         check_sizes(self.bytes, self.chunk_bytes)?;
         if self.chunks.len() as u64 != u64::from(self.count()) {
@@ -29,36 +31,38 @@ impl ChunkedPayload {
         Ok(())
     }
 
-    /// How many chunks there are.
+    /// Returns the number of chunks.
     pub fn count(&self) -> u32 {
         count(self.bytes, self.chunk_bytes)
     }
 
-    /// Whether these are the bytes of a chunk.
+    /// Returns whether `bytes` have the length and the checksum of the chunk with index `chunk`.
     pub fn is_sound(&self, chunk: u32, bytes: &[u8]) -> bool {
         let expected = usize::try_from(chunk).ok().and_then(|chunk| self.chunks.get(chunk));
         bytes.len() as u64 == length(self.bytes, self.chunk_bytes, chunk)
             && expected == Some(&checksum(bytes))
     }
 
-    /// As clients see it.
+    /// Converts the description to the form that the public API returns.
     pub fn public(&self) -> LargePayload {
         LargePayload { bytes: self.bytes, checksum: self.checksum }
     }
 }
 
-/// How many chunks so many bytes are.
+/// Returns the number of chunks in a payload of `bytes` bytes.
 pub fn count(bytes: u64, chunk_bytes: u32) -> u32 {
     u32::try_from(bytes.div_ceil(u64::from(chunk_bytes.max(1)))).unwrap_or(u32::MAX)
 }
 
-/// The bytes of one chunk; 0 where there is none of that number.
+/// Returns the length in bytes of the chunk with index `chunk`, or 0 if the payload has no such chunk.
 pub fn length(bytes: u64, chunk_bytes: u32, chunk: u32) -> u64 {
     bytes.saturating_sub(u64::from(chunk) * u64::from(chunk_bytes)).min(chunk_bytes.into())
 }
 
+/// Checks the payload size, the chunk size and the resulting number of chunks against their limits.
+///
 /// # Errors
-/// [`Malformed`] beyond a limit.
+/// [`Malformed`] with the invalid field.
 pub fn check_sizes(bytes: u64, chunk_bytes: u32) -> Result<(), Malformed> {
     if bytes == 0 || bytes > PAYLOAD_BYTES_MAX {
         return Err(Malformed("large.bytes"));

@@ -1,4 +1,5 @@
-//! Under which producer id and sequence messages go to a dead letter topic, by their IDs.
+//! The deduplication keys of dead letters: the producer ID and sequence number with which each message is
+//! pushed to the dead-letter topic.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,11 @@ use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use super::{Malformed, from_produced, produced};
 use crate::internal::LetterName;
 
+/// Converts deduplication keys from their wire form to a map by message ID.
+///
 /// # Errors
-/// [`Malformed`] for more than [`DELIVERY_COUNTS_MAX`], and for one without a valid producer id and sequence.
+/// [`Malformed`] if there are more than [`DELIVERY_COUNTS_MAX`] keys, or one has no valid producer ID and
+/// sequence number.
 pub fn letter_names(said: &[LetterName]) -> Result<BTreeMap<u64, Produced>, Malformed> {
     const MALFORMED: Malformed = Malformed("letter_names");
     if said.len() > DELIVERY_COUNTS_MAX {
@@ -21,7 +25,7 @@ pub fn letter_names(said: &[LetterName]) -> Result<BTreeMap<u64, Produced>, Malf
     said.iter().map(name).collect()
 }
 
-/// In the order of their IDs.
+/// Converts deduplication keys to their wire form, in message ID order.
 pub fn from_letter_names(names: &BTreeMap<u64, Produced>) -> Vec<LetterName> {
     let said = |(&message_id, &name)| {
         let (producer_id, producer_sequence) = from_produced(Some(name));

@@ -1,4 +1,4 @@
-//! A producer's id and sequence, as records, runs and messages carry them: both or none.
+//! Conversion of the fields `producer_id` and `producer_sequence`, which are either both set or both empty.
 
 use bytes::Bytes;
 use trunkline_types::limits::{PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX};
@@ -6,8 +6,11 @@ use trunkline_types::{Produced, ProducerId};
 
 use super::Malformed;
 
+/// Converts a producer ID and a sequence number. Returns `None` if both are empty.
+///
 /// # Errors
-/// [`Malformed`] unless there is an id of 16 bytes with a sequence that a producer may count to, or neither.
+/// [`Malformed`] if the ID does not have 16 bytes, or the sequence number is not between 1 and
+/// [`PRODUCER_SEQUENCE_MAX`].
 pub fn produced(id: &[u8], sequence: u64) -> Result<Option<Produced>, Malformed> {
     match (id.len(), sequence) {
         (0, 0) => Ok(None),
@@ -19,23 +22,25 @@ pub fn produced(id: &[u8], sequence: u64) -> Result<Option<Produced>, Malformed>
     }
 }
 
-/// The same of the first of `count` consecutive ones.
+/// Like [`producer_seq`], for the first of `count` consecutive sequence numbers.
 ///
 /// # Errors
-/// [`Malformed`] also where the last one is none that a producer may count to.
+/// Also returns [`Malformed`] if the last sequence number of the run is out of range.
 pub fn produced_run(id: &[u8], first: u64, count: u64) -> Result<Option<Produced>, Malformed> {
     let produced = produced(id, first)?;
     let fits = |first: &Produced| first.sequence.saturating_add(count) <= PRODUCER_SEQUENCE_MAX + 1;
     if produced.as_ref().is_none_or(fits) { Ok(produced) } else { Err(Malformed("producer_sequence")) }
 }
 
+/// Converts a producer ID.
+///
 /// # Errors
-/// [`Malformed`] for an id that has not 16 bytes.
+/// [`Malformed`] if the ID does not have 16 bytes.
 pub fn producer(id: &[u8]) -> Result<ProducerId, Malformed> {
     id.try_into().map(ProducerId).map_err(|_| Malformed("producer_id"))
 }
 
-/// As two fields.
+/// Returns the values of the fields `producer_id` and `producer_sequence`.
 pub fn from_produced(produced: Option<Produced>) -> (Bytes, u64) {
     produced.map_or((Bytes::new(), 0), |of| (Bytes::copy_from_slice(&of.producer.0), of.sequence))
 }

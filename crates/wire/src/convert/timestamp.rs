@@ -1,15 +1,17 @@
-//! Times: whole milliseconds since 1970.
+//! Conversion between protobuf timestamps and milliseconds since the Unix epoch.
 
 use prost_types::Timestamp;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
-/// Rounded down; `None` before 1970, and where it is no time that anyone can mean.
+/// Converts a timestamp to milliseconds, rounding down. Returns `None` if it is before 1970, has invalid
+/// nanoseconds, or exceeds [`PEER_NUMBER_MAX`] milliseconds.
 pub fn to_ms(at: &Timestamp) -> Option<u64> {
     let (seconds, nanos) = (u64::try_from(at.seconds).ok()?, u64::try_from(at.nanos).ok()?);
     let ms = seconds.checked_mul(1_000)?.checked_add(nanos / 1_000_000)?;
     (nanos < 1_000_000_000 && ms <= PEER_NUMBER_MAX).then_some(ms)
 }
 
+/// Converts milliseconds since the Unix epoch to a timestamp.
 pub fn from_ms(ms: u64) -> Timestamp {
     let nanos = (ms % 1_000) * 1_000_000;
     Timestamp {

@@ -1,4 +1,4 @@
-//! Which logs a message names.
+//! Finds the log IDs in the messages of streams that use aliases.
 
 use crate::convert::Malformed;
 use crate::internal::{
@@ -8,12 +8,12 @@ use crate::internal::{
 
 type Visited = Result<(), Malformed>;
 
-/// A message of a stream in which logs have short numbers.
+/// A message that contains log IDs which can be replaced with aliases.
 pub trait NamesLogs {
-    /// Every log that is named, in one order.
+    /// Calls `visit` for each log ID, always in the same order.
     ///
     /// # Errors
-    /// The first that `visit` has.
+    /// Returns the first error of `visit`.
     fn each_log(&mut self, visit: impl FnMut(&mut LogName) -> Visited) -> Visited;
 }
 

@@ -71,7 +71,7 @@ fn a_number_that_this_stream_has_not_given_is_no_log() {
     shortening.shorten(&mut first);
     let mut second = report(&[1]);
     shortening.shorten(&mut second);
-    // Another stream, to which the first message did not go.
+    // The decoder has not seen the first message, so the alias is unknown.
     assert_eq!(restoring.restore(&mut second.clone()), Err(Malformed("number")));
     restoring.restore(&mut first).unwrap();
     restoring.restore(&mut second).unwrap();

@@ -1,4 +1,4 @@
-//! Balances, and how far they are, in one database.
+//! The SQLite database that stores the account balances together with the read position.
 
 use anyhow::Context as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
@@ -8,10 +8,11 @@ pub(crate) struct Ledger {
     database: Connection,
 }
 
-/// Where to read on.
+/// The position in the topic at which reading continues.
 pub(crate) struct Place {
-    /// 0: nothing was read yet.
+    /// The ID of the topic, or 0 if nothing has been read yet.
     pub(crate) topic_id: u64,
+    /// The ID of the next message to read.
     pub(crate) next: u64,
 }
 
@@ -39,7 +40,7 @@ impl Ledger {
         }
     }
 
-    /// All of a page and the place after it, or nothing.
+    /// Applies a page of messages and stores the new position, in one transaction.
     pub(crate) fn apply(&mut self, topic: &str, page: &ReadResponse) -> anyhow::Result<()> {
         let transaction = self.database.transaction()?;
         for received in &page.messages {
@@ -60,6 +61,6 @@ impl Ledger {
 fn payment(received: &ReceivedMessage) -> anyhow::Result<(&str, i64)> {
     let message = received.message.as_ref().context("a message without content")?;
     let amount = std::str::from_utf8(&message.payload).ok().and_then(|text| text.trim().parse().ok());
-    let amount = amount.with_context(|| format!("message {} is no amount", received.message_id))?;
+    let amount = amount.with_context(|| format!("message {} does not contain an amount", received.message_id))?;
     Ok((&message.key, amount))
 }

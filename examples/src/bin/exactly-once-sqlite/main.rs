@@ -1,8 +1,7 @@
-//! Adds up what a topic says, in SQLite: each message counts exactly once, whenever this program is killed.
+//! Sums payments from a topic into SQLite. Each message counts exactly once, even if the program is killed.
 //!
-//! A message says how much (its payload) goes to which account (its key). The program reads on from a position that
-//! it keeps in its own database, in the transaction that changes the balances: either both are there or neither. No
-//! subscription is needed, for nobody else has to know how far it is.
+//! The key of a message is an account, and its payload is an amount. The program stores its read position in the same
+//! transaction that updates the balances, so the two cannot diverge. It needs no subscription.
 //!
 //! ```text
 //! trunkline push payments 12 --key alice
@@ -17,7 +16,7 @@ use anyhow::bail;
 use ledger::Ledger;
 use trunkline_examples::client;
 
-/// Messages in one transaction, at most.
+/// The maximum number of messages in one transaction.
 const AT_ONCE: u32 = 100;
 /// How long to wait for the next message.
 const WAIT: Duration = Duration::from_secs(20);
@@ -33,11 +32,11 @@ async fn main() -> anyhow::Result<()> {
     loop {
         let place = ledger.place(&topic)?;
         let page = client.read(&topic, place.next, AT_ONCE, WAIT).await?;
-        // A topic that was deleted and created again counts its messages from 1 again.
+        // A topic that was deleted and created again has a new topic ID, and its message IDs restart at 1.
         if place.topic_id != 0 && place.topic_id != page.topic_id {
-            bail!("{topic} is another topic than the one that {file} has read: begin a new database");
+            bail!("{topic} was recreated after {file} read from it; use a new database");
         }
-        // These will never come: whoever must not miss a message has to know.
+        // Expired messages will never be delivered, so the balances would be wrong.
         if let Some(expired) = page.expired.first() {
             bail!("messages {} to {} of {topic} have expired", expired.from, expired.to - 1);
         }

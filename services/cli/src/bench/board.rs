@@ -1,4 +1,5 @@
-//! Who has seen what, and how fast: the bookkeeping of the load.
+//! Records the counters and latencies of a benchmark run, and which messages each reader and subscriber
+//! received.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,17 +12,17 @@ use super::payload::Mark;
 use super::report::{Latency, Pair, Report, Surroundings};
 use crate::output::round;
 
-/// Latencies are kept in microseconds, up to two minutes, to three digits.
+/// The largest recorded latency: two minutes in microseconds. Histograms keep three significant digits.
 const MICROS_MAX: u64 = 120_000_000;
 
-/// Which messages of each (origin, topic).
+/// A set of messages, stored as one set of sequence numbers per (origin datacenter, topic).
 #[derive(Clone, Debug)]
 struct Marks {
     topics: usize,
     sets: Vec<IntervalSet>,
-    /// In all sets: asked for many times a second, and there are thousands of them.
+    /// Total number of messages. It is cached because it is polled often and there can be thousands of sets.
     len: u64,
-    /// Seen before.
+    /// Number of insertions of a message that was already in the set.
     again: u64,
 }
 
@@ -41,7 +42,7 @@ impl Marks {
         self.len
     }
 
-    /// What of `self` is missing in `seen`, put into `lost`.
+    /// Adds to `lost` every message of `self` that is not in `seen`.
     fn missing_in(&self, seen: &Self, lost: &mut Self) {
         for (place, set) in self.sets.iter().enumerate() {
             for range in set.iter() {
@@ -59,17 +60,19 @@ impl Marks {
     }
 }
 
-/// As things stand when pushing ends.
+/// A snapshot taken when the push phase ends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pushed {
+    /// The duration of the push phase.
     pub(super) after: Duration,
-    /// Once all subscriptions have had their first turn: as of [`Shared::popped_count`].
+    /// Number of messages popped after the warm-up, in which every subscription pops once. See
+    /// [`Recorder::popped_count`].
     pub(super) popped: u64,
-    /// Since then.
+    /// The duration of the push phase after the warm-up.
     pub(super) popped_for: Duration,
 }
 
-/// Everything that is counted.
+/// The counters, histograms and message sets of a run.
 #[derive(Debug)]
 struct Board {
     datacenters: usize,
@@ -77,25 +80,26 @@ struct Board {
     failed: u64,
     pops_failed: u64,
     acked: Marks,
-    /// By datacenter.
+    /// Push latencies, indexed by datacenter.
     push: Vec<Histogram<u64>>,
     pop: Vec<Histogram<u64>>,
-    /// By origin, then reader's datacenter.
+    /// Push-to-read latencies, indexed by origin datacenter and then by the reader's datacenter.
     visible: Vec<Histogram<u64>>,
     read: Vec<Marks>,
-    /// By place: see `subscribers`.
+    /// Popped messages, indexed by subscription slot (see the `subscribers` module).
     popped: Vec<Marks>,
     deliveries: u64,
-    /// For people.
+    /// The first error message, for the report.
     first_failure: Option<String>,
     first_pop_failure: Option<String>,
 }
 
-/// The board, and by datacenter a bell that rings when something new can be read there. Cheap to clone.
+/// A shared handle for recording the events of a run. It also notifies poppers when messages become readable.
+/// Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
     board: Arc<Mutex<Board>>,
-    /// By datacenter and topic: messages that were read.
+    /// Number of messages read so far, indexed by datacenter and then by topic.
     readable: Arc<Vec<watch::Sender<u64>>>,
     topics: usize,
 }
@@ -141,7 +145,7 @@ impl Shared {
         self.board().acked.len()
     }
 
-    /// By all subscribers, each message once for each.
+    /// Returns the number of distinct messages popped, summed over all subscribers.
     pub(super) fn popped_count(&self) -> u64 {
         self.board().popped.iter().map(Marks::len).sum()
     }
@@ -152,7 +156,7 @@ impl Shared {
         board.first_failure.get_or_insert_with(|| why.to_owned());
     }
 
-    /// A reader of `datacenter` got these, each after so long.
+    /// Records that a reader in `datacenter` received `messages`, each with its latency.
     pub(super) fn read(&self, datacenter: usize, topic: usize, messages: &[(Mark, Duration)]) {
         let mut board = self.board();
         for (mark, age) in messages {
@@ -166,13 +170,13 @@ impl Shared {
         self.bell(datacenter, topic).send_modify(|read| *read += messages.len() as u64);
     }
 
-    /// These were read in `datacenter` at the end: when they could first be read is not known.
+    /// Records messages that the final sweep read in `datacenter`. Their latency is unknown.
     pub(super) fn swept(&self, datacenter: usize, marks: &[Mark]) {
         let mut board = self.board();
         marks.iter().for_each(|mark| board.read[datacenter].insert(mark));
     }
 
-    /// Rings, with a count, when a topic has more to read in a datacenter.
+    /// Watches the number of messages of `topic` that have been read in `datacenter`.
     pub(super) fn readable(&self, datacenter: usize, topic: usize) -> watch::Receiver<u64> {
         self.bell(datacenter, topic).subscribe()
     }
@@ -187,7 +191,7 @@ impl Shared {
         board.first_pop_failure.get_or_insert_with(|| why.to_owned());
     }
 
-    /// A subscriber got these; `took` where the pop's own time is known.
+    /// Records a pop's messages, and its latency `took` if that was measured.
     pub(super) fn popped(&self, datacenter: usize, place: usize, marks: &[Mark], took: Option<Duration>) {
         let mut board = self.board();
         if let Some(took) = took {
@@ -197,13 +201,13 @@ impl Shared {
         marks.iter().for_each(|mark| board.popped[place].insert(mark));
     }
 
-    /// Whether everyone has seen everything that was acknowledged.
+    /// Returns whether every reader and subscriber has received every acknowledged message.
     pub(super) fn complete(&self) -> bool {
         let board = self.board();
         board.read.iter().chain(&board.popped).all(|seen| board.acked.all_in(seen))
     }
 
-    /// How much was seen, by everyone together.
+    /// Returns the number of distinct messages received, summed over all readers and subscribers.
     pub(super) fn seen(&self) -> u64 {
         let board = self.board();
         board.read.iter().chain(&board.popped).map(Marks::len).sum()
@@ -240,7 +244,8 @@ impl Shared {
             to: datacenters[place % board.datacenters].clone(),
             latency: latency(histogram, pushed_for),
         });
-        // Two IDs for one message show alike in every datacenter; two deliveries show where they were popped.
+        // A message with two IDs appears twice in every datacenter, so take the maximum. Redeliveries are
+        // local, so take the sum.
         let duplicated = board.read.iter().map(|seen| seen.again).max().unwrap_or(0);
         let redelivered: u64 = board.popped.iter().map(|seen| seen.again).sum();
         let pop = sum(&board.pop);
@@ -273,7 +278,8 @@ impl Shared {
 }
 
 impl Board {
-    /// Nobody has seen what nobody sent, and what was seen was timed.
+    /// Returns descriptions of impossible counts: repeated acknowledgements, or more messages received than
+    /// sent.
     fn contradictions(&self, datacenters: &[String]) -> Vec<String> {
         let mut found = Vec::new();
         if self.acked.again > 0 {
@@ -287,7 +293,7 @@ impl Board {
         for (place, seen) in self.popped.iter().enumerate() {
             if seen.len() > self.sent {
                 found.push(format!(
-                    "subscribers of place {place} popped {} of {} messages",
+                    "subscribers of slot {place} popped {} of {} messages",
                     seen.len(),
                     self.sent
                 ));
@@ -313,17 +319,17 @@ fn sum(histograms: &[Histogram<u64>]) -> Histogram<u64> {
     all
 }
 
-#[allow(clippy::cast_precision_loss, reason = "figures for people")]
+#[allow(clippy::cast_precision_loss, reason = "informational value")]
 fn per_second(count: u64, over: Duration) -> f64 {
     round(count as f64 / over.as_secs_f64().max(0.001))
 }
 
-#[allow(clippy::cast_precision_loss, reason = "figures for people")]
+#[allow(clippy::cast_precision_loss, reason = "informational value")]
 fn share(part: u64, of: u64) -> f64 {
     part as f64 / of.max(1) as f64
 }
 
-#[allow(clippy::cast_precision_loss, reason = "figures for people")]
+#[allow(clippy::cast_precision_loss, reason = "informational value")]
 fn latency(histogram: &Histogram<u64>, over: Duration) -> Latency {
     let at = |quantile| round(histogram.value_at_quantile(quantile) as f64 / 1_000.0);
     if histogram.is_empty() {
@@ -379,7 +385,7 @@ mod tests {
         board.popped(0, 0, &[mark(0, 1), mark(0, 2)], None);
         let again = report(&board);
         assert_eq!((last.redelivered, again.redelivered, again.duplicated), (0, 2, 1));
-        assert!((last.popped_rate - 6.0).abs() < 0.1, "not of the time before");
+        assert!((last.popped_rate - 6.0).abs() < 0.1, "the warm-up is excluded");
     }
 
     #[test]
@@ -388,7 +394,7 @@ mod tests {
         see(&board, &[mark(1, 7)]);
         let report = report(&board);
         assert_eq!((report.lost, report.duplicated, report.popped), (0, 0, 2));
-        assert_eq!(report.wrong.len(), 4, "nobody sent it: {:?}", report.wrong);
+        assert_eq!(report.wrong.len(), 4, "the message was never sent: {:?}", report.wrong);
         assert!((report.visible_by_pair[2].latency.p50_ms - 9.0).abs() < 0.1, "sea to nyc");
     }
 
@@ -404,9 +410,9 @@ mod tests {
         assert_eq!(
             (last.replicated_rate, last.visible.rate),
             (Some(1.0), 0.0),
-            "what was swept is not timed"
+            "swept messages are not timed"
         );
-        assert_eq!(last.lost, 4, "of them two for one datacenter only");
+        assert_eq!(last.lost, 4, "each lost message counts once");
         assert_eq!(last.wrong, Vec::<String>::new());
         board.acked(&mark(0, 0), Duration::from_millis(3));
         assert_eq!(report(&board).wrong.len(), 1);

@@ -1,4 +1,5 @@
-//! What the disk does by itself, in the cluster's file system and in the same run: no durable push can be faster.
+//! Measures the raw performance of the cluster's file system during a run. No durable push can be faster than
+//! this.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -8,27 +9,27 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-/// Appends that are timed each time.
+/// Number of timed appends per probe.
 const APPENDS: usize = 100;
-/// A slow disk is not probed for longer, nor any with more.
+/// Each measurement stops after this long. The throughput measurement also stops after `BYTES_MAX`.
 const TIME_MAX: Duration = Duration::from_secs(2);
 const BYTES_MAX: usize = 256 << 20;
-/// Files that are appended to together, as many as a message has replicas, and how often each: what 723 messages a second of
-/// three datacenters ask of one disk.
+/// The concurrent measurement appends to one file per replica, at about the rate that 723 messages per second
+/// from three datacenters impose on one disk.
 const FILES: usize = 6;
 const EVERY: Duration = Duration::from_micros(4_150);
 const TOGETHER: usize = 240;
-/// What one fsync covers where bytes per second are measured.
+/// Bytes written per fsync in the throughput measurement.
 const GROUP_BYTES: usize = 4 << 20;
 
-/// Where `trunkline dev` keeps its data by default, where there is such a directory; else the current one. (The one for
-/// temporary files may be memory.)
+/// Returns the default data directory of `trunkline dev` if it exists, and otherwise the current directory.
+/// The temporary directory is unsuitable because it may be in memory.
 pub(super) fn directory() -> PathBuf {
     let data = PathBuf::from("data");
     if data.is_dir() { data } else { PathBuf::from(".") }
 }
 
-/// Probed before and after a run.
+/// Accumulates the disk measurements taken before and after a run.
 #[derive(Debug)]
 pub(super) struct Disk {
     directory: PathBuf,
@@ -39,20 +40,20 @@ pub(super) struct Disk {
     bytes_per_second: Vec<f64>,
 }
 
-/// What the probes have shown.
+/// The results of the disk measurements.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Speed {
-    /// An append of a payload's size with its fsync, the median.
+    /// Median time to append one payload and fsync it.
     pub(super) append_fsync_p50: Option<Duration>,
-    /// The same while five other files have theirs, 240 times a second each.
+    /// The same while five other files are also appended to, each about 240 times per second.
     pub(super) together_p50: Option<Duration>,
     pub(super) together_p99: Option<Duration>,
-    /// Appends with an fsync for each 4 MiB, the mean of the probes.
+    /// Mean write throughput with one fsync per 4 MiB.
     pub(super) bytes_per_second: Option<f64>,
 }
 
 impl Disk {
-    /// `size` is that of an append, whose bytes are the first of `random`.
+    /// Creates a probe whose appends write the first `size` bytes of `random`.
     pub(super) fn new(directory: &Path, random: Bytes, size: usize) -> Self {
         let directory = directory.to_owned();
         Self {
@@ -65,7 +66,8 @@ impl Disk {
         }
     }
 
-    /// Measures in a file of its own, which is removed afterwards; bytes per second too where asked for.
+    /// Measures append latency, and also throughput if `bytes_per_second` is set. The temporary files are
+    /// removed afterwards.
     #[allow(clippy::disallowed_methods, reason = "an fsync blocks; this is its adapter")]
     pub(super) async fn probe(&mut self, bytes_per_second: bool) -> io::Result<()> {
         let (directory, random, size) = (self.directory.clone(), self.random.clone(), self.size);
@@ -79,7 +81,7 @@ impl Disk {
                 let speed = bytes_per_second.then(|| in_file(&directory, 0, stream)).transpose()?;
                 Ok((alone, together, speed))
             };
-            // The asker may have gone.
+            // The caller may have been cancelled.
             let _ = told.send(measure());
         });
         let gone = || Err(io::Error::other("the probe has ended early"));
@@ -90,7 +92,7 @@ impl Disk {
         Ok(())
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     pub(super) fn speed(&mut self) -> Speed {
         self.appends.sort();
         self.together.sort();
@@ -127,7 +129,7 @@ fn together(directory: &Path, block: &[u8]) -> io::Result<Vec<Duration>> {
     })
 }
 
-/// So many appends, each with its fsync, and a pause after each.
+/// Times up to `count` appends, each with an fsync, sleeping for `pause` before each.
 #[allow(clippy::disallowed_methods, reason = "a real disk takes real time")]
 fn append(file: &mut File, block: &[u8], count: usize, pause: Duration) -> io::Result<Vec<Duration>> {
     let begun = std::time::Instant::now();
@@ -143,7 +145,7 @@ fn append(file: &mut File, block: &[u8], count: usize, pause: Duration) -> io::R
 }
 
 #[allow(clippy::disallowed_methods, reason = "a real disk takes real time")]
-#[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+#[allow(clippy::cast_precision_loss, reason = "informational value")]
 fn write(file: &mut File, random: &[u8]) -> io::Result<f64> {
     let begun = std::time::Instant::now();
     let group = &random[..GROUP_BYTES.min(random.len())];

@@ -1,4 +1,4 @@
-//! What the cluster says of itself around a run.
+//! The resource usage that the cluster reports before and after a run.
 
 use std::time::Duration;
 
@@ -11,32 +11,32 @@ use super::light::Distances;
 use crate::admin;
 use crate::output;
 
-/// Summed over its nodes. Absent where it does not say.
+/// Resource usage summed over all nodes. A field is `None` if no node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Figures {
-    /// What the links between datacenters carried.
+    /// Bytes carried by the links between datacenters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) wan_bytes: Option<f64>,
-    /// Encoded entries of all groups, counted once.
+    /// Bytes of encoded Raft entries in all groups, with each entry counted once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) raft_bytes: Option<f64>,
-    /// Of those, of the groups that keep positions of subscriptions.
+    /// The part of `raft_bytes` that belongs to subscription-position groups.
     #[serde(skip)]
     pub(super) position_bytes: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cpu_seconds: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) resident_bytes: Option<f64>,
-    /// How long bytes are under way.
+    /// The one-way delays between datacenters.
     #[serde(skip)]
     pub(super) distances: Distances,
-    /// What stores know of and do not have on disk.
+    /// Number of records that stores know about but have not yet written to disk.
     #[serde(skip)]
     pub(super) records_behind: Option<u64>,
 }
 
 impl Figures {
-    /// As the cluster stands now; nothing where it has no admin listener that answers.
+    /// Fetches the current usage. All fields are empty if no admin address is reachable.
     pub(super) async fn read(network: &Network, admin: &[String]) -> Self {
         let answer = admin::call_first(network, admin, admin_service::STATUS, &StatusRequest {}).await;
         answer.map(Self::of).unwrap_or_default()
@@ -55,7 +55,7 @@ impl Figures {
         let sum = |name| sum_of(name, None);
         let behind = all.iter().flat_map(|status| &status.replication).map(|stream| stream.records_behind);
         Self {
-            // Outside of dev nobody counts what links carry: then what stores sent over them.
+            // Only `trunkline dev` counts link traffic. Elsewhere, use the bytes that stores sent.
             wan_bytes: sum("wan_bytes").or_else(|| sum("wan_bytes_sent")),
             raft_bytes: sum("raft_bytes"),
             position_bytes: sum_of("raft_bytes", Some(Role::SubscriptionPosition)),
@@ -66,9 +66,9 @@ impl Figures {
         }
     }
 
-    /// What was used in between; memory and distances as they were at the end.
+    /// Returns the usage between two snapshots. Gauges such as memory are taken from `after`.
     pub(super) fn between(before: Self, after: Self) -> Self {
-        // Less than before means that a node began to count anew: then nothing is known.
+        // A decrease means that a node restarted and reset its counter, so the usage is unknown.
         let used = |before: Option<f64>, after: Option<f64>| {
             Some(output::round(after? - before?)).filter(|used| *used >= 0.0)
         };
@@ -128,7 +128,7 @@ mod tests {
     fn figures_are_what_was_used_in_between() {
         let at = |bytes| Figures { wan_bytes: Some(bytes), ..Figures::default() };
         assert_eq!(Figures::between(at(10.0), at(25.0)).wan_bytes, Some(15.0));
-        assert_eq!(Figures::between(at(25.0), at(10.0)).wan_bytes, None, "a node has started anew");
+        assert_eq!(Figures::between(at(25.0), at(10.0)).wan_bytes, None, "a node has restarted");
         assert_eq!(Figures::between(Figures::default(), at(25.0)).wan_bytes, None);
     }
 }

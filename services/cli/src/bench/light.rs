@@ -1,4 +1,5 @@
-//! What no message can be faster than: a bench that shows less measures something else.
+//! Lower bounds on latency that follow from the WAN delays. A benchmark result below them is a measurement
+//! error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,7 @@ impl Distances {
         let mut shortest: BTreeMap<_, _> =
             ways.into_iter().map(|(from, to, delay)| ((from, to), delay)).collect();
         let names: BTreeSet<String> = shortest.keys().map(|(from, _)| from.clone()).collect();
-        // Over a third datacenter it may be shorter (Floyd, Warshall).
+        // A route through a third datacenter can be shorter (Floyd-Warshall).
         for over in &names {
             for from in &names {
                 for to in &names {
@@ -37,9 +38,10 @@ impl Distances {
         self.0.get(&(from.to_owned(), to.to_owned())).copied().unwrap_or_default()
     }
 
-    /// The least time from a push in `origin` until a reader in `reader` may have it. Wherever the leader is, it hears from
-    /// the origin and from a second datacenter that they have the message, then from one other voter that it has the entry, and
-    /// only then tells the reader's datacenter.
+    /// Returns the minimum time from a push in `origin` until the message is readable in `reader`.
+    ///
+    /// Wherever the leader is, it needs reports from the origin and from a second datacenter, then a round
+    /// trip to another voter to commit, and then it must notify the reader's datacenter.
     pub(super) fn visible_min(&self, origin: &str, reader: &str) -> Duration {
         let names: BTreeSet<&str> = self.0.keys().map(|(from, _)| from.as_str()).collect();
         let ordered = names.iter().filter_map(|leader| {
@@ -74,12 +76,12 @@ mod tests {
         let real = distances(&[("nyc", "mci", 17), ("nyc", "sea", 35), ("mci", "sea", 36)]);
         let two = distances(&[("nyc", "mci", 10)]);
         for (distances, from, to, ms) in [
-            // To the leader, which is a holder, once round for the commit.
+            // One way to the leader, which is also the second replica, plus a round trip for the commit.
             (&even, "nyc", "mci", 225),
-            // And back, or by reports to a leader here.
+            // One more hop back to the origin.
             (&even, "nyc", "nyc", 300),
             (&real, "nyc", "mci", 17 + 34),
-            // The leader is in nyc, which is near the second holder.
+            // The leader is in nyc, which has a nearby second voter.
             (&real, "sea", "nyc", 35 + 34),
             (&real, "nyc", "sea", 17 + 34 + 36),
             (&two, "nyc", "mci", 30),

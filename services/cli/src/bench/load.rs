@@ -1,4 +1,4 @@
-//! One run of the load, from its topics to its report.
+//! One benchmark run, from creating its topics to building its report.
 
 use std::future::ready;
 use std::path::PathBuf;
@@ -28,44 +28,46 @@ use crate::args::{Connection, StartAt};
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Topics up to which each has streams and readers of its own. Of more, each message is a call, and what lies beyond
-/// is read at the end: then only the run is measured and not thousands of waiting calls.
+/// Maximum number of topics that each get their own push stream and reader. With more topics, each message is
+/// a unary call and most topics are read only at the end, so that thousands of waiting calls do not distort
+/// the results.
 pub(super) const TOPICS_FOLLOWED_MAX: usize = 64;
-/// Calls that prepare or clean up at the same time.
+/// Maximum number of concurrent calls that create or delete topics.
 const AT_ONCE: usize = 64;
-/// The same of subscriptions, each of which takes several round trips over the WAN.
+/// Maximum number of concurrent Subscribe calls. It is higher because each takes several WAN round trips.
 const SUBSCRIBED_AT_ONCE: usize = 512;
 
-/// What to do.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Load {
-    /// Without it, a closed loop.
+    /// Messages per second across all datacenters. `None` selects a closed loop.
     pub(super) rate: Option<u64>,
     pub(super) sizes: Sizes,
     pub(super) duration: Duration,
     pub(super) level: AckLevel,
     pub(super) topics: u32,
     pub(super) subscribers: Subscribers,
+    /// How long to wait at the end without progress before undelivered messages count as lost.
     pub(super) stragglers: Duration,
     pub(super) probe_dir: PathBuf,
     pub(super) connection: Connection,
-    /// Whether clients go to another datacenter when their own does not answer, as programs do; else it counts as failed.
+    /// Whether clients fail over when their datacenter is unreachable. Otherwise such calls count as failed.
     pub(super) failover: bool,
-    /// Admin listeners; none where they are not known.
+    /// The admin addresses. Empty if they are unknown.
     pub(super) admin: Vec<String>,
-    /// Pushing ends early when so many messages are acknowledged.
+    /// Ends the push phase early once this many messages are acknowledged.
     pub(super) acked_max: Option<u64>,
-    /// For a cluster that is to be full afterwards.
+    /// Keeps the topics after the run, for cases that need a filled cluster.
     pub(super) keep_topics: bool,
 }
 
-/// Everything that the load works with.
+/// The state that all tasks of a run share.
 #[derive(Clone)]
 pub(super) struct Bench {
     pub(super) process: Process,
-    /// One per datacenter, to push and pop there.
+    /// One client per datacenter, for pushes and pops.
     pub(super) clients: Arc<Vec<Client>>,
-    /// The same to read there, and never elsewhere.
+    /// One client per datacenter, for reads. These never fail over.
     pub(super) readers: Arc<Vec<Client>>,
     pub(super) datacenters: Arc<Vec<String>>,
     pub(super) topics: Arc<Vec<String>>,
@@ -75,19 +77,22 @@ pub(super) struct Bench {
     pub(super) level: AckLevel,
 }
 
-/// The load is told when to begin to end.
+/// The phase of a run, which its tasks watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Push,
-    /// No more is pushed; readers and poppers go on.
+    /// Pushing has stopped. Readers and poppers continue.
     Settle,
 }
 
-/// Resolves at Ctrl-C.
+/// A future that resolves on Ctrl-C.
 pub(super) type Interrupted = BoxFuture<'static, ()>;
 
+/// Runs `load` and returns its report.
+///
 /// # Errors
-/// What could not be prepared, and Ctrl-C: the topics are deleted in any case.
+/// Fails if the setup fails or the run is interrupted. The topics are deleted even then, unless `keep_topics`
+/// is set.
 pub(super) async fn run(
     load: &Load,
     context: &mut Context,
@@ -96,10 +101,10 @@ pub(super) async fn run(
     run_beside(load, context, interrupted, ready(Ok(()))).await
 }
 
-/// The same while something else happens, from the first push on.
+/// Like [`run`], but also runs `meanwhile`, starting with the first push.
 ///
 /// # Errors
-/// Also what goes wrong there.
+/// Fails as `run` does, or if `meanwhile` fails.
 pub(super) async fn run_beside(
     load: &Load,
     context: &mut Context,
@@ -142,16 +147,16 @@ pub(super) async fn run_beside(
     let outcome = measure(load, bench.clone(), context, interrupted, meanwhile).await;
     let deleted = if load.keep_topics { Ok(()) } else { delete(&bench).await };
     let mut report = outcome?;
-    report.wrong.extend(deleted.err().map(|failure| format!("topics are left: {failure}")));
+    report.wrong.extend(deleted.err().map(|failure| format!("cannot delete the topics: {failure}")));
     Ok(report)
 }
 
-/// A client that goes elsewhere when this datacenter does not answer.
+/// Returns a client that prefers `datacenter` and fails over to the others.
 fn preferring(load: &Load, context: &Context, datacenter: &str) -> Client {
     let mut endpoints: Vec<_> = load.connection.endpoints.iter().cloned().collect();
     endpoints.sort_by_key(|endpoint| endpoint.datacenter != datacenter);
     let endpoints = Endpoints::new(endpoints).expect("the same ones in another order");
-    // On one machine all are alike near.
+    // Keep the configured order, because on one machine all endpoints are equally near.
     let options = Options { as_configured: true, ..Options::default() };
     Client::new(context.network.clone(), context.process.clone(), &endpoints, options)
 }
@@ -181,7 +186,7 @@ async fn measure(
     tasks.extend(poppers::start(&bench, load.subscribers, load.duration));
     let sending = senders::start(&bench, load.rate, until, &told);
     let mut memory = Memory::default();
-    // A trial may be shorter: then it says less than there would be.
+    // A trial run can be shorter than the warm-up. It then underestimates the pop rate.
     let first_turn = load.subscribers.first_turn();
     let first_turn = if first_turn < load.duration { first_turn } else { Duration::ZERO };
     let at_first = async {
@@ -203,7 +208,7 @@ async fn measure(
     phase.send_replace(Phase::Settle);
     sending.finish().await;
     let Some(pushed) = pushed else { return Err(Failure::Interrupted) };
-    // A load with a rate leaves no backlog: what takes processor time from here on is the check of all topics.
+    // An open loop leaves no backlog, so read the CPU time now and exclude the final sweep of all topics.
     let used = if is_closed { None } else { Figures::read(&context.network, &load.admin).await.cpu_seconds };
     let settled = async {
         settle(&bench, &bar, load.stragglers).await;
@@ -236,8 +241,8 @@ async fn probe(disk: &mut Disk, is_closed: bool, context: &mut Context) {
     }
 }
 
-/// Topics, and the subscriptions that will pop everything, thousands of which have been popped when the load begins: else it
-/// would begin with as many acquisitions as a cluster has in a month.
+/// Creates the topics and subscriptions. Polling subscriptions also pop once, because otherwise the run would
+/// start with thousands of dispatcher acquisitions.
 async fn prepare(load: &Load, bench: &Bench) -> Result<(), Failure> {
     let first = &bench.clients[0];
     let creating = bench.topics.iter().map(|topic| first.create_topic(topic, TopicOptions::default()));
@@ -292,9 +297,10 @@ async fn progress(bench: &Bench, bar: &ProgressBar, until: Instant, acked_max: O
     }
 }
 
-/// Until everyone has seen everything that was acknowledged, or nobody has seen anything more for too long.
+/// Waits until every acknowledged message has been received everywhere, or until there is no progress for
+/// `idle_timeout`.
 async fn settle(bench: &Bench, bar: &ProgressBar, patience: Duration) {
-    bar.set_message("waiting for what is on its way");
+    bar.set_message("waiting for messages in flight");
     let (mut seen, mut until) = (0, Instant::now() + patience);
     let mut ticks = interval(Duration::from_millis(50));
     while Instant::now() < until && !bench.board.complete() {
@@ -307,7 +313,7 @@ async fn settle(bench: &Bench, bar: &ProgressBar, patience: Duration) {
     }
 }
 
-/// Waits until every store says that it has on disk what the others have; `false` where they do not say so in time.
+/// Waits until no store reports replication lag. Returns false on timeout or if the lag is not reported.
 async fn replicated(network: &Network, admin: &[String], until: Instant) -> bool {
     let mut ticks = interval(Duration::from_millis(100));
     let all = async {

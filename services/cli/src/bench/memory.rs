@@ -1,4 +1,4 @@
-//! What the cluster's memory does while it works.
+//! Samples the cluster's memory usage during a run.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,17 +9,17 @@ use trunkline_ports::Network;
 use super::figures::Figures;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
-/// Of a run, in which caches fill: it says nothing of what comes after.
+/// The fraction of a run that is excluded from the slope, because caches are still filling.
 const WARM_UP: f64 = 1.0 / 3.0;
-/// With fewer a slope says nothing.
+/// Minimum number of samples for a meaningful slope.
 const SAMPLES_MIN: usize = 6;
 
-/// Seconds since the begin, and resident bytes.
+/// Samples of (seconds since the start, resident bytes).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Memory(Vec<(f64, f64)>);
 
 impl Memory {
-    /// Samples until it is dropped.
+    /// Takes samples until the future is dropped.
     pub(super) async fn watch(&mut self, network: &Network, admin: &[String]) -> Infallible {
         let begun = Instant::now();
         let mut ticks = interval(SAMPLE_EVERY);
@@ -32,13 +32,13 @@ impl Memory {
         }
     }
 
-    /// The most bytes of each minute.
+    /// Returns the peak resident bytes of each minute.
     pub(super) fn by_minute(&self) -> Vec<f64> {
         let minutes = self.0.chunk_by(|(one, _), (next, _)| (one / 60.0).floor() == (next / 60.0).floor());
         minutes.map(|samples| samples.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max)).collect()
     }
 
-    /// Bytes a minute by which it grows, once it has warmed up: the least-squares line.
+    /// Returns the growth after the warm-up in bytes per minute, from a least-squares fit.
     #[allow(clippy::cast_precision_loss, reason = "few samples")]
     pub(super) fn slope(&self) -> Option<f64> {
         let end = self.0.last()?.0;

@@ -1,15 +1,16 @@
-//! The intended times of an open loop, kept to by a thread: tokio's timer goes by whole milliseconds, and being late by
-//! one would count as a third of what a push takes.
+//! Generates the intended send times of an open loop on a dedicated thread. Tokio's timer has millisecond
+//! resolution, and one millisecond would be a third of a push's latency.
 
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Beats that may wait for a sender that is late: it catches up, and its lateness counts.
+/// Maximum number of ticks queued for a late sender. The sender catches up, and its lateness counts as
+/// latency.
 const BEATS_MAX: usize = 1_024;
 
-/// Gives the offsets `at(0)`, `at(1)`, … from `begun`, each at its time, until `until`.
+/// Sends the offsets `at(0)`, `at(1)`, and so on, each at `started` plus that offset, until `until`.
 pub(super) fn start(
     begun: Instant,
     until: Instant,

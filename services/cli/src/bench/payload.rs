@@ -1,35 +1,36 @@
-//! What a message of the load carries: a header, and random bytes.
+//! Benchmark payloads, which consist of a header and random bytes.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::time::{Duration, Instant};
 use trunkline_ports::Process;
 use trunkline_types::checksum;
 
-/// Run, origin, topic, sequence, intended send time.
+/// Size of the header: run ID, origin, topic, sequence number and intended send time.
 pub(crate) const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + 8;
-/// Random bytes to cut payloads from: generating each anew would measure the generator.
+/// Size of the random buffer that payloads are copied from. Generating each payload would measure the random
+/// generator.
 const POOL_BYTES: usize = 4 << 20;
 
-/// A message's place in the load.
+/// The header of a payload, which identifies the message within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// Which datacenter's senders sent it.
+    /// Index of the datacenter that the message was pushed to.
     pub(super) origin: usize,
     pub(super) topic: usize,
-    /// Of (origin, topic): 0, 1, 2, …
+    /// Sequence number per (origin, topic), from 0.
     pub(super) sequence: u64,
-    /// Intended, after the load began.
+    /// The intended send time, relative to the start of the run.
     pub(super) at: Duration,
 }
 
 impl Mark {
-    /// How long ago it was meant to be sent.
+    /// Returns the time since the intended send time.
     pub(super) fn age(&self, begun: Instant) -> Duration {
         begun.elapsed().saturating_sub(self.at)
     }
 }
 
-/// Makes and reads payloads of one run.
+/// Builds and parses the payloads of one run.
 #[derive(Debug)]
 pub(super) struct Pool {
     run: u64,
@@ -37,11 +38,11 @@ pub(super) struct Pool {
     random: Bytes,
 }
 
-/// Bytes of payloads.
+/// The distribution of payload sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Sizes {
     All(usize),
-    /// Drawn evenly from half of it to one and a half.
+    /// Uniformly distributed from 0.5 to 1.5 times this size.
     Around(usize),
 }
 
@@ -70,7 +71,7 @@ impl Pool {
         Self { run, sizes, random: random.into() }
     }
 
-    /// The bytes that payloads are cut from.
+    /// Returns the random buffer that payloads are copied from.
     pub(super) fn random(&self) -> Bytes {
         self.random.clone()
     }
@@ -89,7 +90,7 @@ impl Pool {
         payload.freeze()
     }
 
-    /// `None` for what this run has not made.
+    /// Parses the header. Returns `None` if the payload is not from this run.
     pub(super) fn mark(&self, payload: &[u8]) -> Option<Mark> {
         let (run, rest) = payload.split_first_chunk::<8>()?;
         let (origin, rest) = rest.split_first_chunk::<4>()?;

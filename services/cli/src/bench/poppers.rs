@@ -1,4 +1,4 @@
-//! The subscribers at work.
+//! The tasks that pop messages for the subscribers of a run.
 
 use std::time::Duration;
 
@@ -14,17 +14,19 @@ use super::metronome;
 use super::payload::Mark;
 use super::subscribers::{Subscribers, Subscription};
 
-/// Messages that one pop asks for.
+/// Maximum number of messages per pop.
 const MESSAGES: u32 = 100;
-/// Without a ring from the reader, a pop is made all the same.
+/// A popper pops after this long even if no reader has reported new messages.
 const UNASKED: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
-/// Pops of the polling subscribers of one datacenter that are under way: beyond it they are late, which counts.
+/// Maximum number of pops in flight for the polling subscribers of one datacenter. Further pops are delayed,
+/// which counts as latency.
 const POLLS_MAX: usize = 1_024;
 /// Longer than any run.
 const FOR_EVER: Duration = Duration::from_secs(1 << 32);
 
-/// `load`: how long it lasts; what is popped later is not timed, for by then everything is read from the beginning as well.
+/// Starts the poppers. `load` is the duration of the push phase. Later polls are not timed, because they
+/// compete with the final sweep.
 pub(super) fn start(bench: &Bench, subscribers: Subscribers, load: Duration) -> Vec<TaskGuard> {
     let mut subscriptions = subscribers.subscriptions(&bench.datacenters, bench.topics.len());
     match subscribers {
@@ -45,7 +47,7 @@ pub(super) fn start(bench: &Bench, subscribers: Subscribers, load: Duration) -> 
     }
 }
 
-/// The first pop of a subscription also acquires it, over the WAN.
+/// Pops once to acquire the subscription's dispatcher, which takes WAN round trips.
 pub(super) async fn begin(bench: &Bench, subscription: &Subscription) -> Result<(), Status> {
     subscriber(bench, subscription).pop(1, Duration::ZERO).await.map(drop)
 }
@@ -59,7 +61,7 @@ fn marks(bench: &Bench, response: &PopResponse) -> Vec<Mark> {
     messages.filter_map(|message| bench.pool.mark(&message.payload)).collect()
 }
 
-/// Asked only when there is something to pop, so that a pop's latency is its own and not the wait for a message.
+/// Pops when a reader reports new messages, so that the measured latency excludes the wait for a message.
 async fn pop_when_asked(bench: Bench, subscription: Subscription) {
     let Subscription { datacenter, topic, place, .. } = subscription;
     let mut subscriber = subscriber(&bench, &subscription);
@@ -76,7 +78,7 @@ async fn pop_when_asked(bench: Bench, subscription: Subscription) {
                 continue;
             }
         };
-        // A pop that nothing called for may have waited for a message: its time is not a pop's.
+        // Time only pops that a notification triggered, because the others may have waited for a message.
         let took = asked_for.then(|| asked.elapsed());
         popped += response.deliveries.iter().filter(|one| one.attempt <= 1).count() as u64;
         if !response.deliveries.is_empty() {
@@ -85,14 +87,15 @@ async fn pop_when_asked(bench: Bench, subscription: Subscription) {
     }
 }
 
-/// A subscription that is popped every so often, one pop at a time.
+/// A subscription that is popped periodically, one pop at a time.
 struct Polled {
     of: Subscription,
     subscriber: Mutex<Subscriber>,
 }
 
 impl Polled {
-    /// `at`: when it was to be popped. What fails is tried again, as programs do, and the time counts.
+    /// Pops once, measuring latency from the scheduled time `at`. Failures are retried, and the retries count
+    /// toward the latency.
     async fn pop(&self, bench: &Bench, at: Duration, is_timed: bool) {
         let mut subscriber = self.subscriber.lock().await;
         let response = loop {
@@ -109,7 +112,7 @@ impl Polled {
     }
 }
 
-/// All subscriptions of a datacenter, one after the other, each every so often: an open loop.
+/// Pops each subscription of a datacenter once per `every`, evenly spaced, in an open loop.
 async fn poll(bench: Bench, subscriptions: Vec<Subscription>, every: Duration, load: Duration) {
     let polled = |of| Polled { subscriber: Mutex::new(subscriber(&bench, &of)), of };
     let all: Vec<Polled> = subscriptions.into_iter().map(polled).collect();

@@ -1,4 +1,4 @@
-//! What the machine's processor did meanwhile, whoever used it. Latencies mean little without it.
+//! Measures the CPU load of the whole machine during a run, which is needed to interpret latencies.
 
 use std::fs;
 
@@ -6,16 +6,16 @@ use serde::Serialize;
 
 use crate::output;
 
-/// Ticks since the machine has started, of all cores.
+/// CPU ticks since the machine booted, summed over all cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Processor {
     busy: u64,
-    /// The host gave it to others.
+    /// Steal time, which the hypervisor gave to other guests.
     withheld: u64,
     all: u64,
 }
 
-/// Shares of the time in between, in percent.
+/// Percentages of CPU time over an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct Shares {
     #[serde(rename = "processor_busy_percent")]
@@ -25,12 +25,13 @@ pub(super) struct Shares {
 }
 
 impl Processor {
-    /// `None` where the system does not say (it is not Linux).
+    /// Reads /proc/stat. Returns `None` on systems other than Linux.
     pub(super) fn read() -> Option<Self> {
         Self::of(&fs::read_to_string("/proc/stat").ok()?)
     }
 
-    /// The first line of proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal. (What comes behind is in these.)
+    /// Parses the first line of proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal. Later
+    /// fields are already included in these.
     fn of(stat: &str) -> Option<Self> {
         let numbers = stat.lines().next()?.strip_prefix("cpu")?.split_whitespace();
         let ticks: Vec<u64> = numbers.map(str::parse).collect::<Result<_, _>>().ok()?;
@@ -39,7 +40,7 @@ impl Processor {
         Some(Self { busy, withheld, all: busy + idle + iowait + withheld })
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     pub(super) fn since(self, before: Self) -> Option<Shares> {
         let ticks = |of: fn(Self) -> u64| of(self).saturating_sub(of(before)) as f64;
         let all = ticks(|at| at.all);

@@ -1,4 +1,5 @@
-//! One reader per datacenter and topic: when can a message be read there? Topics beyond the first ones are read at the end.
+//! Readers that measure when messages become readable, one per datacenter and topic. If there are many
+//! topics, only a sample is read live and the rest are swept at the end.
 
 use std::time::Duration;
 
@@ -9,11 +10,12 @@ use trunkline_types::limits::READ_MESSAGES_MAX;
 
 use super::load::{Bench, Phase, TOPICS_FOLLOWED_MAX};
 
-/// One read waits so long for a first message.
+/// How long a read waits for the first message.
 const WAIT: Duration = Duration::from_secs(5);
-/// After a failure; the client has retried by then.
+/// Delay after a failed read. The client has already retried by then.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Topics that are read at the same time at the end. More only wait for the disk, until a pop server asks another datacenter.
+/// Number of topics that the sweep reads concurrently. More would only queue at the disk, until the pop
+/// server falls back to another datacenter.
 const SWEPT_AT_ONCE: usize = 16;
 
 pub(super) fn start(bench: &Bench, phase: &watch::Receiver<Phase>) -> Vec<TaskGuard> {
@@ -31,13 +33,13 @@ pub(super) fn start(bench: &Bench, phase: &watch::Receiver<Phase>) -> Vec<TaskGu
     tasks
 }
 
-/// Of many topics some from everywhere in their row: senders take them in turn, and those beside each other would show one
-/// moment only.
+/// Returns whether `topic` has a live reader. The sample is spread evenly, because senders cycle through the
+/// topics and adjacent topics would cover only one moment of each cycle.
 fn is_followed(bench: &Bench, topic: usize) -> bool {
     topic.is_multiple_of(bench.topics.len().div_ceil(TOPICS_FOLLOWED_MAX))
 }
 
-/// Once all is pushed, reads the topics that no reader follows, over and over.
+/// After the push phase, repeatedly reads the topics that have no live reader.
 async fn sweep(bench: Bench, datacenter: usize, mut phase: watch::Receiver<Phase>) {
     if phase.wait_for(|phase| *phase == Phase::Settle).await.is_err() {
         return;
@@ -52,7 +54,7 @@ async fn sweep(bench: Bench, datacenter: usize, mut phase: watch::Receiver<Phase
             let (name, from) = (&bench.topics[topic], from[topic]);
             async move { (topic, client.read(name, from, most, Duration::ZERO).await) }
         });
-        // Page by page: all of them together are all that was pushed.
+        // Process each page as it arrives, because together they hold all pushed data.
         let mut reads = stream::iter(reads).buffer_unordered(SWEPT_AT_ONCE);
         while let Some((topic, page)) = reads.next().await {
             let Ok(page) = page else { continue };

@@ -1,4 +1,4 @@
-//! The result: a table for people, one object for programs.
+//! The results of a run, as a table or as one JSON object.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,17 +13,17 @@ use super::processor::Shares;
 use crate::context::Context;
 use crate::output;
 
-/// What was measured of one kind of operation.
+/// The rate and latency percentiles of one kind of operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(super) struct Latency {
-    /// Per second, over the time of pushing.
+    /// Operations per second over the push phase.
     pub(super) rate: f64,
     pub(super) p50_ms: f64,
     pub(super) p99_ms: f64,
     pub(super) p999_ms: f64,
 }
 
-/// From the push in one datacenter to a reader in another.
+/// The latency from a push in one datacenter to a read in another.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Pair {
     pub(super) from: String,
@@ -32,20 +32,20 @@ pub(super) struct Pair {
     pub(super) latency: Latency,
 }
 
-/// Where a run was made, and what it took.
+/// The environment of a run and the resources that it used.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Surroundings {
     /// The git commit that this program was built from.
     pub(super) commit: &'static str,
     pub(super) disk: Speed,
-    /// While it was pushed.
+    /// CPU load during the push phase.
     pub(super) processor: Option<Shares>,
     pub(super) figures: Figures,
-    /// The cluster's, while it was pushed.
+    /// The cluster's memory usage during the push phase.
     pub(super) memory: Memory,
 }
 
-/// Everything that a run has shown.
+/// All results of a run.
 #[derive(Clone, Debug)]
 pub(super) struct Report {
     pub(super) push: Latency,
@@ -58,23 +58,23 @@ pub(super) struct Report {
     pub(super) acked: u64,
     pub(super) failed: u64,
     pub(super) pops_failed: u64,
-    /// Sent, and without a result when the run ended.
+    /// Messages that had no push result when the run ended.
     pub(super) unanswered: u64,
     pub(super) first_failure: Option<String>,
     pub(super) first_pop_failure: Option<String>,
     pub(super) popped: u64,
-    /// Per second of pushing, once every subscription has had its first turn.
+    /// Messages popped per second during the push phase, after the warm-up.
     pub(super) popped_rate: f64,
-    /// Of all pushes, and pops that gave something.
+    /// The fraction of failures among all pushes and all timed or failed pops.
     pub(super) failed_share: f64,
     pub(super) lost: u64,
     /// Messages that have more than one ID.
     pub(super) duplicated: u64,
-    /// Deliveries of what their subscription had got before.
+    /// Deliveries of messages that their subscription had already received.
     pub(super) redelivered: u64,
-    /// Acknowledged per second, until every store had everything on disk.
+    /// Acknowledged messages per second, measured until every store had all of them on disk.
     pub(super) replicated_rate: Option<f64>,
-    /// What the counts themselves contradict, and what is left behind.
+    /// Inconsistent counts and cleanup failures.
     pub(super) wrong: Vec<String>,
     pub(super) surroundings: Surroundings,
 }
@@ -128,13 +128,13 @@ pub(super) fn ms(time: Duration) -> f64 {
     output::round(time.as_secs_f64() * 1_000.0)
 }
 
-/// Cores that this process may use.
+/// Returns the number of cores available to this process.
 pub(super) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }
 
 impl Report {
-    /// Why this run is no success: what the cluster did wrong, and what cannot be true.
+    /// Returns the reasons why the run failed: violated guarantees and implausible measurements.
     pub(super) fn complaints(&self) -> Vec<String> {
         let mut complaints = self.wrong.clone();
         if self.lost > 0 {
@@ -147,13 +147,13 @@ impl Report {
             complaints.push(format!("{} messages have no result", self.unanswered));
         }
         if self.acked + self.failed + self.unanswered != self.sent {
-            complaints.push(format!("{} were sent, and their results are others", self.sent));
+            complaints.push(format!("{} messages were sent, but the number of results differs", self.sent));
         }
         for Pair { from, to, latency } in self.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0) {
             let light = self.surroundings.figures.distances.visible_min(from, to).as_secs_f64() * 1_000.0;
             if latency.p50_ms < light {
                 let seen = format!("{from} to {to}: visible after {} ms (p50)", latency.p50_ms);
-                complaints.push(format!("{seen}, which light does not do in less than {light:.1} ms"));
+                complaints.push(format!("{seen}, but the WAN delays impose a lower bound of {light:.1} ms"));
             }
         }
         complaints
@@ -349,15 +349,15 @@ pub(super) mod tests {
         };
         assert_eq!(with(|_| {}, ms(1)), Vec::<String>::new());
         for (change, says) in [
-            ((|_| {}) as fn(&mut Report), "light"),
+            ((|_| {}) as fn(&mut Report), "lower bound"),
             (|report| report.lost = 1, "lost"),
             (|report| report.duplicated = 1, "more than one ID"),
             (|report| report.sent = 6, "sent"),
             (|report| report.unanswered = 1, "no result"),
             (|report| report.wrong = vec!["odd".to_owned()], "odd"),
         ] {
-            // In 3 ms a message goes one way, is committed and told: not at 1.5 ms each.
-            let delay = if says == "light" { Duration::from_micros(1_500) } else { ms(0) };
+            // The bound is three one-way delays, so 1.5 ms per hop exceeds the measured 3 ms.
+            let delay = if says == "lower bound" { Duration::from_micros(1_500) } else { ms(0) };
             let complaints = with(change, delay);
             assert!(complaints.iter().any(|complaint| complaint.contains(says)), "{says}: {complaints:?}");
         }

@@ -1,4 +1,5 @@
-//! The senders: one stream per datacenter and topic, one scheduler per datacenter.
+//! The tasks that push the load: one stream per datacenter and topic and, in an open loop, one scheduler per
+//! datacenter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +15,21 @@ use super::load::{Bench, Phase, TOPICS_FOLLOWED_MAX};
 use super::metronome;
 use super::payload::Mark;
 
-/// Messages of one stream that are under way in a closed loop.
+/// Maximum messages in flight per stream in a closed loop.
 const CLOSED_WINDOW: usize = 128;
-/// Messages of one stream under way in an open loop: beyond it the load itself is late, and says so in its latencies.
+/// Maximum messages in flight per stream in an open loop. Further sends are delayed, which counts as latency.
 const OPEN_WINDOW: usize = 8_192;
-/// Results are waited for no longer than this after the last push.
+/// How long to wait for results after the last push.
 const RESULTS_MAX: Duration = Duration::from_secs(20);
 
-/// The running load. Dropping it ends what has not ended.
+/// The running sender tasks. Dropping this aborts them.
 pub(super) struct Senders {
     tasks: Vec<TaskGuard>,
-    /// Closed when all have ended.
+    /// Closes when all tasks have ended.
     ended: mpsc::Receiver<()>,
 }
 
-/// Starts the load; each task ends when the time is over, or before that when it is told, and all it sent has a result.
+/// Starts the senders. Each one stops at `until` or when the phase changes, and then waits for its results.
 pub(super) fn start(
     bench: &Bench,
     rate: Option<u64>,
@@ -64,28 +65,29 @@ pub(super) fn start(
 }
 
 impl Senders {
-    /// Waits for the results; what has none after a while counts as neither acknowledged nor failed.
+    /// Waits for the results. Messages without one after the timeout count as neither acknowledged nor
+    /// failed.
     pub(super) async fn finish(mut self) {
         let _ = timeout(RESULTS_MAX, self.ended.recv()).await;
         self.tasks.clear();
     }
 }
 
-/// How messages of a topic go.
+/// How a topic's messages are pushed.
 enum Way {
     Stream(PushStream),
-    /// Each by itself.
+    /// One unary call per message.
     Calls(Client),
 }
 
-/// One topic's messages from one datacenter, and its next sequence.
+/// Pushes the messages of one topic from one datacenter.
 struct Lane {
     bench: Bench,
     origin: usize,
     topic: usize,
     way: Way,
     next: u64,
-    /// Results that are waited for; all of them back means that nothing is under way.
+    /// One permit per message in flight.
     open: Arc<Semaphore>,
     window: usize,
 }
@@ -154,18 +156,19 @@ impl Lane {
     }
 }
 
-/// Message k of the datacenter is meant to be sent at k / rate, whatever became of those before.
+/// Sends the datacenter's share of `rate` on a fixed schedule, regardless of earlier results.
 async fn open_loop(bench: Bench, origin: usize, rate: u64, until: Instant, phase: watch::Receiver<Phase>) {
     let mut lanes: Vec<_> =
         (0..bench.topics.len()).map(|topic| Lane::new(&bench, origin, topic, OPEN_WINDOW)).collect();
     let senders = bench.datacenters.len() as u64;
-    // Senders take turns: sender i sends the messages i, i + n, i + 2n, … of the whole load.
+    // With n datacenters, sender i sends messages i, i + n, i + 2n, and so on.
     let at = move |turn: u64| {
         let number = turn * senders + origin as u64;
         Duration::from_nanos(number.saturating_mul(1_000_000_000) / rate)
     };
     let mut beats = metronome::start(bench.begun, until, at);
-    // Each begins at another topic: messages that reach one together would share work that real ones do not.
+    // Each datacenter starts at a different topic, because simultaneous messages to one topic would share
+    // work that real traffic does not.
     let first = origin * lanes.len() / bench.datacenters.len();
     for lane in (0..lanes.len()).cycle().skip(first) {
         let Some(at) = beats.recv().await.filter(|_| *phase.borrow() != Phase::Settle) else { break };
@@ -178,7 +181,7 @@ async fn closed_loop(bench: Bench, origin: usize, topic: usize, phase: watch::Re
     let mut lane = Lane::new(&bench, origin, topic, CLOSED_WINDOW);
     while *phase.borrow() == Phase::Push {
         let place = lane.open.clone().acquire_owned().await.expect("never closed");
-        // Its turn has come: this is when it is meant to be sent.
+        // A free slot in the window defines the intended send time.
         drop(place);
         lane.send(bench.begun.elapsed()).await;
     }

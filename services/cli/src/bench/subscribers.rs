@@ -1,40 +1,43 @@
-//! Who subscribes to what.
+//! Assigns the consumers of a run to topics and datacenters.
 
 use std::time::Duration;
 
-/// The subscribers of a load.
+/// The number and behavior of the subscribers in a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Subscribers {
-    /// In each datacenter so many, each of every topic. They pop when there is something to pop.
+    /// This many subscribers per datacenter, each subscribed to every topic. They pop as soon as messages are
+    /// readable.
     Prompt(u32),
-    /// So many in all, spread over the datacenters, each of some topics, which it pops every so often.
+    /// `count` subscribers spread over the datacenters. Each subscribes to `topics_each` topics and pops each
+    /// once per `every`.
     Polling { count: u32, topics_each: u32, every: Duration },
 }
 
-/// One of a subscriber's topics.
+/// One subscriber's subscription to one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Subscription {
     pub(super) datacenter: usize,
     pub(super) topic: usize,
     pub(super) consumer: String,
-    /// Subscriptions of one place are of different topics, and of all topics together.
+    /// The index among the topic's subscriptions. The subscriptions with the same slot cover every topic
+    /// exactly once.
     pub(super) place: usize,
 }
 
 impl Subscribers {
-    /// Subscriptions of each topic.
+    /// Returns the number of subscriptions per topic.
     pub(super) fn places(self, datacenters: usize, topics: usize) -> usize {
         match self {
             Self::Prompt(each) => datacenters * each as usize,
             Self::Polling { count, topics_each, .. } => {
                 let subscriptions = count as usize * topics_each as usize;
-                assert!(subscriptions.is_multiple_of(topics), "each topic has as many subscriptions");
+                assert!(subscriptions.is_multiple_of(topics), "every topic must have the same number of subscriptions");
                 subscriptions / topics
             }
         }
     }
 
-    /// What a pop brings is acknowledged by the next one.
+    /// Returns an ack deadline that is long enough for the next pop to acknowledge the previous one.
     pub(super) fn ack_deadline(self) -> Option<Duration> {
         match self {
             Self::Prompt(_) => None,
@@ -42,7 +45,8 @@ impl Subscribers {
         }
     }
 
-    /// How long until each has popped once under load: before, they find fewer messages than later.
+    /// Returns the time until every subscription has popped once under load. Until then, pops return fewer
+    /// messages than in the steady state.
     pub(super) fn first_turn(self) -> Duration {
         match self {
             Self::Prompt(_) => Duration::ZERO,
@@ -50,7 +54,7 @@ impl Subscribers {
         }
     }
 
-    /// Whether all have popped once before the load begins.
+    /// Returns whether every subscription pops once before the load starts.
     pub(super) fn are_at_work_before(self) -> bool {
         matches!(self, Self::Polling { .. })
     }

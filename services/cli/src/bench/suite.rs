@@ -1,12 +1,14 @@
-//! `trunkline bench suite`: the runs behind the README's table, each on a fresh `trunkline dev`.
+//! `trunkline bench suite`: the cases behind the table in the README, each run on a fresh `trunkline dev`.
 //!
-//! - `cases`: the fixed list. `bars`: what each figure must be, and by how much it is not (pure).
-//! - `cluster`: a `trunkline dev` of its own. `case`: one case from its start to its outcome; `replay`: that of old
-//!   messages beside fresh ones; `large`: that of large payloads beside small messages; `start`: that of full stores.
-//! - `table`: the figures as Markdown, and their place in the README (pure).
-//! - `verify`: a run that the capacity plan is held against.
+//! - `cases`: the fixed list of cases.
+//! - `targets`: the target of each result, and by how much it was missed (no I/O).
+//! - `cluster`: starts and stops a `trunkline dev` child process.
+//! - `case`: runs one case. `replay`, `large` and `start` implement the cases for replays, large payloads and
+//!   restarts.
+//! - `table`: renders the results as Markdown and inserts them into a page (no I/O).
+//! - `verify`: compares a run with the capacity plan.
 //!
-//! Outcomes are kept in a file, case by case: running some again leaves the others as they were.
+//! Outcomes are saved per case, so rerunning some cases keeps the results of the others.
 
 mod bars;
 mod case;
@@ -35,28 +37,28 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 pub(super) const EXAMPLES: &str = "Examples:
-  trunkline bench suite --cases idle,start --duration 5s       # a trial of two cases
+  trunkline bench suite --cases idle,start --duration 5s       # a short trial of two cases
   trunkline bench suite --figures figures.json --readme README.md";
 
 pub(super) const PLANET_EXAMPLES: &str = "Examples:
-  trunkline bench planet                                           # half an hour and more
+  trunkline bench planet                                           # takes over half an hour
   trunkline bench planet --cases planet-real --duration 1m         # a trial";
 
-/// What `trunkline bench suite` and `planet` take.
+/// The arguments of `trunkline bench suite` and `trunkline bench planet`.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Args {
-    /// Only these; a wrong name tells which there are [default: all]
+    /// Run only these cases; an unknown name lists the valid ones [default: all]
     #[arg(long, value_name = "CASE,…", value_delimiter = ',')]
     cases: Vec<String>,
-    /// A trial: every case for so long instead of its own time
+    /// For trial runs: override the duration of every case
     #[arg(long, value_name = "TIME", value_parser = duration)]
     duration: Option<Duration>,
-    /// A trial: so many pushes a second instead of its own rate
+    /// For trial runs: override the pushes per second of every case that has a fixed rate
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: Option<u64>,
     #[command(flatten)]
     place: Place,
-    /// Keep outcomes in this file, with those that it has of other cases
+    /// Save the outcomes in this file, keeping its outcomes of other cases
     #[arg(long, value_name = "FILE")]
     figures: Option<PathBuf>,
     /// Rewrite the table in this file, between its markers
@@ -64,13 +66,13 @@ pub(super) struct Args {
     readme: Option<PathBuf>,
 }
 
-/// Where clusters stand, one after another.
+/// The flags that locate the benchmark clusters, which run one after another.
 #[derive(Clone, Debug, clap::Args)]
 struct Place {
-    /// Where a cluster keeps its data: in a folder `bench-cluster`, which is removed
+    /// Parent of the cluster's data directory `bench-cluster`, which is deleted before and after each case
     #[arg(long, value_name = "DIR", default_value = "data")]
     data: PathBuf,
-    /// A cluster listens from here
+    /// The cluster's base port
     #[arg(long, value_name = "PORT", default_value_t = 17_100)]
     base_port: u16,
 }
@@ -81,10 +83,10 @@ impl Place {
     }
 }
 
-/// What is kept: outcomes by case, and the rows that follow from them.
+/// The results file: the outcome of each case, and the table rows derived from them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Kept {
-    /// For whoever reads the file: made from `cases` each time.
+    /// Informational. Recomputed from `cases` on every write.
     #[serde(default, skip_deserializing)]
     figures: Vec<Row>,
     cases: BTreeMap<String, Outcome>,
@@ -116,7 +118,7 @@ pub(super) async fn planet(args: Args, context: &mut Context) -> Result<(), Fail
     run_all(args, PLANET, &table::PLANET, context).await
 }
 
-/// `markers`: between which lines of the page the table goes.
+/// Runs the selected `cases`. `markers` are the lines of the page between which the table is written.
 async fn run_all(
     args: Args,
     cases: &[Case],
@@ -125,10 +127,10 @@ async fn run_all(
 ) -> Result<(), Failure> {
     if let Some(unknown) = args.cases.iter().find(|name| cases.iter().all(|case| case.name != **name)) {
         let known: Vec<_> = cases.iter().map(|case| case.name).collect();
-        return Err(Failure::Usage(format!("{unknown:?} is not a case; there are {}", known.join(", "))));
+        return Err(Failure::Usage(format!("{unknown:?} is not a case; choose from {}", known.join(", "))));
     }
     let mut kept = Kept::read(args.figures.as_deref())?;
-    // There were others once.
+    // Drop the outcomes of cases that no longer exist.
     kept.cases.retain(|name, _| cases.iter().any(|case| case.name == *name));
     let site = args.place.site()?;
     let mut interrupted = (context.interrupted)();
@@ -149,7 +151,7 @@ async fn run_all(
         }
         kept.cases.insert(case.name.to_owned(), outcome);
         kept.figures = bars::rows(&kept.cases);
-        // After each case: an interrupted suite has not been in vain.
+        // Save after each case, so that an interrupted suite keeps its results.
         if let Some(file) = &args.figures {
             kept.write(file)?;
         }
@@ -159,7 +161,7 @@ async fn run_all(
     }
     write!(context.stdout, "{}", table::table(&kept.cases, &kept.figures))?;
     let missed = kept.figures.iter().filter(|row| row.missed_by.is_some()).count();
-    context.note(&format!("{missed} of {} figures miss their bars", kept.figures.len()));
+    context.note(&format!("{missed} of {} results miss their targets", kept.figures.len()));
     if broken.is_empty() { Ok(()) } else { Err(Failure::Failed(format!("failed: {}", broken.join(", ")))) }
 }
 
@@ -170,7 +172,7 @@ fn rewrite(page: &Path, markers: &[&str; 2], table: &str) -> Result<(), Failure>
     fs::write(page, rewritten).map_err(|error| failed(page, &error))
 }
 
-/// Removes what is there.
+/// Removes a directory tree if it exists.
 fn remove(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

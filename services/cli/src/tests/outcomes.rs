@@ -1,4 +1,4 @@
-//! What people and programs are told: exit codes, errors, tables and lines.
+//! Exit codes, error messages, tables and JSON output.
 
 use super::*;
 

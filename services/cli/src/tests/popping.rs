@@ -1,4 +1,4 @@
-//! Pop and consume acknowledge what was printed before they end, and nothing else.
+//! `pop` and `consume` acknowledge exactly the printed messages before they exit.
 
 use super::*;
 
@@ -18,7 +18,7 @@ async fn what_was_popped_is_acknowledged_before_the_end() {
     assert_eq!(world.state.lock().expect("not poisoned").acked.len(), 3);
 }
 
-/// Ctrl-C after a second.
+/// Simulates Ctrl-C after one second.
 fn interrupt_soon(context: &mut Context) {
     context.interrupted = Box::new(|| Box::pin(tokio::time::sleep(Duration::from_secs(1))));
 }
@@ -54,7 +54,7 @@ async fn what_was_printed_before_ctrl_c_is_acknowledged() {
     assert_eq!(
         (exit, out.lines().count()),
         (Exit::Done, 2),
-        "it left what it printed, and had ended by then"
+        "--no-ack finishes before the interrupt"
     );
     assert_eq!(world.state.lock().expect("not poisoned").acked.len(), 2);
 }
@@ -73,5 +73,5 @@ async fn a_reader_that_goes_away_is_no_error_and_loses_nothing() {
 async fn consume_fails_if_an_ack_fails() {
     let (exit, out, err) = World::new().run("consume orders deleted --max 1").await;
     assert_eq!((exit, out.lines().count()), (Exit::Failed, 1));
-    assert!(err.contains("what was printed may come again"), "{err}");
+    assert!(err.contains("printed messages may be redelivered"), "{err}");
 }

@@ -1,4 +1,4 @@
-//! Commands about where a consumer is.
+//! Commands that show or change a consumer's position.
 
 use prost_types::Duration as Seconds;
 use trunkline_wire::convert::timestamp;
@@ -33,10 +33,10 @@ fn status(lag_messages: u64) -> SubscriptionStatus {
     }
 }
 
-/// What it was asked for, in words.
+/// A log of the requests that the fake server received.
 type Asked = Arc<Mutex<Vec<String>>>;
 
-/// nyc again, with subscriptions.
+/// Returns a fake server with subscriptions, and its request log.
 fn world() -> (World, Asked) {
     let network = SimulatedNetwork::new(&Random::new(5));
     let process = network.process("server", &"nyc".into());
@@ -111,7 +111,7 @@ async fn a_seek_goes_where_the_words_say() {
     ] {
         let (exit, out, err) = world.run(&format!("seek orders billing --to {to}")).await;
         assert_eq!((exit, err.as_str()), (Exit::Done, ""), "{to}");
-        assert_eq!(out, "billing goes on in orders from message 42\n");
+        assert_eq!(out, "billing continues in orders from message 42\n");
         assert_eq!(take(&asked), [expected], "{to}");
     }
     let (_, out, _) = world.run("seek orders billing --to 7 --json").await;
@@ -163,7 +163,7 @@ async fn subscriptions_are_changed_and_ended() {
     assert_eq!(take(&asked), ["Some(120)", "None", "orders/billing", "orders/billing"]);
     let (exit, _, err) = world.run("subscriptions update orders billing").await;
     assert_eq!(exit, Exit::Usage);
-    assert!(err.starts_with("trunkline: name what is to change: --ack-deadline, "), "{err}");
+    assert!(err.starts_with("trunkline: give at least one option to change: --ack-deadline, "), "{err}");
     let (_, out, _) = world.run("subscriptions describe orders billing").await;
     let ends = "dispatched in           nyc\nseeks                   2\n\
                 options                 ack deadline 30s, ack mode on next pop\n";
@@ -174,7 +174,7 @@ async fn subscriptions_are_changed_and_ended() {
 async fn lag_tells_what_it_can_and_says_what_it_cannot() {
     let (world, _) = world();
     let (exit, out, err) = world.run("lag --json").await;
-    assert_eq!(exit, Exit::Failed, "one could not be told");
+    assert_eq!(exit, Exit::Failed, "one status is unavailable");
     assert_eq!(err, "trunkline: b of orders: no store answers (UNAVAILABLE)\n");
     let line = |consumer: &str, lag: u64, seconds: &str| {
         format!(

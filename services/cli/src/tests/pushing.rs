@@ -1,4 +1,4 @@
-//! Push, of one message or of one a line.
+//! `push` with a single message and with `--lines`.
 
 use std::io::Cursor;
 
@@ -13,7 +13,7 @@ async fn a_push_says_where_it_is() {
     let pushed = world.state.lock().expect("not poisoned").pushed[0].clone();
     assert_eq!((&pushed.payload[..], pushed.key.as_str()), (&b"hello"[..], "k"));
     assert_eq!(pushed.attributes["kind"], "order");
-    assert_eq!((pushed.producer_id.len(), pushed.producer_sequence), (16, 1), "drawn at random");
+    assert_eq!((pushed.producer_id.len(), pushed.producer_sequence), (16, 1), "generated");
     let (_, out, _) = world.run("push orders hello").await;
     assert_eq!(out, "pushed to orders as message 7\nreceipt r6\n");
 }
@@ -22,7 +22,7 @@ async fn a_push_says_where_it_is() {
 async fn a_push_with_a_producer_says_when_it_is_a_duplicate() {
     let world = World::new();
     let (_, out, _) = world.run("push again hello --producer billing-1 --sequence 7").await;
-    assert_eq!(out, "pushed to again as message 7, where it was already: a duplicate\nreceipt r6\n");
+    assert_eq!(out, "pushed to again as message 7 (a duplicate of an earlier push)\nreceipt r6\n");
     let pushed = world.state.lock().expect("not poisoned").pushed[0].clone();
     assert_eq!((&pushed.producer_id[..9], pushed.producer_sequence), (&b"billing-1"[..], 7));
     let (_, out, _) = world.run("push again hello --producer billing-1 --sequence 7 --json").await;

@@ -1,4 +1,4 @@
-//! Which words are a command, and how each command explains itself.
+//! Argument parsing and help texts.
 
 use super::*;
 

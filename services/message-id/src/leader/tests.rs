@@ -16,7 +16,7 @@ use crate::metrics::Figures;
 use crate::options::Options;
 use crate::relay::Path;
 
-/// The driver of a voter that leads its group, alone, with so many reports as its queue takes.
+/// Returns the driver of a single-voter group whose report queue is full.
 async fn overwhelmed() -> (Driver, mpsc::Sender<Relayed>, mpsc::Receiver<Relayed>) {
     let map = MapBuilder::of(&["nyc"]).groups(1, 1).build();
     let network = SimulatedNetwork::new(&Random::new(7));
@@ -56,5 +56,5 @@ async fn reports_that_never_end_do_not_hold_up_what_is_due() {
     tokio::time::advance(HELD_INTERVAL).await;
     assert!(matches!(driver.next(&mut queue).await, Some(Event::DutiesDue)));
     driver.duties();
-    assert!(matches!(driver.next(&mut queue).await, Some(Event::Reported(_))), "once");
+    assert!(matches!(driver.next(&mut queue).await, Some(Event::Reported(_))), "periodic tasks run only once per interval");
 }

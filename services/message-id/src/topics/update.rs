@@ -1,13 +1,13 @@
-//! Which options an update changes.
+//! Applies an update mask to topic options.
 
 use trunkline_wire::Status;
 use trunkline_wire::status::invalid;
 use trunkline_wire::v1::TopicOptions;
 
-/// The options that are there, with those of the mask as they are asked for; all of them where it is empty.
+/// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` for a name that is no option.
+/// `INVALID_ARGUMENT` if `mask` has a name that is not a topic option.
 pub(super) fn merge(
     there: TopicOptions,
     asked: &TopicOptions,
@@ -28,13 +28,13 @@ pub(super) fn merge(
                 merged.retain_until_acknowledged = asked.retain_until_acknowledged;
             }
             "declared_lost_below" => merged.declared_lost_below = asked.declared_lost_below,
-            other => return Err(invalid("update_mask", format!("names {other:?}, which is no option"))),
+            other => return Err(invalid("update_mask", format!("names {other:?}, which is not an option"))),
         }
     }
     Ok(merged)
 }
 
-/// Whether an update with this mask sets the age at which messages expire.
+/// Returns whether an update with this mask sets the age at which messages expire.
 pub(super) fn sets_age(mask: &[String]) -> bool {
     mask.is_empty() || mask.iter().any(|name| name == "retention_age" || name == "retain_until_acknowledged")
 }
@@ -57,6 +57,6 @@ mod tests {
         let lost = TopicOptions { declared_lost_below: 9, ..there.clone() };
         assert_eq!(merge(there.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
         let refused = merged(&["retention"]).expect_err("no such option");
-        assert_eq!(refused.message(), "update_mask names \"retention\", which is no option");
+        assert_eq!(refused.message(), "update_mask names \"retention\", which is not an option");
     }
 }

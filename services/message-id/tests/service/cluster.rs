@@ -15,6 +15,7 @@ use trunkline_wire::internal::{OrderCreateTopicRequest, OrderCreateTopicResponse
 use trunkline_wire::method::Unary;
 use trunkline_wire::{Message, Status};
 
+/// The datacenters of the test cluster, each with one voter.
 pub const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 
 pub struct Voter {
@@ -31,12 +32,12 @@ pub struct Cluster {
     pub voters: Vec<Voter>,
     /// A caller in nyc.
     pub caller: SimulatedNode,
-    /// Of voters that are started.
+    /// The options of voters that are started from now on.
     pub options: Options,
 }
 
 impl Cluster {
-    /// One message-id node per datacenter, all of whose groups have a leader.
+    /// Starts one message-id node per datacenter, and waits until all groups have a leader.
     pub async fn new() -> Self {
         Self::with(Options::default()).await
     }
@@ -78,7 +79,7 @@ impl Cluster {
         self.voters.push(Voter { node: simulated, service: started.service, shutdown, map: started.map });
     }
 
-    /// The group that the tests are about: that of topic "orders".
+    /// Returns the group under test, which owns the topic "orders".
     pub fn group(&self) -> GroupId {
         self.map.ordering_group(self.bucket_of("orders"))
     }
@@ -87,7 +88,7 @@ impl Cluster {
         TopicName::new(topic).unwrap().bucket(self.map.buckets)
     }
 
-    /// A topic of the same group and bucket as "orders".
+    /// Returns the `number`th topic name that maps to the same bucket as "orders".
     pub fn neighbor(&self, number: usize) -> String {
         let mut names = (0..).map(|n| format!("t{n}"));
         names.by_ref().filter(|name| self.bucket_of(name) == self.bucket_of("orders")).nth(number).unwrap()
@@ -105,11 +106,12 @@ impl Cluster {
         node(Role::MessageId, &datacenter.into(), 1).address
     }
 
-    /// A figure of a voter's status.
+    /// Returns a metric from the status of the voter in `datacenter`.
     pub fn figure(&self, datacenter: &str, name: &str) -> f64 {
         (self.voter(datacenter).service.status)().figures[name]
     }
 
+    /// Returns the datacenter of the leader of the group under test.
     pub fn leader(&self) -> String {
         self.leader_of(self.group())
     }
@@ -120,7 +122,7 @@ impl Cluster {
         DATACENTERS.iter().find(|datacenter| self.id(datacenter).0 == leader).unwrap().to_string()
     }
 
-    /// A datacenter whose voter does not lead, and the third one.
+    /// Returns the two datacenters whose voters do not lead the group under test.
     pub fn others(&self) -> (String, String) {
         let leader = self.leader();
         let mut others =
@@ -154,12 +156,12 @@ impl Cluster {
     }
 }
 
-/// Looks until it holds, in simulated time.
+/// Polls until `condition` is true. Panics after 30 s of simulated time.
 pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let waiting = async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }

@@ -3,7 +3,8 @@ use std::time::Duration;
 use crate::cluster::{Cluster, DATACENTERS};
 use crate::store::{Store, holds};
 
-/// As many entries as the pacing makes of them, each counted once, of three origin logs that grow together.
+/// Three origin logs grow concurrently. The test sums the bytes of all entries that batching produces for
+/// them.
 #[tokio::test(start_paused = true)]
 async fn a_message_of_a_busy_topic_costs_at_most_four_bytes_of_entries() {
     const SECOND_MS: u64 = 1_000;

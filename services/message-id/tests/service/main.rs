@@ -1,7 +1,8 @@
-//! The service as its callers see it: three voters on a simulated network, consensus without a protocol below.
+//! Black-box tests of the service: three voters on a simulated network, with an in-memory replacement for
+//! Raft.
 
-#![allow(clippy::unwrap_used, reason = "a test: what is not there fails it")]
-#![allow(missing_debug_implementations, unreachable_pub, reason = "nobody uses a test binary")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+#![allow(missing_debug_implementations, unreachable_pub, reason = "a test binary has no public API")]
 
 mod cluster;
 mod entries;

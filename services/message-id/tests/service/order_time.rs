@@ -9,7 +9,7 @@ use crate::store::{Store, holds};
 const DAY_MS: i64 = 24 * 3_600 * 1_000;
 const HELD: &str = "message_id_order_time_held";
 
-/// A cluster whose stores say all to the group's leader, so that they do without the other voters.
+/// A cluster whose stores all connect to the group's leader, so that they do not depend on the other voters.
 struct Ordering {
     cluster: Cluster,
     leader: String,
@@ -50,7 +50,7 @@ impl Ordering {
         self.cluster.voter(datacenter).node.process.set_clock_offset_ms(offset_ms);
     }
 
-    /// How far order time is ahead of the truth, in milliseconds.
+    /// Returns how far the commit time is ahead of the true time, in milliseconds.
     fn ahead(&self) -> f64 {
         let truth = EPOCH_MS + u64::try_from(self.began.elapsed().as_millis()).unwrap();
         self.cluster.figure(&self.leader, "message_id_order_time_ms") - truth as f64

@@ -13,13 +13,13 @@ use crate::store::{Store, holds};
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 const PRODUCER: [u8; 16] = [7; 16];
 
-/// One record of the producer's.
+/// Returns a report of one record from [`PRODUCER`].
 fn produced(log: LogName, from: u64, topic_id: u64, producer_sequence: u64) -> LogReport {
     let run = Run { topic_id, count: 1, producer_id: PRODUCER.to_vec().into(), producer_sequence };
     LogReport { runs: vec![run], ..holds(log, from, &[(topic_id, 1)]) }
 }
 
-/// A cluster and all its stores, who say everything to the group's leader.
+/// A cluster with all its stores, each connected to the group's leader.
 struct Ordering {
     cluster: Cluster,
     leader: String,
@@ -31,7 +31,7 @@ struct Ordering {
 impl Ordering {
     async fn new() -> Self {
         let cluster = Cluster::new().await;
-        // A producer is known for as long as its topic keeps messages, too: here that is a week.
+        // A producer is also remembered for as long as its topic retains messages, which is one week here.
         let week = prost_types::Duration { seconds: 7 * 24 * 3_600, nanos: 0 };
         let request = OrderCreateTopicRequest {
             envelope: Some(cluster.caller.host.envelope()),
@@ -61,12 +61,12 @@ impl Ordering {
         self.stores[0].log(&self.cluster)
     }
 
-    /// Every store has one more record of the producer's on disk; its ID, 0 for a duplicate.
+    /// Reports one more record of the producer from every store. Returns its ID, or 0 if it is a duplicate.
     async fn push(&mut self, sequence: u64) -> u64 {
         self.decide(produced(self.log(), self.held, self.topic, sequence)).await
     }
 
-    /// The same of a record without a producer: order time goes on with it.
+    /// Like `push`, for a record without a producer. This advances the commit time.
     async fn others_push(&mut self) {
         self.decide(holds(self.log(), self.held, &[(self.topic, 1)])).await;
     }
@@ -85,7 +85,8 @@ impl Ordering {
         *runs(&self.stores[0]).last().unwrap()
     }
 
-    /// For some seconds all stores but `silent` say that they know everything and have nothing more.
+    /// For five seconds, all stores except `silent` report that they have applied all events and have no new
+    /// records.
     async fn seconds_pass(&mut self, silent: Option<usize>) {
         let (log, held) = (self.log(), self.held);
         for _ in 0..5 {
@@ -107,7 +108,7 @@ impl Ordering {
     }
 }
 
-/// First IDs of the runs that a store was told of; each is of one record.
+/// Returns the first ID of each run that `store` has received. Each run has one record.
 fn runs(store: &Store) -> Vec<u64> {
     let ordered = store.facts.iter().filter_map(|(_, fact)| match &fact.what {
         Some(fact::What::Ordered(ordered)) => Some(&ordered.runs),
@@ -121,12 +122,12 @@ async fn a_producer_is_forgotten_two_weeks_after_its_last_push_and_not_while_a_s
     let mut ordering = Ordering::new().await;
     assert_eq!([ordering.push(5).await, ordering.push(5).await], [1, 0]);
     ordering.seconds_pass(None).await;
-    assert_eq!(ordering.push(5).await, 0, "after seconds it is known");
+    assert_eq!(ordering.push(5).await, 0, "remembered after a few seconds");
     ordering.advance_to(15 * DAY_MS).await;
     ordering.push(6).await;
     ordering.advance_to(16 * DAY_MS).await;
     ordering.seconds_pass(None).await;
-    assert_eq!(ordering.push(5).await, 0, "a day after the last push it is known");
+    assert_eq!(ordering.push(5).await, 0, "remembered one day after the last push");
     ordering.advance_to(40 * DAY_MS).await;
     ordering.others_push().await;
     let last = ordering.stores.len() - 1;
@@ -140,13 +141,13 @@ async fn a_producer_is_forgotten_two_weeks_after_its_last_push_and_not_while_a_s
     back.facts = known;
     back.report(true, vec![LogReport { held, ..holds(log, held, &[]) }]).await;
     ordering.stores[last] = back;
-    assert_eq!(ordering.push(5).await, 0, "one store may have had something of it");
+    assert_eq!(ordering.push(5).await, 0, "remembered, because the absent store may have had its records");
     ordering.advance_to(60 * DAY_MS).await;
     ordering.others_push().await;
     ordering.seconds_pass(None).await;
     let told = |store: &Store| {
         store.facts.iter().any(|(_, fact)| matches!(&fact.what, Some(fact::What::ProducersForgotten(_))))
     };
-    assert_ne!(ordering.push(5).await, 0, "nobody remembers it");
+    assert_ne!(ordering.push(5).await, 0, "the producer has been forgotten");
     assert!(ordering.stores.iter().all(told));
 }

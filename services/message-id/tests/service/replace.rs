@@ -29,7 +29,7 @@ async fn replace(
     cluster.call(datacenter, REPLACE_NODE, asked(cluster, old, new)).await
 }
 
-/// What group 0 has committed, at every voter; and they act by it.
+/// Waits until every voter has applied map `version`, and then makes all nodes adopt that map.
 async fn committed(cluster: &Cluster, version: u64) -> ClusterMap {
     for voter in &cluster.voters {
         let map = || voter.map.borrow().as_ref().map_or(0, |map| map.version);
@@ -55,9 +55,9 @@ async fn a_store_is_fenced_off_in_every_group_before_another_has_its_place() {
     let begun = replace(&cluster, "mci", &old, 77).await.unwrap();
     assert_eq!((begun.map_version, begun.done), (2, false));
     let again = replace(&cluster, "sea", &old, 77).await.unwrap();
-    assert_eq!((again.map_version, again.done), (2, false), "it goes on");
+    assert_eq!((again.map_version, again.done), (2, false), "the replacement is still in progress");
     for group in 0..2 {
-        assert_eq!(fences(&cluster, group).await, [], "nobody acts by that map yet");
+        assert_eq!(fences(&cluster, group).await, [], "no node has adopted that map yet");
     }
     let map = committed(&cluster, 2).await;
     assert_eq!(map.standing(NodeId(77)), Standing::Joining);

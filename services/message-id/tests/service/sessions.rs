@@ -12,7 +12,7 @@ use trunkline_wire::status::{reason, reason_of};
 use crate::cluster::{Cluster, DATACENTERS, until};
 use crate::store::{Store, holds, log};
 
-/// A cluster with a topic, and a store of each datacenter in session with the voter there.
+/// Returns a cluster, a topic ID, and one store per datacenter that has a session with its local voter.
 async fn with_stores() -> (Cluster, u64, Vec<Store>) {
     let cluster = Cluster::new().await;
     let topic = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
@@ -54,7 +54,7 @@ async fn a_log_is_named_once_in_a_session_and_a_number_of_another_session_ends_i
     let named = |sequence, log| vec![LogReport { log: Some(log), ..holds(origin, sequence, &[(topic, 1)]) }];
     let whole = internal::LogName { number: 7, ..origin.into() };
     let number = internal::LogName { number: 7, ..internal::LogName::default() };
-    // On the way to the leader it is named under the numbers of two other streams.
+    // On its way to the leader, the log also gets the aliases of two other streams.
     let far = DATACENTERS.iter().position(|datacenter| *datacenter != cluster.leader()).unwrap();
     for (sequence, log) in [(1, whole), (2, number), (3, number)] {
         for store in [far, (far + 1) % 3] {
@@ -67,11 +67,11 @@ async fn a_log_is_named_once_in_a_session_and_a_number_of_another_session_ends_i
     assert_eq!(stores[other].next().await.unwrap_err().code(), Code::InvalidArgument);
     stores[far].report(false, named(4, number)).await;
     stores[(far + 1) % 3].report(false, named(4, number)).await;
-    assert_eq!(stores[far].ordered(4).await[&topic], [1, 2, 3, 4], "nobody else is disturbed");
+    assert_eq!(stores[far].ordered(4).await[&topic], [1, 2, 3, 4], "the other sessions are unaffected");
 }
 
-/// Consensus costs nothing in this test, so what remains is the report's way to the leader and the facts' way back, which may
-/// wait a moment for the word before.
+/// Consensus takes no time in this test. What remains is the report's trip to the leader and the events' trip
+/// back, which may linger behind the previous message.
 #[tokio::test(start_paused = true)]
 async fn ordering_adds_a_tick_to_the_network() {
     let (cluster, topic, mut stores) = with_stores().await;
@@ -106,7 +106,7 @@ async fn a_new_leader_asks_every_store_to_report_anew() {
         assert_eq!(store.next().await.unwrap(), What::Restart(RestartReports { group: store.group }));
         store.report(false, vec![holds(origin, 3, &[(topic, 1)])]).await;
     }
-    assert!(timeout(Duration::from_secs(1), stores[0].ordered(3)).await.is_err(), "the old session is void");
+    assert!(timeout(Duration::from_secs(1), stores[0].ordered(3)).await.is_err(), "reports of the old session are ignored");
     for store in &mut stores {
         store.report_anew(vec![holds(origin, 3, &[(topic, 1)])]).await;
     }
@@ -135,7 +135,7 @@ async fn a_voter_that_cannot_reach_the_leader_goes_through_the_third() {
     assert_eq!(stores[near].ordered(2).await[&topic], [1, 2]);
 }
 
-/// The leader before may still be in reach: it was, when another was elected that is not.
+/// The previous leader may still be reachable, although an unreachable voter has been elected since.
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_hears_no_leader_sends_stores_to_one_that_does() {
     let (cluster, _, mut stores) = with_stores().await;
@@ -145,7 +145,7 @@ async fn a_voter_that_hears_no_leader_sends_stores_to_one_that_does() {
     stores[far].stalled().await;
 }
 
-/// Reports may go around; what the leader commits does not come to such a voter at all.
+/// Reports can be forwarded through a third voter, but the leader's commits do not reach this voter at all.
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_hears_its_leader_no_more_sends_stores_to_one_that_does() {
     let (cluster, _, mut stores) = with_stores().await;
@@ -157,7 +157,7 @@ async fn a_voter_that_hears_its_leader_no_more_sends_stores_to_one_that_does() {
     stores[far].stalled().await;
     let near = DATACENTERS.iter().position(|name| **name == third).unwrap();
     let stalled = timeout(Duration::from_secs(3), stores[near].stalled()).await;
-    assert!(stalled.is_err(), "the third voter hears the leader");
+    assert!(stalled.is_err(), "the third voter still reaches the leader");
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,7 +183,7 @@ async fn a_digest_that_differs_brings_a_new_report() {
     let origin = stores[0].log(&cluster);
     stores[0].report(true, vec![holds(origin, 1, &[(topic, 2)])]).await;
     stores[0].digest(&[(origin, 3)]).await;
-    assert!(timeout(Duration::from_secs(1), stores[0].next()).await.is_err(), "it agrees");
+    assert!(timeout(Duration::from_secs(1), stores[0].next()).await.is_err(), "the digest matches");
     stores[0].digest(&[(origin, 4)]).await;
     assert_eq!(stores[0].next().await.unwrap(), What::Restart(RestartReports { group: stores[0].group }));
 }
@@ -194,10 +194,10 @@ async fn what_stores_lack_of_closed_logs_is_counted_by_the_leader() {
     let (leader, lacking) = (cluster.leader(), "message_id_logs_lacking");
     assert_eq!(cluster.figure(&leader, lacking), 0.0);
     stores[1].lacks(1, &[log(&cluster, &stores[0].node)]).await;
-    until("it is counted", || cluster.figure(&leader, lacking) == 1.0).await;
+    until("the incomplete log is counted", || cluster.figure(&leader, lacking) == 1.0).await;
     let (other, _) = cluster.others();
     cluster.consensus.lead(cluster.group(), Some(cluster.id(&other)));
-    until("a leader no more", || cluster.figure(&leader, lacking) == 0.0).await;
+    until("the old leader resets the gauge", || cluster.figure(&leader, lacking) == 0.0).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use trunkline_wire::internal::{
 
 use crate::cluster::Cluster;
 
-/// A store as far as a voter sees it, in one session.
+/// A fake store that speaks the session protocol with one voter.
 pub struct Store {
     pub node: SimulatedNode,
     pub group: u32,
@@ -24,7 +24,8 @@ pub struct Store {
     receiver: Receiver<SessionResponses>,
     heard: VecDeque<What>,
     heartbeats: Option<Task>,
-    /// Facts so far, index 0 first where they are of the session's start.
+    /// The events received so far, with their log index. Those that the session sends at its start have index
+    /// 0.
     pub facts: Vec<(u64, Fact)>,
     pub applied: u64,
     /// The voter's running hash at `applied`.
@@ -32,7 +33,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens a session with the voter of `voter`, as the first store of `datacenter`.
+    /// Opens a session with the voter in the datacenter `voter`, as the first store of `datacenter`.
     pub async fn open(cluster: &Cluster, datacenter: &str, voter: &str, facts_from: u64) -> Self {
         let node = node(Role::MessageStore, &datacenter.into(), 1);
         let node = SimulatedNode::start(&cluster.network, &cluster.map, &node, 1);
@@ -89,7 +90,7 @@ impl Store {
         })
     }
 
-    /// Says nothing more.
+    /// Stops sending heartbeats.
     pub fn fall_silent(&mut self) {
         if let Some(heartbeats) = self.heartbeats.take() {
             heartbeats.abort();
@@ -109,11 +110,12 @@ impl Store {
         self.report(true, logs).await;
     }
 
+    /// Reports that the store has applied the events up to `event_index`.
     pub async fn held(&self, facts_index: u64) {
         self.lacks(facts_index, &[]).await;
     }
 
-    /// The same, and of these closed logs it has only the beginning.
+    /// Like `report_progress`, but also reports the closed `logs` as incomplete.
     pub async fn lacks(&self, facts_index: u64, logs: &[LogName]) {
         let lacking = logs.iter().map(|&log| LogHeld { log: Some(log.into()), held: 2 }).collect();
         self.say(Says::Held(Held { group: self.group, facts_index, lacking, ..Held::default() })).await;
@@ -125,7 +127,7 @@ impl Store {
         self.say(Says::Digest(Digest { group: self.group, session: self.session, digest, logs })).await;
     }
 
-    /// The next message that is neither a heartbeat nor facts.
+    /// Returns the next response that is not a heartbeat, a stall report or a batch of events.
     pub async fn next(&mut self) -> Result<What, Status> {
         loop {
             match self.receive().await? {
@@ -158,7 +160,8 @@ impl Store {
         Ok(what)
     }
 
-    /// Takes facts until so many records of each topic are ordered: topic → IDs in order of the log.
+    /// Receives events until `records` records are ordered in total. Returns the IDs of each topic in log
+    /// order.
     pub async fn ordered(&mut self, records: u64) -> BTreeMap<u64, Vec<u64>> {
         let taking = async {
             while self.ids().values().map(|ids| ids.len() as u64).sum::<u64>() < records {
@@ -182,7 +185,7 @@ impl Store {
         ids
     }
 
-    /// Waits until facts up to `index` have come.
+    /// Waits until the events up to `index` have arrived.
     pub async fn told(&mut self, index: u64) {
         let taking = async {
             while self.applied < index {
@@ -193,7 +196,7 @@ impl Store {
         taken.unwrap_or_else(|_| panic!("{} of {index}", self.applied));
     }
 
-    /// This store's first log of the bucket of "orders".
+    /// Returns the ID of this store's first log in the bucket of "orders".
     pub fn log(&self, cluster: &Cluster) -> LogName {
         log(cluster, &self.node)
     }
@@ -219,7 +222,7 @@ pub fn log(cluster: &Cluster, node: &SimulatedNode) -> LogName {
     }
 }
 
-/// All of a log that is not ordered: `runs` of (topic id, count) from `from` on.
+/// Returns a report that `runs` of (topic ID, count) are durable in `log`, starting at sequence `from`.
 pub fn holds(log: LogName, from: u64, runs: &[(u64, u64)]) -> LogReport {
     let held = from + runs.iter().map(|run| run.1).sum::<u64>();
     let runs = runs.iter().map(|&(topic_id, count)| Run { topic_id, count, ..Run::default() }).collect();

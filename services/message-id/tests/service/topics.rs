@@ -53,10 +53,10 @@ async fn creating_again_answers_the_topic_unless_the_options_differ() {
     let cluster = Cluster::new().await;
     let (id, created, options) = create(&cluster, Some(labeled("a")), false).await.unwrap();
     assert!(created);
-    assert_eq!(options.default_ack_level(), v1::AckLevel::Local, "what is not said is the default");
+    assert_eq!(options.default_ack_level(), v1::AckLevel::Local, "an unset option gets its default");
     assert_eq!(TopicId(id).bucket(), cluster.bucket_of("orders"));
     assert_eq!(create(&cluster, Some(labeled("a")), false).await.unwrap(), (id, false, options.clone()));
-    assert_eq!(create(&cluster, None, true).await.unwrap(), (id, false, options), "automatically: as it is");
+    assert_eq!(create(&cluster, None, true).await.unwrap(), (id, false, options), "automatic creation returns the existing topic");
     let differs = create(&cluster, Some(labeled("b")), false).await.unwrap_err();
     assert_eq!(differs.code(), Code::AlreadyExists);
     assert_eq!(reason_of(&differs).as_deref(), Some(reason::OPTIONS_DIFFER));
@@ -72,7 +72,7 @@ async fn a_topic_is_found_by_name_and_id_everywhere_until_it_is_deleted() {
         assert_eq!(find(&cluster, datacenter, "", topic.topic_id).await.unwrap().topic, Some(topic.clone()));
     }
     assert!(delete(&cluster, "mci", "orders").await.unwrap().deleted);
-    assert!(!delete(&cluster, "mci", "orders").await.unwrap().deleted, "deleting what is not there is fine");
+    assert!(!delete(&cluster, "mci", "orders").await.unwrap().deleted, "deleting a missing topic succeeds");
     assert!(!find(&cluster, "sea", "orders", 0).await.unwrap().found);
     let again = cluster.create("nyc", "orders").await.unwrap();
     assert!(again.created);
@@ -82,10 +82,10 @@ async fn a_topic_is_found_by_name_and_id_everywhere_until_it_is_deleted() {
     let live = TopicId(again.topic.unwrap().topic_id);
     let forged =
         find(&cluster, "sea", "", TopicId::new(live.counter(), Bucket(live.bucket().0 ^ 4)).0).await.unwrap();
-    assert_eq!((forged.found, forged.deleted), (false, false), "that counter is another bucket's");
+    assert_eq!((forged.found, forged.deleted), (false, false), "the counter belongs to another bucket");
     let beyond = TopicId::new(TopicId(topic.topic_id).counter() + 2, TopicId(topic.topic_id).bucket());
     let yet_to_come = find(&cluster, "sea", "", beyond.0).await.unwrap();
-    assert_eq!((yet_to_come.found, yet_to_come.deleted), (false, false), "absent is not deleted");
+    assert_eq!((yet_to_come.found, yet_to_come.deleted), (false, false), "a future ID is not reported as deleted");
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,7 +128,7 @@ async fn write_waits_for_lease_holders() {
         cluster.call("nyc", metadata_service::WATCH_CHANGES, request).await.unwrap();
     };
     let index = delete(&cluster, "nyc", "orders").await.unwrap().index;
-    // A holder that has not acknowledged the deletion delays the write until its lease expires.
+    // A lease holder that has not acknowledged the deletion delays the write until its lease expires.
     for (seen, expected_ms) in [(index - 1, 900..1_100), (index, 0..10)] {
         poll(seen).await;
         let (started, request) = (Instant::now(), AwaitVisibleRequest { envelope, group, index });
@@ -213,7 +213,7 @@ async fn a_group_with_as_many_topics_as_it_may_have_takes_another_once_one_is_de
     let refused = cluster.create("nyc", &cluster.neighbor(2)).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(refused.message(), "the maximum number of topics is reached");
-    assert!(!cluster.create("nyc", &cluster.neighbor(1)).await.unwrap().created, "what is there stays");
+    assert!(!cluster.create("nyc", &cluster.neighbor(1)).await.unwrap().created, "an existing topic is still returned");
     delete(&cluster, "nyc", &cluster.neighbor(0)).await.unwrap();
     assert!(cluster.create("nyc", &cluster.neighbor(2)).await.unwrap().created);
 }

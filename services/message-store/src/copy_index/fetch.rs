@@ -1,4 +1,5 @@
-//! The store that lacks the index: asks others for the buckets, until it has them all, and checks what comes.
+//! The receiving side of an index copy: requests buckets from other stores until it has all of them, and
+//! validates the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,60 +25,66 @@ use crate::handle::{Handle, Input};
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// What is to be copied, and who may have it, the nearest first.
+/// The buckets to copy and the stores to copy them from, nearest first.
 #[derive(Debug)]
 pub(super) struct Wanted {
     pub(super) group: u16,
-    /// Copies must be of facts up to here at least: nothing here, not even half of a copy, is of later ones.
+    /// The minimum event index of an acceptable copy. No local row, even from a partial copy, reflects a
+    /// later event.
     pub(super) facts_index: u64,
     pub(super) buckets: BTreeSet<Bucket>,
     pub(super) sources: Vec<Source>,
 }
 
+/// A store to copy from, and the needed buckets that it replicates.
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) address: Arc<str>,
     pub(super) holds: BTreeSet<Bucket>,
 }
 
-/// One message of a copy, checked.
+/// One validated message of an index copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Part {
-    /// Of the whole stream.
+    /// The event index that the whole stream reflects.
     pub(super) facts_index: u64,
-    /// Of the first message: facts up to here are on disk in every datacenter.
+    /// Events up to this index are durable in every datacenter. Set only in the first message.
     pub(super) everywhere: u64,
     pub(super) boots_ended: Vec<(NodeId, u32)>,
     pub(super) topics: Vec<CopiedTopic>,
     pub(super) logs: Vec<LogThere>,
     pub(super) ordered: Vec<OrderedThere>,
     pub(super) sequences: Vec<SequencesThere>,
-    /// Topic, first ID, order time.
+    /// Tuples of topic, first ID and commit time in milliseconds.
     pub(super) times: Vec<(TopicId, u64, u64)>,
-    /// The last one: nothing is missing.
+    /// True for the last message of a complete copy.
     pub(super) done: bool,
 }
 
+/// A log as the source describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogThere {
+    /// The number that refers to this log within the stream.
     pub(super) in_stream: u32,
     pub(super) name: LogName,
     pub(super) predecessor: Option<Predecessor>,
-    /// The group's own number; `None`: closed.
+    /// The ordering group's number for the log, or `None` if the log is closed.
     pub(super) number: Option<u32>,
+    /// The exclusive end of the sequenced records.
     pub(super) ordered: u64,
 }
 
+/// Consecutive ordered runs of one log, starting at sequence `from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OrderedThere {
     pub(super) in_stream: u32,
     pub(super) from: u64,
     pub(super) runs: Vec<OrderedRun>,
-    /// The facts' index that decided records to be no message, by their first sequence.
+    /// Maps the first sequence of each discarded run to the index of the event that discarded it.
     pub(super) voids: BTreeMap<u64, u64>,
 }
 
-/// Consecutive sequences with consecutive IDs.
+/// A range of producer sequence numbers that maps to consecutive message IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SequencesThere {
     pub(super) topic: TopicId,
@@ -86,7 +93,7 @@ pub(super) struct SequencesThere {
     pub(super) count: u64,
 }
 
-/// Copies every bucket from the first source that has it, and tries again until all are there.
+/// Copies each bucket from the first source that provides it. Retries until all buckets are copied.
 pub(super) async fn fetch(host: Host, handle: Handle, mut wanted: Wanted) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     let group = wanted.group;
@@ -101,10 +108,10 @@ pub(super) async fn fetch(host: Host, handle: Handle, mut wanted: Wanted) {
                         wanted.buckets.retain(|bucket| !buckets.contains(bucket));
                     }
                     Err(status) if matches!(status.code(), Code::DataLoss | Code::InvalidArgument) => {
-                        tracing::warn!(group, address = %source.address, %status, "the index cannot be copied from here");
+                        tracing::warn!(group, address = %source.address, %status, "the source's index is corrupt or malformed");
                     }
                     Err(status) => {
-                        tracing::debug!(group, address = %source.address, %status, "the index is not copied from here");
+                        tracing::debug!(group, address = %source.address, %status, "failed to copy the index from this source");
                     }
                 }
             }
@@ -118,7 +125,7 @@ pub(super) async fn fetch(host: Host, handle: Handle, mut wanted: Wanted) {
     }
 }
 
-/// Copies these buckets from one store; up to which index its facts are.
+/// Copies `buckets` from one store and returns the event index of the copy.
 async fn fetch_once(
     host: &Host,
     handle: &Handle,
@@ -143,9 +150,9 @@ async fn fetch_once(
         let check = check.get_or_insert_with(|| Check::new(buckets.clone(), frame.facts_index));
         let part = check.take(frame)?;
         if part.facts_index < wanted.facts_index {
-            return Err(Status::unavailable("its facts do not reach far enough, either"));
+            return Err(Status::unavailable("the source has not applied enough order events"));
         }
-        // Rows are about to be written: from here on nothing older will do.
+        // Rows from this copy are about to be written, so older copies are no longer acceptable.
         wanted.facts_index = part.facts_index;
         let (done, facts_index) = (part.done, part.facts_index);
         handle.tell(Input::CopyPart { group, stream, part, permit }).await?;
@@ -156,25 +163,26 @@ async fn fetch_once(
     Err(Status::unavailable("the copy ended before it was complete"))
 }
 
-/// What a stream has said so far.
+/// Checks that the messages of one copy stream are consistent and complete.
 #[derive(Debug)]
 struct Check {
     buckets: BTreeSet<Bucket>,
     facts_index: u64,
-    /// Bucket, next sequence, ordered end.
+    /// The bucket, next expected sequence and ordered end of each log.
     logs: BTreeMap<u32, (Bucket, u64, u64)>,
     ids: BTreeMap<TopicId, Ids>,
-    /// Records of which it is told only that they are gone.
+    /// The number of records that the stream describes only as trimmed.
     gone: u64,
 }
 
-/// The IDs of one topic.
+/// Counts the message IDs of one topic, to detect an incomplete copy.
 #[derive(Clone, Copy, Debug)]
 struct Ids {
+    /// The number of IDs received so far.
     told: u64,
-    /// How many there are, ...
+    /// The number of IDs that the topic has assigned.
     all: u64,
-    /// ... of which so many may be gone; of a deleted topic all may be.
+    /// The number of trimmed IDs, which the copy may omit. It may omit all IDs of a deleted topic.
     trimmed: u64,
     is_deleted: bool,
 }
@@ -368,19 +376,19 @@ mod tests {
                 frame.ordered.pop();
             }),
             ("a log ends short", Some("done"), |frame| drop(frame.ordered.remove(1))),
-            ("what is trimmed is gone", None, |frame| {
+            ("trimmed IDs are omitted", None, |frame| {
                 frame.topics[0].earliest = 3;
                 frame.ordered[0].runs[0] = internal::OrderedRun { count: 2, ..Default::default() };
             }),
-            ("more is gone than was trimmed", Some("done"), |frame| {
+            ("untrimmed IDs are omitted", Some("done"), |frame| {
                 frame.topics[0].earliest = 2;
                 frame.ordered[0].runs[0] = internal::OrderedRun { count: 2, ..Default::default() };
             }),
-            ("of a deleted topic all may be gone", None, |frame| {
+            ("a deleted topic omits IDs", None, |frame| {
                 frame.topics[0].deleted_at = 5;
                 frame.ordered[0].runs[0] = internal::OrderedRun { count: 2, ..Default::default() };
             }),
-            ("an ID that was trimmed is missing without a word", Some("done"), |frame| {
+            ("a missing ID has no trimmed run", Some("done"), |frame| {
                 (frame.topics[0].earliest, frame.topics[0].next_id) = (2, 5);
             }),
             ("an ID is missing", Some("done"), |frame| frame.topics[0].next_id = 5),
@@ -389,14 +397,14 @@ mod tests {
             ("no such log", Some("ordered.number"), |frame| frame.ordered[2].number = 7),
             ("no such topic", Some("ordered.runs.topic_id"), |frame| drop(frame.topics.remove(0))),
             ("another bucket", Some("logs.log"), |frame| frame.logs[1] = log(2, 4, 2)),
-            ("sequences of no ID yet", Some("sequences.count"), |frame| frame.sequences[1].count = 2),
+            ("sequences beyond the last ID", Some("sequences.count"), |frame| frame.sequences[1].count = 2),
             ("sequences of another topic", Some("sequences.topic_id"), |frame| {
                 frame.sequences[1].topic_id = 1
             }),
             ("no producer", Some("producer_id"), |frame| frame.sequences[0].producer_id.clear()),
             ("no sequence", Some("producer_sequence"), |frame| frame.sequences[0].producer_sequence = 0),
             ("a time of no such topic", Some("times.topic_id"), |frame| frame.times[0].topic_id = 1),
-            ("of no such ID", Some("times.id"), |frame| frame.times[1].id = 4),
+            ("a time of an unknown ID", Some("times.id"), |frame| frame.times[1].id = 4),
             ("no time", Some("times.order_time_ms"), |frame| frame.times[1].order_time_ms = u64::MAX),
             ("a log twice", Some("logs.log"), |frame| frame.logs[1] = log(1, 3, 2)),
         ];

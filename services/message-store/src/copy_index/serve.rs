@@ -1,4 +1,5 @@
-//! The store that has the index: what it knows at one moment, then the rows from disk, bounded by that.
+//! The sending side of an index copy: takes a snapshot of the catalog, then streams the rows on disk that the
+//! snapshot covers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,10 +24,10 @@ use crate::recover::Rows;
 use crate::worker::Worker;
 use crate::{cold, convert};
 
-/// Rows of the index in one message: each takes some 40 bytes.
+/// The maximum number of index rows per message. A row takes about 40 bytes.
 const ROWS_MAX: usize = 2_000;
 
-/// What a store says of some buckets at one moment.
+/// The catalog's state for a set of buckets at one point in time.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
     facts_index: u64,
@@ -34,14 +35,14 @@ pub(crate) struct Snapshot {
     topics: Vec<CopiedTopic>,
     boots_ended: Vec<BootEnded>,
     everywhere: u64,
-    /// Logs from here on came later.
+    /// Logs with this number or a higher one were opened after the snapshot.
     next_log: LogNo,
-    /// As long as it is there, rows are not merged.
+    /// Prevents trimmed rows from being merged while the snapshot exists.
     _served: Arc<()>,
 }
 
 impl Worker {
-    /// What is known now, told once the index says so on disk.
+    /// Takes a snapshot now, and sends it to `reply` once the rows that it covers are durable.
     pub(crate) fn copy_snapshot(
         &mut self,
         group: u16,
@@ -50,14 +51,14 @@ impl Worker {
     ) {
         let whole = |bucket: &Bucket| self.catalog.holds(*bucket) && self.catalog.group_of(*bucket) == group;
         if self.copying.contains_key(&group) {
-            let refused = status::unavailable(reason::STALE, "the index is being copied here, too");
+            let refused = status::unavailable(reason::STALE, "this store is itself copying the index; use another replica");
             return drop(reply.send(Err(refused)));
         }
         if let Err(refused) = buckets.iter().try_for_each(|bucket| self.diverged.check(*bucket)) {
             return drop(reply.send(Err(refused)));
         }
         if !buckets.iter().all(whole) {
-            let refused = status::failed_precondition(reason::STALE, "a bucket of these is not held here");
+            let refused = status::failed_precondition(reason::STALE, "this store is not a replica of every requested bucket");
             return drop(reply.send(Err(refused)));
         }
         let snapshot = self.snapshot(group, buckets);
@@ -87,7 +88,7 @@ impl Worker {
             next_id: topic.staged_next,
             earliest: topic.earliest(),
         });
-        // Of those that are gone it is said, too: rows of their index may stand in the logs still.
+        // Include fully purged topics, because the logs' ordered runs may still refer to them.
         let gone = self.catalog.gone().filter(|id| buckets.contains(&id.bucket())).map(|id| CopiedTopic {
             topic: Some(Topic { topic_id: id.0, ..Topic::default() }),
             deleted_at: 1,
@@ -105,7 +106,7 @@ impl Worker {
     }
 }
 
-/// Answers `COPY_INDEX`.
+/// Handles a `COPY_INDEX` call.
 pub(crate) async fn serve(
     host: Host,
     handle: Handle,
@@ -143,7 +144,8 @@ pub(crate) async fn serve(
     send(&responses, CopyIndexResponse { done: true, ..CopyIndexResponse::default() }).await
 }
 
-/// Logs that are closed and complete, and so not in memory: those below `next_log` that are not `known`.
+/// Reads the closed and complete logs of `buckets`, which are kept only on disk. Skips logs that are in
+/// `in_memory` or not below `next_log`.
 async fn closed_logs(
     storage: &dyn Storage,
     buckets: &BTreeSet<Bucket>,
@@ -172,7 +174,7 @@ async fn closed_logs(
     Ok(closed)
 }
 
-/// Entries as messages of at most [`PAGE_BYTES_MAX`], at least one in each.
+/// Splits entries into pages of at most [`PAGE_BYTES_MAX`]. A larger entry gets a page of its own.
 fn pages<M: Message>(entries: Vec<M>) -> Vec<Vec<M>> {
     let mut pages: Vec<Vec<M>> = Vec::new();
     let mut bytes = 0;
@@ -190,7 +192,7 @@ fn pages<M: Message>(entries: Vec<M>) -> Vec<Vec<M>> {
     pages
 }
 
-/// When messages of a topic were ordered, up to the IDs that the snapshot knows.
+/// Sends the commit times of a topic's messages below `next_id`.
 async fn send_times(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
@@ -214,6 +216,7 @@ async fn send_times(
     send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await
 }
 
+/// Sends the ordered runs of a log below the sequence `ordered`.
 async fn send_orders(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
@@ -238,7 +241,8 @@ async fn send_orders(
                 None
             };
             let void_index = void.as_deref().and_then(keys::void).map_or(0, |void| void.index);
-            // Records that were no message, and have gone, are just gone; of repeated ones it stays what they were.
+            // Discarded records that have been purged are sent as trimmed. Duplicates keep their topic and
+            // deduplication key.
             let is_gone = run.first_id == 0 && void_index == 0 && !run.is_duplicate();
             let topic = if is_gone { GONE } else { run.topic };
             next += run.count;
@@ -255,7 +259,7 @@ async fn send_orders(
     Ok(())
 }
 
-/// What producers have pushed to a topic, up to the IDs that the snapshot knows.
+/// Sends a topic's mapping from producer sequence numbers to the IDs below `next_id`.
 async fn send_sequences(
     responses: &Responder<CopyIndexResponse>,
     storage: &dyn Storage,
@@ -312,6 +316,6 @@ mod tests {
         }
         assert_eq!(paged.concat().len(), 550);
         let large = vec![Topic { name: "x".repeat(2 * PAGE_BYTES_MAX), ..Topic::default() }; 2];
-        assert_eq!(pages(large).len(), 2, "one that is larger goes alone");
+        assert_eq!(pages(large).len(), 2, "an oversized entry gets its own page");
     }
 }

@@ -1,4 +1,4 @@
-//! Rows of `meta`: a letter says of which kind one is.
+//! The rows of the `meta` column family. The first byte of a key identifies the kind of row.
 
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
@@ -7,7 +7,7 @@ use trunkline_wire::internal::AppliedHash;
 
 use super::{Fields, PayloadNo};
 
-/// `meta/format`.
+/// The key of the format version.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
 const FACTS: u8 = b'f';
 const NUMBER: u8 = b'n';
@@ -19,6 +19,7 @@ const BEGUN: u8 = b'p';
 const CHECKPOINT: u8 = b'h';
 const DIVERGED: u8 = b'd';
 const PEER_PROGRESS: u8 = b't';
+/// Stored instead of a log number if this store does not replicate the log.
 const NOT_HELD: u32 = u32::MAX;
 
 pub(crate) fn facts_key(group: u16) -> Bytes {
@@ -57,7 +58,8 @@ pub(crate) fn diverged_key(group: u16) -> Bytes {
     [&[DIVERGED][..], &group.to_be_bytes()].concat().into()
 }
 
-/// The latest progress that another store has reported: in boot `counter`, it had `log` on disk up to `end`.
+/// The latest progress that another store has reported: in the incarnation `counter`, it had `log` on disk up
+/// to `end`.
 ///
 /// One log is enough to expose a rollback, because a rolled-back disk lacks its latest writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,18 +79,29 @@ pub(crate) fn begun_key(payload: PayloadNo) -> Bytes {
     [&[BEGUN][..], &payload.0.to_be_bytes()].concat().into()
 }
 
-/// A row of `meta`, by its key.
+/// A decoded row of `meta`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Meta {
+    /// The group's order events are applied up to `index`.
     Facts { group: u16, index: u64 },
+    /// Maps the group's number for an open log to the local one. `None` if this store does not replicate the
+    /// log.
     Number { group: u16, number: u32, log: Option<LogNo> },
+    /// The node's incarnations below `counter` have ended.
     Boot { group: u16, node: NodeId, counter: u32 },
+    /// An index copy is incomplete. Its rows reflect events up to `upto`.
     Copying { group: u16, upto: u64 },
+    /// The newest observed incarnation of another store.
     Seen { node: NodeId, boot: Boot },
+    /// The group's events up to `index` are durable in every datacenter.
     Everywhere { group: u16, index: u64 },
+    /// The running hash of the group's latest events.
     Checkpoint { group: u16, applied: AppliedHash },
+    /// The group's history here differs from a voter's.
     Diverged { group: u16 },
+    /// The latest progress that another store has reported.
     PeerProgress { node: NodeId, progress: PeerProgress },
+    /// A payload that has chunks on disk but no record yet.
     Begun(PayloadNo),
 }
 

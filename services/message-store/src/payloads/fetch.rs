@@ -1,5 +1,5 @@
-//! A large payload from another store, for a record that this one follows. It goes on where it stopped, wherever it can
-//! be had; what all payloads together have asked for is bounded.
+//! Fetches the large payload of a replicated record from other stores. A fetch resumes at the first missing
+//! chunk, from any source. The number of outstanding chunk requests is bounded across all payloads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,38 +19,38 @@ use super::{ChunkDisk, Chunks, Kept};
 use crate::follow_stream::silent;
 use crate::handle::{Handle, Input};
 
-/// Of what may be asked for, one payload takes no more than half.
+/// The maximum number of outstanding chunk requests of one payload: half of the store's limit.
 const AHEAD_MAX: usize = PAYLOAD_CHUNKS_ASKED_MAX / 2;
-/// Nobody had it: it is asked for again, in its turn.
+/// The delay before reporting a fetch that made no progress. The worker then queues it again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What every fetch needs. Cheap to clone.
+/// Fetches payloads from other stores. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Fetches {
     host: Host,
     handle: Handle,
     disk: ChunkDisk,
-    /// Chunks that may be asked for and not be on disk.
+    /// One permit per chunk that has been requested and is not yet durable.
     asked: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for Fetches {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Fetches")
+        f.write_str("PayloadFetcher")
     }
 }
 
-/// What to fetch, and whom to ask, the first first.
+/// A payload to fetch, and the stores to try, in order.
 pub(crate) struct Wanted {
     pub(crate) name: LogName,
     pub(crate) at: (LogNo, u64),
     pub(crate) kept: Kept,
-    /// How many chunks are here.
+    /// The number of chunks that are durable here.
     pub(crate) have: Arc<watch::Sender<u32>>,
     pub(crate) sources: Vec<Arc<str>>,
 }
 
-/// The way from one store.
+/// A `ReadPayload` stream to one store.
 struct Source {
     sender: Sender<ReadPayloadRequest>,
     receiver: Receiver<ReadPayloadResponse>,
@@ -65,7 +65,7 @@ impl Fetches {
         &self.disk.storage
     }
 
-    /// Asks one after the other, over again while anyone gives something; then says how it went.
+    /// Tries the sources repeatedly for as long as there is progress, then reports the outcome to the worker.
     pub(crate) async fn run(self, wanted: Wanted) {
         let (log, seq) = wanted.at;
         let complete = loop {
@@ -78,17 +78,18 @@ impl Fetches {
                 break false;
             }
         };
-        // Without a worker the process is ending.
+        // Sending fails only if the process is shutting down.
         let _ = self.handle.tell(Input::PayloadFetched { log, seq, complete }).await;
     }
 
+    /// Tries each source once. Returns whether the payload is complete.
     async fn round(&self, wanted: &Wanted) -> bool {
         for address in &wanted.sources {
             match self.from(address, wanted).await {
                 Ok(()) => return true,
                 Err(status) => {
                     let (log, seq) = (wanted.name, wanted.at.1);
-                    tracing::debug!(%log, seq, %address, %status, "a payload does not come from there");
+                    tracing::debug!(%log, seq, %address, %status, "failed to fetch a payload from this source");
                 }
             }
         }
@@ -107,7 +108,8 @@ impl Fetches {
         let mut heard = Instant::now();
         let mut permits: std::collections::VecDeque<OwnedSemaphorePermit> = Default::default();
         loop {
-            // One that gives nothing holds up as little as can be.
+            // Until the source has sent a chunk, take only one permit, so that an unresponsive source blocks
+            // little.
             let ahead = if chunks.next() > begin { AHEAD_MAX } else { 1 };
             let may_ask = asked < all && permits.len() < ahead;
             let waits = asked > chunks.next();
@@ -126,7 +128,7 @@ impl Fetches {
                     heard = Instant::now();
                     if !response.chunk.is_empty() {
                         if !wanted.kept.what.is_sound(chunks.next(), &response.chunk) {
-                            return Err(Status::data_loss("a chunk does not fit its checksum"));
+                            return Err(Status::data_loss("a chunk does not match its checksum"));
                         }
                         chunks.push(response.chunk);
                     }
@@ -148,12 +150,12 @@ impl Fetches {
         let mut source = Source::open(&self.host, address, place, first_chunk, 0).await?;
         let first = source.hear().await?;
         if first.payload.as_ref() != Some(&*wanted.kept.what) {
-            return Err(Status::data_loss("another payload answers for this record"));
+            return Err(Status::data_loss("the source has a different payload for this record"));
         }
         Ok(source)
     }
 
-    /// A failed write: what is on disk is unknown.
+    /// Stops the process after a failed write, because the state of the disk is unknown.
     fn failed(&self, error: &StorageError) -> Status {
         self.host.process.fail(&format!("the store cannot write: {error}"));
         Status::unavailable(error.to_string())
@@ -187,7 +189,7 @@ impl Source {
     }
 }
 
-/// One chunk of one store, unless it says otherwise.
+/// Fetches a single chunk from one store. Returns `None` if the chunk is corrupt.
 pub(crate) async fn one_chunk(
     host: &Host,
     address: &Arc<str>,

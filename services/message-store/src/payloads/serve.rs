@@ -1,5 +1,5 @@
-//! A large payload to whoever asks for it, chunk by chunk, never more than it has asked for. One that is still coming in
-//! is passed on as it comes.
+//! Serves a large payload chunk by chunk, limited by the caller's credit. Chunks of a payload that is still
+//! arriving are forwarded as they become durable.
 
 use std::time::Duration;
 
@@ -26,30 +26,34 @@ use crate::grpc::Doors;
 use crate::handle::Input;
 use crate::repair::RepairError;
 
-/// A payload that comes in and of which nothing came for so long: whoever waits for it asks another.
+/// If an incoming payload makes no progress for this long, its readers get an error and try another store.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(5);
 
-/// Where the worker has a record's payload.
+/// The location of a record's payload, according to the worker.
 #[derive(Debug)]
 pub(crate) enum PayloadAt {
-    /// Its record is not on disk here yet; so many chunks are.
+    /// The record is not durable here yet. `durable_chunks` counts the chunks that are.
     UnderWay {
         log: LogNo,
         kept: Kept,
         have: watch::Receiver<u32>,
     },
+    /// The record is durable, so the payload can be looked up on disk.
     OnDisk(LogNo),
 }
 
+/// A payload that is being served.
 struct Found {
     at: (LogNo, u64),
     kept: Kept,
-    /// `None`: all of it is here.
+    /// The number of durable chunks, or `None` if the payload is complete.
     have: Option<watch::Receiver<u32>>,
-    /// A reader's, for whom a chunk that is not sound is fetched anew.
+    /// Whether to repair a corrupt chunk before responding. True for reads by message ID, which come from pop
+    /// servers.
     repair: bool,
 }
 
+/// Handles a `READ_PAYLOAD` call.
 pub(crate) async fn serve(
     doors: Doors,
     mut requests: Receiver<ReadPayloadRequest>,
@@ -81,7 +85,7 @@ pub(crate) async fn serve(
 
 async fn by_record(doors: &Doors, place: RecordPlace) -> Result<Found, Status> {
     let (log, seq) = (convert::log_name(place.log)?, number(place.sequence, "sequence")?);
-    let not_here = || not_found("the payload is not here");
+    let not_here = || not_found("this store does not have the payload");
     let log = match doors.handle.ask(|reply| Input::LocatePayload { log, seq, reply }).await? {
         Some(PayloadAt::UnderWay { log, kept, have }) => {
             return Ok(Found { at: (log, seq), kept, have: Some(have), repair: false });
@@ -98,10 +102,10 @@ async fn closed(doors: &Doors, log: &LogName, seq: u64) -> Result<Option<LogNo>,
     Ok(located.filter(|location| seq < location.durable).map(|location| location.log))
 }
 
-/// By the index; a message that is not readable here, or not yet, is not found.
+/// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
 async fn by_message(doors: &Doors, place: MessagePlace) -> Result<Found, Status> {
     let (topic_id, id) = (place.topic_id, number(place.message_id, "message_id")?);
-    let not_here = || not_found(format!("message {id} is not here"));
+    let not_here = || not_found(format!("message {id} is not readable on this store"));
     let topic = TopicId(topic_id);
     doors.diverged.check(topic.bucket())?;
     let runs = doors.handle.ask(|reply| Input::LocateMessage { topic, id, reply }).await?;
@@ -111,12 +115,12 @@ async fn by_message(doors: &Doors, place: MessagePlace) -> Result<Found, Status>
     let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;
     let at = (run.log, run.seq_of(id));
     let kept = of_record(&*doors.storage, at.0, at.1).await.map_err(|error| cold::failed(&error))?;
-    let not_large = || failed_precondition(reason::NOT_LARGE, format!("message {id} is not a large one"));
+    let not_large = || failed_precondition(reason::NOT_LARGE, format!("message {id} has no large payload"));
     Ok(Found { at, kept: kept.ok_or_else(not_large)?, have: None, repair: true })
 }
 
 impl Found {
-    /// Waits until a chunk is on disk here, as long as there is any progress.
+    /// Waits until `chunk` is durable here, sending heartbeats. Fails if the payload stalls or is dropped.
     async fn wait_for(
         &mut self,
         chunk: u32,
@@ -128,9 +132,9 @@ impl Found {
             match timeout(HEARTBEAT_INTERVAL, have.changed()).await {
                 Ok(Ok(())) => moved_at = Instant::now(),
                 Ok(Err(_)) if *have.borrow() > chunk => return Ok(()),
-                Ok(Err(_)) => return Err(not_found("the payload is here no more")),
+                Ok(Err(_)) => return Err(not_found("the payload was dropped from this store")),
                 Err(_) if moved_at.elapsed() >= STALLED_AFTER => {
-                    return Err(unavailable(reason::UNREACHABLE, "the payload does not come in here"));
+                    return Err(unavailable(reason::UNREACHABLE, "the payload's transfer to this store has stalled"));
                 }
                 Err(_) => answer(responses, &ReadPayloadResponse::default()).await?,
             }
@@ -143,13 +147,13 @@ impl Found {
             return Ok(bytes);
         }
         if !self.repair {
-            // Another store finds it elsewhere; here it is mended meanwhile.
+            // The calling store can use another replica, so repair the chunk in the background.
             doors.repairs.chunk_in_background(self.at, self.kept.clone(), next);
             return Err(Status::data_loss(format!("chunk {next} cannot be read here")));
         }
         let repaired = doors.repairs.chunk(self.at, &self.kept, next).await;
         repaired.map_err(|error| match error {
-            RepairError::Gone => not_found("the payload is kept no more"),
+            RepairError::Gone => not_found("the payload is no longer retained"),
             error => cold::not_repaired(error, &format!("chunk {next} of a payload")),
         })
     }

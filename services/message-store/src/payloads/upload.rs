@@ -1,4 +1,4 @@
-//! A large payload from a push server: taken chunk by chunk, each answered once it is on disk.
+//! Receives a large payload from a push server, and acknowledges each chunk once it is durable.
 
 use std::time::Duration;
 
@@ -18,10 +18,10 @@ use crate::grpc::{Doors, disk_full};
 use crate::handle::{Handle, Input};
 use crate::keys::PayloadNo;
 
-/// Within which the record of a complete payload comes, or never does.
+/// How long a complete upload waits for its record.
 const RECORD_WITHIN: Duration = DEADLINE_MAX;
 
-/// What a push server says of a payload before it comes.
+/// The topic and sizes that a push server declares at the start of an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Announced {
     pub(crate) topic: TopicId,
@@ -29,7 +29,8 @@ pub(crate) struct Announced {
     pub(crate) chunk_bytes: u32,
 }
 
-/// Tells the worker when the stream is gone, however it ends: what no record has named by then goes.
+/// Notifies the worker when the upload stream ends for any reason, so that a payload without a record is
+/// deleted.
 struct Open {
     handle: Handle,
     process: Process,
@@ -40,14 +41,14 @@ impl Drop for Open {
     fn drop(&mut self) {
         let (handle, upload) = (self.handle.clone(), self.upload);
         let telling = async move {
-            // Without a worker the process is ending, and the next start sees to it.
+            // Sending fails only if the process is shutting down. The next start then deletes the payload.
             let _ = handle.tell(Input::UploadGone { upload }).await;
         };
         self.process.spawn("store-upload-gone", telling);
     }
 }
 
-/// Until the caller ends the stream. Every error is from before there was a record.
+/// Handles an `UPLOAD` call until the caller closes the stream. All errors occur before a record is appended.
 pub(crate) async fn take(
     doors: Doors,
     mut requests: Receiver<UploadRequest>,
@@ -69,12 +70,12 @@ pub(crate) async fn take(
     let written = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
     doors.handle.tell(Input::UploadDone { upload, chunks }).await?;
     answer(&responses, UploadResponse { upload: 0, written }).await?;
-    // The caller lets go of it once it has heard of its record, or will not.
+    // The caller closes the stream once it has the record's result or gives up.
     let _ = timeout(RECORD_WITHIN, requests.next()).await;
     Ok(())
 }
 
-/// The checksums of all chunks, once these are on disk.
+/// Receives and writes all chunks. Returns their checksums once they are durable.
 async fn take_chunks(
     doors: &Doors,
     announced: Announced,
@@ -106,7 +107,7 @@ async fn take_chunks(
                 let sound = request.chunk.len() as u64 == expected
                     && checksum(&request.chunk) == request.checksum;
                 if !sound {
-                    return Err(status::invalid("chunk", format!("{next} does not fit its length or checksum")));
+                    return Err(status::invalid("chunk", format!("{next} does not match its length or checksum")));
                 }
                 checksums.push(request.checksum);
                 chunks.push(request.chunk);

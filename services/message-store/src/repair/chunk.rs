@@ -1,4 +1,4 @@
-//! A chunk of a large payload that cannot be read here, mended as records are.
+//! Repairs an unreadable chunk of a large payload, in the same way as a record.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::keys;
 use crate::payloads::{self, Kept, fetch};
 
 impl Repairs {
-    /// The chunk, once it is sound on disk here again.
+    /// Repairs a chunk, and returns it once it is durable again.
     pub(crate) async fn chunk(
         &self,
         at: (LogNo, u64),
@@ -25,11 +25,11 @@ impl Repairs {
         let inner = &*self.0;
         let _room = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let _turn = inner.lost.lock().await;
-        // Somebody may have repaired it meanwhile.
+        // Another task may have repaired the chunk while this one waited for the lock.
         if let Some(bytes) = payloads::chunk(&*inner.storage, kept, chunk).await {
             return Ok(bytes);
         }
-        // Kept no more: then there is nothing to mend.
+        // A purged payload needs no repair.
         if !inner.has(at, kept).await {
             return Err(RepairError::Gone);
         }
@@ -43,32 +43,33 @@ impl Repairs {
                     inner.metrics.lost.inc();
                 }
             })?;
-        // Fetching may have taken long, and a crash between here and the last look leaves the chunk for good.
+        // Check again, because the fetch may have been slow. If the payload has been purged, a crash between
+        // the write and the final check would leak the chunk.
         if !inner.has(at, kept).await {
             return Err(RepairError::Gone);
         }
         let mut batch = Batch::new();
         batch.put(keys::CHUNKS, keys::chunk_key(kept.number, chunk), bytes.clone());
-        // A disk that fails ends the process.
+        // A disk failure stops the process elsewhere.
         inner.storage.write(batch).await.map_err(|_| RepairError::Gone)?;
         if !inner.has(at, kept).await {
-            // It has gone meanwhile, and this would stay.
+            // The payload was purged during the write, so delete the chunk again.
             let mut batch = Batch::new();
             payloads::drop_chunks(&mut batch, kept.number);
             let _ = inner.storage.write(batch).await;
             return Err(RepairError::Gone);
         }
-        tracing::warn!(%log, seq = at.1, chunk, %from, "a chunk that could not be read was fetched anew");
+        tracing::warn!(%log, seq = at.1, chunk, %from, "repaired an unreadable chunk from another replica");
         inner.metrics.repaired.inc();
         Ok(bytes)
     }
 
-    /// Repairs a chunk that nobody waits for.
+    /// Starts repairing a chunk in a background task.
     pub(crate) fn chunk_in_background(&self, at: (LogNo, u64), kept: Kept, chunk: u32) {
         let repairs = self.clone();
         let repair = async move {
             if let Err(error) = repairs.chunk(at, &kept, chunk).await {
-                tracing::debug!(log = at.0.0, seq = at.1, chunk, %error, "a chunk is not repaired");
+                tracing::debug!(log = at.0.0, seq = at.1, chunk, %error, "failed to repair a chunk");
             }
         };
         self.0.host.process.spawn("store-repair", repair);
@@ -76,13 +77,14 @@ impl Repairs {
 }
 
 impl Inner {
-    /// Whether the record at this place is here, with this payload.
+    /// Returns whether this record still exists on disk and refers to this payload.
     async fn has(&self, (log, seq): (LogNo, u64), kept: &Kept) -> bool {
         let found = payloads::of_record(&*self.storage, log, seq).await;
         found.is_ok_and(|found| found.is_some_and(|found| found.number == kept.number))
     }
 
-    /// A sound copy and where it is from. A replica that has not got the payload, or not soundly, says so.
+    /// Returns an intact copy of a chunk and the address of the replica that provided it. A replica that
+    /// responds with `NOT_FOUND` or `DATA_LOSS` counts as reachable.
     async fn fetch_chunk(
         &self,
         log: LogName,
@@ -98,7 +100,7 @@ impl Inner {
                 Ok(Some(bytes)) => return Ok((bytes, address.clone())),
                 Ok(None) => {}
                 Err(status) => {
-                    tracing::debug!(%address, %status, "a replica does not give a chunk");
+                    tracing::debug!(%address, %status, "failed to fetch a chunk from a replica");
                     unreachable |= !matches!(status.code(), Code::NotFound | Code::DataLoss);
                 }
             }

@@ -1,5 +1,5 @@
-//! As coordinator: records of push servers go into this boot's current origin log of their bucket, and are answered as
-//! they get further.
+//! The coordinator role: appends records from push servers to the current origin log of their bucket, and
+//! sends a result at each ack level that they reach.
 
 mod recorded;
 
@@ -25,13 +25,13 @@ use crate::convert;
 use crate::outlet::Outlet;
 use recorded::Recorded;
 
-/// Pushes that wait for an answer; beyond it they are refused.
+/// The maximum number of pushes waiting for a result. Further pushes are rejected.
 const WAITING_MAX: usize = 1 << 18;
-/// Answers that wait for a stream that does not read; beyond it the stream is given up.
+/// The maximum number of unsent results per stream. A stream that exceeds it is closed.
 const ANSWERS_MAX: usize = 1 << 17;
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// One push: its stream and its tag there.
+/// Identifies a push by its stream ID and its tag in that stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Push {
     stream: u64,
@@ -44,15 +44,16 @@ struct AppendStream {
     answers: Vec<Appended>,
 }
 
-/// A coordinator's own logs and the pushes that wait on them.
+/// The coordinator's origin logs and the pushes that are waiting for results.
 #[derive(Debug)]
 pub(crate) struct Coordinator {
-    /// This boot's current log of each bucket.
+    /// This incarnation's current lane 0 log of each bucket.
     current: Vec<Option<LogNo>>,
+    /// Decides, for each bucket, when to start an overtaking log.
     successions: Vec<Succession>,
     appends: BTreeMap<LogNo, Appends<Push>>,
     streams: BTreeMap<u64, AppendStream>,
-    /// Streams with answers to send.
+    /// Streams that have unsent results.
     answering: BTreeSet<u64>,
     waiting: usize,
     recorded: Recorded,
@@ -76,18 +77,18 @@ impl Coordinator {
         self.successions.resize(buckets, Succession::default());
     }
 
-    /// Pushes that wait for an answer.
+    /// Returns the number of pushes that are waiting for a result.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// No more pushes may wait.
+    /// Returns whether the limit on waiting pushes has been reached.
     pub(super) fn is_full(&self) -> bool {
         self.waiting >= WAITING_MAX
     }
 
-    /// Whether pushes at `level` must be refused. The levels that stall when other datacenters are unreachable are
-    /// refused earlier, so that their backlog leaves room for the lower levels (I7).
+    /// Returns whether pushes at `level` must be rejected. The levels that stall when other datacenters are
+    /// unreachable are rejected earlier, so that their backlog leaves capacity for the lower levels (I7).
     fn is_full_for(&self, level: Level) -> bool {
         self.waiting
             >= match level {
@@ -97,7 +98,7 @@ impl Coordinator {
             }
     }
 
-    /// This boot's current log of small records.
+    /// Returns this incarnation's current lane 0 log of `bucket`.
     pub(super) fn current(&self, bucket: Bucket) -> Option<LogNo> {
         self.current.get(usize::from(bucket.0)).copied().flatten()
     }
@@ -106,7 +107,7 @@ impl Coordinator {
         self.current(bucket) == Some(log)
     }
 
-    /// Whether a push waits on a record of this log below `end`.
+    /// Returns whether a push is waiting for a record of this log below `end`.
     pub(crate) fn waits_below(&self, log: LogNo, end: u64) -> bool {
         self.appends.get(&log).is_some_and(|appends| appends.waits_below(end))
     }
@@ -118,7 +119,7 @@ impl Coordinator {
         }
     }
 
-    /// Steps the pushes that wait on one log; returns their answers.
+    /// Applies `step` to the pushes waiting for one log, and returns the results that it produces.
     fn step(
         &mut self,
         log: LogNo,
@@ -162,7 +163,7 @@ impl Worker {
             Err(_) => return Err(status::invalid("level", "is unknown")),
         };
         if level.is_some_and(|level| self.coordinator.is_full_for(level)) {
-            return Err(status::overloaded("too many pushes wait for this ack level", RETRY_AFTER));
+            return Err(status::overloaded("too many pushes are waiting for this ack level", RETRY_AFTER));
         }
         if let Some(barrier) = append.barrier {
             return self.barrier(push, barrier, append.patience_ms);
@@ -214,7 +215,7 @@ impl Worker {
         Ok((log, seq))
     }
 
-    /// A push waits for a record to reach a level; until when, at most.
+    /// Registers a push that waits for a record to reach `level`. Returns the push's deadline.
     pub(super) fn wait_for(
         &mut self,
         log: LogNo,
@@ -234,26 +235,27 @@ impl Worker {
         until
     }
 
-    /// Whether a record of this topic may be stored at all. Unknown topics may: what they are, the facts will say.
+    /// Checks that a record of this topic may be appended. An unknown topic is allowed, because its order
+    /// event may still be on its way.
     pub(super) fn admit(&self, topic: TopicId, produced: Option<Produced>) -> Result<(), Status> {
         if self.shutdown.is_draining() {
             return Err(status::unavailable(reason::DRAINING, "the store is draining"));
         }
         if topic.counter() == 0 || !self.catalog.holds(topic.bucket()) {
-            return Err(status::failed_precondition(reason::STALE, "the topic's bucket is not held here"));
+            return Err(status::failed_precondition(reason::STALE, "this store is not a replica of the topic's bucket"));
         }
         self.diverged.check(topic.bucket())?;
         if self.catalog.is_deleted(topic) {
             return Err(status::not_found("the topic was deleted"));
         }
         if self.coordinator.is_full() {
-            return Err(status::overloaded("too many pushes wait for their answers", RETRY_AFTER));
+            return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
         }
         let fits = produced.map_or(Ok(()), |of| self.catalog.producers().check(topic, &of));
         fits.map_err(|unfit| status::producer_limit(unfit.to_string()))
     }
 
-    /// Takes an accepted record into memory and into the next write.
+    /// Adds an accepted record to the cache and to the next write.
     pub(super) fn store(&mut self, log: LogNo, seq: u64, record: &Record, kind: Run) {
         let name = self.catalog.log(log).name;
         let value = self.recent.push(log, seq, record, self.now());
@@ -261,6 +263,7 @@ impl Worker {
         self.grown.insert(log);
     }
 
+    /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.
     fn current_log(&mut self, bucket: Bucket, now: Duration) -> LogNo {
         let at = usize::from(bucket.0);
         let current = self.coordinator.current[at];
@@ -286,7 +289,8 @@ impl Worker {
         log
     }
 
-    /// This store's disk or another's has more of a log: pushes that wait on it may have got further.
+    /// Sends `Stored` and `Everywhere` results after more of a log has become durable, here or on another
+    /// store.
     pub(super) fn own_log_moved(&mut self, log: LogNo) {
         let known = self.catalog.log(log);
         let stored = known.stored_end(self.layout.is_alone(known.name.bucket));
@@ -298,13 +302,14 @@ impl Worker {
         self.answer(log, answers);
     }
 
-    /// Facts that are on disk here give a log's records their IDs.
+    /// Sends `Ordered` and `Duplicate` results for records that have been sequenced.
     pub(crate) fn own_log_ordered(&mut self, log: LogNo, from: u64, runs: &[OrderedRun]) {
         let answers = self.coordinator.step(log, |appends, answers| appends.ordered(from, runs, answers));
         self.answer(log, answers);
     }
 
-    /// A log is closed: every replica, in every datacenter, has said that it has it to its end on disk.
+    /// Completes the pushes of a closed log. A log closes only after every replica in every datacenter has it
+    /// on disk up to its end.
     pub(super) fn own_log_closed(&mut self, log: LogNo) {
         let answers = self.coordinator.step(log, |appends, answers| appends.everywhere(u64::MAX, answers));
         self.answer(log, answers);
@@ -335,12 +340,12 @@ impl Worker {
         }
     }
 
-    /// A log of this boot that goes on.
+    /// Returns whether this incarnation still appends to `log`.
     pub(super) fn is_current(&self, log: LogNo, bucket: Bucket) -> bool {
         self.coordinator.is_current(log, bucket) || self.large.is_current(log, bucket)
     }
 
-    /// A log of this boot is on disk in another datacenter up to a new end.
+    /// Notes that more of one of this incarnation's logs is durable in another datacenter.
     pub(super) fn progressed_away(&mut self, log: LogNo) {
         let known = self.catalog.log(log);
         let bucket = known.name.bucket;
@@ -351,7 +356,7 @@ impl Worker {
         }
     }
 
-    /// A store of another datacenter follows (again).
+    /// Notes that a follower in another datacenter has connected, which may end an outage.
     pub(super) fn contact(&mut self, node: trunkline_types::NodeId) {
         let now = self.now();
         for (bucket, succession) in (0u16..).zip(self.coordinator.successions.iter_mut()) {
@@ -361,6 +366,7 @@ impl Worker {
         }
     }
 
+    /// Sends the queued results. Drops streams that are closed or too far behind.
     pub(super) fn flush_answers(&mut self) {
         let coordinator = &mut self.coordinator;
         let streams = &mut coordinator.streams;
@@ -379,6 +385,7 @@ impl Worker {
         });
     }
 
+    /// Drops pushes that have timed out or whose stream has closed.
     pub(super) fn expire_appends(&mut self) {
         let now = self.now();
         self.coordinator.streams.retain(|_, stream| !stream.outlet.is_closed());

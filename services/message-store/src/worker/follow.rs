@@ -1,5 +1,5 @@
-//! As follower: what holders send is taken where it continues a log, acknowledged when it is on disk, and asked for
-//! elsewhere when it does not come.
+//! The follower side of replication: accepts records that continue a log, acknowledges them once they are
+//! durable, and requests missing records from other sources.
 
 mod pull;
 
@@ -19,30 +19,33 @@ use super::skip::Skips;
 use crate::convert;
 use crate::outlet::Outlet;
 
-/// Cursors, acknowledgements and wants of one message.
+/// The maximum number of cursors, acknowledgements or requests of each kind in one message.
 const ENTRIES_MAX: usize = 1_000;
 
-/// A store that this one follows.
+/// A connected store that this store replicates from.
 #[derive(Debug)]
 struct Holder {
     boot: Boot,
     stream: u64,
     outlet: Outlet<FollowRequest>,
-    /// Logs whose cursors are still to be said; `None` once all are.
+    /// Logs whose cursors have not been sent yet. `None` once all have been sent.
     cursors: Option<VecDeque<LogNo>>,
+    /// This follower's status must be sent.
     standing_due: bool,
+    /// Logs whose durable end must be acknowledged.
     acknowledge: BTreeSet<LogNo>,
-    /// It waits for one of them: at once, not at the next tick.
+    /// The source is waiting for an acknowledgement, so it is sent without waiting for a tick.
     urgent: bool,
-    /// It may wait for one of them: at the next tick.
+    /// The source may be waiting for an acknowledgement, so it is sent at the next tick.
     soon: bool,
     sent_at: Duration,
-    /// The same of logs that are closed and complete here, which it does not know yet.
+    /// Acknowledgements for logs that are closed and complete here, but that the source still sends.
     acknowledge_closed: BTreeMap<LogName, u64>,
-    /// Logs that it, or an earlier stream, has sent records of.
+    /// Logs of which this source, or an earlier stream, has sent records.
     delivers: BTreeSet<LogNo>,
+    /// Requests to start or stop sending a log that have not been sent yet.
     wants: Vec<Want>,
-    /// It has announced what it had beyond the cursors.
+    /// The source has announced all the logs in which it was ahead of the cursors.
     announced: bool,
 }
 
@@ -52,51 +55,55 @@ impl Holder {
     }
 }
 
-/// This store as follower.
+/// This store's state as a follower.
 #[derive(Debug, Default)]
 pub(crate) struct Following {
     holders: BTreeMap<NodeId, Holder>,
-    /// Stores that there is no stream from; siblings until they have caught up, too.
+    /// Peers without a stream to this store. A reconnected sibling stays here until it has caught up.
     down: BTreeSet<NodeId>,
-    /// Caught up with the siblings since the start.
+    /// This store has caught up with its siblings since it started, so it can act as relay.
     relay: bool,
+    /// The status last queued for the sources: `can_relay` and the peers that are down.
     said: Option<(bool, Vec<NodeId>)>,
-    /// Who delivered a log's last records.
+    /// The source of each log's most recent new records.
     sources: BTreeMap<LogNo, NodeId>,
-    /// Logs that somebody has more of.
+    /// Logs of which another store has more records.
     pulls: BTreeMap<LogNo, Pull>,
+    /// When this store was last caught up with each peer that it now lags behind.
     behind_since: BTreeMap<NodeId, Duration>,
-    /// Records that are said to be gone.
+    /// Ranges that sources have reported as trimmed.
     pub(super) skips: Skips,
 }
 
 impl Following {
+    /// Queues a request to a source. Does nothing if the source is not connected.
     pub(super) fn want(&mut self, holder: NodeId, want: Want) {
         if let Some(holder) = self.holders.get_mut(&holder) {
             holder.wants.push(want);
         }
     }
 
-    /// Some acknowledgement waits for the next tick.
+    /// Returns whether an acknowledgement is waiting for the next tick.
     pub(super) fn want_tick(&self) -> bool {
         self.holders.values().any(|holder| holder.has_acknowledgements() && !holder.outlet.is_closed())
     }
 }
 
-/// Streams come and go.
+/// Connection handling.
 impl Worker {
     pub(super) fn holder_up(&mut self, node: NodeId, boot: Boot, stream: u64, outlet: Outlet<FollowRequest>) {
         let Some(near) = self.layout.peer(node).map(|peer| peer.near) else { return };
         if let Err(other) = self.is_newest(node, boot) {
-            tracing::debug!(%node, %boot, %other, "a holder is not followed: another boot of it was seen");
-            return; // The stream ends with its outlet.
+            tracing::debug!(%node, %boot, %other, "ignoring a source because another incarnation of it was seen");
+            return; // Dropping the sender closes the stream.
         }
         if !near {
             self.following.down.remove(&node);
         }
         let shared = |&log: &LogNo| self.layout.shares(node, self.catalog.log(log).name.bucket);
         let cursors: VecDeque<LogNo> = self.catalog.all_open_logs().filter(shared).collect();
-        // What an earlier stream brought and is not on disk yet, its cursor does not say.
+        // Records from an earlier stream may not be durable yet. The cursor does not cover them, so they need
+        // an acknowledgement on this stream.
         let under_way = |&log: &LogNo| {
             let known = self.catalog.log(log);
             known.accepted() > known.durable() && known.name.boot != self.host.identity.boot
@@ -132,7 +139,7 @@ impl Worker {
         self.standing_changed();
     }
 
-    /// Holders hear what this follower stands ready for when that changes.
+    /// Recomputes this follower's status, and schedules it for all sources if it has changed.
     pub(super) fn standing_changed(&mut self) {
         let following = &mut self.following;
         for (node, follower) in &self.followers {
@@ -148,7 +155,7 @@ impl Worker {
         }
     }
 
-    /// May be relay once no sibling that can be reached has more than is here.
+    /// Allows this store to act as relay once no reachable sibling is ahead of it.
     fn check_relay(&mut self) {
         if self.following.relay {
             return;
@@ -168,7 +175,7 @@ impl Worker {
     }
 }
 
-/// What holders send.
+/// Messages from sources.
 impl Worker {
     pub(super) fn holder_frame(
         &mut self,
@@ -181,8 +188,8 @@ impl Worker {
             return;
         }
         if let Err(malformed) = self.take_holder_frame(node, frame) {
-            tracing::warn!(%node, %malformed, "a holder's stream is ended");
-            self.following.holders.remove(&node); // Its task ends with its outlet, and dials again.
+            tracing::warn!(%node, %malformed, "closing the stream from a source after a malformed message");
+            self.following.holders.remove(&node); // The stream closes and its task reconnects.
         }
         self.commit.hold(permit);
     }
@@ -213,15 +220,16 @@ impl Worker {
         Ok(())
     }
 
+    /// Finds or opens the log that a source refers to. Returns `None` if this store must not replicate it.
     pub(super) fn known_log(
         &mut self,
         name: LogName,
         predecessor: Option<trunkline_wire::internal::Predecessor>,
     ) -> Option<LogNo> {
-        // What this boot writes, it follows from nobody.
+        // This incarnation never replicates its own logs.
         let (own, boot) = (name.node == self.me(), self.host.identity.boot);
         if own && name.boot.counter >= boot.counter && name.boot != boot {
-            self.give_up(&format!("there is log {name} of this node, whose boot is {boot}"));
+            self.give_up(&format!("a peer has log {name} of this node, but this is incarnation {boot}"));
         }
         let closed = self.catalog.is_closed_and_complete(&name);
         if (own && name.boot == boot) || closed || !self.catalog.holds(name.bucket) {
@@ -234,6 +242,7 @@ impl Worker {
         Some(log)
     }
 
+    /// Handles a source's announcement of a log's durable end, and pulls the log if it is ahead.
     fn holder_has(&mut self, node: NodeId, end: LogEnd) -> Result<(), Malformed> {
         let name = convert::log_name(end.log)?;
         let has = number(end.end, "end")?;
@@ -269,12 +278,13 @@ impl Worker {
         }
         let takes = self.takes_large(node, log, sent.from, &sent.records)?;
         if takes == 0 && !sent.records.is_empty() {
-            return Ok(()); // There is no room.
+            return Ok(()); // Too many records are waiting for payloads.
         }
         sent.records.truncate(takes);
         match self.catalog.accept(log, sent.from, &kinds[..takes]) {
             Accepted::Gap { next } => match self.following.skips.get_mut(&log) {
-                // What is said to be gone in between is asked for no more; what follows is, once that was passed over.
+                // The gap is reported as trimmed, so do not request it. The records after it are requested
+                // once it has been skipped.
                 Some(skip) => {
                     skip.said_by.insert(node);
                 }
@@ -297,7 +307,7 @@ impl Worker {
         Ok(())
     }
 
-    /// A holder sends of a log that is closed and complete here: it need not.
+    /// Tells a source to stop sending a log, if that log is closed and complete here.
     pub(super) fn acknowledge_closed(&mut self, node: NodeId, log: LogName, end: u64) {
         if let Some(holder) = self.following.holders.get_mut(&node)
             && self.catalog.is_closed_and_complete(&log)
@@ -306,15 +316,16 @@ impl Worker {
         }
     }
 
-    /// Records came from a holder; `known`: none of them was new.
+    /// Updates acknowledgements and pulls after records arrived from a source. `is_repeat` is true if none of
+    /// them were new.
     fn delivered(&mut self, node: NodeId, log: LogNo, known: bool) {
         if let Some(holder) = self.following.holders.get_mut(&node) {
-            // The first time it also hears what was here before: no cursor may have said it.
+            // Acknowledge the first records too, because no cursor may have reported what was already here.
             let first = holder.delivers.insert(log);
             if first || known {
                 holder.acknowledge.insert(log);
             }
-            // Before the write: should this store forget it, the holder will know.
+            // Send this before the write, so that the source can detect it if this store loses earlier data.
             holder.urgent |= first;
         }
         if !known {
@@ -339,12 +350,12 @@ impl Worker {
         tracing::debug!(log = %name, %origin, boot, holder = %now, ?was_near, is_near, "a log comes another way");
     }
 
-    /// Records of this log are on disk here: whoever sends them hears of it.
+    /// Schedules an acknowledgement of the log's durable end to every source that sends the log.
     pub(super) fn acknowledge(&mut self, log: LogNo) {
         let Some(name) = self.catalog.get(log).map(|log| log.name) else { return };
         let near = self.layout.is_near(name.node);
-        // LOCAL waits for the coordinator's sibling, and for others only where there is none. EVERYWHERE waits for all, and
-        // can wait a little longer.
+        // LOCAL waits for the coordinator's sibling, or for other stores if there is no sibling. EVERYWHERE
+        // waits for all stores, but tolerates a short delay.
         let soon = near || !self.layout.has_sibling(name.node, name.bucket, &self.following.down);
         for (&node, holder) in &mut self.following.holders {
             if holder.delivers.contains(&log) {
@@ -355,7 +366,7 @@ impl Worker {
         }
     }
 
-    /// A log that is closed and complete needs no attention any more.
+    /// Removes the follower state of a closed and complete log.
     pub(super) fn forget_followed(&mut self, log: LogNo) {
         self.following.sources.remove(&log);
         self.following.pulls.remove(&log);
@@ -367,7 +378,7 @@ impl Worker {
         }
     }
 
-    /// Another datacenter has more of this log: whoever it comes from hears of it.
+    /// Schedules an acknowledgement to the log's source, to pass on the progress of another datacenter.
     pub(super) fn tell_source(&mut self, log: LogNo) {
         if let Some(source) = self.following.sources.get(&log)
             && let Some(holder) = self.following.holders.get_mut(source)
@@ -377,7 +388,7 @@ impl Worker {
     }
 }
 
-/// Messages to holders.
+/// Messages to sources.
 impl Worker {
     pub(super) fn fill_holders(&mut self) {
         let nodes: Vec<NodeId> = self.following.holders.keys().copied().collect();
@@ -387,6 +398,7 @@ impl Worker {
         }
     }
 
+    /// Sends one message if one is due and the stream has capacity. Returns whether it did.
     fn fill_holder(&mut self, node: NodeId, now: Duration) -> bool {
         let Some(holder) = self.following.holders.get_mut(&node) else { return false };
         let may_go = holder.urgent
@@ -452,7 +464,7 @@ impl Worker {
         }
     }
 
-    /// How far this store is behind each peer's own origin logs.
+    /// Returns how far this store lags behind each peer's own origin logs.
     pub(super) fn replication(&mut self) -> Vec<ReplicationStatus> {
         let now = self.now();
         let mut behind: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -465,7 +477,7 @@ impl Worker {
         for peer in &self.layout.peers {
             let records_behind = behind.get(&peer.node).copied().unwrap_or(0);
             let holder = self.following.holders.get(&peer.node);
-            // Of a peer that has not said what it has, nothing is known: not that there is no more.
+            // Until a peer has announced its logs, this store cannot assume that it has caught up.
             let since = match records_behind {
                 0 if holder.is_some_and(|holder| holder.announced) => {
                     self.following.behind_since.remove(&peer.node);

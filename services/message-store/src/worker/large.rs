@@ -1,8 +1,11 @@
-//! Large payloads: those that push servers bring before their record, those that records of others name and that are
-//! still to come, and what goes with a record that is dropped.
+//! Tracks large payloads until their records are durable: uploads from push servers, and fetches for
+//! replicated records. Deletes the payloads of dropped records.
 //!
-//! **Invariant** (I1, I2): a record is written, and so acknowledged and reported, only with all chunks of its payload on
-//! disk. **Invariant** (I10): chunks go with their record, or where no record of them was ever told to be here.
+//! **Invariant** (I1, I2): a record is written, and therefore acknowledged and reported, only when all chunks
+//! of its payload are durable.
+//!
+//! **Invariant** (I10): chunks are deleted only with their record, or if their record was never acknowledged
+//! here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,10 +31,10 @@ use crate::payloads::upload::Announced;
 use crate::payloads::{self, Kept};
 use crate::recover::Undecided;
 
-/// Records that were passed over are asked for again once there is room for so many.
+/// Deferred records are requested again once this many fit.
 const ROOM_MIN: usize = RECORDS_AWAITING_MAX / 8;
 
-/// A record that waits for its payload, and who has sent it.
+/// A record that is waiting for its payload, and the store that sent it.
 #[derive(Debug)]
 struct Taken {
     record: Record,
@@ -39,18 +42,18 @@ struct Taken {
     source: NodeId,
 }
 
-/// A payload whose record is not on disk here yet.
+/// A payload whose record is not durable here yet.
 #[derive(Debug)]
 struct UnderWay {
     kept: Kept,
-    /// So many chunks are on disk.
+    /// The number of durable chunks.
     have: Arc<watch::Sender<u32>>,
     fetch: Option<Task>,
-    /// All of it is here, and its record is on its way to disk.
+    /// The payload is complete and its record is being written.
     stored: bool,
 }
 
-/// What push servers bring; all chunks once they are on disk, by their checksums.
+/// An upload from a push server. `chunks` holds the checksums once all chunks are durable.
 #[derive(Debug)]
 struct Upload {
     announced: Announced,
@@ -58,21 +61,22 @@ struct Upload {
     _slot: Reservation,
 }
 
+/// The worker's state for large payloads.
 #[derive(Debug)]
 pub(crate) struct Large {
     fetches: Fetches,
-    /// This boot's log of large payloads of each bucket.
+    /// This incarnation's lane 1 log of each bucket.
     current: BTreeMap<Bucket, LogNo>,
     uploads: BTreeMap<PayloadNo, Upload>,
     /// One slot per upload, by topic, so that the slow uploads of one topic cannot take them all.
     upload_slots: Budget,
-    /// Numbers of payloads that were given in this boot.
+    /// The last payload counter that this incarnation has used.
     numbers: u32,
     awaiting: Awaiting<Taken>,
     under_way: BTreeMap<(LogNo, u64), UnderWay>,
-    /// Of records that are on disk here and may yet lie beyond their log's end.
+    /// The payloads of durable records that could still turn out to lie beyond their log's end.
     undecided: Undecided,
-    /// Logs of which there was more than there is room for, and who has it.
+    /// Logs with records that did not fit into `awaiting`, and the source to request them from again.
     passed_over: BTreeMap<LogNo, NodeId>,
 }
 
@@ -95,18 +99,19 @@ impl Large {
         self.current.get(&bucket) == Some(&log)
     }
 
-    /// A record that waits here for its payload may be followed all the same: whoever does waits likewise.
+    /// Returns a record that is waiting for its payload. It can already be sent to followers, which then wait
+    /// for the payload too.
     pub(super) fn record(&self, log: LogNo, seq: u64) -> Option<&Record> {
         self.awaiting.get(log, seq).map(|taken| &taken.record)
     }
 }
 
-/// As coordinator.
+/// The coordinator's side.
 impl Worker {
     pub(super) fn upload_begin(&mut self, announced: Announced) -> Result<PayloadNo, Status> {
         self.admit(announced.topic, None)?;
         let Some(_slot) = self.large.upload_slots.try_reserve(announced.topic.0, 1) else {
-            return Err(status::overloaded("too many large payloads are under way", RETRY_AFTER));
+            return Err(status::overloaded("too many large payloads are being uploaded", RETRY_AFTER));
         };
         let number = self.payload_number();
         self.large.uploads.insert(number, Upload { announced, chunks: None, _slot });
@@ -119,7 +124,7 @@ impl Worker {
         }
     }
 
-    /// The push server is gone, or needs it no more: what no record has named goes.
+    /// Deletes the upload of a closed stream, unless a record has claimed it.
     pub(super) fn upload_gone(&mut self, upload: PayloadNo) {
         if self.large.uploads.remove(&upload).is_some() {
             self.drop_payload(upload, None);
@@ -131,24 +136,25 @@ impl Worker {
         PayloadNo::new(self.host.identity.boot, self.large.numbers)
     }
 
-    /// The payload that a record was sent for, where all of it is here.
+    /// Claims a complete upload for `record`, after checking that the record describes it.
     pub(super) fn uploaded(&mut self, upload: u64, record: &Record) -> Result<Kept, Status> {
         let what = ChunkedPayload::of_body(record.body.clone())?;
         let number = PayloadNo(upload);
         let Some(Upload { announced, chunks: Some(chunks), .. }) = self.large.uploads.get(&number) else {
-            return Err(status::failed_precondition(reason::STALE, "the payload is not here"));
+            return Err(status::failed_precondition(reason::STALE, "this store has no complete upload with this number"));
         };
         let is_it = announced.topic == TopicId(record.topic_id)
             && (announced.bytes, announced.chunk_bytes) == (what.bytes, what.chunk_bytes)
             && *chunks == what.chunks;
         if !is_it {
-            return Err(status::invalid("record.large", "is not what was uploaded"));
+            return Err(status::invalid("record.large", "does not match the upload"));
         }
         self.large.uploads.remove(&number);
         Ok(Kept { number, what: Arc::new(what) })
     }
 
-    /// This boot's one log of large payloads of a bucket: outages let nothing overtake in it.
+    /// Returns this incarnation's lane 1 log of a bucket, opening it if necessary. Lane 1 has no overtaking
+    /// logs.
     pub(super) fn current_large_log(&mut self, bucket: Bucket) -> LogNo {
         if let Some(&log) = self.large.current.get(&bucket) {
             return log;
@@ -162,7 +168,7 @@ impl Worker {
         log
     }
 
-    /// A record whose payload is on disk here: written with what ties the two together.
+    /// Writes a record whose payload is durable, together with the row that links them.
     pub(super) fn store_large(&mut self, log: LogNo, seq: u64, record: &Record, kind: Run, kept: Kept) {
         self.commit.payload(log, seq, &kept);
         self.store(log, seq, record, kind);
@@ -175,8 +181,8 @@ impl Worker {
             .or_insert(under_way);
     }
 
-    /// Answered once all that was taken into this boot's current log of a bucket and lane is ordered, or all of the
-    /// producer that is named.
+    /// Handles a barrier. It completes when all records in the current log of its bucket and lane are
+    /// sequenced, or immediately if it names a producer that has no unsequenced records.
     pub(super) fn barrier(&mut self, push: Push, barrier: Barrier, patience_ms: u32) -> Result<(), Status> {
         let bucket = Bucket(u16::try_from(barrier.bucket).map_err(|_| Malformed("barrier.bucket"))?);
         let log = match u8::try_from(barrier.lane).map(Lane) {
@@ -190,7 +196,7 @@ impl Worker {
         let open = log.and_then(|log| Some((log, self.catalog.get(log)?)));
         match open {
             Some(_) if self.coordinator.is_full() => {
-                return Err(status::overloaded("too many pushes wait for their answers", RETRY_AFTER));
+                return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
             }
             Some((log, known)) if known.ordered() < known.accepted() => {
                 let last = known.accepted() - 1;
@@ -202,10 +208,10 @@ impl Worker {
     }
 }
 
-/// As follower.
+/// The follower's side.
 impl Worker {
-    /// How many of a holder's records may be taken: those of large payloads, as far as they say what it is and there is
-    /// room.
+    /// Returns how many of `records` can be accepted now. For lane 1, validates their payload descriptions
+    /// and applies the limit on records waiting for payloads.
     pub(crate) fn takes_large(
         &mut self,
         node: NodeId,
@@ -228,7 +234,7 @@ impl Worker {
         Ok(takes.min(records.len()))
     }
 
-    /// A record that continues its log, and whose payload is to be fetched before it is written.
+    /// Holds back an accepted record until its payload has been fetched.
     pub(crate) fn await_payload(&mut self, source: NodeId, log: LogNo, seq: u64, record: Record, kind: Run) {
         let what = ChunkedPayload::of_body(record.body.clone()).expect("checked before it was accepted");
         let kept = Kept { number: self.payload_number(), what: Arc::new(what) };
@@ -241,11 +247,13 @@ impl Worker {
         self.fetch_payloads();
     }
 
-    /// On whose account a record waits that comes from `source`: this store itself copies logs.
+    /// Returns the quota that a waiting record counts against: its origin's, or `None` if this store is
+    /// copying a closed log.
     fn share(&self, source: NodeId, log: LogNo) -> Share {
         (source != self.me()).then(|| self.catalog.log(log).name.node)
     }
 
+    /// Starts as many pending fetches as the limits allow.
     fn fetch_payloads(&mut self) {
         while let Some((log, seq)) = self.large.awaiting.next_fetch() {
             let name = self.catalog.log(log).name;
@@ -267,7 +275,7 @@ impl Worker {
         if complete {
             self.payload_completed(log, seq);
         } else {
-            // Perhaps its message is kept no more.
+            // The message may have been trimmed, so check the index.
             self.loads.orders(log, seq, OrdersFor::Payload { seq });
         }
     }
@@ -284,8 +292,8 @@ impl Worker {
         self.fetch_payloads();
     }
 
-    /// Nobody has given a payload. `orders`: what became of its record. Of what is gone no payload is needed: the record
-    /// is written, so that those behind it may be, and leaves the disk again.
+    /// Handles a failed fetch, given the ordered runs of the record's log. A trimmed record needs no payload:
+    /// it is written so that later records can follow, and is then purged. Other fetches are retried.
     pub(super) fn payload_failed(&mut self, log: LogNo, seq: u64, orders: &Orders) {
         if self.catalog.gone_until(seq, &orders.runs, &orders.voids) > seq {
             return self.payload_completed(log, seq);
@@ -294,12 +302,12 @@ impl Worker {
         self.fetch_payloads();
     }
 
-    /// Whether records of this log wait for their payloads.
+    /// Returns whether any records of this log are waiting for their payloads.
     pub(super) fn awaits_payloads(&self, log: LogNo) -> bool {
         self.large.awaiting.has(log)
     }
 
-    /// There is room again for records that were not taken.
+    /// Requests deferred records again if there is capacity for them.
     fn ask_for_passed_over(&mut self) {
         for (log, node) in std::mem::take(&mut self.large.passed_over) {
             let Some(known) = self.catalog.get(log) else { continue };
@@ -313,9 +321,10 @@ impl Worker {
     }
 }
 
-/// Both.
+/// Both sides.
 impl Worker {
-    /// Records of a log are on disk here: their payloads are found there from now on.
+    /// Stops tracking the payloads of records that have become durable. They are looked up on disk from now
+    /// on.
     pub(super) fn large_durable(&mut self, log: LogNo, end: u64) {
         let large = &mut self.large;
         while let Some((&at, _)) = large.under_way.range((log, 0)..(log, end)).next() {
@@ -325,7 +334,8 @@ impl Worker {
         }
     }
 
-    /// What is ordered stays; it goes by trim alone.
+    /// Retries deferred records and forgets the payloads of sequenced records, which only a trim deletes.
+    /// Called once a second.
     pub(super) fn large_second(&mut self) {
         self.ask_for_passed_over();
         let catalog = &self.catalog;
@@ -333,13 +343,14 @@ impl Worker {
         self.large.undecided.retain(|&(log, seq), _| undecided(log, seq));
     }
 
-    /// A log has come to its end: what lies beyond is waited for no more, and the chunks of what is here go with it.
+    /// Cancels the fetches and deletes the chunks of records beyond the `end` of a closed log.
     pub(super) fn drop_large_beyond(&mut self, log: LogNo, end: u64) {
         self.large.awaiting.drop_from(log, end);
         let beyond = (log, end)..(log, u64::MAX);
         while let Some((&at, _)) = self.large.under_way.range(beyond.clone()).next() {
             match self.large.under_way.remove(&at) {
-                // With the rows that drop its record, which may be on disk by then.
+                // Delete the chunks in the batch that drops the record, because the record may be durable by
+                // then.
                 Some(under_way) if under_way.stored => self.commit.drop_chunks(under_way.kept.number),
                 Some(under_way) => self.drop_payload(under_way.kept.number, under_way.fetch),
                 None => {}
@@ -357,7 +368,8 @@ impl Worker {
         self.large.passed_over.remove(&log);
     }
 
-    /// Takes chunks away once nobody writes more of them. A crash before leaves it to the next start.
+    /// Deletes a payload's chunks after stopping its fetch. If the process crashes first, the next start
+    /// deletes them.
     fn drop_payload(&self, number: PayloadNo, fetch: Option<Task>) {
         let storage = self.large.fetches.storage().clone();
         self.host.process.spawn("store-drop-payload", async move {
@@ -367,7 +379,7 @@ impl Worker {
             }
             let mut batch = Batch::new();
             payloads::drop_begun(&mut batch, number);
-            // A disk that fails ends the process by whoever waits for it.
+            // A disk failure stops the process when another write fails.
             let _ = storage.write(batch).await;
         });
     }

@@ -1,4 +1,5 @@
-//! What is read from disk on the worker's behalf: a bounded number at a time, each with a bounded answer.
+//! Disk reads that run in the background for the worker. Their concurrency and the size of their results are
+//! bounded.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -20,47 +21,52 @@ use crate::keys::PayloadNo;
 use crate::{keys, payloads, times};
 
 const LOADS_MAX: usize = 32;
-/// Rows of an index or of runs read at a time.
+/// The maximum number of rows per read.
 const ROWS_MAX: usize = 512;
-/// Bytes of records read at a time to be counted.
+/// The maximum number of record bytes per read when measuring a topic.
 const SIZES_BYTES: usize = 1 << 20;
 
-/// What is known of a topic that has something to leave the disk.
+/// The rows needed to purge the next part of a topic.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(super) purge: Purge,
-    /// Runs of its index, and whether there are no more.
+    /// The topic's next index runs.
     pub(super) runs: Vec<IndexRun>,
+    /// There are no index runs after `runs`.
     pub(super) all: bool,
-    /// The order time of the first run is said here; no row before it is needed.
+    /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted.
     pub(super) times_from: u64,
     pub(super) payloads: Payloads,
 }
 
-/// Records that are no message.
+/// One page of discarded runs to purge.
 #[derive(Debug)]
 pub(crate) struct Voids {
     pub(super) voids: Vec<(LogNo, u64, Void)>,
     pub(super) payloads: Payloads,
+    /// The logs' durable ends when the read started.
     pub(super) written: Written,
-    /// Where there are more.
+    /// The key at which the next page starts, if there is one.
     pub(super) next: Option<Bytes>,
 }
 
-/// Large payloads of records that may leave the disk, by the records' places.
+/// The large payloads of records to purge, by log and sequence.
 pub(crate) type Payloads = BTreeMap<(LogNo, u64), PayloadNo>;
 
-/// What was read.
+/// The result of a background read.
 #[derive(Debug)]
 pub(crate) enum Loaded {
+    /// Index runs that the catalog requested.
     Index {
         topic: TopicId,
         runs: Vec<IndexRun>,
     },
+    /// A log's runs with their first sequences, which the catalog requested.
     Runs {
         log: LogNo,
         runs: Vec<(u64, Run)>,
     },
+    /// Records for a follower's catch-up. `damaged` means that the next record is missing or corrupt.
     Records {
         node: NodeId,
         stream: u64,
@@ -76,12 +82,12 @@ pub(crate) enum Loaded {
         orders: Orders,
         why: OrdersFor,
     },
-    /// Chunks of a topic that were counted before.
+    /// The saved size chunks of a topic.
     Chunks {
         topic: TopicId,
         chunks: Vec<Chunk>,
     },
-    /// The bytes of a topic's messages from an ID on.
+    /// The sizes of a topic's messages, starting at ID `from`.
     Sizes {
         topic: TopicId,
         from: u64,
@@ -90,30 +96,32 @@ pub(crate) enum Loaded {
     Failed(StorageError),
 }
 
-/// What became of a log's records, as it is on disk.
+/// The sequencing results of a range of a log's records, as stored on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Orders {
-    /// By first sequence, consecutive.
+    /// Consecutive runs with their first sequences.
     pub(crate) runs: Vec<(u64, OrderedRun)>,
+    /// Discarded runs that have not been purged, by first sequence.
     pub(crate) voids: BTreeMap<u64, Void>,
-    /// Where writes of the log's records began, as far as that is still kept; from the first on.
+    /// The first sequences of the log's oldest remaining write batches, in ascending order.
     pub(crate) writes: Vec<u64>,
 }
 
-/// Why a log's ordered runs are read.
+/// The reason for reading a log's ordered runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OrdersFor {
-    /// What is gone at its begin is to be kept as one row.
+    /// To merge the log's trimmed prefix into one row. `copies` counts the index copy parts applied before
+    /// the read.
     Prefix { copies: u64 },
-    /// A holder says that records up to here are gone.
+    /// To verify a source's claim that the records below `until` are trimmed.
     Skip { until: u64 },
-    /// A follower wants a record from here on that is not there.
+    /// To check whether a missing record that a follower needs is trimmed.
     Serve { node: NodeId, stream: u64, from: u64 },
-    /// Nobody gives the payload of this record.
+    /// To check whether a record whose payload could not be fetched is trimmed.
     Payload { seq: u64 },
 }
 
-/// Reads that are under way, and those that wait.
+/// The background reads that are in flight or queued.
 pub(crate) struct Loads {
     storage: Arc<dyn Storage>,
     under_way: FuturesUnordered<BoxFuture<'static, Loaded>>,
@@ -122,7 +130,7 @@ pub(crate) struct Loads {
 
 impl fmt::Debug for Loads {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Loads").field("under_way", &self.under_way.len()).finish_non_exhaustive()
+        f.debug_struct("Loads").field("in_flight", &self.under_way.len()).finish_non_exhaustive()
     }
 }
 
@@ -131,7 +139,7 @@ impl Loads {
         Self { storage, under_way: FuturesUnordered::new(), waiting: VecDeque::new() }
     }
 
-    /// The next that has ended; `None` while there is none. Cancel safe.
+    /// Returns the next completed read. Stays pending if there are no reads. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Loaded> {
         while self.under_way.len() < LOADS_MAX
             && let Some(load) = self.waiting.pop_front()
@@ -144,7 +152,7 @@ impl Loads {
         self.under_way.next().await
     }
 
-    /// Index runs of a topic, from the one that has `from` on.
+    /// Reads a topic's index runs, starting with the run that contains `from`.
     pub(crate) fn index(&mut self, topic: TopicId, from: u64) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -153,7 +161,7 @@ impl Loads {
         });
     }
 
-    /// What the records of a log from `from` on are.
+    /// Reads the topics and producers of a log's records, starting at `from`.
     pub(crate) fn runs(&mut self, log: LogNo, from: u64) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -174,7 +182,7 @@ impl Loads {
         });
     }
 
-    /// Records [from, until) of a log, about `bytes` of them, for a follower.
+    /// Reads up to about `bytes` of the records `from..until` of a log, for a follower.
     pub(crate) fn records(
         &mut self,
         node: NodeId,
@@ -196,7 +204,7 @@ impl Loads {
         &self.storage
     }
 
-    /// The next index runs of a topic that has something to leave the disk.
+    /// Reads the next page of a topic's purge.
     pub(crate) fn page(&mut self, purge: Purge) {
         let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
         self.push(async move {
@@ -209,7 +217,7 @@ impl Loads {
         });
     }
 
-    /// Records that are no message, of all logs, from this key on.
+    /// Reads a page of discarded runs across all logs, starting at the key `from`.
     pub(crate) fn voids(&mut self, from: Bytes, written: Written) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -228,7 +236,7 @@ impl Loads {
         });
     }
 
-    /// What became of a log's records from `from` on.
+    /// Reads a log's ordered runs, starting at `from`.
     pub(crate) fn orders(&mut self, log: LogNo, from: u64, why: OrdersFor) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -237,7 +245,7 @@ impl Loads {
         });
     }
 
-    /// Chunks of a topic that were counted before.
+    /// Reads the saved size chunks of a topic.
     pub(crate) fn chunks(&mut self, topic: TopicId) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -248,7 +256,8 @@ impl Loads {
         });
     }
 
-    /// The bytes of messages [from, until) of a topic: at least one's, however it is; one that cannot be read has none.
+    /// Reads the sizes of a prefix of the messages `from..until`. An unreadable message counts as 0 bytes, so
+    /// that it does not block the count.
     pub(crate) fn sizes(&mut self, topic: TopicId, from: u64, until: u64) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -294,7 +303,8 @@ async fn payloads(
     Ok(payloads)
 }
 
-/// What became of a log's records from `from` on, one page; `with_writes`: and where writes began.
+/// Reads one page of a log's ordered runs, starting with the run that contains `from`. With `with_writes`,
+/// also reads where the log's write batches start.
 pub(crate) async fn orders(
     storage: &dyn Storage,
     log: LogNo,
@@ -323,11 +333,12 @@ pub(crate) async fn orders(
     Ok(Orders { runs, voids, writes })
 }
 
+/// Returns the error for an undecodable row of the named column family.
 pub(crate) fn corrupt(space: &str) -> StorageError {
     StorageError::Corrupt(format!("a row of {space}"))
 }
 
-/// Index runs of [from, until) of a topic, from the one that has `from` on, at most `max`.
+/// Reads at most `max` index runs for the IDs `from..until`, starting with the run that contains `from`.
 pub(crate) async fn index_runs(
     storage: &dyn Storage,
     topic: TopicId,
@@ -345,8 +356,8 @@ pub(crate) async fn index_runs(
     rows.iter().map(run).collect()
 }
 
-/// Consecutive records [from, until) of a log, all of which are on disk, within a limit: as many as are sound, and
-/// whether the one behind them is not.
+/// Reads the durable records `from..until` of a log, within `limit`. Returns the leading intact records, and
+/// whether the next one is missing or corrupt.
 pub(crate) async fn records(
     storage: &dyn Storage,
     log: LogNo,
@@ -356,7 +367,7 @@ pub(crate) async fn records(
 ) -> Result<(Vec<Record>, bool), StorageError> {
     let rows = match storage.scan(keys::RECORDS, keys::place(log, from), keys::place(log, until), limit).await
     {
-        // Some of it cannot be read: as far as it goes, then.
+        // Part of the range is corrupt, so read as many records as possible individually.
         Err(StorageError::Corrupt(_)) => return one_by_one(storage, log, from..until, limit).await,
         rows => rows?,
     };
@@ -367,13 +378,13 @@ pub(crate) async fn records(
             None => return Ok((records, true)),
         }
     }
-    // At least one row comes if there is one.
+    // A scan returns at least one row if any exists.
     let damaged = records.is_empty() && from < until;
     Ok((records, damaged))
 }
 
-/// Records of several runs, one run after the other, all of which are on disk, within a limit: as many as are sound. None
-/// where the first one is not.
+/// Reads the durable records of several ranges in order, within `limit`. Returns the leading intact records,
+/// so the result is empty if the first one is corrupt.
 pub(crate) async fn replay(
     storage: &dyn Storage,
     runs: &[(LogNo, Range<u64>)],
@@ -385,7 +396,7 @@ pub(crate) async fn replay(
         rows: usize::try_from(seqs.end - seqs.start).unwrap_or(usize::MAX),
     };
     let rows = match storage.replay(keys::RECORDS, runs.iter().map(part).collect(), limit).await {
-        // Somewhere in it: the first run, then, as far as it goes.
+        // Some range is corrupt, so read as much of the first one as possible.
         Err(StorageError::Corrupt(_)) => {
             let Some((log, seqs)) = runs.first() else { return Ok(Vec::new()) };
             return Ok(one_by_one(storage, *log, seqs.clone(), limit).await?.0);
@@ -432,7 +443,7 @@ impl Worker {
             Loaded::Runs { log, runs } => self.catalog.runs_loaded(log, &runs, &mut effects),
             Loaded::Records { node, stream, log, from, records, damaged } => {
                 if damaged {
-                    // Gone, perhaps, and not damaged at all.
+                    // The record may have been trimmed instead of damaged.
                     let from = from + records.len() as u64;
                     self.loads.orders(log, from, OrdersFor::Serve { node, stream, from });
                 }

@@ -1,4 +1,4 @@
-//! Sessions with voters: reports and held vectors go out, facts come in and are taken into the index.
+//! Sessions with voters: sends reports and progress reports, and applies order events to the index.
 
 mod standstill;
 
@@ -22,9 +22,10 @@ use crate::layout::Layout;
 use crate::outlet::Outlet;
 use standstill::Standstill;
 
-/// Held vectors and digests that wait for a voter that does not read.
+/// The maximum number of progress reports and digests queued for a slow voter.
 const DUE_MAX: usize = 1_024;
 
+/// An open session with a voter.
 #[derive(Debug)]
 struct Session {
     stream: u64,
@@ -32,36 +33,38 @@ struct Session {
     names: Shortening,
     hello_due: bool,
     due: VecDeque<Due>,
-    /// There was no room for all that was to be said: it goes on as soon as there is.
+    /// The stream was full, so sending resumes as soon as it has capacity, without waiting for a tick.
     cut_short: bool,
-    /// Reports and what is said once a second take turns, and so do groups.
+    /// The last request was a report. Reports alternate with periodic requests.
     after_report: bool,
+    /// The group of the last report. Groups are served round-robin.
     last_group: u16,
 }
 
-/// What is said once a second.
+/// A request that is sent once a second for an ordering group.
 #[derive(Debug)]
 enum Due {
     Held(u16),
     Digest(u16),
 }
 
+/// The reporting state of one ordering group.
 #[derive(Debug)]
 struct GroupReports {
     plan: usize,
     reports: Reports,
     topics: ToldTopics,
-    /// Something is to be reported.
+    /// The group may have something to report.
     dirty: bool,
-    /// The voter has applied so much, and said all facts up to there.
+    /// The index up to which the voter has applied entries and sent all events.
     applied: u64,
-    /// The index is being copied from another store: facts are of no use until that is done.
+    /// The index is being copied from another store. Events are ignored until the copy ends.
     copying: bool,
     standstill: Standstill,
 }
 
 impl GroupReports {
-    /// Everything is said anew.
+    /// Reports everything again from the start.
     fn restart(&mut self, catalog: &Catalog) {
         self.reports.restart(catalog);
         self.topics.restart(catalog);
@@ -69,12 +72,12 @@ impl GroupReports {
     }
 }
 
-/// This store's sessions, one per plan, and its reports, one per group.
+/// This store's sessions (one per session plan) and reporting state (one per ordering group).
 #[derive(Debug)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<usize, Session>,
     groups: BTreeMap<u16, GroupReports>,
-    /// The running hash of each group's latest facts. Each new session compares it with the voter's.
+    /// The running hash of each group's latest events. Each new session compares it with the voter's.
     checkpoints: BTreeMap<u16, AppliedHash>,
 }
 
@@ -85,7 +88,7 @@ impl Sessions {
         sessions
     }
 
-    /// Another layout: every session begins anew; report sessions count on.
+    /// Adopts a new layout. Closes all sessions, but keeps each group's reporting state.
     pub(super) fn follow(&mut self, layout: &Layout) {
         self.sessions.clear();
         let mut before = std::mem::take(&mut self.groups);
@@ -106,21 +109,21 @@ impl Sessions {
         }
     }
 
-    /// What there is to say of a topic has changed.
+    /// Includes the topic in the next progress report.
     pub(super) fn topic_changed(&mut self, group: u16, topic: TopicId) {
         if let Some(known) = self.groups.get_mut(&group) {
             known.topics.touch(topic);
         }
     }
 
-    /// Ends a group's session; its task dials again.
+    /// Closes a group's session. Its task then reconnects.
     fn end(&mut self, group: u16) {
         if let Some(plan) = self.groups.get(&group).map(|group| group.plan) {
             self.sessions.remove(&plan);
         }
     }
 
-    /// A log leaves memory.
+    /// Stops reporting a log that is closed and complete.
     pub(super) fn log_closed(&mut self, group: u16, log: LogName) {
         if let Some(known) = self.groups.get_mut(&group) {
             known.reports.closed(log);
@@ -128,19 +131,19 @@ impl Sessions {
         }
     }
 
-    /// Something is to be said at the next tick.
+    /// Returns whether a request is waiting for the next tick.
     pub(super) fn want_tick(&self) -> bool {
         let has_session = |plan| self.sessions.get(plan).is_some_and(|session| !session.cut_short);
         self.sessions.values().any(|session| !session.cut_short && !session.due.is_empty())
             || self.groups.values().any(|group| group.dirty && has_session(&group.plan))
     }
 
-    /// The index is copied from here on. False if it is already.
+    /// Marks the group's index as being copied. Returns `false` if it already is, or if the group is unknown.
     pub(crate) fn begin_copying(&mut self, group: u16) -> bool {
         self.groups.get_mut(&group).is_some_and(|known| !std::mem::replace(&mut known.copying, true))
     }
 
-    /// The copy has ended: a new session takes the facts that follow it.
+    /// Ends the copy and restarts the session, so that it streams the events that follow the copy.
     pub(crate) fn end_copying(&mut self, group: u16) {
         if let Some(known) = self.groups.get_mut(&group) {
             known.copying = false;
@@ -151,7 +154,7 @@ impl Sessions {
 
 impl Worker {
     pub(super) fn session_up(&mut self, plan: usize, stream: u64, outlet: Outlet<SessionRequests>) {
-        // What an earlier voter had applied, this one may not have.
+        // The new voter may have applied less than the previous one.
         for group in self.sessions.groups.values_mut().filter(|group| group.plan == plan) {
             group.applied = 0;
         }
@@ -171,7 +174,7 @@ impl Worker {
         }
     }
 
-    /// Something that a session is told of this log has changed.
+    /// Includes the log in the next report.
     pub(super) fn reportable(&mut self, log: LogNo) {
         let Some(group) = self.catalog.get(log).map(|log| self.catalog.group_of(log.name.bucket)) else {
             return;
@@ -207,7 +210,7 @@ impl Worker {
             }
         };
         if let Err(malformed) = taken {
-            tracing::warn!(%malformed, "a session is ended");
+            tracing::warn!(%malformed, "closing a session after a malformed message");
             self.sessions.sessions.remove(&plan);
         }
     }
@@ -220,6 +223,7 @@ impl Worker {
         }
     }
 
+    /// Stages a voter's order events in the catalog. Pauses the group if they do not continue the index.
     fn take_facts(&mut self, facts: Facts) -> Result<(), Malformed> {
         let group = convert::ordering_group(facts.group)?;
         let is_paused = |known: &GroupReports| known.copying || known.standstill.stands();
@@ -239,7 +243,8 @@ impl Worker {
         if inconsistent.is_none()
             && let Some(known) = self.sessions.groups.get_mut(&group)
         {
-            // Alone it is worth no write: it goes with the next facts, or within the second.
+            // The applied index alone does not justify a write. It is saved with the next events, or within a
+            // second.
             known.applied = known.applied.max(applied);
             if facts.hash != 0 && self.sessions.checkpoints.get(&group).is_none_or(|own| own.index < applied)
             {
@@ -255,13 +260,13 @@ impl Worker {
         if let Some((_, ended)) =
             self.catalog.boots_ended(group).find(|(node, end)| *node == me && *end > boot)
         {
-            self.superseded(ended, "a later boot of this node was seen");
+            self.superseded(ended, "a later incarnation of this node was seen");
         }
         if let Some(error) = inconsistent
             && let Some(known) = self.sessions.groups.get_mut(&group)
         {
             let pause = known.standstill.begins(self.started.elapsed());
-            tracing::error!(group, %error, ?pause, "the facts do not continue the index: they are asked for again");
+            tracing::error!(group, %error, ?pause, "the order events do not continue the index; requesting them again after a pause");
         }
         Ok(())
     }
@@ -275,8 +280,8 @@ impl Worker {
         }
     }
 
-    /// What was staged: orderings are told at once, for they are committed, and their rows go with the next write of
-    /// records; what is said of this store's disk waits until they are there.
+    /// Applies staged changes, and adds their rows to the next write. Orderings take effect immediately
+    /// because they are committed. Changes that describe this store's disk wait until the rows are durable.
     pub(crate) fn take(&mut self, rows: Vec<Row>, settled: Vec<Settled>) {
         self.write_rows(rows);
         let (later, now): (Vec<_>, Vec<_>) = settled.into_iter().partition(Settled::needs_disk);
@@ -284,13 +289,14 @@ impl Worker {
         self.commit.settle(later);
     }
 
-    /// Held vectors and digests, once a second; and what voters have applied without anything to tell.
+    /// Queues progress reports and digests, saves the voters' applied indexes, and resumes paused groups.
+    /// Called once a second.
     pub(super) fn session_second(&mut self) {
         let now = self.now();
         let due = |(group, known): (&u16, &mut GroupReports)| known.standstill.is_due(now).then_some(*group);
         let due: Vec<u16> = self.sessions.groups.iter_mut().filter_map(due).collect();
         due.into_iter().for_each(|group| self.sessions.end(group));
-        // A diverged group sends no `Held`, because its index counts entries of another history.
+        // A diverged group sends no progress report, because its index counts entries of another history.
         let groups = self.sessions.groups.iter().filter(|(group, _)| !self.diverged.contains(**group));
         let groups: Vec<(u16, usize)> = groups.map(|(&group, known)| (group, known.plan)).collect();
         for (group, plan) in groups {
@@ -316,7 +322,7 @@ impl Worker {
         }
     }
 
-    /// Sends one message if there is something to say and room for it.
+    /// Sends one message if there are requests and the stream has capacity. Returns whether it did.
     fn fill_session(&mut self, plan: usize) -> bool {
         let (mut requests, mut bytes) = (Vec::new(), 0);
         while bytes < WORDS_BYTES_MAX
@@ -335,7 +341,7 @@ impl Worker {
         true
     }
 
-    /// What is to be said next, if there is room for it.
+    /// Returns the next request, or `None` if there is none or the stream is full.
     fn next_request(&mut self, plan: usize) -> Option<session_request::What> {
         let session = self.sessions.sessions.get_mut(&plan)?;
         session.cut_short = !session.outlet.has_room();
@@ -353,7 +359,7 @@ impl Worker {
         self.next_report(plan).or_else(|| self.next_due(plan))
     }
 
-    /// The next report, of the next group that has one.
+    /// Returns the next report, visiting the groups round-robin.
     fn next_report(&mut self, plan: usize) -> Option<session_request::What> {
         let Sessions { sessions, groups, .. } = &mut self.sessions;
         let session = sessions.get_mut(&plan)?;
@@ -373,7 +379,7 @@ impl Worker {
         None
     }
 
-    /// What is due once a second. A digest comes after all reports of its group.
+    /// Returns the next periodic request. A digest is sent only after all reports of its group.
     fn next_due(&mut self, plan: usize) -> Option<session_request::What> {
         let Sessions { sessions, groups, .. } = &mut self.sessions;
         let session = sessions.get_mut(&plan)?;

@@ -1,21 +1,25 @@
-//! What nobody waits for at once leaves at common ticks, as reports do. A message costs several of each, so that a tick
-//! of a few milliseconds saves more processor time, packets and fsyncs than it costs in freshness.
+//! The timer that batches non-urgent messages and writes.
 //!
-//! What nobody waits for at all goes along with what does, or at a tick when nothing else has gone for a while: a
-//! sibling's copy of what came from another datacenter, and acknowledgements of records of other datacenters.
+//! A pushed message causes several network messages and writes. Sending them together every few milliseconds
+//! saves CPU time, packets and fsyncs for little latency.
+//!
+//! The least urgent traffic (a sibling's copy of records from another datacenter, and acknowledgements of
+//! such records) piggybacks on other messages. It is sent on its own only at a tick after the stream has been
+//! idle for [`LINGER_MAX`].
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_runtime::Ticks;
 
-/// A write of what comes from other datacenters waits for at most one, with the report of it.
+/// The batch interval. Records from other datacenters wait at most one interval to be written and reported.
 const TICK: Duration = Duration::from_millis(16);
-/// What a write takes at most on an SSD that is not busy. The report of one that takes longer leaves at the next tick.
+/// The expected maximum duration of a write on an idle SSD. A slower write is reported one tick later.
 const WRITE: Duration = Duration::from_millis(4);
-/// For so long it waits for something to go along with.
+/// How long the least urgent traffic waits for a message to piggyback on.
 const COMPANY_MAX: Duration = Duration::from_millis(64);
 
+/// A periodic timer that is armed only while something is waiting for it.
 #[derive(Debug)]
 pub(crate) struct Pace {
     ticks: Ticks,
@@ -28,7 +32,7 @@ impl Pace {
         Self { ticks: Ticks::every(TICK), next: None, open: false }
     }
 
-    /// Something waits for the next tick.
+    /// Arms the timer for the next tick.
     pub(super) fn want(&mut self) {
         if self.next.is_none() {
             self.next = Some(self.ticks.after(Instant::now()));
@@ -39,6 +43,7 @@ impl Pace {
         self.next
     }
 
+    /// Checks whether a tick is due. Called at the start of each worker iteration.
     pub(super) fn look(&mut self, now: Instant) {
         self.open = self.next.is_some_and(|next| next <= now);
         if self.open {
@@ -46,17 +51,19 @@ impl Pace {
         }
     }
 
-    /// When a write begins that can wait: so that it is on disk at a tick, and what there is to say of it leaves at once.
+    /// Returns when to start a non-urgent write, so that it completes just before a tick and is reported at
+    /// that tick.
     pub(super) fn write_at(&self, now: Instant) -> Instant {
         self.ticks.after(now + WRITE) - WRITE
     }
 
-    /// Whether this is a tick.
+    /// Returns whether the current worker iteration is a tick.
     pub(super) fn is_open(&self) -> bool {
         self.open
     }
 
-    /// Whether this is a tick at which what nobody waits for goes to whom nothing has gone since `sent_at`.
+    /// Returns whether this is a tick and a stream that last sent at `sent_at` has been idle for
+    /// [`LINGER_MAX`].
     pub(super) fn is_open_for_all(&self, now: Duration, sent_at: Duration) -> bool {
         self.open && now.saturating_sub(sent_at) >= COMPANY_MAX
     }

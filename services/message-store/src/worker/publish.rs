@@ -1,4 +1,4 @@
-//! What the process shows of this store, once a second.
+//! Publishes the store's status and gauges once a second.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ impl Worker {
             |group: &u16| self.copying.contains_key(group) || self.catalog.facts_index(*group) == 0;
         let records_lacking: u64 = groups().map(|group| self.catalog.records_lacking(group)).sum();
         let counted_since = groups().map(|group| self.catalog.counted_since(group)).min().unwrap_or(0);
-        // All but the first two are about what a new store has yet to copy.
+        // All but the first two counts describe what a new store still has to copy.
         let counts = [
             ("logs_open", open),
             ("topics", topics),

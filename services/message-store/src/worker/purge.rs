@@ -1,5 +1,8 @@
-//! What is kept no more leaves the disk, a page at a time: records and index of trimmed and deleted topics, records that
-//! are no message; what was decided of them is merged into one row at a log's begin. Then the disk gets its room back.
+//! Deletes data that is no longer retained, one page at a time: the records and index rows of trimmed and
+//! deleted topics, and discarded records.
+//!
+//! The ordered runs of a log's trimmed prefix are then merged into one row, and the disk space is reclaimed
+//! periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,30 +22,33 @@ use crate::handle::Input;
 use crate::keys::{self, TopicRow};
 use crate::payloads;
 
-/// Logs whose ranges are given back by themselves; beyond that, the whole space is.
+/// The maximum number of logs whose ranges are reclaimed individually. With more, the whole column family is
+/// reclaimed.
 const RANGES_MAX: usize = 256;
-/// Rows at a log's begin that are worth to be merged.
+/// The minimum number of rows that are worth merging.
 const MERGE_MIN: usize = 2;
 
-/// What is to leave the disk: one page is under way at a time.
+/// The pending purge work. One page is processed at a time.
 pub(crate) struct Purges {
     storage: Arc<dyn Storage>,
     topics: BTreeSet<TopicId>,
+    /// Discarded runs may be ready to purge.
     voids: bool,
-    /// The same of what has not arrived here yet: looked at again each second.
+    /// Topics whose trimmed records have not all been written here yet. They are retried every second.
     topics_late: BTreeSet<TopicId>,
+    /// The same for discarded runs.
     voids_late: bool,
-    /// Logs of which something has gone.
+    /// Logs with purged records, whose prefix may be mergeable.
     logs: BTreeSet<LogNo>,
-    /// Whoever copies the index from here has one, too: rows that were told of stay as they are until then.
+    /// Each outgoing index copy holds a clone. Rows are not merged while a clone exists.
     copied: Arc<()>,
-    /// Parts of copies that have come here.
+    /// The number of incoming index copy parts applied so far.
     copies: u64,
-    /// Payloads have gone since room was last given back.
+    /// Payloads have been deleted since the last reclaim.
     payloads: bool,
     is_busy: bool,
     interval: Duration,
-    /// Of each log, what has left since room was last given back.
+    /// The sequence range of each log that has been purged since the last reclaim.
     left: BTreeMap<LogNo, (u64, u64)>,
     reclaimed_at: Option<Instant>,
     reclaims: bool,
@@ -74,27 +80,27 @@ impl Purges {
         }
     }
 
-    /// Something of the topic is kept no more.
-    pub(super) fn topic(&mut self, topic: TopicId) {
-        self.topics.insert(topic);
+    /// Schedules a topic for purging.
+    pub(super) fn topic(&mut self, id: TopicId) {
+        self.topics.insert(id);
     }
 
-    /// Records that are no message may go.
+    /// Schedules discarded runs for purging.
     pub(super) fn voids(&mut self) {
         self.voids = true;
     }
 
-    /// The begin of a log is merged on disk: there may be more.
+    /// Schedules these logs for another merge attempt.
     pub(super) fn merged(&mut self, logs: Vec<LogNo>) {
         self.logs.extend(logs);
     }
 
-    /// The index is copied from here for as long as this is there.
+    /// Returns a guard that prevents merges while the index is being copied from this store.
     pub(crate) fn copied(&self) -> Arc<()> {
         self.copied.clone()
     }
 
-    /// A part of an index has come from another store, and replaced rows here.
+    /// Notes that an incoming index copy has replaced rows, which invalidates any merge in progress.
     pub(crate) fn copy_taken(&mut self) {
         self.copies += 1;
     }
@@ -107,13 +113,13 @@ impl Purges {
 }
 
 impl Worker {
-    /// Whether rows may be merged that were read when so many parts of copies had come.
+    /// Returns whether rows can be merged that were read when `copies` index copy parts had been applied.
     fn may_merge(&self, copies: u64) -> bool {
         let is_copied = Arc::strong_count(&self.purges.copied) > 1 || !self.copying.is_empty();
         !is_copied && copies == self.purges.copies
     }
 
-    /// Begins the next page.
+    /// Starts reading the next page, unless one is in flight.
     pub(super) fn step_purges(&mut self) {
         if self.purges.is_busy {
             return;
@@ -135,6 +141,7 @@ impl Worker {
         }
     }
 
+    /// Deletes the records and index rows of one page of a topic.
     pub(super) fn purge_page(&mut self, of: &Page) {
         self.purges.is_busy = false;
         let topic = of.purge.topic;
@@ -169,10 +176,11 @@ impl Worker {
         }
         if page.whole {
             self.sizes.forget(topic);
-            tracing::debug!(%topic, "nothing is left of a deleted topic");
+            tracing::debug!(%topic, "finished purging a deleted topic");
         }
     }
 
+    /// Deletes the discarded runs of one page that every datacenter knows to be discarded.
     pub(super) fn purge_voids(&mut self, page: Voids) {
         let Voids { voids, payloads, written, next } = page;
         self.purges.is_busy = false;
@@ -198,8 +206,8 @@ impl Worker {
         }
     }
 
-    /// One row stands for all that is gone at a log's begin, and what was written there is not told apart any more.
-    /// `copies`: as [`Purges::copies`] was when they were read.
+    /// Replaces the ordered runs of a log's trimmed prefix with one row, and deletes the prefix's write runs.
+    /// `copies` is the value of [`Purger::copies`] when `orders` was read.
     pub(super) fn merge_prefix(&mut self, log: LogNo, orders: &Orders, copies: u64) {
         self.purges.is_busy = false;
         if !self.may_merge(copies) {
@@ -212,7 +220,7 @@ impl Worker {
         if rows < MERGE_MIN {
             return;
         }
-        // The row of the last write stays: by it a restart finds how far the log reaches.
+        // Keep the row of the last write, because recovery derives the log's end from it.
         let write = orders.writes.iter().copied().take_while(|write| *write < end).last().unwrap_or(0);
         let gone = OrderedRun { topic: GONE, first_id: 0, count: end - 1, produced: None };
         self.commit.purge(|batch| {
@@ -223,20 +231,21 @@ impl Worker {
         self.commit.merged(log);
     }
 
-    /// Of a duplicate it is said, as long as its producer is known, which message is the first.
+    /// Returns whether a run contains duplicates of a producer that is still known. Such a run must be kept
+    /// to resolve their receipts.
     fn has_receipts(&self, run: &OrderedRun) -> bool {
         let of = run.produced.filter(|_| run.is_duplicate());
         of.is_some_and(|of| self.catalog.producers().sequences(run.topic, &of.producer).is_some())
     }
 
-    /// Once a second: what had not arrived may have by now.
+    /// Retries purges that were waiting for records to arrive. Called once a second.
     pub(super) fn purge_late(&mut self) {
         let purges = &mut self.purges;
         purges.topics.append(&mut purges.topics_late);
         purges.voids |= std::mem::take(&mut purges.voids_late);
     }
 
-    /// Once in a while, when nothing more is to leave: the disk gets its room back.
+    /// Starts reclaiming disk space, if no purge is pending and the reclaim interval has passed.
     pub(super) fn reclaim_room(&mut self) {
         let purges = &mut self.purges;
         let is_early = purges.reclaimed_at.is_some_and(|at| at.elapsed() < purges.interval);
@@ -261,7 +270,7 @@ impl Worker {
             for (space, ranges) in spaces {
                 match storage.reclaim(space, ranges).await {
                     Ok(given_back) => bytes += given_back,
-                    Err(error) => tracing::debug!(%error, "room is not given back"),
+                    Err(error) => tracing::debug!(%error, "failed to reclaim disk space"),
                 }
             }
             let _ = handle.tell(Input::Reclaimed { bytes }).await;
@@ -275,12 +284,12 @@ impl Worker {
     }
 }
 
-/// With their payloads.
+/// Deletes the records `from..to` of a log and their payloads.
 fn delete_records(batch: &mut Batch, log: LogNo, from: u64, to: u64, payloads: &Payloads) {
     for (&(_, seq), &payload) in payloads.range((log, from)..(log, to)) {
         payloads::drop_with_record(batch, log, seq, payload);
     }
-    // A range costs every later read of its surroundings a little, one row does not.
+    // A range tombstone slows down later reads of nearby keys, and a point tombstone does not.
     if to == from + 1 {
         batch.delete(keys::RECORDS, keys::place(log, from));
     } else {
@@ -288,7 +297,7 @@ fn delete_records(batch: &mut Batch, log: LogNo, from: u64, to: u64, payloads: &
     }
 }
 
-/// All that is left of a topic is that it is deleted.
+/// Deletes a topic's remaining rows and leaves a tombstone.
 fn delete_topic(batch: &mut Batch, topic: TopicId) {
     for space in [keys::TRIMS, keys::MARKS] {
         batch.delete(space, keys::topic_key(topic));

@@ -1,7 +1,7 @@
-//! What pop servers ask: messages from an ID on, from memory where they are fresh; where a record is.
+//! Serves reads from memory, and looks up records and logs for the RPC handlers.
 //!
-//! Reads of a Reads stream are looked up only when they can be answered and there is room for the answer: until then a
-//! read is no more than its question, so what a slow reader can hold of this store's memory is bounded by its window.
+//! A read of a `Reads` stream is looked up only when it is ready and the stream has capacity for its result.
+//! Until then only the request is kept, so the window bounds the memory that a slow reader can occupy.
 
 mod queue;
 mod streams;
@@ -25,19 +25,19 @@ pub(crate) use streams::Readers;
 pub(crate) use turns::Turn;
 
 impl Worker {
-    /// The first ID of a topic that is still there; `None` where the topic is not.
+    /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
     pub(super) fn earliest(&self, topic: TopicId) -> Option<u64> {
         self.catalog.topic(topic).filter(|topic| !topic.deleted).map(Topic::earliest)
     }
 
-    /// As the topic's options say; 0 where the topic is not.
+    /// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown.
     pub(super) fn declared_lost_below(&self, topic: TopicId) -> u64 {
         let options =
             self.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
         options.map_or(0, |options| options.declared_lost_below)
     }
 
-    /// What there is, now.
+    /// Looks up a read in memory, without waiting for new messages.
     pub(super) fn answer_read(&self, request: &ReadRequest) -> ReadAnswer {
         let id = TopicId(request.topic_id);
         let mut response = ReadResponse { first_id: request.from, earliest: 1, ..ReadResponse::default() };
@@ -50,7 +50,7 @@ impl Worker {
         if response.topic_deleted {
             return ReadAnswer::Ready(response);
         }
-        // What is expired is said so by where the answer begins.
+        // A `first_id` above the requested ID tells the caller that the IDs in between have expired.
         (response.earliest, response.first_id) = (topic.earliest(), request.from.max(topic.earliest()));
         let (messages, bytes_max) = bounds(request);
         let mut bytes = 0;
@@ -74,18 +74,19 @@ impl Worker {
         ReadAnswer::Ready(response)
     }
 
-    /// The index in memory reaches as far back as the records there. Due when some of a topic leave, and when some
-    /// become readable, which may have left before.
+    /// Drops the topic's index runs whose records have left the cache. Called after an eviction, and when
+    /// messages become readable, because those may have been evicted earlier.
     pub(super) fn forget_cold_runs(&mut self, topic: TopicId) {
         self.catalog.forget_cold_runs(topic, |log, seq| self.recent.get(log, seq).is_some());
     }
 
-    /// Who else may have a record, the nearest first; `None` if it was dropped here.
+    /// Returns the addresses of a record's other replicas, nearest first, or `None` if the record was dropped
+    /// here.
     pub(super) fn replicas(&self, log: &LogName, seq: u64) -> Option<Vec<Arc<str>>> {
         self.is_kept(log, seq).then(|| self.addresses(log))
     }
 
-    /// The other replicas of a log's bucket, the nearest first.
+    /// Returns the addresses of the other replicas of a log's bucket, nearest first.
     pub(super) fn addresses(&self, log: &LogName) -> Vec<Arc<str>> {
         let shares = |peer: &&PeerStore| self.layout.shares(peer.node, log.bucket);
         let mut peers: Vec<_> = self.layout.peers.iter().filter(shares).collect();
@@ -93,7 +94,7 @@ impl Worker {
         peers.into_iter().map(|peer| peer.address.clone()).collect()
     }
 
-    /// Writes a record again, unless it was dropped meanwhile.
+    /// Writes a repaired record, unless it has been dropped in the meantime.
     pub(super) fn rewrite(
         &mut self,
         log: LogName,
@@ -106,7 +107,7 @@ impl Worker {
         }
     }
 
-    /// A record that was on disk here was not dropped: that happens only to what lies beyond a log's end.
+    /// Returns `false` if a formerly durable record was dropped because it lay beyond its log's end.
     pub(super) fn is_kept(&self, log: &LogName, seq: u64) -> bool {
         self.catalog.find_log(log).is_none_or(|log| seq < self.catalog.log(log).durable())
     }
@@ -118,7 +119,8 @@ impl Worker {
     }
 }
 
-/// The messages and bytes that a read may answer with, 0 being the maximum; at least one message comes, whatever its size.
+/// Returns the message and byte limits of a read. A requested limit of 0 selects the maximum. The first
+/// message is returned regardless of its size.
 pub(crate) fn bounds(request: &ReadRequest) -> (usize, usize) {
     let messages = match usize::try_from(request.max_messages).unwrap_or(usize::MAX) {
         0 => READ_MESSAGES_MAX,

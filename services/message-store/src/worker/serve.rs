@@ -1,5 +1,7 @@
-//! As holder: what followers are sent. Fresh records go first; catch-up of what a follower is far behind in takes a
-//! bounded share; everything under way is bounded by what is not acknowledged yet.
+//! The source side of replication: tracks what each follower has and sends it the rest.
+//!
+//! New records are sent first. Catch-up gets a bounded share, and the total of unacknowledged bytes is
+//! bounded too.
 
 mod announcements;
 mod choose;
@@ -22,20 +24,22 @@ use crate::convert;
 use crate::keys::PeerProgress;
 use crate::outlet::Outlet;
 
-/// A follower that lacks more records of a log than this is catching up in it.
+/// A follower that is more than this many records behind in a log is catching up on it.
 const FRESH_RECORDS_MAX: u64 = 512;
+/// The minimum time without acknowledgements after which a follower counts as stalled.
 const STALL_MIN: Duration = Duration::from_millis(200);
 
-/// What a follower has of one log.
+/// The replication state of one log for one follower.
 #[derive(Clone, Copy, Debug)]
 struct Serve {
-    /// Sent up to here, or known to be there.
+    /// The next sequence to send. The follower has, or has been sent, all earlier ones.
     next: u64,
-    /// It asked for this log.
+    /// The follower has requested this log.
     wanted: bool,
+    /// The log is in the follower's fresh or catch-up queue.
     queued: bool,
-    /// It was told that what is before `next` is gone. It asks for what follows once it has seen that for itself: sent
-    /// before, that would only take the room of other logs.
+    /// The follower was sent a skip up to `next`. Sending pauses until it has verified the skip and requests
+    /// the rest, because records sent earlier would only use up the window of other logs.
     passes_over: bool,
 }
 
@@ -45,6 +49,7 @@ impl Default for Serve {
     }
 }
 
+/// A range of records that was sent and is not yet acknowledged.
 #[derive(Debug)]
 struct UnderWay {
     end: u64,
@@ -52,7 +57,7 @@ struct UnderWay {
     catch_up: bool,
 }
 
-/// A store that follows this one.
+/// A connected store that replicates from this one.
 #[derive(Debug)]
 pub(crate) struct Follower {
     pub(super) boot: Boot,
@@ -61,23 +66,29 @@ pub(crate) struct Follower {
     datacenter: u16,
     near: bool,
     round_trip: Duration,
-    /// All its cursors are known.
+    /// The follower has sent all its cursors.
     ready: bool,
+    /// The follower has caught up with its siblings and can act as relay.
     relay: bool,
-    /// It has told its standing on this stream.
+    /// The follower has sent its status on this stream.
     pub(super) standing_known: bool,
+    /// The stores that the follower cannot replicate from.
     lost: Vec<NodeId>,
     logs: BTreeMap<LogNo, Serve>,
+    /// Logs with a few new records to send.
     fresh: VecDeque<LogNo>,
-    /// It waits for one of those: at once. Else they go along with something, or at a tick.
+    /// A log in `fresh` must be sent immediately. Otherwise they piggyback on another message or wait for a
+    /// tick.
     urgent: bool,
     sent_at: Duration,
+    /// Logs on which the follower is catching up.
     behind: VecDeque<LogNo>,
-    /// What is being read from disk for it, and what was.
+    /// The log that is being read from disk for this follower.
     loading: Option<LogNo>,
+    /// Records read from disk and not sent yet, with their log and first sequence.
     loaded: Option<(LogNo, u64, Vec<Record>)>,
     announcements: Announcements,
-    /// What is gone, where it was to be sent.
+    /// Trimmed ranges to send in place of their records.
     skips: Vec<LogSkip>,
     under_way: BTreeMap<LogNo, VecDeque<UnderWay>>,
     under_way_bytes: usize,
@@ -86,7 +97,7 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// It has caught up with its siblings: may be relay.
+    /// Returns whether the follower is connected and can act as relay.
     pub(super) fn is_relay(&self) -> bool {
         self.relay && !self.outlet.is_closed()
     }
@@ -113,7 +124,7 @@ impl Follower {
         self.under_way.entry(log).or_default().push_back(UnderWay { end, bytes, catch_up });
     }
 
-    /// Where it is to be sent more of a log whose turn it is; `None`: it is not.
+    /// Returns the next sequence to send of a dequeued log, or `None` if it must not be sent now.
     fn next_of(&mut self, log: LogNo) -> Option<u64> {
         let serve = self.logs.get_mut(&log)?;
         serve.queued &= !serve.passes_over;
@@ -132,7 +143,7 @@ impl Follower {
     }
 }
 
-/// The follower's side of the stream: up, frames, gone.
+/// Connections and messages of followers.
 impl Worker {
     pub(super) fn follower_up(
         &mut self,
@@ -184,7 +195,7 @@ impl Worker {
         match self.take_follower_frame(node, frame) {
             Ok(()) => return,
             Err(Unfollowed::Malformed(malformed)) => {
-                tracing::warn!(%node, %malformed, "a follower's stream is ended");
+                tracing::warn!(%node, %malformed, "closing a follower's stream after a malformed message");
             }
             Err(Unfollowed::Behind(behind)) => {
                 if let Some(follower) = self.followers.get(&node) {
@@ -241,7 +252,8 @@ impl Worker {
             }
         }
         if on_disk.closed {
-            // It has an end, and what lay beyond was dropped: that is no loss, and `end` may be more than is there.
+            // The follower dropped the records beyond the closed log's end. That is not data loss, and `end`
+            // may exceed what it has.
             let counter = self.followers.get(&node).map_or(0, |follower| follower.boot.counter);
             self.is_there(node, counter, log, end);
             return Ok(());
@@ -249,7 +261,7 @@ impl Worker {
         self.follower_has(node, log, end)
     }
 
-    /// A follower says what it has on disk of a log that is open there.
+    /// Handles a follower's durable end of a log that is open there, and checks it for a rollback.
     fn follower_has(&mut self, node: NodeId, log: LogNo, end: u64) -> Result<(), Unfollowed> {
         let Some(boot) = self.followers.get(&node).map(|follower| follower.boot) else { return Ok(()) };
         if let Some(behind) = self.has_lost(node, boot, log, end) {
@@ -259,7 +271,7 @@ impl Worker {
         Ok(())
     }
 
-    /// A peer says, under the boot with this counter, what it has on disk of a log.
+    /// Records a peer's durable end of a log. `counter` is the peer's incarnation counter.
     pub(super) fn peer_has(&mut self, node: NodeId, counter: u32, log: LogNo, end: u64) {
         let Some(datacenter) = self.layout.peer(node).map(|peer| peer.datacenter) else { return };
         if end > self.catalog.log(log).at(node) {
@@ -272,8 +284,8 @@ impl Worker {
         self.own_log_moved(log);
     }
 
-    /// A datacenter has more of a log than was known: the holder that it came from hears of it, on the way to the
-    /// log's coordinator.
+    /// Handles progress of a log in a datacenter. Unless this store is the log's coordinator, it passes the
+    /// progress on to the log's source, toward the coordinator.
     fn datacenter_moved(&mut self, log: LogNo, datacenter: u16) {
         if datacenter == self.layout.here {
             return;
@@ -286,8 +298,8 @@ impl Worker {
         }
     }
 
-    /// The boot of a store with this counter has records up to `end`, in memory or on disk, or needs none of them: as
-    /// follower it is not sent them.
+    /// Avoids sending records below `end` to this incarnation of a follower, because it has them or does not
+    /// need them.
     pub(super) fn is_there(&mut self, node: NodeId, counter: u32, log: LogNo, end: u64) {
         if let Some(follower) = self.followers.get_mut(&node)
             && follower.boot.counter == counter
@@ -297,7 +309,7 @@ impl Worker {
         }
     }
 
-    /// A log that is closed and complete needs no attention any more.
+    /// Removes the source state of a closed and complete log.
     pub(super) fn forget_served(&mut self, log: LogNo) {
         let now = self.now();
         for follower in self.followers.values_mut() {
@@ -344,7 +356,8 @@ impl Worker {
         self.announce_where(node, |_, _| true);
     }
 
-    /// The follower's stream has ended: what only it was sent, its siblings hear of.
+    /// Removes a follower whose stream has ended. If it is in another datacenter, announces this store's logs
+    /// to its siblings so that they can pull them.
     pub(super) fn follower_gone(&mut self, node: NodeId) {
         let Some(gone) = self.followers.remove(&node) else { return };
         if gone.near {

@@ -1,5 +1,7 @@
-//! How much there is of topics whose bytes are limited: counted as it becomes readable, from memory, or from disk where
-//! it is not there any more. Chunks that are full stand on disk, so that a restart counts little again.
+//! Measures the topics that have a retention size limit.
+//!
+//! Messages are counted as they become readable, from the cache or else from disk. Full size chunks are
+//! saved, so that a restart has little to count again.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +13,27 @@ use trunkline_wire::v1::TopicOptions;
 use super::Worker;
 use crate::keys;
 
-/// Messages of one topic counted from memory in a second; the rest waits for the next.
+/// The maximum number of cached messages counted per topic and second.
 const COUNTED_MAX: u64 = 100_000;
 
 #[derive(Debug)]
 enum Counted {
-    /// What was counted before is being read.
+    /// The saved size chunks are being read.
     Loading,
     Known {
         sizes: Sizes,
-        /// Messages that are not in memory are being read.
+        /// Messages that are not in the cache are being read.
         reading: bool,
     },
 }
 
-/// By topic, those with a limit only.
+/// The measured sizes of all topics that have a size limit.
 #[derive(Debug, Default)]
 pub(crate) struct CountedSizes(BTreeMap<TopicId, Counted>);
 
 impl CountedSizes {
-    /// The messages below this ID are beyond the bytes that the topic keeps, and how many these are.
+    /// Returns the ID below which messages exceed the topic's size limit, and that limit in bytes. Returns
+    /// `(1, 0)` if the topic is not measured.
     pub(super) fn beyond(&self, topic: TopicId) -> (u64, u64) {
         match self.0.get(&topic) {
             Some(Counted::Known { sizes, .. }) => (sizes.beyond(), sizes.limit()),
@@ -43,13 +46,13 @@ impl CountedSizes {
     }
 }
 
-/// The bytes that a topic keeps; 0: no limit.
+/// Returns a topic's retention size limit in bytes, or 0 if it has none.
 fn limit(topic: &Topic) -> u64 {
     if topic.deleted { 0 } else { TopicOptions::decode(&topic.options[..]).map_or(0, |o| o.retention_bytes) }
 }
 
 impl Worker {
-    /// Once a second.
+    /// Tracks changed limits and counts newly readable messages. Called once a second.
     pub(super) fn count_sizes(&mut self) {
         let limited = |(id, topic): (TopicId, &Topic)| {
             let limit = if topic.options.is_empty() { 0 } else { limit(topic) };
@@ -100,13 +103,14 @@ impl Worker {
             let full: Vec<Chunk> = bytes.iter().filter_map(|bytes| sizes.add(*bytes)).collect();
             self.write_chunks(topic, &full);
         }
-        // Rows of the index may be on their way to disk: then the next second will do.
+        // If nothing was read, the index rows may not be durable yet. The next periodic count retries.
         if !bytes.is_empty() {
             self.count(topic);
         }
     }
 
-    /// Counts what has become readable, from memory; asks the disk for what is not there.
+    /// Counts newly readable messages from the cache, and starts a disk read at the first one that is not
+    /// cached.
     fn count(&mut self, id: TopicId) {
         let Some(topic) = self.catalog.topic(id) else { return };
         let Some(Counted::Known { sizes, reading }) = self.sizes.0.get_mut(&id) else { return };
@@ -115,7 +119,7 @@ impl Worker {
         let (mut full, end) = (Vec::new(), topic.watermark() + 1);
         let stop = end.min(sizes.next() + COUNTED_MAX);
         while !*reading && sizes.next() < stop {
-            // Of a large message only the disk tells how large it is.
+            // The size of a large message must be read from disk.
             let is_small = |log| self.catalog.get(log).is_some_and(|log| log.name.lane != Lane::LARGE);
             let found = topic.find(sizes.next()).filter(|run| is_small(run.log));
             let record = found.and_then(|run| self.recent.get(run.log, run.seq_of(sizes.next())));

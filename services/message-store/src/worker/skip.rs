@@ -1,5 +1,7 @@
-//! What is gone need not come: a holder says where, and a follower passes over it as far as the facts that it has itself
-//! say the same. What it cannot check yet it looks at again.
+//! Skips records that were trimmed before they were replicated.
+//!
+//! A source reports the trimmed range, and the follower skips it only as far as its own index confirms the
+//! trim. It checks the rest again every second.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,19 +16,20 @@ use super::load::{Orders, OrdersFor};
 use crate::convert;
 use crate::copy_logs::Passed;
 
-/// What is said to be gone of each log.
+/// The pending skip of each log.
 pub(super) type Skips = BTreeMap<LogNo, Skip>;
 
-/// The next records of a log, up to a place, are said to be gone.
+/// A claim by one or more sources that a log's next records, up to `until` (exclusive), are trimmed.
 #[derive(Debug, Default)]
 pub(super) struct Skip {
     until: u64,
-    /// Holders that wait to be asked for what follows.
+    /// The sources that have paused the log until the rest is requested.
     pub(super) said_by: BTreeSet<NodeId>,
 }
 
 impl Worker {
-    /// As holder: a follower wants a record that is not there. It is gone, or it is to be repaired.
+    /// On the source, handles a missing record that a follower needs: sends a skip if it is trimmed, and
+    /// repairs it otherwise.
     pub(super) fn serve_what_is_gone(
         &mut self,
         node: NodeId,
@@ -43,7 +46,8 @@ impl Worker {
         }
     }
 
-    /// As follower: a holder says that records are gone, and sends no more of the log until it is asked.
+    /// On the follower, handles a skip from a source. The source sends no more of the log until it is
+    /// requested.
     pub(super) fn take_skip(&mut self, node: NodeId, skip: LogSkip) -> Result<(), Malformed> {
         let name = convert::log_name(skip.log)?;
         let (from, to) = (convert::place(skip.from, "skips.from")?, number(skip.to, "skips.to")?);
@@ -63,10 +67,11 @@ impl Worker {
         Ok(())
     }
 
-    /// What the index on disk says of records that are said to be gone.
+    /// Skips up to `until`, as far as `orders` confirms that the records are trimmed.
     pub(super) fn skip(&mut self, log: LogNo, until: u64, orders: &Orders) {
         let Some(known) = self.catalog.get(log) else { return };
-        // What was taken is written first, for a log is on disk up to a place, or not. Later, then.
+        // Records that wait for payloads must be written first, because the durable part of a log has no
+        // gaps. The skip is retried later.
         if self.awaits_payloads(log) {
             return;
         }
@@ -79,14 +84,14 @@ impl Worker {
         self.go_on_behind(log);
     }
 
-    /// The same for the copy of a closed log, which is told what came of it.
+    /// Applies a skip while a closed log is being copied, and returns the log's new state.
     pub(super) fn pass_over_in_copy(&mut self, log: LogNo, until: u64, orders: &Orders) -> Passed {
         self.skip(log, until, orders);
         let accepted = self.catalog.get(log).map_or(until, Log::accepted);
         Passed { accepted, awaits_payloads: self.awaits_payloads(log) }
     }
 
-    /// Asks for what follows once all that is said to be gone was passed over.
+    /// Requests the rest of the log once the whole reported range has been skipped.
     fn go_on_behind(&mut self, log: LogNo) {
         let known = self.catalog.log(log);
         let (name, accepted) = (known.name, known.accepted());
@@ -100,7 +105,7 @@ impl Worker {
         }
     }
 
-    /// Once a second: the facts may say by now what they did not when a holder said it.
+    /// Retries pending skips, because the index may confirm them by now. Called once a second.
     pub(super) fn skips_again(&mut self) {
         let skips: Vec<(LogNo, u64)> =
             self.following.skips.iter().map(|(&log, skip)| (log, skip.until)).collect();

@@ -1,3 +1,4 @@
+//! Stores and datacenters that catch up after an outage.
 use std::time::Duration;
 
 use trunkline_message_store::Options;

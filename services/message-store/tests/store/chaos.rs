@@ -1,4 +1,5 @@
-//! Random crashes and cuts under load: what was acknowledged is ordered, once, the same everywhere.
+//! Random crashes and partitions under load. Every acknowledged message must be ordered exactly once, in the
+//! same order on every store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,10 +14,10 @@ use crate::cluster::{Cluster, bodies};
 const SEEDS: u64 = 20;
 const STEPS: u64 = 60;
 
-fn seed(seed: u64) -> usize {
+fn seed(number: u64) -> usize {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(history(seed))
+    runtime.block_on(history(number))
 }
 
 #[test]
@@ -29,7 +30,7 @@ fn what_was_acknowledged_is_ordered_once_and_the_same_everywhere() {
     assert!(closed > 0, "no log was closed");
 }
 
-/// Returns how many logs were closed.
+/// Runs one random scenario, and returns the number of logs that were closed.
 async fn history(seed: u64) -> usize {
     let random = Random::new(seed);
     let options = Options { recent_records_bytes: 30_000, catch_up_bytes: 1 << 16, ..Options::default() };
@@ -85,7 +86,7 @@ async fn disturb(cluster: &mut Cluster, random: &Random) {
     }
 }
 
-/// All stores come to hold the same messages in the same order, every acknowledged one once.
+/// Asserts that all stores converge on the same order, which contains each acknowledged message once.
 async fn agree(cluster: &Cluster, topics: &[TopicId], acked: &BTreeMap<TopicId, BTreeSet<String>>) {
     for &topic in topics {
         let acked = acked.get(&topic).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Stores on a simulated network, and what a push and a pop server would ask of them.
+//! A test cluster of stores on a simulated network, with clients that act as push and pop servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ struct Running {
     _shutdown: Shutdown,
 }
 
-/// All stores of a map.
+/// All stores of a cluster map, with their disks and a fake ordering service.
 pub(crate) struct Cluster {
     pub(crate) map: ClusterMap,
     pub(crate) network: SimulatedNetwork,
@@ -47,7 +47,7 @@ pub(crate) struct Cluster {
     running: BTreeMap<String, Running>,
     voters: Vec<SimulatedNode>,
     client: SimulatedNode,
-    /// Stores that were replaced while they ran.
+    /// Stores that were replaced while they were running.
     replaced: Vec<SimulatedNode>,
 }
 
@@ -107,20 +107,20 @@ impl Cluster {
         &self.disks[name]
     }
 
-    /// Another disk for a store that is not running.
+    /// Replaces the disk of a stopped store.
     pub(crate) fn replace_disk(&mut self, name: &str, disk: MemoryStorage) {
         self.disks.insert(name.to_owned(), disk);
     }
 
-    /// How often a store was started, as its directory has it.
+    /// Sets the incarnation counter of a store's last start.
     pub(crate) fn set_starts(&mut self, name: &str, starts: u32) {
         self.starts.insert(name.to_owned(), starts);
     }
 
-    /// Waits until a store has ended itself; why it did.
+    /// Waits for a store to stop itself, and returns its reason.
     pub(crate) async fn ended(&mut self, name: &str) -> String {
         let running = self.running.remove(name).unwrap();
-        tokio::time::timeout(LONG, running.node.process.ended()).await.expect("it goes on")
+        tokio::time::timeout(LONG, running.node.process.ended()).await.expect("the store should stop")
     }
 
     pub(crate) fn stores(&self) -> Vec<String> {
@@ -145,7 +145,7 @@ impl Cluster {
         self.running.insert(name.to_owned(), Running { node, service, _shutdown: shutdown });
     }
 
-    /// A new store, with an empty disk, takes the place of another, which may run.
+    /// Replaces a store, which may be running, with a new node that has an empty disk.
     pub(crate) async fn replace(&mut self, name: &str) {
         let place = self.node(name).clone();
         let new = Node { id: NodeId(place.id.0.wrapping_add(1)), ..place.clone() };
@@ -160,13 +160,13 @@ impl Cluster {
         self.start(name).await;
     }
 
-    /// Why a store ended that was replaced while it ran.
+    /// Waits for a replaced store to stop itself, and returns its reason.
     pub(crate) async fn replaced_ended(&mut self) -> String {
         let replaced = self.replaced.remove(0);
-        tokio::time::timeout(LONG, replaced.process.ended()).await.expect("it goes on")
+        tokio::time::timeout(LONG, replaced.process.ended()).await.expect("the store should stop")
     }
 
-    /// As kill -9.
+    /// Crashes a store, like `kill -9`.
     pub(crate) fn crash(&mut self, name: &str) {
         self.running.remove(name).unwrap().node.process.crash();
     }
@@ -175,8 +175,7 @@ impl Cluster {
         self.running.get(name).is_some_and(|running| running.node.process.is_alive())
     }
 
-    /// # Panics
-    /// If a store has ended itself.
+    /// Asserts that no running store has stopped itself.
     pub(crate) fn assert_nobody_gave_up(&self) {
         for (name, running) in &self.running {
             assert_eq!(running.node.process.why_ended(), None, "{name}");
@@ -191,18 +190,18 @@ impl Cluster {
         (self.running[name].service.status)().figures[figure]
     }
 
-    /// What a store says of its streams from the stores of a datacenter.
+    /// Returns a store's replication status for its sources in the datacenter `from`.
     pub(crate) fn replication(&self, name: &str, from: &str) -> Vec<ReplicationStatus> {
         let status = (self.running[name].service.status)();
         status.replication.into_iter().filter(|stream| stream.from_datacenter == from).collect()
     }
 
-    /// Bytes of records that left each datacenter.
+    /// Returns the total record bytes sent between datacenters.
     pub(crate) fn wan_bytes(&self) -> f64 {
         self.stores().iter().map(|name| self.figure(name, "wan_bytes_sent")).sum()
     }
 
-    /// Who the client is, in the datacenter of `store`: a push server beside it.
+    /// Returns a client context in the datacenter of `store`, and the store's address.
     pub(crate) fn host(&self, store: &str) -> (Host, String) {
         let node = self.node(store);
         let mut host = self.client.host.clone();
@@ -223,7 +222,7 @@ impl Cluster {
         Pusher { sender, receiver, next: 1 }
     }
 
-    /// Pushes at LOCAL; which of the bodies were stored within `patience`.
+    /// Pushes at LOCAL, and returns the indexes of the bodies that were stored within `timeout`.
     pub(crate) async fn try_push(
         &self,
         store: &str,
@@ -280,7 +279,7 @@ impl Cluster {
         Reader::open(&host, &address).await
     }
 
-    /// Everything of a topic at a store, once there are `count` messages.
+    /// Waits until `count` messages of a topic are readable at `store`, and returns their bodies.
     pub(crate) async fn all(&self, store: &str, topic: TopicId, count: u64) -> Vec<String> {
         let what = format!("message {count} at {store}");
         eventually(LONG, &what, async || {
@@ -298,7 +297,7 @@ impl Cluster {
         all
     }
 
-    /// The first ID that was ordered at `at_ms` or later, and when `id` was ordered.
+    /// Returns the first ID committed at or after `at_ms`, and the commit time of `id`.
     pub(crate) async fn find_time(&self, store: &str, topic: TopicId, at_ms: u64, id: u64) -> (u64, u64) {
         let (host, address) = self.host(store);
         let envelope = Some(host.envelope());
@@ -351,7 +350,7 @@ pub(crate) struct Stored {
     pub(crate) sequence: u64,
 }
 
-/// One Append stream.
+/// The client side of an Append stream.
 pub(crate) struct Pusher {
     sender: Sender<AppendRequest>,
     receiver: Receiver<AppendResponse>,
@@ -377,7 +376,7 @@ impl Pusher {
         self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
     }
 
-    /// One message with a producer.
+    /// Sends one message with a deduplication key.
     pub(crate) async fn send_produced(&mut self, topic: TopicId, of: Produced, body: &str, level: AckLevel) {
         let records = vec![self.record(topic, body, Some(of), level, "")];
         self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
@@ -411,12 +410,12 @@ impl Pusher {
         }
     }
 
-    /// The tag of what is sent next.
+    /// Returns the tag of the next record.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// A record whose payload was uploaded.
+    /// Sends a record that refers to an upload.
     pub(crate) async fn send_uploaded(
         &mut self,
         topic: TopicId,
@@ -442,18 +441,18 @@ impl Pusher {
         self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
     }
 
-    /// The next answer.
+    /// Waits for at least `count` results, and returns them with their tags.
     pub(crate) async fn answers(&mut self, count: usize) -> Vec<(u64, appended::What)> {
         let mut answers = Vec::new();
         while answers.len() < count {
             let next =
-                tokio::time::timeout(LONG, self.receiver.next()).await.expect("an answer").unwrap().unwrap();
+                tokio::time::timeout(LONG, self.receiver.next()).await.expect("a result").unwrap().unwrap();
             answers.extend(next.results.into_iter().map(|result| (result.tag, result.what.unwrap())));
         }
         answers
     }
 
-    /// Pushes at LOCAL and waits for all answers.
+    /// Pushes at LOCAL and waits for all results.
     pub(crate) async fn push(&mut self, topic: TopicId, bodies: &[String]) -> Vec<Stored> {
         self.send(topic, bodies, AckLevel::Local).await;
         let stored = |(_, what)| match what {

@@ -1,3 +1,4 @@
+//! Copying the index and closed logs from other stores.
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,7 +21,7 @@ const NYC: &str = "nyc-message-store-1";
 const MCI: &str = "mci-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
-/// The stores that hold a topic.
+/// Returns the names of a topic's replicas.
 fn holders(cluster: &Cluster, topic: TopicId) -> Vec<String> {
     let nodes = trunkline_placement::replicas(&cluster.map, topic.bucket());
     nodes.into_iter().map(|node| node.name.clone()).collect()
@@ -59,18 +60,18 @@ async fn where_no_store_holds_all_buckets_the_index_is_copied_from_several() {
     }
 }
 
-/// Rows of the index on disk.
+/// Returns the number of ordered runs on a store's disk.
 fn indexed(cluster: &Cluster, store: &str) -> usize {
     cluster.disk(store).reopen().len(Space::new("orders"))
 }
 
-/// Whether the disk says that the index of group 0 is being copied.
+/// Returns whether the disk has the marker of an incomplete index copy for group 0.
 async fn is_copying(cluster: &Cluster, store: &str) -> bool {
     let row = cluster.disk(store).reopen().get(Space::new("meta"), b"c\0\0"[..].into()).await;
     row.unwrap().is_some()
 }
 
-/// Two topics in two logs, one record after the other, so that the index takes several messages.
+/// Interleaves two topics in two logs, so that a copy of the index needs several messages.
 async fn interleave(cluster: &Cluster, topics: [TopicId; 2], count: u64) {
     let mut pushers = [cluster.pusher(NYC).await, cluster.pusher(MCI).await];
     for n in 0..count {
@@ -89,7 +90,7 @@ async fn interleave(cluster: &Cluster, topics: [TopicId; 2], count: u64) {
 async fn half_a_copy_and_a_crash_leave_nothing_that_is_trusted() {
     let mut halves = 0;
     for pause in (2..).step_by(5) {
-        // Another count each time, so that chance falls otherwise.
+        // Vary the count so that each attempt gets a different random schedule.
         let count = 2_200 + pause;
         let builder = MapBuilder::three_datacenters().buckets(1).groups(1, 1);
         let mut cluster = Cluster::with(builder, Default::default(), Duration::from_millis(3)).await;
@@ -113,8 +114,8 @@ async fn half_a_copy_and_a_crash_leave_nothing_that_is_trusted() {
         cluster.crash(SEA);
         let half = indexed(&cluster, SEA);
         halves += u32::from(half > 0 && half < 4 * usize::try_from(count).unwrap());
-        assert!(halves > 0 || pause < 200, "no copy was broken in the middle");
-        // Another voter still has the facts, so nothing but that row says that half of a copy is there.
+        assert!(halves > 0 || pause < 200, "no copy was interrupted midway");
+        // The voter now has the events again, so only the marker row shows that the copy is incomplete.
         cluster.orderer.remember_facts();
         cluster.network.set_jitter(Duration::ZERO);
         cluster.start(SEA).await;
@@ -147,7 +148,7 @@ async fn pushes_that_wait_are_answered_by_a_copy_too() {
     tokio::time::sleep(Duration::from_secs(5)).await; // Its session has ended.
     cluster.orderer.forget_facts();
     cluster.network.heal_all();
-    let mut answers = tokio::time::timeout(LONG, pusher.answers(5)).await.expect("all are answered");
+    let mut answers = tokio::time::timeout(LONG, pusher.answers(5)).await.expect("all pushes get results");
     answers.sort_by_key(|(tag, _)| *tag);
     let ids: Vec<u64> = answers
         .iter()
@@ -173,7 +174,7 @@ async fn pushes_are_answered_by_a_copy_only_once_it_is_whole() {
     cluster.all(SEA, topic, 5).await;
     tokio::time::sleep(Duration::from_secs(5)).await; // Its session has ended.
     cluster.orderer.forget_facts();
-    // The nearest store to copy from says something else, and breaks off.
+    // The nearest source sends a wrong order and then disconnects.
     cluster.crash("nyc-message-store-2");
     let group = cluster.map.ordering_group(topic.bucket()).to_u32();
     let held = cluster.orderer.held(cluster.id(SEA)).into_iter().find(|held| held.group == group);
@@ -204,11 +205,11 @@ async fn pushes_are_answered_by_a_copy_only_once_it_is_whole() {
         },
     ));
     cluster.network.heal_all();
-    let mut answers = tokio::time::timeout(LONG, pusher.answers(4)).await.expect("all are answered");
+    let mut answers = tokio::time::timeout(LONG, pusher.answers(4)).await.expect("all pushes get results");
     answers.sort_by_key(|(tag, _)| *tag);
     let id = |(_, what)| if let What::Ordered(ordered) = what { Some(ordered.message_id) } else { None };
     assert_eq!(answers.into_iter().filter_map(id).collect::<Vec<_>>(), [4, 5]);
-    assert!(asked.load(Ordering::SeqCst) > 0, "the copy was begun there");
+    assert!(asked.load(Ordering::SeqCst) > 0, "the faulty source was tried");
     assert_eq!(cluster.all(NYC, topic, 5).await[3..], bodies("b", 0..2));
 }
 
@@ -229,12 +230,12 @@ async fn who_copies_the_index_sends_readers_elsewhere_for_what_it_lacks() {
     cluster.start(SEA).await;
     let tick = Duration::from_millis(10);
     let refused = async || cluster.try_read(SEA, topic, 4, tick).await.err();
-    let refused = eventually(LONG, "a read to be refused", refused).await;
+    let refused = eventually(LONG, "a read to be rejected", refused).await;
     assert_eq!(refused.code(), Code::Unavailable);
     assert_eq!(
         cluster.try_read(SEA, topic, 1, tick).await.unwrap().records.len(),
         3,
-        "what it has, it gives"
+        "it still serves the messages that it has"
     );
     cluster.network.heal_all();
     assert_eq!(cluster.all(SEA, topic, 5).await, bodies("a", 0..5));

@@ -1,4 +1,4 @@
-//! Directories that were rolled back or copied.
+//! Detection of data directories that were rolled back or copied.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ async fn a_store_whose_disk_is_behind_what_it_told_does_not_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn whoever_crashed_and_whoever_lost_what_peers_had_before_its_fsync_goes_on() {
-    // Followers have what an origin sent and not yet had on disk.
+    // Followers can have records that the origin sent before its own fsync.
     let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     push(&cluster, topic, 0..20).await;
@@ -69,8 +69,8 @@ async fn whoever_crashed_and_whoever_lost_what_peers_had_before_its_fsync_goes_o
     assert_eq!(cluster.all(ONE, topic, 25).await[20..], bodies("b", 0..5));
 }
 
-/// Of boot 2, whose first directory has written no log of its own that would name it. `anew`: the other store begins
-/// anew in between, too.
+/// Starts a copy of a directory with incarnation counter 2, after the original has run with that counter
+/// without writing a log. With `restart_peer`, the other store restarts in between.
 async fn a_second_directory_is_refused(anew: bool) {
     let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
@@ -81,7 +81,7 @@ async fn a_second_directory_is_refused(anew: bool) {
     push(&cluster, topic, 5..6).await;
     cluster.crash(TWO);
     cluster.replace_disk(TWO, copy);
-    // Started as often as the first.
+    // The copy gets the same incarnation counter as the original.
     cluster.set_starts(TWO, 1);
     if anew {
         cluster.crash(ONE);
@@ -89,7 +89,7 @@ async fn a_second_directory_is_refused(anew: bool) {
     }
     cluster.start(TWO).await;
     let why = cluster.ended(TWO).await;
-    assert!(why.contains("rolled back or copied") && why.contains("has seen boot 2-"), "{why}");
+    assert!(why.contains("rolled back or copied") && why.contains("has seen incarnation 2-"), "{why}");
     assert!(cluster.is_alive(ONE));
 }
 
@@ -107,7 +107,7 @@ async fn logs_of_a_later_boot_expose_a_counter_that_was_rolled_back() {
     cluster.start(TWO).await;
     cluster.pusher(TWO).await.push(topic, &bodies("a", 0..5)).await;
     cluster.all(ONE, topic, 5).await;
-    // Nobody remembers anything but what is on disk.
+    // Restart both stores, so that only their disks hold evidence.
     for store in [ONE, TWO] {
         cluster.crash(store);
     }

@@ -1,4 +1,5 @@
-//! Large payloads: complete before their record counts, the same everywhere, and gone where no record names them.
+//! Large payloads: they are durable before their records count, identical on every store, and deleted if no
+//! record refers to them.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ fn space(name: &str) -> Space {
     *SPACES.iter().find(|space| space.name == name).unwrap()
 }
 
-/// Bytes that tell which payload they are of, and where they stand in it.
+/// Returns bytes that depend on the payload's `name` and on their offset.
 fn payload(name: u8, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| name.wrapping_mul(31).wrapping_add((at % 251) as u8)).collect()
 }
@@ -41,7 +42,7 @@ fn body(payload: &[u8]) -> Vec<u8> {
     RecordBody { key: "k".to_owned(), large: Some(what(payload)), ..RecordBody::default() }.encode_to_vec()
 }
 
-/// A push server's stream of one payload.
+/// The client side of an Upload stream.
 struct Upload {
     sender: Sender<UploadRequest>,
     receiver: Receiver<UploadResponse>,
@@ -82,7 +83,7 @@ impl Upload {
     }
 }
 
-/// Uploads and appends; the stream stays open with what is returned.
+/// Uploads a payload and appends its record. The returned value keeps the upload stream open.
 async fn push(
     cluster: &Cluster,
     store: &str,
@@ -96,7 +97,7 @@ async fn push(
     upload
 }
 
-/// A message's payload as a pop server reads it.
+/// Reads a message's payload as a pop server does.
 async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Result<Vec<u8>, Status> {
     let (host, address) = cluster.host(store);
     let peer = Peer::new(address, Class::Payloads);
@@ -112,7 +113,7 @@ async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Result
             let _ = sender.send(&ReadPayloadRequest { credit: 1, ..ReadPayloadRequest::default() }).await;
         }
     }
-    assert_eq!(expected.unwrap(), what(&payload), "the whole of it, as its record says");
+    assert_eq!(expected.unwrap(), what(&payload), "the payload matches its description");
     Ok(payload)
 }
 
@@ -121,7 +122,7 @@ async fn readable(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Ve
     eventually(LONG, &what, async || read(cluster, store, topic, id).await.ok()).await
 }
 
-/// Rows of chunks on a store's disk.
+/// Returns the number of chunks on a store's disk.
 fn chunks(cluster: &Cluster, store: &str) -> usize {
     cluster.disk(store).settle();
     cluster.disk(store).len(space("chunks"))
@@ -129,7 +130,7 @@ fn chunks(cluster: &Cluster, store: &str) -> usize {
 
 async fn nothing_left(cluster: &Cluster, store: &str) {
     let begun = |store| cluster.disk(store).len(space("payloads"));
-    eventually(LONG, "nothing of it is left", async || {
+    eventually(LONG, "the payload to be deleted", async || {
         (chunks(cluster, store) == 0 && begun(store) == 0).then_some(())
     })
     .await;
@@ -155,7 +156,7 @@ async fn a_large_payload_is_the_same_everywhere_and_crosses_each_link_once() {
         assert_eq!(chunks(&cluster, &store), 1 + 1 + 8 + 40, "{store}");
     }
     let total = (1 + CHUNK + 7 * CHUNK + 3 + 40 * CHUNK) as f64;
-    // Beside each payload that was read above: one to the sibling, one into each other datacenter, there one more.
+    // Each payload is sent five times for replication and six times for the reads above.
     let sent =
         || cluster.stores().iter().map(|store| cluster.figure(store, "payload_bytes_sent")).sum::<f64>();
     eventually(LONG, "11 times the bytes", async || ((sent() / total - 11.0).abs() < 0.01).then_some(()))
@@ -173,15 +174,15 @@ async fn a_record_counts_as_stored_only_with_its_payload_and_delays_nobody() {
     let mut pusher = cluster.pusher(ONE).await;
     let large = payload(1, 9 * CHUNK);
     let upload = Upload::all(&cluster, ONE, topic, &large).await;
-    // Of the one copy there is, the last chunk cannot be read.
+    // Damage the last chunk of the only copy.
     assert_eq!(cluster.disk(ONE).damage(space("chunks"), &large[8 * CHUNK..], Damage::Unreadable), 1);
     pusher.send_uploaded(topic, body(&large), upload.number, AckLevel::Local).await;
     pusher.send(topic, &bodies("a", 0..3), AckLevel::Local).await;
     let mut stored: Vec<u64> = pusher.answers(3).await.into_iter().map(|(tag, _)| tag).collect();
     stored.sort_unstable();
-    assert_eq!(stored, [2, 3, 4], "small ones do not wait");
+    assert_eq!(stored, [2, 3, 4], "small records do not wait");
     let more = tokio::time::timeout(Duration::from_secs(10), pusher.answers(1)).await;
-    assert!(more.is_err(), "answered without its payload: {more:?}");
+    assert!(more.is_err(), "acknowledged without its payload: {more:?}");
     let held = cluster.orderer.logs();
     let has_none = |(log, end): &(LogName, u64)| log.lane == Lane::SMALL || *end == 1;
     assert!(held.iter().all(has_none), "ordered without its payload: {held:?}");
@@ -200,7 +201,7 @@ async fn what_no_record_names_is_gone_with_its_stream() {
     nothing_left(&cluster, ONE).await;
     drop(Upload::all(&cluster, ONE, topic, &half).await);
     nothing_left(&cluster, ONE).await;
-    // A record that comes too late is refused: nothing of it is stored.
+    // A record that arrives after its upload was closed is rejected.
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send_uploaded(topic, body(&half), 1 << 32 | 2, AckLevel::Local).await;
     let answers = pusher.answers(1).await;
@@ -246,14 +247,14 @@ async fn what_a_crash_leaves_of_a_payload_goes_at_the_next_start_and_comes_again
     let large = payload(2, 60 * CHUNK);
     let mut pusher = cluster.pusher(ONE).await;
     let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Local).await;
-    // The follower dies in the midst of it.
+    // Crash the follower in the middle of its fetch.
     eventually(LONG, "chunks at the follower", async || (chunks(&cluster, TWO) > 5).then_some(())).await;
     cluster.crash(TWO);
     let left = chunks(&cluster, TWO);
-    assert!(left < 60, "it had all of it already");
+    assert!(left < 60, "the fetch finished too early");
     cluster.crash(ONE);
     cluster.start(ONE).await;
-    assert_eq!(chunks(&cluster, ONE), 60, "of the other one nothing is left");
+    assert_eq!(chunks(&cluster, ONE), 60, "the incomplete upload is deleted");
     cluster.start(TWO).await;
     assert_eq!(readable(&cluster, TWO, topic, 1).await, large);
     assert_eq!((chunks(&cluster, ONE), chunks(&cluster, TWO)), (60, 60));
@@ -275,7 +276,7 @@ async fn a_payload_whose_source_dies_half_way_comes_from_another_that_has_it() {
     cluster.start(&others[0]).await;
     eventually(LONG, "half of it", async || (chunks(&cluster, &others[0]) > 20).then_some(())).await;
     cluster.crash(ONE);
-    assert!(chunks(&cluster, &others[0]) < 300, "it had all of it already");
+    assert!(chunks(&cluster, &others[0]) < 300, "the fetch finished too early");
     assert_eq!(readable(&cluster, &others[0], topic, 1).await, large);
 }
 
@@ -294,7 +295,7 @@ async fn a_chunk_that_cannot_be_read_is_fetched_anew_and_only_one_that_nobody_ha
         assert_eq!(readable(&cluster, TWO, topic, 1).await, large, "{damage:?}");
         assert_eq!(chunks(&cluster, TWO), 9);
         for store in [ONE, TWO] {
-            assert_eq!(cluster.disk(store).damage(space("chunks"), b"!!!!", damage), 1, "it was mended");
+            assert_eq!(cluster.disk(store).damage(space("chunks"), b"!!!!", damage), 1, "the chunk was repaired");
         }
         let lost = read(&cluster, TWO, topic, 1).await.unwrap_err();
         assert_eq!(lost.code(), Code::DataLoss, "{lost}");
@@ -327,7 +328,7 @@ async fn what_lies_beyond_a_logs_end_takes_its_chunks_with_it() {
         cluster.orderer.close_all();
         cluster.orderer.stop(false);
         for store in [ONE, TWO] {
-            eventually(LONG, "its chunks go", async || (chunks(&cluster, store) == 3).then_some(())).await;
+            eventually(LONG, "the chunks to be deleted", async || (chunks(&cluster, store) == 3).then_some(())).await;
             assert_eq!(readable(&cluster, store, topic, 1).await, payload(1, 3 * CHUNK));
         }
     }
@@ -343,7 +344,7 @@ async fn a_barrier_is_answered_once_all_that_was_taken_before_it_is_ordered() {
         Barrier { bucket, lane, ..Barrier::default() }
     };
     pusher.send_barrier(barrier(Lane::SMALL)).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(1, What::Ordered(_))]), "nothing was taken");
+    assert!(matches!(&pusher.answers(1).await[..], [(1, What::Ordered(_))]), "the log is empty");
     for lane in [Lane::SMALL, Lane::LARGE] {
         cluster.orderer.stop(true);
         let before = pusher.next();
@@ -359,7 +360,7 @@ async fn a_barrier_is_answered_once_all_that_was_taken_before_it_is_ordered() {
         assert!(early.is_err(), "{lane:?}");
         cluster.orderer.stop(false);
         ordered(&mut pusher, before + 1).await;
-        // Of the other lane nothing is under way.
+        // The other lane has no unsequenced records.
         let other = if lane == Lane::SMALL { Lane::LARGE } else { Lane::SMALL };
         pusher.send_barrier(barrier(other)).await;
         assert!(matches!(&pusher.answers(1).await[..], [(_, What::Ordered(_))]));
@@ -380,7 +381,7 @@ async fn a_barrier_of_a_producer_waits_for_what_that_one_pushed_and_for_nobody_e
     pusher.send_produced(topic, produced, "a", AckLevel::Local).await;
     assert!(matches!(&pusher.answers(1).await[..], [(1, What::Stored(_))]));
     pusher.send_barrier(of(2)).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(2, What::Ordered(_))]), "another one's");
+    assert!(matches!(&pusher.answers(1).await[..], [(2, What::Ordered(_))]), "another producer does not wait");
     pusher.send_barrier(of(1)).await;
     let early = tokio::time::timeout(Duration::from_secs(5), ordered(&mut pusher, 3)).await;
     assert!(early.is_err(), "the first producer's message has no ID yet");
@@ -388,7 +389,7 @@ async fn a_barrier_of_a_producer_waits_for_what_that_one_pushed_and_for_nobody_e
     ordered(&mut pusher, 3).await;
 }
 
-/// Waits until a push is answered as ordered.
+/// Waits for the `Ordered` result of a push.
 async fn ordered(pusher: &mut Pusher, tag: u64) {
     let is_it = |(of, what): &(u64, What)| *of == tag && matches!(what, What::Ordered(_));
     while !pusher.answers(1).await.iter().any(is_it) {}
@@ -411,7 +412,7 @@ async fn a_message_that_is_small_or_not_there_is_not_fetched() {
     );
 }
 
-/// Pushes three chunks at the first store, and waits for their ID.
+/// Pushes a payload of three chunks to the first store, and waits until it is ordered.
 async fn push_ordered(cluster: &Cluster, pusher: &mut Pusher, topic: TopicId, name: u8) {
     let tag = pusher.next();
     let _upload = push(cluster, ONE, pusher, topic, &payload(name, 3 * CHUNK), AckLevel::Ordered).await;
@@ -444,7 +445,7 @@ async fn a_new_store_copies_a_closed_log_of_large_payloads_without_a_pause_at_ea
     readable(&cluster, TWO, kept, HOLES.into()).await;
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?} for {HOLES} holes", begun.elapsed());
     let skipped = async || (cluster.figure(TWO, "records_skipped") >= f64::from(HOLES)).then_some(());
-    eventually(LONG, "every hole to be passed over", skipped).await;
+    eventually(LONG, "every hole to be skipped", skipped).await;
     assert_eq!(chunks(&cluster, TWO), 3 * usize::from(HOLES));
     for id in 1..=HOLES {
         assert_eq!(readable(&cluster, TWO, kept, id.into()).await, payload(id, 3 * CHUNK), "{id}");

@@ -1,3 +1,4 @@
+//! Latency and write batching under load.
 use std::time::Duration;
 
 use trunkline_message_store::Options;
@@ -5,8 +6,8 @@ use trunkline_testkit::MapBuilder;
 
 use crate::cluster::Cluster;
 
-/// Six stores, the orderer and the network on one thread: the simulated time that passes says that nothing waits for a
-/// timer, however much is pushed.
+/// Runs six stores in simulated time. The elapsed time shows that pushes do not queue behind timers under
+/// load.
 #[tokio::test(start_paused = true)]
 async fn many_topics_at_once_wait_for_nothing_but_disks_and_links() {
     let builder = MapBuilder::three_datacenters().buckets(256).groups(4, 4);
@@ -35,7 +36,7 @@ async fn many_topics_at_once_wait_for_nothing_but_disks_and_links() {
     let each = began.elapsed() / u32::try_from(ROUNDS).unwrap();
     assert!(each < Duration::from_millis(170), "a round of ORDERED pushes takes {each:?}");
     let syncs: u64 = cluster.stores().iter().map(|name| cluster.disk(name).syncs()).sum();
-    assert!(syncs < ROUNDS as u64 * 6 * 12, "{syncs} fsyncs: what comes together is written together");
+    assert!(syncs < ROUNDS as u64 * 6 * 12, "{syncs} fsyncs: concurrent records should share a write");
 }
 
 const ROUNDS: usize = 30;

@@ -1,7 +1,7 @@
-//! The message store as a whole: real stores on a simulated network and simulated disks, ordered by a stand-in for the
-//! Message ID service.
+//! Integration tests of the message store: real stores on a simulated network and simulated disks, ordered by
+//! a fake message-id service.
 
-#![allow(clippy::unwrap_used, reason = "a test says so by failing")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 #![allow(clippy::cast_possible_truncation, clippy::cast_precision_loss, reason = "small numbers")]
 
 mod cluster;

@@ -1,3 +1,4 @@
+//! Pushes in a cluster with a single datacenter.
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ async fn a_push_is_stored_once_two_stores_have_it_on_disk() {
     pusher.push(topic, &bodies("warm", 0..1)).await;
     let before = Instant::now();
     let stored = pusher.push(topic, &bodies("a", 0..1)).await;
-    assert!(before.elapsed() >= sync, "answered before the fsync");
+    assert!(before.elapsed() >= sync, "acknowledged before the fsync");
     assert!(before.elapsed() <= sync * 2 + Duration::from_millis(5), "both disks sync at the same time");
     assert_eq!(stored[0].sequence, 2);
     let resolved = cluster.resolve(TWO, topic, &stored[0], "a-0").await;
@@ -63,7 +64,7 @@ async fn a_full_disk_and_a_broken_record_are_refused_as_not_stored() {
     let foreign = trunkline_types::TopicId(0);
     pusher.send(foreign, &bodies("a", 0..1), AckLevel::Local).await;
     for (_, what) in refused.into_iter().chain(pusher.answers(1).await) {
-        let What::Refused(refused) = what else { panic!("not refused: {what:?}") };
+        let What::Refused(refused) = what else { panic!("not rejected: {what:?}") };
         assert!(status::is_not_stored(&status::from_message(&refused)));
     }
 }
@@ -92,7 +93,7 @@ async fn under_load_every_group_gets_its_turn_and_so_does_what_is_said_each_seco
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     let heard = cluster.orderer.held(cluster.id(TWO));
-    assert_eq!(heard.len(), usize::from(GROUPS), "every group has heard what the store holds");
+    assert_eq!(heard.len(), usize::from(GROUPS), "every group has received a progress report");
     for (group, topic) in topics {
         let there = cluster.read(TWO, topic, 1, Duration::ZERO).await.watermark;
         assert!(there + 100 > sent, "group {group} is ordered up to {there} of {sent}");

@@ -1,4 +1,4 @@
-//! A stand-in for the Message ID service: one orderer, in memory, behind the sessions of every datacenter's voter.
+//! A fake message-id service: one in-memory orderer that serves the sessions of all voters.
 
 mod ordering;
 mod sessions;
@@ -21,24 +21,24 @@ struct Log {
     ordered: u64,
     predecessor: Option<Predecessor>,
     held: BTreeMap<NodeId, u64>,
-    /// Topic and name of each record.
+    /// The topic and deduplication key of each record, by sequence.
     kinds: BTreeMap<u64, (u64, Option<Produced>)>,
 }
 
 #[derive(Debug, Default)]
 struct Group {
     facts: Vec<FactsAt>,
-    /// Facts below this index are gone.
+    /// Events below this index are no longer retained.
     kept_from: u64,
     logs: BTreeMap<LogName, Log>,
     next_id: BTreeMap<u64, u64>,
-    /// (topic, producer, sequence) that have IDs.
+    /// The topics and deduplication keys that have IDs.
     produced: BTreeSet<(u64, Produced)>,
     counter: u64,
     numbers: u32,
     closed: BTreeSet<LogName>,
     helds: BTreeMap<NodeId, Held>,
-    /// Boots below this counter have ended, by the facts of this index.
+    /// For each node, the counter below which its incarnations have ended, and the index of that event.
     ended: BTreeMap<NodeId, (u32, u64)>,
     deleted: BTreeSet<u64>,
 }
@@ -55,7 +55,7 @@ struct State {
     topics_held: BTreeMap<(NodeId, u64), TopicHeld>,
 }
 
-/// Cheap to clone.
+/// The fake ordering service. Clones share the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Orderer {
     state: Arc<Mutex<State>>,
@@ -109,12 +109,12 @@ impl Orderer {
         })
     }
 
-    /// Messages of the topic with lower IDs go.
+    /// Trims the topic's messages below the ID `below`.
     pub(crate) fn trim(&self, topic: TopicId, below: u64) {
         self.group_tells(topic, fact::What::Trimmed(Trimmed { topic_id: topic.0, below }));
     }
 
-    /// Deletes the topic: the facts' index that says so. Records of it get no ID from then on.
+    /// Deletes the topic and returns the index of that event. Its records get no IDs from then on.
     pub(crate) fn delete_topic(&self, topic: TopicId) -> u64 {
         self.with(|state| {
             let group = state.map.ordering_group(topic.bucket()).number;
@@ -123,12 +123,12 @@ impl Orderer {
         self.group_tells(topic, fact::What::TopicDeleted(TopicDeleted { topic_id: topic.0 }))
     }
 
-    /// Every datacenter has the facts of the topic's group up to here on disk.
+    /// Announces that every datacenter has the events of the topic's group up to `index` on disk.
     pub(crate) fn everywhere(&self, topic: TopicId, index: u64) {
         self.group_tells(topic, fact::What::Everywhere(KnownEverywhere { index }));
     }
 
-    /// The topic keeps so many bytes.
+    /// Sets the topic's retention size limit.
     pub(crate) fn limit_bytes(&self, topic: TopicId, retention_bytes: u64) {
         self.configure(topic, TopicOptions { retention_bytes, ..TopicOptions::default() });
     }
@@ -138,12 +138,12 @@ impl Orderer {
         self.group_tells(topic, fact::What::TopicConfigured(configured));
     }
 
-    /// What a store said last of a topic.
+    /// Returns a store's last reported progress for a topic.
     pub(crate) fn topic_held(&self, store: NodeId, topic: TopicId) -> Option<TopicHeld> {
         self.with(|state| state.topics_held.get(&(store, topic.0)).copied())
     }
 
-    /// Orders nothing until it is started again.
+    /// Pauses or resumes ordering.
     pub(crate) fn stop(&self, stopped: bool) {
         self.with(|state| {
             state.stopped = stopped;
@@ -151,7 +151,7 @@ impl Orderer {
         });
     }
 
-    /// Forgets all facts: whoever lacks them must copy the index.
+    /// Drops all events, so that a store that lacks them must copy the index.
     pub(crate) fn forget_facts(&self) {
         self.with(|state| {
             for group in state.groups.values_mut() {
@@ -160,12 +160,12 @@ impl Orderer {
         });
     }
 
-    /// Has all facts again: a voter that lags, and has not forgotten them yet.
+    /// Restores all events, like a lagging voter that has not dropped them yet.
     pub(crate) fn remember_facts(&self) {
         self.with(|state| state.groups.values_mut().for_each(|group| group.kept_from = 0));
     }
 
-    /// Forgets the facts that stores of two datacenters have on disk.
+    /// Drops the events that stores in two datacenters have on disk.
     pub(crate) fn forget_settled_facts(&self) {
         self.with(|state| {
             for group in state.groups.values_mut() {
@@ -187,7 +187,7 @@ impl Orderer {
         });
     }
 
-    /// Forgets what a producer has pushed to a topic.
+    /// Forgets a producer's deduplication keys in a topic.
     pub(crate) fn forget_producer(&self, topic: TopicId, producer: ProducerId) {
         self.with(|state| {
             let group = state.groups.get_mut(&state.map.ordering_group(topic.bucket()).number).unwrap();
@@ -211,7 +211,7 @@ impl Orderer {
         });
     }
 
-    /// A store is no more: its reports count no more, and all its boots have ended.
+    /// Removes a replaced store's reports and ends all its incarnations.
     pub(crate) fn replaced(&self, store: NodeId, map: &ClusterMap) {
         self.with(|state| {
             state.map = map.clone();
@@ -225,17 +225,17 @@ impl Orderer {
         });
     }
 
-    /// From now on closes each log that has ended and of which every replica says that it has exactly what is ordered.
+    /// From now on, closes each ended log once every replica reports exactly its ordered records.
     pub(crate) fn close_ended(&self) {
         self.with(|state| state.closing = true);
     }
 
-    /// How many logs were closed.
+    /// Returns the number of closed logs.
     pub(crate) fn closed(&self) -> usize {
         self.with(|state| state.groups.values().map(|group| group.closed.len()).sum())
     }
 
-    /// Names of the logs that were ordered, with their ordered ends.
+    /// Returns the IDs and ordered ends of the open logs.
     pub(crate) fn logs(&self) -> Vec<(LogName, u64)> {
         self.with(|state| {
             let logs = state.groups.values().flat_map(|group| group.logs.iter());
@@ -243,7 +243,7 @@ impl Orderer {
         })
     }
 
-    /// What stores said of facts and ended logs last.
+    /// Returns a store's last progress report for each group.
     pub(crate) fn held(&self, store: NodeId) -> Vec<Held> {
         self.with(|state| {
             state.groups.values().filter_map(|group| group.helds.get(&store).cloned()).collect()

@@ -1,3 +1,4 @@
+//! Read timeouts and periodic work.
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ async fn a_waiting_read_is_told_soon_that_what_is_ordered_is_not_readable_here()
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..1)).await;
     cluster.all("sea-message-store-1", topic, 1).await;
-    // Facts still come to this store, records do not.
+    // This store still receives order events, but no records.
     for other in cluster.stores().iter().filter(|name| *name != "sea-message-store-1") {
         cluster.network.cut(&Side::node("sea-message-store-1"), &Side::node(other));
     }
@@ -40,7 +41,7 @@ async fn a_waiting_read_is_told_soon_that_what_is_ordered_is_not_readable_here()
     let began = Instant::now();
     let read = cluster.read("sea-message-store-1", topic, 2, waits).await;
     assert_eq!((read.records.len(), read.indexed), (0, 2));
-    assert_eq!(began.elapsed(), READ_THROUGH_AFTER, "whoever comes later waits as long");
+    assert_eq!(began.elapsed(), READ_THROUGH_AFTER, "a later read waits equally long");
 }
 
 #[tokio::test(start_paused = true)]

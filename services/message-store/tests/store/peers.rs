@@ -1,4 +1,4 @@
-//! What a store makes of peers that say what no peer should.
+//! The store's handling of unusual and invalid messages from peers.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 const BEYOND: [u64; 2] = [PEER_NUMBER_MAX + 1, u64::MAX];
 
-/// A stream to `ONE` of a follower that is not what it should be.
+/// A scripted follower with a stream to `ONE`.
 struct Follower {
     sender: Sender<FollowRequest>,
     receiver: Receiver<FollowResponse>,
@@ -47,7 +47,7 @@ impl Follower {
         self.sender.send(&request).await.unwrap();
     }
 
-    /// The next message, `None` once the stream has ended.
+    /// Returns the next message, or `None` once the stream has ended.
     async fn hear(&mut self) -> Option<FollowResponse> {
         let next = tokio::time::timeout(LONG, self.receiver.next()).await.expect("a message");
         let mut next = next.unwrap_or_default()?;
@@ -55,7 +55,7 @@ impl Follower {
         Some(next)
     }
 
-    /// The next records: their first sequence and how many they are.
+    /// Waits for records, and returns their first sequence and their count.
     async fn records(&mut self) -> (u64, usize) {
         loop {
             let next = self.hear().await.expect("records");
@@ -66,13 +66,13 @@ impl Follower {
     }
 }
 
-/// A store in place of `TWO` that `ONE` follows, and that is not what it should be.
+/// A scripted source that takes the place of `TWO`. `ONE` replicates from it.
 struct Holder {
     node: SimulatedNode,
     streams: mpsc::Receiver<Held>,
 }
 
-/// One stream of it, until it is dropped.
+/// One stream of a [`FakeSource`]. Dropping it closes the stream.
 struct Held {
     requests: Receiver<FollowRequest>,
     responses: Responder<FollowResponse>,
@@ -97,7 +97,7 @@ impl Holder {
         Self { node, streams }
     }
 
-    /// The next stream, both sides of which have said who they are.
+    /// Accepts the next stream and completes its handshake.
     async fn stream(&mut self) -> Held {
         let mut stream = self.streams.recv().await.expect("it listens");
         assert!(stream.requests.next().await.unwrap().unwrap().hello.is_some());
@@ -108,7 +108,7 @@ impl Holder {
 }
 
 impl Held {
-    /// Hears requests up to the one of which this is true.
+    /// Receives requests until one matches `predicate`.
     async fn until(&mut self, enough: impl Fn(&FollowRequest) -> bool) {
         let heard = async {
             loop {
@@ -119,11 +119,11 @@ impl Held {
                 }
             }
         };
-        tokio::time::timeout(LONG, heard).await.expect("it is said");
+        tokio::time::timeout(LONG, heard).await.expect("a matching request");
     }
 }
 
-/// The first record of a log.
+/// Returns a message with the first record of a log.
 fn one_record(topic: TopicId, log: LogName) -> FollowResponse {
     let body = b"x".to_vec();
     let record =
@@ -161,7 +161,7 @@ async fn a_follower_that_hears_of_what_is_gone_is_sent_other_logs_until_it_asks_
     let (mut cluster, topic, log) = with_ten().await;
     cluster.orderer.trim(topic, 6);
     let few = async || (cluster.disk(ONE).reopen().len(Space::of_payloads("records")) == 5).then_some(());
-    eventually(LONG, "what is trimmed leaves the disk", few).await;
+    eventually(LONG, "trimmed records to be purged", few).await;
     cluster.crash(ONE);
     cluster.start(ONE).await;
     let node = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 2);
@@ -178,7 +178,7 @@ async fn a_follower_that_hears_of_what_is_gone_is_sent_other_logs_until_it_asks_
         sent.extend(heard.records.into_iter().map(|sent| LogName::try_from(sent.log.unwrap()).unwrap()));
     }
     assert_eq!(skipped, [(1, 6)]);
-    assert!(!sent.contains(&log), "it has not asked for what follows");
+    assert!(!sent.contains(&log), "the rest of the log was not requested");
     let wants = vec![Want { log: Some(log.into()), from: 6, stop: false }];
     follower.say(FollowRequest { wants, ..FollowRequest::default() }).await;
     assert_eq!(follower.records().await, (6, 5));
@@ -245,7 +245,7 @@ async fn what_comes_to_disk_after_its_stream_has_ended_is_told_on_the_next() {
     let log = LogName { node: cluster.id(TWO), boot: holder.node.host.identity.boot, ..stored[0].log };
     let mut stream = holder.stream().await;
     say(&stream.responses, one_record(topic, log)).await;
-    // Before the write: the record has come.
+    // The store acknowledges the first record before writing it.
     stream.until(|said| said.on_disk.iter().any(|on_disk| on_disk.log == Some(log.into()))).await;
     drop(stream);
     let mut stream = holder.stream().await;
@@ -256,7 +256,8 @@ async fn what_comes_to_disk_after_its_stream_has_ended_is_told_on_the_next() {
 
 #[tokio::test(start_paused = true)]
 async fn a_holder_whose_boot_is_not_the_newest_is_not_followed() {
-    // (starts of the store, whether only the facts remember them, the boot that speaks now, whether it is followed)
+    // Each case: the number of starts, whether only the order events record them, the incarnation that
+    // connects, and whether it is accepted.
     for (starts, facts_only, speaks, followed) in
         [(1, false, 1, false), (1, false, 2, true), (3, true, 2, false), (3, true, 4, true)]
     {
@@ -273,7 +274,7 @@ async fn a_holder_whose_boot_is_not_the_newest_is_not_followed() {
         let mut holder = Holder::listen(&cluster, speaks);
         let stream = holder.stream().await;
         let again = tokio::time::timeout(SILENCE_MAX * 3 / 4, holder.stream()).await;
-        assert_eq!(again.is_err(), followed, "boot {speaks} after {starts}");
+        assert_eq!(again.is_err(), followed, "incarnation {speaks} after {starts}");
         drop(stream);
         assert!(cluster.is_alive(ONE));
     }
@@ -312,7 +313,7 @@ async fn numbers_that_no_store_can_have_reached_end_a_followers_stream_and_no_mo
             let began = Instant::now();
             follower.say(FollowRequest { cursors_done: true, ..said }).await;
             while follower.hear().await.is_some() {}
-            assert!(began.elapsed() < SILENCE_MAX / 2, "it ended for no other reason");
+            assert!(began.elapsed() < SILENCE_MAX / 2, "the stream ended by timeout instead of rejection");
         }
     }
     assert_eq!(cluster.all(ONE, topic, 10).await, bodies("a", 0..10));
@@ -340,7 +341,7 @@ async fn numbers_that_no_store_can_have_reached_end_a_holders_stream_and_no_more
             FollowResponse { ends, ..FollowResponse::default() },
         ] {
             if said.records.is_empty() && beyond == 0 {
-                continue; // It has nothing: no harm.
+                continue; // Announcing an empty log is valid.
             }
             let holder = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node(TWO), 7);
             let (host, opened) = (holder.host.clone(), tokio::sync::watch::channel(0).0);

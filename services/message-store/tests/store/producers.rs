@@ -1,4 +1,5 @@
-//! Duplicates: what a coordinator answers, and how their receipts resolve, in every datacenter.
+//! Deduplication: the coordinator's results for duplicates, and how their receipts resolve in every
+//! datacenter.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ fn of(producer: u8, sequence: u64) -> Produced {
 }
 
 impl Pusher {
-    /// Pushes at ORDERED; where it is stored, and the answer after that.
+    /// Pushes at ORDERED, and returns the record's location and its final result.
     async fn ordered(&mut self, topic: TopicId, of: Produced, body: &str) -> (Stored, What) {
         self.send_produced(topic, of, body, AckLevel::Ordered).await;
         let mut answers = self.answers(2).await.into_iter().map(|(_, what)| what);
@@ -36,7 +37,7 @@ fn ordered(message_id: u64) -> What {
     What::Ordered(Ordered { message_id })
 }
 
-/// What a store says of a record, once it knows that it is a duplicate of something.
+/// Waits until a store resolves a record as a duplicate of a durable message.
 async fn duplicate(
     cluster: &Cluster,
     store: &str,
@@ -88,7 +89,7 @@ async fn a_push_that_the_facts_show_to_be_a_duplicate_is_said_to_be_one_when_it_
         let answer = pusher.answers(1).await.pop().unwrap().1;
         assert!(matches!(&answer, What::Stored(stored) if stored.duplicate == is_duplicate), "{answer:?}");
         cluster.all(NYC, topic, 1).await;
-        // What it knows, it knows from disk too.
+        // The producer state must survive a restart.
         cluster.crash(NYC);
         cluster.start(NYC).await;
     }
@@ -116,7 +117,7 @@ async fn a_store_that_copies_the_index_knows_the_producers_and_forgets_those_tha
     assert_eq!(duplicate(&cluster, SEA, topic, &stored, "two again").await.message_id, 2);
     assert_eq!(sequences(&cluster), 1, "the other one is forgotten");
     let (_, answer) = nyc.ordered(topic, of(1, 1), "one, long after").await;
-    assert_eq!(answer, ordered(3), "nobody remembers it");
+    assert_eq!(answer, ordered(3), "the producer was forgotten");
     assert_eq!(cluster.all(SEA, topic, 3).await, ["one", "two", "one, long after"]);
 }
 

@@ -1,4 +1,4 @@
-//! One Reads stream, as a pop server has one to each store.
+//! The client side of a `Reads` stream, as a pop server uses it.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,7 @@ pub(crate) struct Reader {
     sender: Sender<ReadsRequest>,
     receiver: Receiver<ReadsResponse>,
     answers: VecDeque<ReadAnswered>,
-    /// What the answers took of the window.
+    /// The total counted bytes of the results received.
     pub(crate) counted_bytes: u64,
     heartbeats: Task,
 }
@@ -61,13 +61,13 @@ impl Reader {
         self.heartbeats.abort();
     }
 
-    /// Tells of all that has come.
+    /// Confirms all results received so far, which opens the window.
     pub(crate) async fn take(&self) {
         let taken_bytes = self.counted_bytes;
         self.sender.send(&ReadsRequest { taken_bytes, ..ReadsRequest::default() }).await.unwrap();
     }
 
-    /// The next message that is no heartbeat; the status the stream ends with.
+    /// Returns the results of the next message that is not a heartbeat, or the status that ended the stream.
     pub(crate) async fn message(&mut self) -> Result<Vec<ReadAnswered>, Status> {
         loop {
             let next = tokio::time::timeout(LONG, self.receiver.next()).await.expect("a message")?;
@@ -79,7 +79,7 @@ impl Reader {
         }
     }
 
-    /// The next answer. Cancel safe.
+    /// Returns the next result and its tag. Cancel safe.
     pub(crate) async fn answer(&mut self) -> (u64, Result<ReadResponse, Status>) {
         while self.answers.is_empty() {
             let next = self.message().await.unwrap();

@@ -1,3 +1,4 @@
+//! Reads from the cache and from disk.
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -38,7 +39,8 @@ async fn unknown_topics_are_told_apart() {
     assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
 }
 
-/// Two topics take turns in one log, so that each message is a run of its own; then all are read, in order.
+/// Interleaves two topics in one log, so that each message is its own run. Reads them all, and returns the
+/// number of disk reads.
 async fn cold_reads_of_topics_that_take_turns(recent_records_bytes: usize) -> f64 {
     let options = Options { recent_records_bytes, ..Options::default() };
     let cluster = Cluster::with(MapBuilder::of(&["nyc"]), options, Duration::from_millis(1)).await;
@@ -63,7 +65,7 @@ async fn cold_reads_of_topics_that_take_turns(recent_records_bytes: usize) -> f6
 async fn older_messages_come_from_disk_in_the_same_order() {
     assert!(
         cold_reads_of_topics_that_take_turns(20_000).await > 0.0,
-        "not all of it can have been in memory"
+        "the cache is too small to serve every read"
     );
 }
 
@@ -78,7 +80,7 @@ async fn fresh_messages_cost_no_disk() {
     let cluster = Cluster::with(MapBuilder::of(&["nyc"]), options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
-    // Far more than fits, in all, and each is read soon after it came.
+    // The total far exceeds the cache, but each message is read right after its push.
     let body = "x".repeat(10_000);
     for n in 0..100 {
         pusher.push(topic, std::slice::from_ref(&body)).await;
@@ -107,7 +109,7 @@ async fn a_restart_recovers_everything_that_was_acknowledged() {
     for name in [ONE, TWO] {
         cluster.start(name).await;
     }
-    assert_eq!(cluster.all(ONE, topic, 50).await, bodies("a", 0..50), "what was ordered is readable at once");
+    assert_eq!(cluster.all(ONE, topic, 50).await, bodies("a", 0..50), "ordered messages are readable");
     cluster.orderer.stop(false);
     let mut pusher = cluster.pusher(TWO).await;
     pusher.push(topic, &bodies("c", 0..1)).await;

@@ -1,4 +1,4 @@
-//! What pop servers ask on their streams.
+//! Multiplexing, flow control and fairness of `Reads` streams.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn reads_of_many_topics_share_a_stream_and_what_is_ready_together_comes_to
         cluster.all(TWO, *topic, 1).await;
         reader.ask(tag, *topic, 2, true).await;
     }
-    assert!(timeout(SILENCE_MAX, reader.answer()).await.is_err(), "there is nothing to tell");
+    assert!(timeout(SILENCE_MAX, reader.answer()).await.is_err(), "no read is ready");
     cluster.orderer.stop(true);
     for topic in &topics {
         pusher.push(*topic, &bodies("b", 0..1)).await;
@@ -66,7 +66,7 @@ async fn what_does_not_wait_is_answered_past_what_does() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     pusher.push(topic, &bodies("b", 0..1)).await;
     let (tag, next) = reader.answer().await;
-    assert_eq!((tag, next.unwrap().records.len()), (5, 1), "the first was abandoned");
+    assert_eq!((tag, next.unwrap().records.len()), (5, 1), "the first read was cancelled");
     assert!(began.elapsed() < Duration::from_secs(61), "a wait ends with a message, and not before");
     assert!(timeout(SILENCE_MAX, reader.answer()).await.is_err());
 }
@@ -114,15 +114,15 @@ async fn replays_do_not_hold_up_what_is_fresh_on_the_same_stream() {
     pusher.push(fresh, &bodies("a", 0..1)).await;
     cluster.all(TWO, fresh, 1).await;
     let mut reader = cluster.reader(TWO).await;
-    // Many replays are asked before, and nothing is taken.
+    // Request many replays first, and do not open the window.
     let replays = (1..=40).map(|tag| asked(tag, old, 1, false));
     reader.ask_all(replays.chain([asked(41, fresh, 1, false)]).collect()).await;
     let mut before = 0;
     while reader.answer().await.0 != 41 {
         before += 1;
     }
-    assert!(before <= READS_AT_DISK_MAX, "{before} replays were answered before");
-    // And the replays have their turns, one after the other.
+    assert!(before <= READS_AT_DISK_MAX, "{before} replays completed before the fresh read");
+    // The replays then complete in order.
     let mut tags = Vec::new();
     for _ in before..40 {
         reader.take().await;

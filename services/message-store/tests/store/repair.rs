@@ -1,4 +1,4 @@
-//! Records that a disk has spoiled.
+//! Repair of records that are damaged on disk.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn with_ten(builder: MapBuilder, stores: &[&str]) -> (Cluster, TopicId) {
     (cluster, topic)
 }
 
-/// Spoils some records of a store, which has nothing in memory then.
+/// Damages the records with these bodies, and restarts the store to empty its cache.
 async fn spoil(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damage) {
     cluster.crash(store);
     for which in which {
@@ -66,7 +66,7 @@ async fn a_record_that_cannot_be_read_is_fetched_anew_and_what_comes_before_it_d
         assert_eq!(cluster.all(TWO, topic, 10).await, bodies("a", 0..10));
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(cluster.figure(TWO, "records_repaired"), 2.0);
-        // It stays so, without anybody else.
+        // The repair is durable, so it needs no other replica after a restart.
         cluster.crash(ONE);
         cluster.crash(TWO);
         cluster.start(TWO).await;
@@ -108,14 +108,14 @@ async fn what_is_declared_lost_is_told_so_unless_some_replica_has_it() {
     assert_eq!((lost.first_id, lost.records.len()), (5, 0));
     let mended = read(4).await.unwrap();
     assert_eq!((told(&mended), mended.lost), (vec!["a-3"], false));
-    assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "nobody has declared that one");
+    assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "message 6 is not declared lost");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_replica_whose_reads_fail_has_not_said_that_its_record_is_corrupt() {
     let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
     spoil(&mut cluster, TWO, &["a-4"], Damage::Flipped).await;
-    // Until it has nothing more to write, which would end it.
+    // Wait until the store has finished writing, because a failed write would stop it.
     tokio::time::sleep(Duration::from_secs(10)).await;
     cluster.disk(ONE).crash(&Random::new(1));
     let unknown = cluster.try_read(TWO, topic, 5, Duration::ZERO).await.unwrap_err();

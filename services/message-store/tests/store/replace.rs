@@ -1,4 +1,5 @@
-//! A store that is new in another's place: it copies what was before it, closed logs too, and takes part in what comes.
+//! Replacing a store: the new node copies the existing data, including closed logs, and then replicates
+//! normally.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ const SIBLING: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
-/// Logs of earlier boots are closed, later ones are open, and facts are forgotten.
+/// Returns a cluster with closed logs from earlier incarnations, open logs from the current ones, and no
+/// retained events.
 async fn with_a_past(builder: MapBuilder) -> (Cluster, trunkline_types::TopicId) {
     let mut cluster = Cluster::of(builder).await;
     let topic = cluster.orderer.create_topic("t");
@@ -26,7 +28,7 @@ async fn with_a_past(builder: MapBuilder) -> (Cluster, trunkline_types::TopicId)
         cluster.start(store).await;
     }
     let closed = async || (cluster.orderer.closed() >= 3).then_some(());
-    eventually(LONG, "the logs of the first boots to be closed", closed).await;
+    eventually(LONG, "the logs of the first incarnations to be closed", closed).await;
     cluster.pusher(MCI).await.push(topic, &bodies("a", 30..40)).await;
     for store in cluster.stores() {
         cluster.all(&store, topic, 40).await;
@@ -116,7 +118,7 @@ async fn what_only_a_replaced_store_had_on_disk_elsewhere_acknowledges_nothing_m
     cluster.crash(NYC);
     cluster.replace(NYC).await;
     cluster.orderer.stop(false);
-    // Both, or only their origin, may have had them in nyc: now the new one has.
+    // The replaced store may have had these records. Its replacement must get them too.
     let all = [bodies("a", 0..5), bodies("b", 0..5)].concat();
     for store in cluster.stores() {
         assert_eq!(cluster.all(&store, topic, 10).await, all, "{store}");

@@ -1,4 +1,5 @@
-//! What is kept no more: readers hear of it, it leaves the disks, and whoever lacks it passes over it.
+//! Retention: trimmed messages are reported as expired, purged from disk, and skipped by stores that never
+//! received them.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ const MCI: &str = "mci-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
 fn rows(cluster: &Cluster, store: &str, space: &'static str) -> usize {
-    let space = SPACES.iter().find(|known| known.name == space).expect("a space of stores");
+    let space = SPACES.iter().find(|known| known.name == space).expect("a store column family");
     cluster.disk(store).reopen().len(*space)
 }
 
-/// Waits until a store's disk has so many records.
+/// Waits until a store's disk has exactly `count` records.
 async fn has_records(cluster: &Cluster, store: &str, count: usize) {
     let what = format!("{count} records on the disk of {store}");
     eventually(LONG, &what, async || (rows(cluster, store, "records") == count).then_some(())).await;
@@ -29,7 +30,7 @@ async fn three_stores() -> Cluster {
     Cluster::of(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1)).await
 }
 
-/// Nothing is left in their memory.
+/// Restarts stores to empty their caches.
 async fn restart(cluster: &mut Cluster, stores: &[&str]) {
     stores.iter().for_each(|store| cluster.crash(store));
     for store in stores {
@@ -37,7 +38,7 @@ async fn restart(cluster: &mut Cluster, stores: &[&str]) {
     }
 }
 
-/// Pushes, and waits until every live store can read it.
+/// Pushes messages, and waits until every running store can read up to the ID `upto`.
 async fn fill(cluster: &Cluster, topic: TopicId, name: &str, range: std::ops::Range<u64>, upto: u64) {
     cluster.pusher(NYC).await.push(topic, &bodies(name, range)).await;
     for store in cluster.stores().iter().filter(|store| cluster.is_alive(store)) {
@@ -75,7 +76,7 @@ async fn what_is_trimmed_is_expired_for_readers_and_leaves_every_disk() {
     }
     cluster.orderer.trim(topic, 101);
     let read = cluster.read(MCI, topic, 100, Duration::from_secs(5)).await;
-    assert!(read.earliest >= 100, "nobody waits for what is gone");
+    assert!(read.earliest >= 100, "reads do not wait for trimmed messages");
     has_records(&cluster, SEA, 100).await;
     fill(&cluster, topic, "c", 0..1, 0).await;
     let read = cluster.read(SEA, topic, 101, Duration::from_secs(5)).await;
@@ -94,7 +95,7 @@ async fn where_records_are_still_missing_a_reader_hears_of_a_trim_too() {
         (cluster.read(SEA, topic, 11, Duration::ZERO).await.indexed == 15).then_some(())
     })
     .await;
-    // Sea was declared lost: what it lacks may go.
+    // Act as if sea had been declared lost, which allows trimming messages that it lacks.
     cluster.orderer.trim(topic, 14);
     let read = eventually(LONG, "the trim at sea", async || {
         let read = cluster.read(SEA, topic, 12, Duration::from_secs(20)).await;
@@ -104,7 +105,7 @@ async fn where_records_are_still_missing_a_reader_hears_of_a_trim_too() {
     assert_eq!((read.first_id, read.watermark, read.records.len()), (14, 13, 0));
     cluster.network.heal_all();
     let read = cluster.read(SEA, topic, 15, Duration::from_secs(20)).await;
-    assert_eq!((read.records.len(), read.watermark), (1, 15), "the rest comes, without what is gone");
+    assert_eq!((read.records.len(), read.watermark), (1, 15), "the untrimmed messages arrive");
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,9 +128,9 @@ async fn a_store_that_was_away_passes_over_what_is_gone_and_nothing_else() {
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.first_id, read.watermark, read.records.len()), (41, 41, 50, 10));
     let skipped = async || (cluster.figure(SEA, "records_skipped") == 20.0).then_some(());
-    eventually(LONG, "20 records passed over", skipped).await;
+    eventually(LONG, "20 records to be skipped", skipped).await;
     assert_eq!(cluster.figure(SEA, "records_repaired") + cluster.figure(NYC, "records_repaired"), 0.0);
-    // It goes on, also after a restart, from where it really is.
+    // After a restart, the store continues from its true position.
     cluster.crash(SEA);
     cluster.start(SEA).await;
     fill(&cluster, topic, "d", 0..5, 0).await;
@@ -152,7 +153,7 @@ async fn copies_what_is_gone(is_in_memory: bool) {
     let mut cluster = three_stores().await;
     let (topic, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
     let gone = cluster.orderer.create_topic("v");
-    // Each is a row of its own there, and will be one with the others in the copy.
+    // Each message gets its own row on sea. The copy merges these rows into one.
     for n in 0..10 {
         fill(&cluster, topic, "a", n..n + 1, n + 1).await;
     }
@@ -201,12 +202,12 @@ async fn of_a_deleted_topic_nothing_is_left_once_every_datacenter_knows_and_its_
         assert_eq!(cluster.all(&store, second, 5).await, bodies("c", 0..5), "{store}");
         assert_eq!(rows(&cluster, &store, "marks"), 2, "{store}");
     }
-    // A push server that has not heard of it: its messages are decided to be none, and go.
+    // Push to the deleted topic, as a push server with a stale cache would.
     cluster.crash(MCI);
     cluster.start(MCI).await;
     let mut pusher = cluster.pusher(MCI).await;
     pusher.send(first, &bodies("late", 0..1), AckLevel::Ordered).await;
-    assert!(matches!(pusher.answers(1).await[0].1, What::Refused(_)), "a coordinator that knows refuses");
+    assert!(matches!(pusher.answers(1).await[0].1, What::Refused(_)), "the coordinator rejects a deleted topic");
     cluster.assert_nobody_gave_up();
 }
 
@@ -215,7 +216,7 @@ async fn records_that_are_no_message_go_once_every_datacenter_knows_that() {
     let cluster = three_stores().await;
     let (topic, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
     fill(&cluster, other, "b", 0..5, 5).await;
-    // The straggler is on disk before the deletion is known, and decided after it.
+    // These records are durable before the deletion and are sequenced after it.
     cluster.orderer.stop(true);
     let mut pusher = cluster.pusher(NYC).await;
     pusher.send(topic, &bodies("late", 0..3), AckLevel::Ordered).await;
@@ -231,7 +232,7 @@ async fn records_that_are_no_message_go_once_every_datacenter_knows_that() {
     cluster.orderer.everywhere(topic, deleted + 1);
     for store in cluster.stores() {
         has_records(&cluster, &store, 5).await;
-        eventually(LONG, "no voids", async || (rows(&cluster, &store, "voids") == 0).then_some(())).await;
+        eventually(LONG, "no discarded runs", async || (rows(&cluster, &store, "voids") == 0).then_some(())).await;
     }
 }
 
@@ -248,7 +249,7 @@ async fn a_store_says_how_much_of_a_topic_is_beyond_its_bytes_also_after_a_resta
         pusher.push(topic, &(n * 50..n * 50 + 50).map(body).collect::<Vec<_>>()).await;
     }
     let beyond = async |cluster: &Cluster, store: &str, least: u64| {
-        let (id, what) = (cluster.id(store), format!("what {store} says"));
+        let (id, what) = (cluster.id(store), format!("the progress report of {store}"));
         eventually(LONG, &what, async || {
             let held = cluster.orderer.topic_held(id, topic)?;
             (held.readable == 2_001 && held.beyond >= least).then_some(held.beyond)

@@ -1,3 +1,4 @@
+//! Replication routes and sessions during partitions and crashes.
 use std::time::Duration;
 
 use trunkline_testkit::MapBuilder;

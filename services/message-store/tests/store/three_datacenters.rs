@@ -1,3 +1,4 @@
+//! Pushes in a cluster with three datacenters.
 use trunkline_testkit::MapBuilder;
 use trunkline_wire::internal::appended::What;
 use trunkline_wire::v1::AckLevel;
@@ -57,6 +58,7 @@ async fn without_its_sibling_a_store_waits_for_the_first_other_store_wherever() 
     let began = tokio::time::Instant::now();
     pusher.push(topic, &bodies("a", 0..1)).await;
     let trip = std::time::Duration::from_millis(33);
-    // Its acknowledgement takes a round trip; that it was ordered, which says as much, may be known earlier.
+    // The acknowledgement takes a round trip. The order event, which also proves durability, may arrive
+    // earlier.
     assert!(began.elapsed() >= trip / 2 && began.elapsed() < trip * 2, "{:?}", began.elapsed());
 }

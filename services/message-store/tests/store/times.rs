@@ -1,3 +1,4 @@
+//! Lookups between message IDs and commit times.
 use trunkline_testkit::MapBuilder;
 use trunkline_types::{Role, TopicId};
 
@@ -6,7 +7,8 @@ use crate::cluster::{Cluster, bodies};
 const NYC: &str = "nyc-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
-/// What a store says of every message: when it was ordered, after it was asked for each of these times.
+/// Returns the commit time of each message at `store`, after checking the reverse lookup around each of these
+/// times.
 async fn times(cluster: &Cluster, store: &str, topic: TopicId, count: u64) -> Vec<u64> {
     let mut times = Vec::new();
     for id in 1..=count {
@@ -23,7 +25,8 @@ async fn times(cluster: &Cluster, store: &str, topic: TopicId, count: u64) -> Ve
     times
 }
 
-/// One message after the other, so that each is ordered at a time of its own; then some at once.
+/// Pushes messages to the first topic one at a time, so that each gets its own commit time, and then to the
+/// second topic in one batch.
 async fn push(cluster: &Cluster, store: &str, topics: [TopicId; 2], from: u64, upto: u64) {
     let mut pusher = cluster.pusher(store).await;
     for n in from..upto {

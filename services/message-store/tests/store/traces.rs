@@ -1,3 +1,4 @@
+//! The tracing spans of pushes.
 use std::time::Duration;
 
 use trunkline_testkit::{MapBuilder, RecordedSpan};

@@ -1,4 +1,4 @@
-//! Asks every node how it is.
+//! Implements `AdminService.Status` by querying all nodes concurrently.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use super::{Subject, pages};
 use crate::follow_map::encode;
 use crate::node::Plan;
 
-/// How long a node may take.
+/// Timeout of the status request to one node.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// What is known of a node without asking it.
+/// The name, address and role of a node, which are available without contacting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) role: Role,
     pub(crate) datacenter: DatacenterName,
-    /// Of push and pop nodes it is not known: they are someone new at each start.
+    /// 0 if unknown. Push and pop nodes generate a new ID on every start.
     pub(crate) id: NodeId,
 }
 
@@ -67,7 +67,7 @@ impl From<&Node> for Known {
     }
 }
 
-/// In order of name.
+/// Returns the status of every node, sorted by name.
 pub(super) async fn status(subject: &Subject, deadline: Instant) -> StatusResponse {
     let map = subject.map.borrow().clone();
     let mut nodes: Vec<Known> = map.nodes.iter().map(Known::from).collect();
@@ -102,6 +102,8 @@ fn way(way: WanBytes) -> WanWay {
     WanWay { from: way.from.0, to: way.to.0, delay_us, bytes: way.bytes }
 }
 
+/// Queries one node. An unreachable node, or a different node at its address, is reported in the `error`
+/// field.
 async fn ask(network: &Network, node: Known, deadline: Instant) -> NodeStatus {
     let peer = Peer::new(node.address.as_str(), Class::Calls);
     let options = CallOptions::until(deadline);
@@ -112,7 +114,7 @@ async fn ask(network: &Network, node: Known, deadline: Instant) -> NodeStatus {
         (Err(error), _) => error.message().to_owned(),
         (Ok(_), Some(other)) => {
             let name = &node.name;
-            format!("a new node, {}, answers there: trunkline nodes replace {name} {name}", NodeId(other))
+            format!("a new node, {}, responds at this address; run: trunkline nodes replace {name} {name}", NodeId(other))
         }
         (Ok(_), None) => String::new(),
     };

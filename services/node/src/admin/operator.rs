@@ -1,4 +1,5 @@
-//! What only a person can know, told to those who must: that the clocks are right, that a datacenter is lost.
+//! Forwards operator decisions to the voters: confirming that the clocks are correct, and declaring a
+//! datacenter lost.
 
 use std::time::Duration;
 
@@ -16,16 +17,17 @@ use trunkline_wire::{Code, Status};
 use super::Subject;
 use crate::map_voters;
 
-/// How long a node may take.
+/// Timeout of the request to one node.
 const ANSWER: Duration = Duration::from_secs(3);
 
 fn envelope(subject: &Subject) -> Envelope {
     let map = subject.map.borrow();
-    // An operator is no node.
+    // The sender is not a node, so its node ID is 0.
     Envelope::new(map.cluster, map.version, NodeId(0), Boot::default())
 }
 
-/// Every voter hears it: whoever leads a group whose order time is held goes on.
+/// Sends the confirmation to every message-id node. Leaders of groups with a stalled commit clock then resume
+/// it.
 pub(super) async fn confirm_order_time(subject: &Subject) -> AdminConfirmOrderTimeResponse {
     let (map, request) =
         (subject.map.borrow().clone(), ConfirmOrderTimeRequest { envelope: Some(envelope(subject)) });
@@ -46,7 +48,7 @@ pub(super) async fn confirm_order_time(subject: &Subject) -> AdminConfirmOrderTi
     answer
 }
 
-/// One of those who hold the map takes it.
+/// Declares a datacenter lost or recovered, through any voter of group 0.
 pub(super) async fn declare_datacenter(
     subject: &Subject,
     request: DeclareDatacenterRequest,

@@ -1,4 +1,5 @@
-//! `/metrics` for Prometheus, `/health` for checks that do not speak gRPC, and at `/` what the probe has seen.
+//! HTTP pages of the admin listener: `/metrics` for Prometheus, `/health` for non-gRPC checks, and the
+//! probe's status page at `/`.
 
 use std::sync::atomic::AtomicU64;
 
@@ -38,7 +39,7 @@ struct Way {
     to: String,
 }
 
-/// What is the operating system process's own.
+/// Returns the process-wide metrics: CPU time, memory and simulated WAN traffic.
 fn process(wan: Option<&Wan>) -> Registry {
     let mut registry = Registry::default();
     let usage = usage().unwrap_or_default();
@@ -56,9 +57,9 @@ fn process(wan: Option<&Wan>) -> Registry {
     registry
 }
 
-/// What the operating system process has used, by figure name. In `dev` it runs every node: what it used, the cluster
-/// used (`trunkline bench` shows what a run took).
-#[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+/// Returns the resource usage of this process as named stats. In `trunkline dev` the process runs every node,
+/// so this is the usage of the whole cluster, which `trunkline bench` reports.
+#[allow(clippy::cast_precision_loss, reason = "informational value")]
 pub(super) fn used(wan: &Wan) -> [(String, f64); 3] {
     let bytes: u64 = wan.bytes().into_iter().map(|way| way.bytes).sum();
     let usage = usage().unwrap_or_default();
@@ -75,13 +76,14 @@ struct Usage {
     resident_bytes: u64,
 }
 
-/// From /proc: `None` where there is none.
+/// Reads the usage from /proc. Returns `None` if /proc is unavailable.
 fn usage() -> Option<Usage> {
     parse(&std::fs::read_to_string("/proc/self/stat").ok()?)
 }
 
-/// Fields 14, 15 (ticks of a hundredth of a second) and 24 (pages of 4 KiB) of proc(5)'s stat. The name in field 2 may
-/// hold anything, so they are counted from its closing parenthesis.
+/// Parses fields 14 and 15 (CPU time in 10 ms ticks) and 24 (resident 4 KiB pages) of the stat file in
+/// proc(5). The process name in field 2 can contain any character, so fields are counted from its closing
+/// parenthesis.
 #[allow(clippy::cast_precision_loss, reason = "hundredths of seconds of a process fit a double")]
 fn parse(stat: &str) -> Option<Usage> {
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();

@@ -1,4 +1,5 @@
-//! Gives a node's place to a new one: asks the new one who it is, tells group 0, and waits until the map names it.
+//! Implements `AdminService.Replace`: identifies the new node, submits the replacement to group 0, and waits
+//! until the cluster map lists the new node.
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_placement::voters;
@@ -17,7 +18,8 @@ use trunkline_wire::{Code, Status};
 use super::{Subject, refused};
 use crate::map_voters;
 
-/// Answers `Replace`.
+/// Replaces a node. If the deadline passes first, the response has `done` unset and the replacement
+/// continues.
 pub(super) async fn replace(
     subject: &Subject,
     request: &ReplaceRequest,
@@ -30,10 +32,10 @@ pub(super) async fn replace(
     let old = old(&map, &request.old, NodeId(new.node))?;
     if old == NodeId(new.node) {
         if !map.replaced.iter().any(|replaced| replaced.by == old) {
-            let remedy = "start the new node with an emptied data directory";
+            let remedy = "start the new node with an empty data directory";
             return Err(refused(format!("node {old} is in the map already: {remedy}")));
         }
-        // The command was repeated, and the name is the new node's already.
+        // The command was repeated, and the name already refers to the new node.
         return Ok(ReplaceResponse { old: 0, new: new.node, map_version: map.version, done: true });
     }
     let asked = ReplaceNodeRequest {
@@ -56,7 +58,7 @@ pub(super) async fn replace(
     Ok(ReplaceResponse { old: old.0, new: new.node, map_version, done })
 }
 
-/// By id or by name. By name it may be the new node, where it has its place already.
+/// Resolves the old node by ID or name. After a completed replacement, the name can resolve to the new node.
 fn old(map: &ClusterMap, named: &str, new: NodeId) -> Result<NodeId, Status> {
     let by_id = NodeId::try_from(named.to_owned()).ok().filter(|id| map.standing(*id) != Standing::Unknown);
     let by_name = || map.nodes.iter().find(|node| node.name == named).map(|node| node.id);
@@ -67,6 +69,7 @@ fn old(map: &ClusterMap, named: &str, new: NodeId) -> Result<NodeId, Status> {
     })
 }
 
+/// Resolves `named`, which is a node name or `HOST:PORT`, to an address.
 fn address(map: &ClusterMap, named: &str) -> Result<String, Status> {
     if let Some(node) = map.nodes.iter().find(|node| node.name == named) {
         return Ok(node.address.clone());
@@ -99,7 +102,8 @@ async fn identify(
     Ok(said)
 }
 
-/// Any voter of group 0 will do; one that is not there any more or not yet is passed over.
+/// Sends the request to the voters of group 0 in turn, skipping those that are unreachable or have a stale
+/// map.
 async fn ask(
     subject: &Subject,
     map: &ClusterMap,

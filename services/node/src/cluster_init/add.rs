@@ -1,5 +1,7 @@
-//! Further datacenters for a cluster that runs: asks their nodes for their ids, tells group 0, and waits until they count and
-//! have what the others have. The cluster goes on with it by itself, so this is safe to repeat and to interrupt.
+//! Implements `trunkline cluster add`: collects the new nodes' IDs, submits the datacenters to group 0, and
+//! waits until they have copied all data and count toward durability.
+//!
+//! The cluster completes the expansion on its own, so the command is safe to repeat and to interrupt.
 
 use trunkline_wire::internal::AddDatacentersRequest;
 use trunkline_wire::internal::map_service::ADD_DATACENTERS;
@@ -13,12 +15,13 @@ use crate::map_voters;
 use crate::refusal::Refusal;
 
 impl Founder {
-    /// Returns the version of the map that counts all datacenters of the file.
+    /// Adds the datacenters in `file` that the cluster lacks. Returns the map version in which all of them
+    /// are active.
     ///
     /// # Errors
-    /// One line about what does not fit, who does not answer, or that it takes longer.
+    /// Fails if no cluster exists, `file` conflicts with it, a node is unreachable, or the deadline passes.
     pub async fn add(&self, file: &MapFile) -> Result<u64, Refusal> {
-        let none = || Refusal::new("these nodes are no cluster yet: `trunkline cluster init` makes them one");
+        let none = || Refusal::new("these nodes do not form a cluster yet; run `trunkline cluster init` first");
         let map = self.known_map(file).await?.ok_or_else(none)?;
         differences::check(file, &map)?;
         let wanted = self.first_map(file, map.cluster).await?;
@@ -30,12 +33,12 @@ impl Founder {
             let asked = map_voters::ask(&self.network, &map, ADD_DATACENTERS, &request, options, is_final);
             let why = match asked.await {
                 Ok(answer) if answer.done => return Ok(answer.map_version),
-                Ok(_) => "they copy what the others have, and go on by themselves".to_owned(),
+                Ok(_) => "they are still copying data in the background".to_owned(),
                 Err(error) if is_final(&error) => return Err(Refusal::new(error.message())),
                 Err(error) => error.message().to_owned(),
             };
             let late = |()| {
-                Refusal::new(format!("not all datacenters count yet: {why}. Repeat this command to wait on"))
+                Refusal::new(format!("not all datacenters are active yet: {why}. Repeat this command to keep waiting"))
             };
             self.pause(&mut backoff).await.map_err(late)?;
         }

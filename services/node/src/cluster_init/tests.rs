@@ -9,7 +9,7 @@ use super::*;
 use crate::known_map::KnownMap;
 use crate::node_service;
 
-/// Nodes without services, whose group 0 has committed whatever map they know.
+/// Nodes that run only NodeService and report their cached map as committed.
 struct World {
     network: SimulatedNetwork,
     file: MapFile,
@@ -46,7 +46,7 @@ impl World {
         world
     }
 
-    /// Starts a node; its id is its place in the file.
+    /// Starts or restarts the node at `index` in the map file, with node ID `index + 1`.
     fn begin(&mut self, index: usize, cluster: &str) {
         let node = self.file.nodes[index].clone();
         let process = self.network.process(&node.name, &node.datacenter);
@@ -198,7 +198,7 @@ async fn a_node_of_another_cluster_is_never_taken_over() {
 #[tokio::test(start_paused = true)]
 async fn datacenters_are_added_to_a_cluster_that_is_there_and_none_that_belongs_to_another() {
     let world = World::new();
-    assert!(world.add().await.contains("are no cluster yet"));
+    assert!(world.add().await.contains("do not form a cluster yet"));
     let founders: Vec<usize> = world.founders().collect();
     for (founder, first_id) in [(founders[0], 1), (founders[2], 101)] {
         let ids: Vec<NodeId> = (first_id..).map(NodeId).take(12).collect();

@@ -1,4 +1,4 @@
-//! The nodes of all datacenters in one process, each of which can be stopped and started by itself.
+//! Runs the nodes of all datacenters in one process, and stops and starts them individually.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,16 +15,17 @@ use crate::front::{Front, Parts};
 use crate::node::{Node, Plan, Surroundings, stop_all};
 use crate::refusal::Refusal;
 
+/// All nodes of the development cluster.
 pub(super) struct Embedded {
     surroundings: Surroundings,
     fronts: BTreeMap<DatacenterName, Arc<Parts>>,
     plans: BTreeMap<String, Plan>,
-    /// A node that is not here is stopped.
+    /// The running nodes, by name. Stopped nodes are absent.
     nodes: Mutex<BTreeMap<String, Node>>,
 }
 
 impl Embedded {
-    /// Opens the clients' listeners and starts all nodes at once.
+    /// Opens the client listeners and starts all nodes concurrently.
     pub(super) async fn start(
         layout: &Layout,
         surroundings: Surroundings,
@@ -53,24 +54,26 @@ impl Embedded {
         Ok((Arc::new(embedded), fronts))
     }
 
-    /// Resolves once every node runs its service.
+    /// Waits until every node has started its service or is waiting to join the cluster.
     pub(super) async fn started(&self) -> Result<(), Refusal> {
         let nodes = self.nodes.lock().await;
         join_all(nodes.values().map(Node::started)).await.into_iter().collect()
     }
 
-    /// Whether every node that is not stopped and has work can do it.
+    /// Returns whether every running node is either ready or waiting to join the cluster.
     pub(super) async fn is_ready(&self) -> bool {
         self.nodes.lock().await.values().all(|node| node.is_ready() || node.is_waiting())
     }
 
-    /// Nodes whose directories are new: another has had their place before.
+    /// Returns the names of nodes that have a new data directory and are waiting to replace their
+    /// predecessor.
     pub(super) async fn waiting(&self) -> Vec<String> {
         let nodes = self.nodes.lock().await;
         nodes.values().filter(|node| node.is_waiting()).map(|node| node.identity().name.clone()).collect()
     }
 
-    /// The same for those who cannot wait; while a node is being stopped or started it is not.
+    /// Returns a non-blocking check of whether all running nodes are ready. It returns false while a node is
+    /// being stopped or started.
     pub(super) fn readiness(self: &Arc<Self>) -> Arc<dyn Fn() -> bool + Send + Sync> {
         let embedded = Arc::downgrade(self);
         Arc::new(move || {
@@ -123,7 +126,7 @@ fn front_of(fronts: &BTreeMap<DatacenterName, Arc<Parts>>, plan: &Plan) -> Optio
     fronts.get(&plan.datacenter).filter(|_| plan.role.serves_clients()).cloned()
 }
 
-/// What the admin listener holds of the nodes.
+/// Lets the admin listener stop and start the embedded nodes.
 pub(super) struct Handle(pub(super) Arc<Embedded>);
 
 impl Controls for Handle {

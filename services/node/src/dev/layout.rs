@@ -1,4 +1,4 @@
-//! Who stands where in `trunkline dev`.
+//! The node names, ports, directories and WAN latencies of `trunkline dev`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,12 +16,13 @@ use crate::refusal::Refusal;
 
 pub(super) const CLUSTER: &str = "dev";
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
-/// Between New York, Kansas City and Seattle, as measured.
+/// Measured round-trip times between New York, Kansas City and Seattle.
 const ROUND_TRIPS_MS: [(&str, &str, u32); 3] = [("nyc", "mci", 33), ("nyc", "sea", 70), ("mci", "sea", 72)];
-/// From one datacenter's base port to the next one's.
+/// Distance between the base ports of consecutive datacenters.
 const PORTS_PER_DATACENTER: u16 = 100;
 const CLIENTS: u16 = 1;
 const ADMIN: u16 = 20;
+/// The role, name suffix and port offset of each node in a datacenter.
 const NODES: [(Role, &str, u16); 6] = [
     (Role::Push, "push", 2),
     (Role::Pop, "pop", 3),
@@ -32,7 +33,7 @@ const NODES: [(Role, &str, u16); 6] = [
 ];
 const PROBE: (Role, &str, u16) = (Role::Probe, "probe", 8);
 
-/// What lies between the datacenters.
+/// The simulated latency between datacenters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Distance {
     /// The measured round trips.
@@ -93,7 +94,7 @@ impl Layout {
         DATACENTERS.into_iter().map(DatacenterName::from)
     }
 
-    /// Whether all ports are ports.
+    /// Returns whether the highest port fits in 16 bits.
     pub(super) fn fits(&self) -> bool {
         self.base_port.checked_add(PORTS_PER_DATACENTER * 2 + ADMIN).is_some()
     }
@@ -108,7 +109,7 @@ impl Layout {
         self.address(datacenter, CLIENTS)
     }
 
-    /// As clients are told of all datacenters.
+    /// Returns the client addresses of all datacenters in the format of `--endpoints`.
     pub(super) fn endpoints(&self) -> String {
         let endpoint = |datacenter: DatacenterName| format!("{datacenter}={}", self.clients(&datacenter));
         self.datacenters().map(endpoint).collect::<Vec<_>>().join(",")
@@ -142,10 +143,10 @@ impl Layout {
         }
     }
 
-    /// Nodes look for each other where the map says: it must be the map of this layout.
+    /// Checks that `map` has this layout's addresses, because nodes use the map to reach each other.
     ///
     /// # Errors
-    /// The base port that the data was made with.
+    /// Fails if the data was created with another base port. The message names that port.
     pub(super) fn check(&self, map: &ClusterMap) -> Result<(), Refusal> {
         let data = self.data.display();
         for plan in self.plans() {
@@ -160,8 +161,10 @@ impl Layout {
         Ok(())
     }
 
-    /// What `cluster init` would be given. Groups and buckets share work between machines, and here there is one: each more
-    /// makes smaller what goes together, in a proposal or a report, and so costs processor time.
+    /// Returns the map file of the development cluster.
+    ///
+    /// It has few groups and buckets. They exist to spread work over machines; on one machine, more of them
+    /// only shrink the batches in proposals and reports, which costs CPU time.
     pub(super) fn map_file(&self) -> MapFile {
         let mut round_trips = self.round_trips();
         let datacenters = self.datacenters().map(|name| Datacenter {
@@ -199,7 +202,7 @@ impl Layout {
         round_trips
     }
 
-    /// The delay line of all nodes. There is one even without distance: its links can be cut.
+    /// Returns the simulated WAN. It exists even with zero latency, so that its links can be cut.
     pub(super) fn wan(&self) -> Wan {
         let pairs = ROUND_TRIPS_MS.map(|(a, b, measured)| {
             let round_trip = Duration::from_millis(self.distance.round_trip_ms(measured).into());
@@ -212,7 +215,7 @@ impl Layout {
         wan
     }
 
-    /// Nodes that know the map first, those of `datacenter` before the others.
+    /// Returns the addresses of the message-id nodes, which receive the cluster map first.
     pub(super) fn seeds(&self) -> Vec<String> {
         let founders = self.plans().into_iter().filter(|plan| plan.role == Role::MessageId);
         founders.map(|plan| plan.advertise).collect()

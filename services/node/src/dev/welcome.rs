@@ -1,4 +1,4 @@
-//! What `trunkline dev` says once it runs.
+//! The text that `trunkline dev` prints once the cluster is ready.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 
 use super::layout::Layout;
 
-/// A table of endpoints and what to try next.
+/// Returns a table of endpoints and a list of commands to try.
 pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
     let mut table = Table::new();
     table.load_preset(UTF8_HORIZONTAL_ONLY).set_header([
@@ -28,12 +28,12 @@ pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
     let _ = writeln!(text, "{table}\n");
     for node in waiting {
         let _ =
-            writeln!(text, "{node} is new and waits for its place: trunkline nodes replace {node} {node}");
+            writeln!(text, "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}");
     }
     for datacenter in layout.datacenters().filter(|_| layout.has_probes) {
         let _ = writeln!(
             text,
-            "Is every promise kept, seen from {datacenter}? http://{}/",
+            "SLO status as seen from {datacenter}: http://{}/",
             layout.admin(&datacenter)
         );
     }
@@ -45,14 +45,14 @@ pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
          trunkline push orders 'hello, world' --ack ordered\n  \
          trunkline pop orders billing\n  \
          trunkline status\n  \
-         trunkline probe          (is every promise kept?)\n  \
+         trunkline probe          (check the SLOs)\n  \
          trunkline cut sea        (and: trunkline heal sea)\n\
-         Stop with Ctrl-C; what was pushed is there again at the next start.\n"
+         Stop with Ctrl-C; pushed messages are kept across restarts.\n"
     );
     text
 }
 
-/// For clients that would look at the default ports.
+/// Returns the shell command that points clients at non-default ports.
 fn export(layout: &Layout) -> String {
     let admin: Vec<String> = layout.datacenters().map(|datacenter| layout.admin(&datacenter)).collect();
     format!("  export TRUNKLINE_ENDPOINTS={} TRUNKLINE_ADMIN={}\n", layout.endpoints(), admin.join(","))

@@ -1,4 +1,5 @@
-//! Whether the others can do without a node: what no disruption budget of one datacenter can know.
+//! Checks whether a node can be stopped safely. This needs a view of all datacenters, which a Kubernetes
+//! disruption budget lacks.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +12,13 @@ use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, IdentifyRequest,
 
 use crate::follow_map::decode;
 
-/// Figures of a store that does not have all yet that it is to have.
+/// Stats that are nonzero while a store is still catching up.
 const INCOMPLETE: [&str; 2] = ["logs_lacking", "indexes_copying"];
 
+/// Checks the node whose internal listener is at `address`.
+///
 /// # Errors
-/// Says what would be missing without the node at `address`, its listener for other nodes, or who does not answer.
+/// Fails if the node is unreachable, or if stopping it would leave too few voters or replicas.
 pub(super) async fn check(network: &Network, address: &str, options: CallOptions) -> anyhow::Result<()> {
     let peer = Peer::new(address, Class::Calls);
     let said = async {
@@ -35,7 +38,7 @@ pub(super) async fn check(network: &Network, address: &str, options: CallOptions
     }
 }
 
-/// Its id, if it does its work and has all its data.
+/// Returns the node's ID if it is ready and has all its data.
 async fn is_able(network: &Network, node: &Node, options: CallOptions) -> Option<NodeId> {
     let peer = Peer::new(node.address.as_str(), Class::Calls);
     let status = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await.ok()?;
@@ -43,7 +46,7 @@ async fn is_able(network: &Network, node: &Node, options: CallOptions) -> Option
     (status.node == node.id.0 && status.ready && !lacks).then_some(node.id)
 }
 
-/// What would be missing if only `able` were left; `None` if nothing is.
+/// Describes the first group or bucket of `stopped` that the `healthy` nodes cannot sustain, if there is one.
 fn missing(map: &ClusterMap, stopped: NodeId, able: &BTreeSet<NodeId>) -> Option<String> {
     let ordering = (0..map.ordering_groups).map(GroupId::ordering);
     let positions = (0..map.position_groups).map(GroupId::position);
@@ -100,7 +103,8 @@ mod tests {
 
     use super::*;
 
-    /// What would be missing without the first node of a role in nyc, while those whose names begin so are away.
+    /// Returns the shortfall from stopping nyc's first `role` node while the nodes whose names start with one
+    /// of `down` are down.
     fn without(map: &ClusterMap, role: Role, away: &[&str]) -> Option<String> {
         let stopped = map.nodes_of(role).find(|node| node.datacenter.0 == "nyc").expect("each has one").id;
         let is_away = |node: &Node| away.iter().any(|name| node.name.starts_with(name));

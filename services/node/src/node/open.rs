@@ -1,4 +1,4 @@
-//! What a node has on disk.
+//! Opens a node's data directory and database.
 
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use trunkline_types::Role;
 use super::{Plan, Surroundings};
 use crate::refusal::Refusal;
 
-/// An open directory and the store in it.
+/// A locked data directory and the database in it.
 pub(super) type Opened = (Directory, Arc<RocksStorage>);
 
-/// Opens the data directory of a stateful node: a new boot. `None` for a role without one.
+/// Opens the data directory of a stateful node, which begins a new incarnation. Returns `None` for stateless
+/// roles.
 pub(super) async fn open(
     plan: &Plan,
     surroundings: &Surroundings,
@@ -28,7 +29,7 @@ pub(super) async fn open(
     .await
 }
 
-/// Keyspaces by role; all exist from the first open on.
+/// Returns the column families of a role. All of them are created when the database is first opened.
 fn spaces(role: Role) -> Vec<Space> {
     match role {
         Role::Push | Role::Pop | Role::Probe => Vec::new(),
@@ -37,8 +38,8 @@ fn spaces(role: Role) -> Vec<Space> {
     }
 }
 
-/// Runs what blocks (opening and closing stores) beside the runtime.
+/// Runs blocking work, such as opening or closing a database, on the blocking thread pool.
 #[allow(clippy::disallowed_methods, reason = "opening and closing happen once per start, not in any service")]
 pub(super) async fn in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("what opens and closes does not panic")
+    tokio::task::spawn_blocking(work).await.expect("opening or closing the database panicked")
 }

@@ -1,4 +1,4 @@
-//! Which service a role is, and what it is given: only here are storage and consensus plugged into the ports.
+//! Starts the service for each role. This is the only place that plugs storage and consensus into the ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use crate::boards::Board;
 use crate::options::Options;
 use crate::refusal::Refusal;
 
-/// The map that group 0 has committed, once it has.
+/// Watches the map that group 0 has committed. The value is `None` until the first commit.
 pub(super) type MapCommitted = watch::Receiver<Option<Arc<ClusterMap>>>;
 
 pub(super) struct Started {
     pub(super) service: Service,
-    /// Of message-id nodes.
+    /// Set only for message-id nodes.
     pub(super) map_committed: Option<MapCommitted>,
-    /// Of probes.
+    /// Set only for probes.
     pub(super) board: Option<Board>,
 }
 
-/// What every service is given.
+/// The dependencies from which a service is started.
 pub(super) struct Given<'a> {
     pub(super) host: &'a Host,
     pub(super) storage: Option<Arc<RocksStorage>>,
@@ -37,7 +37,7 @@ pub(super) struct Given<'a> {
 }
 
 impl Given<'_> {
-    /// Starts the service that the node's role names. Its status tells of the disk too, where it has one.
+    /// Starts the service for the node's role, and adds storage stats to its status if it has a database.
     pub(super) async fn start(self) -> Result<Started, Refusal> {
         let storage = self.storage.clone();
         let started = self.start_service().await?;
@@ -93,7 +93,7 @@ impl Given<'_> {
         self.storage.clone().ok_or_else(|| Refusal::new("this role needs a data directory"))
     }
 
-    /// The node's Raft groups, and what other voters call.
+    /// Opens the node's Raft groups. Returns the voter and the routes that other voters call.
     async fn consensus(&mut self) -> Result<(Arc<Voter>, Router), Refusal> {
         let shutdown = self.shutdown.clone();
         let stopped = async move { shutdown.stopped().await };
@@ -119,18 +119,18 @@ impl Given<'_> {
     }
 }
 
-/// Answers other voters, and says how much Raft it led.
+/// Adds the Raft routes and the `raft_bytes` stat to a service.
 fn with(voter: Arc<Voter>, raft: Router, service: Service) -> Service {
     let service = Service { internal: service.internal.merge(raft), ..service };
     with_figures(service, move || {
         let bytes: u64 = voter.figures().values().map(|group| group.raft_bytes).sum();
-        #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+        #[allow(clippy::cast_precision_loss, reason = "informational value")]
         let bytes = bytes as f64;
         BTreeMap::from([("raft_bytes".to_owned(), bytes)])
     })
 }
 
-/// The service's status has these too.
+/// Adds `stats` to the status that the service reports.
 fn with_figures(
     service: Service,
     figures: impl Fn() -> BTreeMap<String, f64> + Send + Sync + 'static,

@@ -1,4 +1,4 @@
-//! From a plan to a running node.
+//! The start-up sequence of a node.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::node_service;
 use crate::refusal::{REFUSED, Refusal};
 use crate::traced::traced;
 
-/// How long streams of peers may take to end once the service has stopped.
+/// How long peer streams have to close after the service has stopped.
 pub(super) const STREAMS_END: Duration = Duration::from_millis(500);
 
 pub(super) async fn start(
@@ -107,15 +107,15 @@ fn os_process(plan: &Plan, surroundings: &Surroundings) -> OsProcess {
     process.with_failure_timeout(surroundings.options.timeouts.failure)
 }
 
-/// A node that was replaced stays out, whatever is in its directory.
+/// Fails if the map lists `node` as replaced. A replaced node can never rejoin.
 fn not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), Refusal> {
     let Standing::Replaced(known) = map.standing(node) else { return Ok(()) };
     let (by, version) = (known.by, map.version);
     let why = format!("node {node} was replaced by {by}, as the cluster map of version {version} says");
-    Err(Refusal::new(format!("{name}: {why}: with an emptied data directory it is a new node")))
+    Err(Refusal::new(format!("{name}: {why}: empty its data directory to reuse it as a new node")))
 }
 
-/// What a node does that must not go on, for example after a failed fsync.
+/// Returns the handler for fatal errors, such as a failed fsync. It aborts the process.
 fn fail(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
         tracing::error!(node = name, why, "the process must not go on");
@@ -123,11 +123,13 @@ fn fail(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     }
 }
 
-/// What a node does that was given what it must not use: nothing crashed, so there is no core to look at.
+/// Returns the handler for unusable state, such as a rolled-back data directory. It exits instead of
+/// aborting, because a core dump would not help.
 fn refuse(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
         tracing::error!(node = name, why, "the node is refused");
-        // At once: `std::process::exit` would take away what RocksDB's threads still use, and they would abort.
+        // Skip the exit handlers: `std::process::exit` would destroy state that RocksDB's threads still use,
+        // and they would abort.
         signal_hook::low_level::exit(REFUSED.into());
     }
 }
@@ -140,7 +142,7 @@ fn host(
     known: &KnownMap,
 ) -> Host {
     let process = process.process();
-    // Roles without a directory are someone new at each start.
+    // Stateless roles generate a new node ID on every start.
     let (node, boot) = match directory {
         Some(directory) => (directory.node(), directory.boot()),
         None => (NodeId(process.random().max(1)), Boot::default()),
@@ -171,6 +173,7 @@ fn say(host: &Host, running: &Arc<Running>, shutdown: &Shutdown) -> Say<GetStatu
     Arc::new(move || running.status(&host.identity, host.map().version, &shutdown))
 }
 
+/// The background task that starts a node's service once the cluster map assigns the node a role.
 struct Start {
     host: Host,
     known: Arc<KnownMap>,
@@ -179,14 +182,15 @@ struct Start {
     shutdown: Shutdown,
     surroundings: Surroundings,
     running: Arc<Running>,
-    /// What the node answers by itself.
+    /// The NodeService routes, which are served even before the service starts.
     own: Router,
     routes: Routes,
     front: Option<Arc<Parts>>,
 }
 
 impl Start {
-    /// Resolves once the map has work for this node. False: it ends first.
+    /// Waits until the map assigns this node a role. Returns false if the node stops first, and fails if it
+    /// was replaced.
     async fn work(&self, told: &watch::Sender<Stage>) -> Result<bool, Refusal> {
         let mut map = self.known.watch();
         let identity = &self.host.identity;
@@ -196,7 +200,7 @@ impl Start {
         };
         if !first.has_work_for(me, role) {
             told.send_replace(Stage::Waiting);
-            tracing::info!(node = identity.name, id = %me, "new: waits until it is given a place in the cluster map");
+            tracing::info!(node = identity.name, id = %me, "new node is waiting to be added to the cluster map");
         }
         let is_settled =
             |map: &Arc<ClusterMap>| map.has_work_for(me, role) || not_replaced("", me, map).is_err();
@@ -264,14 +268,14 @@ impl Start {
     }
 }
 
-/// Brings what group 0 commits to this node's own map.
+/// Copies each map that group 0 commits into this node's cache.
 async fn take(known: Arc<KnownMap>, mut committed: MapCommitted) {
     loop {
         let map = committed.borrow_and_update().clone();
         if let Some(map) = map
             && let Err(refusal) = known.offer((*map).clone()).await
         {
-            tracing::error!(%refusal, "the committed cluster map was refused");
+            tracing::error!(%refusal, "rejected the committed cluster map");
         }
         if committed.changed().await.is_err() {
             return;

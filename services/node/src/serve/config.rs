@@ -1,4 +1,5 @@
-//! What `trunkline serve` is told: defaults, then the file, then the environment, then flags.
+//! The configuration of `trunkline serve`. In increasing precedence, it comes from defaults, the file, the
+//! environment and flags.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
@@ -14,34 +15,47 @@ use crate::refusal::Refusal;
 
 const ENVIRONMENT: &str = "TRUNKLINE_";
 
-/// The whole file.
+/// The contents of the configuration file.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {
+    /// The `[cluster]` section.
     pub cluster: Cluster,
+    /// The `[node]` section.
     pub node: NodeSection,
+    /// The `[listen]` section.
     pub listen: Listen,
-    /// `HOST:PORT` at which other nodes reach a role, where it is not where it listens.
+    /// The `HOST:PORT` at which other nodes reach each role. Defaults to the role's listen address.
     pub advertise: PerRole<String>,
-    /// A role's data directory, where it is not `node.data-dir`/ROLE.
+    /// The data directory of each role. Defaults to `node.data-dir`/ROLE.
     pub data: PerRole<PathBuf>,
+    /// The `[telemetry]` section.
     pub telemetry: trunkline_telemetry::Options,
+    /// The `[push]` section.
     pub push: trunkline_push::Options,
+    /// The `[pop]` section.
     pub pop: trunkline_pop::Options,
+    /// The `[message-id]` section.
     pub message_id: trunkline_message_id::Options,
+    /// The `[message-store]` section.
     pub message_store: trunkline_message_store::Options,
+    /// The `[probe]` section.
     pub probe: trunkline_probe::Options,
+    /// The `[timeouts]` section.
     pub timeouts: crate::options::Timeouts,
+    /// The `[storage]` section.
     pub storage: trunkline_storage::Options,
+    /// The `[consensus]` section.
     pub consensus: trunkline_consensus::Options,
+    /// The `[clients]` section.
     pub clients: Clients,
 }
 
-/// Which cluster to join.
+/// The section `[cluster]`: the cluster to join.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Cluster {
-    /// A node never joins a cluster of another name.
+    /// The cluster's name. A node never joins a cluster with a different name.
     pub name: String,
     /// Internal addresses of nodes that may know the cluster map, `HOST:PORT`. DNS names are resolved at each connection.
     pub seeds: Vec<String>,
@@ -53,18 +67,19 @@ impl Default for Cluster {
     }
 }
 
-/// The section `[node]`: what all roles of this process share.
+/// The section `[node]`: settings that all roles of this process share.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct NodeSection {
-    /// No default: a node must know where it stands.
+    /// The datacenter that this process runs in. Required.
     pub datacenter: String,
-    /// What the node is called; with several roles NAME-ROLE, and by default DATACENTER-ROLE.
+    /// The node's name. With several roles, each node is named NAME-ROLE. Defaults to DATACENTER-ROLE.
     pub name: Option<String>,
+    /// The parent of the roles' data directories. Default: `data`.
     pub data_dir: PathBuf,
-    /// Allows listeners elsewhere than on loopback, unencrypted and unauthenticated.
+    /// Allows listening on non-loopback addresses, although traffic is neither encrypted nor authenticated.
     pub insecure: bool,
-    /// How long what is under way may take to finish after SIGTERM.
+    /// How long work in flight may take to finish after SIGTERM. Default: 10 s.
     #[serde(with = "humantime_serde")]
     pub drain_timeout: std::time::Duration,
 }
@@ -85,13 +100,21 @@ impl Default for NodeSection {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Listen {
+    /// The public API of the push and pop roles.
     pub clients: String,
+    /// The internal listener of the push role.
     pub push: String,
+    /// The internal listener of the pop role.
     pub pop: String,
+    /// The internal listener of the message-id role.
     pub message_id: String,
+    /// The internal listener of the subscription-position role.
     pub subscription_position: String,
+    /// The internal listener of the message-store role.
     pub message_store: String,
+    /// The internal listener of the probe role.
     pub probe: String,
+    /// AdminService, metrics and HTTP health checks.
     pub admin: String,
 }
 
@@ -124,15 +147,21 @@ impl Listen {
     }
 }
 
-/// Something that may be said for each role.
+/// An optional setting for each role.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct PerRole<T> {
+    /// The value for the push role.
     pub push: Option<T>,
+    /// The value for the pop role.
     pub pop: Option<T>,
+    /// The value for the message-id role.
     pub message_id: Option<T>,
+    /// The value for the subscription-position role.
     pub subscription_position: Option<T>,
+    /// The value for the message-store role.
     pub message_store: Option<T>,
+    /// The value for the probe role.
     pub probe: Option<T>,
 }
 
@@ -150,10 +179,11 @@ impl<T> PerRole<T> {
 }
 
 impl Config {
-    /// Reads the file, then the environment, `TRUNKLINE_SECTION__KEY` with `_` for `-`, then `set`, `section.key=value`.
+    /// Reads `file`, then applies the environment (`TRUNKLINE_SECTION__KEY`, with `_` for `-`) and the
+    /// `section.key=value` overrides in `set`.
     ///
     /// # Errors
-    /// One line with the file and the key.
+    /// Fails if the file is missing, an override is malformed, or a key is unknown or has the wrong type.
     pub fn read(file: &Path, set: &[String]) -> Result<Self, Refusal> {
         if !file.is_file() {
             return Err(Refusal::new(format!("{}: there is no such file", file.display())));
@@ -166,11 +196,13 @@ impl Config {
         flags?.into_iter().fold(figment, Figment::merge).extract().map_err(Refusal::new)
     }
 
+    /// Validates the configuration for a process that runs `roles`.
+    ///
     /// # Errors
-    /// One line in the words of the file.
+    /// Fails if a setting is missing or invalid, or if `roles` is empty or has duplicates.
     pub fn validate(&self, roles: &[Role]) -> Result<(), Refusal> {
         if self.node.datacenter.is_empty() {
-            return Err(Refusal::new("node.datacenter: must be said"));
+            return Err(Refusal::new("node.datacenter: must be set"));
         }
         if self.cluster.seeds.is_empty() {
             return Err(Refusal::new("cluster.seeds: at least one is needed"));
@@ -188,7 +220,7 @@ impl Config {
         self.validate_listeners(roles)
     }
 
-    /// Where a process with these roles listens, by key.
+    /// Returns the key and address of each listener of a process that runs `roles`.
     fn listeners(&self, roles: &[Role]) -> impl Iterator<Item = (&str, &str)> {
         let internal = roles.iter().map(|role| (role.as_str(), self.listen.of(*role)));
         let clients = serves_clients(roles).then_some(("clients", self.listen.clients.as_str()));
@@ -203,8 +235,8 @@ impl Config {
             };
             if !self.node.insecure && bound.iter().any(|address| !address.ip().is_loopback()) {
                 return Err(Refusal::new(format!(
-                    "listen.{name}: {address} is not loopback, and what goes there is neither encrypted nor \
-                     authenticated: node.insecure = true allows it"
+                    "listen.{name}: {address} is not loopback, and traffic is neither encrypted nor \
+                     authenticated; set node.insecure = true to allow it"
                 )));
             }
         }
@@ -212,7 +244,7 @@ impl Config {
             let address = self.advertised(*role);
             if address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
                 return Err(Refusal::new(format!(
-                    "advertise.{role}: must be said, for nobody can reach {address}"
+                    "advertise.{role}: must be set, because other nodes cannot connect to {address}"
                 )));
             }
         }
@@ -223,7 +255,7 @@ impl Config {
         self.advertise.of(role).map_or_else(|| self.listen.of(role), String::as_str)
     }
 
-    /// The node that a role is, `alone` in its process or not.
+    /// Returns the settings of the node for `role`. `alone` is true if it is the only role in the process.
     pub(crate) fn plan(&self, role: Role, alone: bool) -> Plan {
         let name = match &self.node.name {
             Some(name) if alone => name.clone(),
@@ -257,7 +289,7 @@ impl Config {
     }
 }
 
-/// A value is read as TOML; what is no TOML is a text.
+/// Parses one `--set` flag. A value that is not valid TOML is treated as a string.
 fn flagged(flag: &str) -> Result<figment::providers::Data<Toml>, Refusal> {
     let refused = || Refusal::new(format!("--set {flag}: is not SECTION.KEY=VALUE"));
     let (key, value) = flag.split_once('=').ok_or_else(refused)?;

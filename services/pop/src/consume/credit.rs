@@ -1,4 +1,4 @@
-//! What a client is ready to take.
+//! Credit-based flow control of a Consume stream.
 
 use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
 use trunkline_wire::status::invalid;
@@ -6,33 +6,36 @@ use trunkline_wire::{Status, v1};
 
 use crate::memory::size;
 
+/// The number of messages and bytes that the client is ready to receive.
 #[derive(Debug, Default)]
 pub(super) struct Credit {
     messages: u64,
-    /// Below zero once a first message was larger than what was left.
+    /// Negative after a message that exceeded the remaining credit. The first message of a pop is always
+    /// delivered.
     bytes: i64,
 }
 
 impl Credit {
+    /// Adds credit. Fails with `INVALID_ARGUMENT` if a total would exceed its limit.
     pub(super) fn add(&mut self, messages: u32, bytes: u64) -> Result<(), Status> {
         self.messages += u64::from(messages);
         if self.messages > CREDIT_MESSAGES_MAX {
             let problem =
-                format!("makes {}, at most {CREDIT_MESSAGES_MAX} messages are allowed", self.messages);
+                format!("raises the credit to {}, at most {CREDIT_MESSAGES_MAX} messages are allowed", self.messages);
             return Err(invalid("credit_messages", problem));
         }
         let all = i64::try_from(bytes).ok().and_then(|bytes| self.bytes.checked_add(bytes));
         match all.filter(|&all| all <= CREDIT_BYTES_MAX.cast_signed()) {
             Some(all) => self.bytes = all,
             None => {
-                let problem = format!("makes more than the {CREDIT_BYTES_MAX} bytes that are allowed");
+                let problem = format!("raises the credit above the limit of {CREDIT_BYTES_MAX} bytes");
                 return Err(invalid("credit_bytes", problem));
             }
         }
         Ok(())
     }
 
-    /// Messages and bytes; none unless there is some of both.
+    /// Returns the remaining `(messages, bytes)`, or `None` unless both are positive.
     pub(super) fn left(&self) -> Option<(u64, u64)> {
         let bytes = u64::try_from(self.bytes).ok().filter(|&bytes| bytes > 0)?;
         (self.messages > 0).then_some((self.messages, bytes))
@@ -66,11 +69,11 @@ mod tests {
         credit.spend(&[delivery(250)]);
         assert_eq!(credit.left(), None);
         credit.add(0, 150).unwrap();
-        assert_eq!(credit.left(), None, "just paid");
+        assert_eq!(credit.left(), None, "the overdraft is only just paid off");
         credit.add(0, 1).unwrap();
         assert_eq!(credit.left(), Some((2, 1)));
         let refused = |credit: &mut Credit, messages, bytes| credit.add(messages, bytes).unwrap_err();
-        assert!(refused(&mut credit, 100_000, 0).message().starts_with("credit_messages makes 100002"));
-        assert!(refused(&mut Credit::default(), 0, u64::MAX).message().starts_with("credit_bytes makes"));
+        assert!(refused(&mut credit, 100_000, 0).message().starts_with("credit_messages raises the credit to 100002"));
+        assert!(refused(&mut Credit::default(), 0, u64::MAX).message().starts_with("credit_bytes raises"));
     }
 }

@@ -1,4 +1,5 @@
-//! Acks, nacks and extensions of one request, and what is said to them.
+//! Applies the acks, nacks, releases and deadline extensions of a Consume request, and reports the result per
+//! token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,18 +18,22 @@ use crate::grpc::Calls;
 use crate::handle::What;
 use crate::validate;
 
-/// What is not settled by then is said to be unsettled.
+/// Timeout of one ack batch. After it, the batch's tokens are reported as failed.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(super) type Settling = BoxFuture<'static, Settled>;
 
+/// The per-token results of one batch.
 #[derive(Debug, Default)]
 pub(super) struct Settled {
+    /// The tokens whose acknowledgement succeeded. Successful nacks, releases and extensions are not
+    /// reported.
     pub(super) acked: Vec<Bytes>,
     pub(super) errors: Vec<v1::ConsumeError>,
 }
 
-/// Begins to settle all that a request says.
+/// Returns one future for each kind of operation in `request`. `names` is `None` if the stream has no
+/// subscription.
 pub(super) fn all(
     calls: &Arc<Calls>,
     names: Option<&Names>,
@@ -70,10 +75,13 @@ pub(super) fn all(
     Ok(all)
 }
 
-/// Tokens of one kind: those that can be understood, and what is wrong with the others.
+/// The tokens of one kind of operation, decoded.
 struct Parts {
+    /// The valid tokens as the client sent them, in the same order as `tokens`.
     bytes: Vec<Bytes>,
+    /// The valid tokens, each with its optional duration in milliseconds.
     tokens: Vec<(Token, Option<u32>)>,
+    /// One error per invalid token.
     errors: Vec<v1::ConsumeError>,
 }
 
@@ -103,6 +111,7 @@ impl Parts {
     }
 }
 
+/// Sends the valid tokens to the dispatcher, and maps its response to per-token results.
 fn settle(
     calls: Arc<Calls>,
     names: Names,
@@ -133,6 +142,7 @@ fn settle(
     })
 }
 
+/// Returns the error for one token. An oversized token is truncated to keep the response small.
 fn wrong(mut token: Bytes, error: &Status) -> v1::ConsumeError {
     token.truncate(token::BYTES_MAX);
     v1::ConsumeError { token, status: Some(to_message(error)) }

@@ -1,4 +1,4 @@
-//! Where a stream's messages come from: a subscription's dispatcher, or, from some ID on, a store.
+//! The source of a Consume stream's messages: a subscription's dispatcher, or direct reads of a topic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,35 +15,42 @@ use crate::grpc::Calls;
 use crate::handle::{AckCall, What};
 use crate::validate;
 
-/// One wait, and until when it must have been answered.
+/// How long one pop or read waits for a message.
 const WAIT: Duration = Duration::from_secs(20);
+/// Deadline of one pop or read, including the wait.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// To tell the dispatcher that the stream is over; its ack deadlines do the same, later.
+/// Timeout for notifying the dispatcher that the stream has ended. If that fails, the ack deadlines cause
+/// redelivery later.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The topic and consumer that name a subscription.
 pub(super) type Names = Arc<(TopicName, ConsumerName)>;
 
+/// The source of a Consume stream's messages.
 pub(super) enum Source {
+    /// Pops from a subscription.
     Subscription {
         names: Names,
         share: Option<v1::Share>,
-        /// Counts answers, from 1, so that one that does not come here comes again.
+        /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
+        /// can detect a lost response.
         round: u64,
         leaving: Leaving,
     },
-    /// The next ID of a topic; 0: the earliest there is.
-    /// `id`: of the topic, once it is known.
+    /// Reads a topic without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
+    /// message ID, or 0 for the earliest retained message.
     Topic { name: TopicName, id: u64, from: u64 },
 }
 
-/// What one pop, or read, has brought.
+/// The result of one pop or read.
 pub(super) struct Brought {
     pub(super) response: v1::PopResponse,
-    /// Of a read: the topic's id, and where to go on.
+    /// For a read, the topic ID and the next message ID. `None` for a pop.
     pub(super) next: Option<(u64, u64)>,
 }
 
 impl Source {
+    /// Validates the stream's `start` message and creates the source that it describes.
     pub(super) fn new(calls: &Arc<Calls>, start: v1::ConsumeStart) -> Result<Self, Status> {
         let topic = validate::topic(&start.topic).map_err(|error| within_start(&error))?;
         validate::at_most("start.client_id", start.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
@@ -68,7 +75,7 @@ impl Source {
         Ok(Self::Subscription { names, share: start.share, round: 1, leaving })
     }
 
-    /// Whose deliveries can be acknowledged.
+    /// Returns the subscription's names, or `None` if the stream reads without a subscription.
     pub(super) fn subscription(&self) -> Option<&Names> {
         match self {
             Self::Subscription { names, .. } => Some(names),
@@ -76,7 +83,7 @@ impl Source {
         }
     }
 
-    /// The client comes back for its deliveries.
+    /// Keeps the deliveries outstanding when the stream ends, because the client is expected to reconnect.
     pub(super) fn stays(&mut self) {
         if let Self::Subscription { leaving, .. } = self {
             leaving.stays = true;
@@ -90,7 +97,7 @@ impl Source {
         }
     }
 
-    /// An answer has come.
+    /// Advances to the next round or read position after a response has arrived.
     pub(super) fn goes_on(&mut self, next: Option<(u64, u64)>) {
         match self {
             Self::Subscription { round, .. } => *round += 1,
@@ -98,7 +105,8 @@ impl Source {
         }
     }
 
-    /// The next messages, waiting for a first one.
+    /// Returns a future that fetches up to `messages` messages and `bytes` bytes. It waits up to [`WAIT`] for
+    /// the first message.
     pub(super) fn pop(
         &self,
         calls: Arc<Calls>,
@@ -152,20 +160,22 @@ async fn read(calls: &Calls, request: &v1::ReadRequest) -> Result<Brought, Statu
     Ok(Brought { response, next: Some((read.topic_id, read.next)) })
 }
 
+/// Prefixes the field name in a validation error with `start.`.
 fn within_start(error: &Status) -> Status {
     let (field, problem) = error.message().split_once(' ').unwrap_or(("", error.message()));
     invalid(format!("start.{field}"), problem)
 }
 
-/// Tells the dispatcher when the stream is over, also where the host drops it because its caller is gone.
+/// Notifies the dispatcher on drop that the stream has ended. This also covers a handler that is cancelled
+/// because its client disconnected.
 pub(super) struct Leaving {
     calls: Arc<Calls>,
     names: Names,
-    /// As the dispatcher knows it.
+    /// The stream's unique name, which is its client ID at the dispatcher.
     name: Arc<str>,
-    /// The client comes back for its deliveries.
+    /// If set, the dispatcher is not notified, because the client is expected to reconnect.
     stays: bool,
-    /// The client has shut down cleanly.
+    /// If set, the deliveries are released without penalty, because the client has shut down cleanly.
     releases: bool,
 }
 
@@ -180,7 +190,7 @@ impl Drop for Leaving {
             let deadline = Instant::now() + LEAVE_TIMEOUT;
             let errand = |_: &_| Ok(AckErrand { call: AckCall { what: what.clone(), deadline } });
             if let Err(error) = calls.dispatched(&names.0, &names.1, deadline, errand).await {
-                tracing::debug!(%error, "a stream's deliveries come again at their deadline");
+                tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");
             }
         });
     }

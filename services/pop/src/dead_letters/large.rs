@@ -1,5 +1,4 @@
-//! A large payload, from a store that has the message to the one that is to take the letter: chunk by chunk, before its
-//! record.
+//! Copies the large payload of a dead letter, chunk by chunk, to the store that will append its record.
 
 use tokio::time::timeout;
 use trunkline_ports::{CallOptions, Class, Peer, Receiver, Sender};
@@ -13,16 +12,18 @@ use crate::error;
 use crate::fetching::Source;
 use crate::nearest::{Candidate, Nearest};
 
-/// A payload at the store that was asked to take it; it waits there for its record for as long as this lives.
+/// A payload upload to a store. The store keeps the payload for its record until this value is dropped.
 pub(super) struct Copied {
     pub(super) payload: ChunkedPayload,
+    /// The store's ID for this upload.
     pub(super) upload: u64,
     sender: Sender<UploadRequest>,
     receiver: Receiver<UploadResponse>,
+    /// The number of chunks that the store has confirmed.
     written: u32,
 }
 
-/// From the nearest store that gives it.
+/// Copies the payload of message `from` to store `to`. Reads from the nearest store that can serve it.
 pub(super) async fn copy(
     nearest: &Nearest,
     from: MessagePlace,
@@ -46,6 +47,7 @@ pub(super) async fn copy(
 }
 
 impl Copied {
+    /// Opens the upload stream and waits for the upload ID.
     async fn begin(
         nearest: &Nearest,
         to: &Candidate,
@@ -58,7 +60,7 @@ impl Copied {
             let (hello, topic_id) = (Some(host.envelope()), topic.0);
             let (bytes, chunk_bytes) = (payload.bytes, payload.chunk_bytes);
             let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
-            // A send that fails says less than what the store answers.
+            // Ignore a send error, because the store's response has the more specific status.
             let _ = sender.send(&first).await;
             let upload = receiver.next().await?.ok_or_else(error::no_answer)?.upload;
             Ok(Self { payload, upload, sender, receiver, written: 0 })
@@ -66,6 +68,7 @@ impl Copied {
         timeout(CONNECT_TIMEOUT, beginning).await.unwrap_or_else(|_| Err(error::no_answer()))
     }
 
+    /// Copies all chunks from `source` and waits until the store has confirmed them.
     async fn take(&mut self, mut source: Source) -> Result<(), Status> {
         let all = self.payload.count();
         for (next, checksum) in (0..all).zip(self.payload.chunks.clone()) {
@@ -73,7 +76,7 @@ impl Copied {
             while next - self.written >= UPLOAD_CHUNKS_AHEAD {
                 self.hear().await?;
             }
-            // The store refuses one that does not fit its checksum.
+            // The store verifies the checksum.
             let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
             let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
             if !matches!(sent, Ok(Ok(()))) {
@@ -87,6 +90,7 @@ impl Copied {
         Ok(())
     }
 
+    /// Waits for the store's next progress response.
     async fn hear(&mut self) -> Result<(), Status> {
         let heard =
             timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| error::no_answer())??;

@@ -1,22 +1,26 @@
-//! Producer ids and sequences for the dead letters of one server. None is given twice: that would lose a letter.
+//! Allocates producer IDs and sequence numbers for this server's dead letters. A key is never reused, because
+//! the second dead letter would be dropped as a duplicate.
 
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::PRODUCER_RANGES_MAX;
 use trunkline_types::{Produced, ProducerId, TopicName};
 
-/// A name may never be pushed. Even if that is every other one, a producer has no more ranges than it may have.
+/// The number of keys per producer ID. An allocated key may never be pushed, which leaves a gap. Even if
+/// every other key is skipped, the producer stays within its limit of sequence ranges.
 const LETTERS_PER_PRODUCER: u64 = 2 * PRODUCER_RANGES_MAX as u64;
-/// Beyond so many dead letter topics one is forgotten, and gets a new producer with its next letter.
+/// Maximum number of tracked dead letter topics. An evicted topic gets a new producer ID with its next dead
+/// letter.
 const TOPICS_MAX: usize = 10_000;
 
+/// The last deduplication key that was allocated for each dead letter topic.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     last: BTreeMap<TopicName, Produced>,
 }
 
 impl Names {
-    /// For a letter to this topic. `draw`: a producer id that nobody has had.
+    /// Returns the next key for a dead letter to topic `to`. `generate_id` must return an unused producer ID.
     pub(super) fn next(&mut self, to: &TopicName, draw: impl FnOnce() -> ProducerId) -> Produced {
         let name = match self.last.remove(to) {
             Some(last) if last.sequence < LETTERS_PER_PRODUCER => last.plus(1),
@@ -34,7 +38,7 @@ impl Names {
 mod tests {
     use super::*;
 
-    /// Of letters to these topics: which producer, counted from 1, and the sequence.
+    /// Allocates one key per topic in `topics`. Returns (producer number from 1, sequence number) pairs.
     fn names(topics: impl IntoIterator<Item = usize>) -> Vec<(u128, u64)> {
         let (mut names, mut drawn) = (Names::default(), 0_u128);
         let next = |topic| {

@@ -1,4 +1,4 @@
-//! Changes of a subscription: each names what was seen of it.
+//! Seek, update and delete in the position group. Each is conditional on the state that the caller last saw.
 
 use tokio::time::Instant;
 use trunkline_wire::internal::position_service::{
@@ -12,17 +12,17 @@ use trunkline_wire::{Code, Status, v1};
 
 use super::{Key, Positions, malformed};
 
-/// What came of a change.
+/// The outcome of a conditional change.
 #[derive(Debug)]
 pub(crate) enum Attempt<D> {
     Done(D),
-    /// It is not as it was seen: this is how it is.
+    /// The subscription has changed since the caller saw it. Holds its current state.
     Changed(Box<StoredSubscription>),
     NotFound,
 }
 
 impl Positions {
-    /// Begins a new generation; also who dispatched the one before.
+    /// Starts a new generation at `start_id`. On success, returns the new state and the previous dispatcher.
     pub(crate) async fn seek(
         &self,
         key: &Key,
@@ -56,6 +56,7 @@ impl Positions {
         }
     }
 
+    /// Replaces the options, if they still equal those in `seen`.
     pub(crate) async fn update(
         &self,
         key: &Key,
@@ -82,7 +83,7 @@ impl Positions {
         }
     }
 
-    /// Ends an instance, and says who dispatched it.
+    /// Deletes a subscription instance. On success, returns its dispatcher.
     pub(crate) async fn delete(
         &self,
         key: &Key,

@@ -1,7 +1,8 @@
-//! Commits of all dispatchers here: those of one position group leave together, in one call.
+//! Batches the commits of all local dispatchers into one call per position group.
 //!
-//! A group gets so many calls at a time. After one that came to nothing it rests for a moment, and then gets one at a time until
-//! one succeeds. Dispatchers wait for their turn; however many there are, they do not keep busy what is behind already.
+//! The number of calls in flight to a group is limited. After a failed call, the batcher backs off and then
+//! sends one call at a time until one succeeds. The load on a struggling group therefore does not grow with
+//! the number of dispatchers.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -23,13 +24,14 @@ use trunkline_wire::{Code, Message as _, Status, status};
 use crate::error;
 use crate::nearest::Nearest;
 
-/// What comes within so much goes together.
+/// The batch interval.
 const TICK: Duration = Duration::from_millis(16);
-/// A call is closed when it has so much.
+/// A batch is full when it reaches this encoded size.
 const CALL_BYTES_MAX: usize = 1 << 20;
-/// More than are under way at ticks over the longest distance.
+/// Maximum number of calls in flight to one group. Exceeds the number of batch intervals in the longest round
+/// trip.
 const CALLS_MAX: usize = 16;
-/// A call takes at most so long; then the outcome of its commits is unknown, and they are repeated.
+/// Timeout of one call. After it, the outcome of the commits is unknown and the dispatchers retry them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const REST_FIRST: Duration = Duration::from_millis(50);
 const REST_MAX: Duration = Duration::from_secs(1);
@@ -41,12 +43,13 @@ struct Waiting {
     caller: oneshot::Sender<Answer>,
 }
 
-/// The way to one group; its task ends with it.
+/// The queue and batching task of one group. Dropping it aborts the task.
 struct Lane {
     queue: mpsc::Sender<Waiting>,
     _task: TaskGuard,
 }
 
+/// Batches commits per position group.
 pub(super) struct Commits {
     nearest: Nearest,
     lanes: Mutex<FxHashMap<GroupId, Lane>>,
@@ -57,7 +60,8 @@ impl Commits {
         Self { nearest, lanes: Mutex::default() }
     }
 
-    /// Resolves when it is known what came of it, or that this cannot be known.
+    /// Queues a commit and waits for its result. After a timeout or transport error, the commit may still
+    /// have been applied.
     pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest) -> Answer {
         let (caller, answer) = oneshot::channel();
         let queue = self.lane(group);
@@ -65,6 +69,7 @@ impl Commits {
         answer.await.map_err(|_| error::no_answer())?
     }
 
+    /// Returns the queue of `group`. Starts its task on first use.
     fn lane(&self, group: GroupId) -> mpsc::Sender<Waiting> {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
         let lane = lanes.entry(group).or_insert_with(|| {
@@ -94,6 +99,7 @@ impl Batch {
     }
 }
 
+/// Sends the commits from `queue` to `group` in batches, until the queue is closed.
 async fn run(nearest: Nearest, group: GroupId, mut queue: mpsc::Receiver<Waiting>) {
     let ticks = Ticks::every(TICK);
     let mut backoff = Backoff::new(REST_FIRST, REST_MAX);
@@ -128,26 +134,28 @@ async fn run(nearest: Nearest, group: GroupId, mut queue: mpsc::Receiver<Waiting
     }
 }
 
-/// Tells everyone what came of theirs. Returns whether something came of any.
+/// Sends one batch and passes each result to its caller. Returns whether the group processed any of the
+/// commits.
 async fn call(nearest: &Nearest, group: GroupId, waiting: Vec<Waiting>) -> bool {
     let (commits, callers): (Vec<_>, Vec<_>) =
         waiting.into_iter().map(|Waiting { commit, caller }| (commit, caller)).unzip();
     let answers = ask(nearest, group, commits).await;
     let came_to_something = answers.iter().any(is_of_the_group);
     for (caller, answer) in callers.into_iter().zip(answers) {
-        // Whoever dispatched it may be gone.
+        // The worker may have ended.
         let _ = caller.send(answer);
     }
     came_to_something
 }
 
-/// Whether the group has decided, also if it has refused.
+/// Returns whether the group processed the commit, even if it rejected it.
 fn is_of_the_group(answer: &Answer) -> bool {
     let refused =
         |error: &Status| matches!(error.code(), Code::NotFound | Code::InvalidArgument | Code::OutOfRange);
     answer.as_ref().map_or_else(refused, |_| true)
 }
 
+/// Sends the commits to the group. Returns one result per commit, in order.
 async fn ask(nearest: &Nearest, group: GroupId, commits: Vec<CommitRequest>) -> Vec<Answer> {
     let (voters, until) = (nearest.voters(group), Instant::now() + CALL_TIMEOUT);
     let (count, envelope) = (commits.len(), Some(nearest.host().envelope()));
@@ -155,7 +163,7 @@ async fn ask(nearest: &Nearest, group: GroupId, commits: Vec<CommitRequest>) -> 
     match nearest.ask(&voters, COMMIT_ALL, &request, until).await {
         Ok(answer) if answer.outcomes.len() == count => answer.outcomes.into_iter().map(outcome).collect(),
         Ok(_) => vec![Err(Status::internal("malformed message: outcomes")); count],
-        // Voters of version 0.1 take one at a time.
+        // Voters of version 0.1 accept only one commit per call.
         Err(error) if error.code() == Code::Unimplemented => {
             let until = Instant::now() + CALL_TIMEOUT;
             let alone = request.commits.into_iter().map(async |commit| {

@@ -1,4 +1,4 @@
-//! What is asked of one store and has no answer yet: who waits for it, and what is still to be said.
+//! Tracks the pending reads to one store: their callers, and the requests that still have to be sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +14,22 @@ use trunkline_wire::status;
 use super::{Answer, Ask};
 use crate::error;
 
-/// Reads of one message.
+/// Maximum number of reads, and of cancellations, in one stream message.
 const READS_PER_MESSAGE_MAX: usize = 1_000;
 
-/// One read of a caller, who is gone when nobody listens any more.
+/// One caller's read. The caller cancels it by dropping the receiver.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) ask: Ask,
     pub(super) caller: oneshot::Sender<Answer>,
 }
 
+/// A read without a response yet, and the callers that share it.
 #[derive(Debug)]
 struct Reading {
     ask: Ask,
     callers: Vec<oneshot::Sender<Answer>>,
+    /// Whether the read has been sent on the current stream.
     said: bool,
     _slot: Reservation,
 }
@@ -46,20 +48,23 @@ impl Default for Slots {
     }
 }
 
-/// All of them, by tag. Tags increase over the link's whole life.
+/// The pending reads to one store, by tag. Tags keep increasing across reconnects.
 #[derive(Debug, Default)]
 pub(super) struct Asked {
     readings: BTreeMap<u64, Reading>,
-    /// Those that wait for a message: one for each message.
+    /// The tag of the long poll for each (topic, message ID).
     waits: BTreeMap<(TopicId, u64), u64>,
     slots: Slots,
     last_tag: u64,
+    /// The tags of the reads that have not been sent on the current stream.
     unsaid: Vec<u64>,
+    /// The tags of sent reads whose cancellation has not been sent yet.
     abandoned: Vec<u64>,
-    /// One of the unsaid does not wait for a message: it goes at once.
+    /// Whether an unsent read is not a long poll, and so must be sent immediately.
     urgent: bool,
-    /// Of answers that have come on this stream; and what of it was told.
+    /// The response bytes received on the current stream, for flow control.
     taken_bytes: u64,
+    /// The value of `received_bytes` that was last reported to the store.
     told_bytes: u64,
 }
 
@@ -68,13 +73,15 @@ impl Asked {
         self.readings.is_empty()
     }
 
-    /// Whether there is something to say; and whether at once.
+    /// Returns whether there is something to send, and whether it must be sent immediately.
     pub(super) fn due(&self) -> (bool, bool) {
-        // The store goes on within its window as soon as it hears of this.
+        // The store may be waiting for this flow control update.
         let window = self.taken_bytes - self.told_bytes >= READS_UNDER_WAY_BYTES_MAX / 4;
         (window || !self.unsaid.is_empty() || !self.abandoned.is_empty(), window || self.urgent)
     }
 
+    /// Adds a read. A long poll joins an existing one for the same message. Rejects the read if its topic has
+    /// too many in flight.
     pub(super) fn ask(&mut self, Read { ask, caller }: Read) {
         if caller.is_closed() {
             return;
@@ -99,7 +106,7 @@ impl Asked {
         self.unsaid.push(self.last_tag);
     }
 
-    /// Forgets what nobody waits for any more.
+    /// Removes the reads whose callers have all cancelled, and queues cancellations for those that were sent.
     pub(super) fn sweep(&mut self) {
         let abandoned = self.readings.extract_if(.., |_, reading| {
             reading.callers.retain(|caller| !caller.is_closed());
@@ -111,6 +118,7 @@ impl Asked {
         }
     }
 
+    /// Removes `read` from `long_polls`, if it is there.
     fn no_wait(&mut self, tag: u64, reading: &Reading) {
         let key = (reading.ask.topic, reading.ask.from);
         if self.waits.get(&key) == Some(&tag) {
@@ -118,7 +126,7 @@ impl Asked {
         }
     }
 
-    /// A new stream: everything is to be said again.
+    /// Resets the state for a new stream, so that all pending reads are sent again.
     pub(super) fn begin(&mut self) {
         self.unsaid = self.readings.keys().copied().collect();
         self.urgent = !self.unsaid.is_empty();
@@ -127,7 +135,7 @@ impl Asked {
         (self.taken_bytes, self.told_bytes) = (0, 0);
     }
 
-    /// What is to be said, in one message; what is left over is still due.
+    /// Returns the next message for the store. Anything that does not fit remains due.
     pub(super) fn message(&mut self) -> ReadsRequest {
         let count = self.unsaid.len().min(READS_PER_MESSAGE_MAX);
         let mut asked = Vec::with_capacity(count);
@@ -143,6 +151,7 @@ impl Asked {
         ReadsRequest { hello: None, asked, abandoned, taken_bytes: self.taken_bytes }
     }
 
+    /// Passes a store's response to the callers of that read.
     pub(super) fn answered(&mut self, answered: ReadAnswered) {
         self.taken_bytes = self.taken_bytes.saturating_add(answered.counted_bytes);
         let Some(reading) = self.readings.remove(&answered.tag) else { return };
@@ -150,12 +159,12 @@ impl Asked {
         let answer = match answered.what {
             Some(read_answered::What::Read(found)) => Ok(Arc::new(found)),
             Some(read_answered::What::Failed(failed)) => Err(status::from_message(&failed)),
-            None => Err(Status::internal("an answer of a later version")),
+            None => Err(Status::internal("the store sent an unknown kind of response; it may run a newer version")),
         };
         reading.tell(&answer);
     }
 
-    /// Nothing of it will be answered.
+    /// Fails all pending reads with `error`.
     pub(super) fn fail(&mut self, why: &Status) {
         self.waits.clear();
         let failed = Err(why.clone());
@@ -167,7 +176,7 @@ impl Asked {
 impl Reading {
     fn tell(self, answer: &Answer) {
         for caller in self.callers {
-            // Who is gone needs no answer.
+            // The caller may have cancelled.
             let _ = caller.send(answer.clone());
         }
     }
@@ -223,16 +232,16 @@ mod tests {
         assert_eq!(tags(&asked.message()), [1, 2]);
         let (at_once, fourth) = read(7, false);
         asked.ask(at_once);
-        assert_eq!(asked.due(), (true, true), "it waits for no message");
+        assert_eq!(asked.due(), (true, true), "a read that is not a long poll is urgent");
         assert_eq!(tags(&asked.message()), [3]);
         asked.answered(found(1, 7, 0));
         for mut answer in [first, second] {
             assert_eq!(answer.try_recv().unwrap().unwrap().first_id, 7);
         }
-        assert_eq!(asked.readings.len(), 2, "those of the other ID, and the one that does not wait");
+        assert_eq!(asked.readings.len(), 2, "the long poll for ID 8 and the immediate read remain");
         let (again, _answer) = read(7, true);
         asked.ask(again);
-        assert_eq!(tags(&asked.message()), [4], "the wait before has its answer");
+        assert_eq!(tags(&asked.message()), [4], "the previous long poll has completed");
         drop((third, fourth));
     }
 
@@ -258,7 +267,7 @@ mod tests {
         asked.message();
         drop(first);
         asked.sweep();
-        assert_eq!(asked.due(), (false, false), "another one waits for it");
+        assert_eq!(asked.due(), (false, false), "another caller still waits");
         drop((second, third));
         let (unsaid, gone) = read(9, true);
         asked.ask(unsaid);
@@ -268,7 +277,7 @@ mod tests {
         assert_eq!(
             (tags(&message), message.abandoned),
             (vec![], vec![1, 2]),
-            "what was not said is not taken back"
+            "an unsent read needs no cancellation"
         );
         assert!(asked.is_empty() && asked.waits.is_empty());
     }
@@ -281,7 +290,7 @@ mod tests {
         asked.ask(two);
         asked.message();
         asked.answered(found(99, 1, READS_UNDER_WAY_BYTES_MAX / 4));
-        assert_eq!(asked.due(), (true, true), "the window is told of");
+        assert_eq!(asked.due(), (true, true), "a flow control update is due");
         assert_eq!(asked.message().taken_bytes, READS_UNDER_WAY_BYTES_MAX / 4);
         asked.begin();
         let message = asked.message();

@@ -1,4 +1,5 @@
-//! The task behind a link: connect when there is something to ask, ask, notice silence, connect again.
+//! The task behind a read link. It connects on demand, sends reads, detects an unresponsive store, and
+//! reconnects.
 
 use std::time::Duration;
 
@@ -16,19 +17,20 @@ use trunkline_wire::status::{self, reason};
 
 use super::asked::{Asked, Read};
 
-/// What need not go at once goes at a tick.
+/// The batch interval for long polls and cancellations.
 const TICK: Duration = Duration::from_millis(8);
-/// Reads taken from the queue together.
+/// Maximum number of reads taken from the queue at once.
 const READS_TOGETHER: usize = 256;
-/// A stream that nobody has read on for so long is closed.
+/// A stream without reads for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// One that has lived for so long is worth another one at once.
+/// A stream that breaks after at least this long is reopened immediately, without failing its reads.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 const RECONNECT_FIRST: Duration = Duration::from_millis(20);
 const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
 type Sending = BoxFuture<'static, Result<(), StreamClosed>>;
 
+/// The state of the task that reads from one store.
 pub(super) struct Session {
     host: Host,
     node: NodeId,
@@ -38,14 +40,15 @@ pub(super) struct Session {
     ticks: Ticks,
 }
 
-/// Why a stream is served no more.
+/// The reason that a stream ended.
 enum End {
-    /// Nobody has read for a while.
+    /// There were no reads for [`IDLE_MAX`].
     Idle,
-    /// The store has ended it, or the connection is gone.
+    /// The store ended the stream, or the connection failed.
     Broken(Status),
+    /// The store has stopped responding.
     Silent,
-    /// Nobody can read here any more.
+    /// All handles to the link were dropped.
     Gone,
 }
 
@@ -59,7 +62,7 @@ impl Session {
         Self { host, node, peer, queue, asked: Asked::default(), ticks: Ticks::every(TICK) }
     }
 
-    /// Until the link is dropped.
+    /// Serves reads until the link is dropped.
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MAX);
         loop {
@@ -78,19 +81,19 @@ impl Session {
                 End::Gone => return,
                 End::Idle => continue,
                 End::Broken(why) if lived => {
-                    tracing::debug!(store = %self.node, %why, "a stream of reads has ended");
+                    tracing::debug!(store = %self.node, %why, "read stream ended, reconnecting");
                     backoff.reset();
                     continue;
                 }
                 End::Broken(why) => why,
-                End::Silent => status::unavailable(reason::UNREACHABLE, "the store is silent"),
+                End::Silent => status::unavailable(reason::UNREACHABLE, "the store has stopped responding"),
             };
-            tracing::debug!(store = %self.node, %why, "no stream of reads");
+            tracing::debug!(store = %self.node, %why, "read stream failed, backing off");
             self.refuse(&why, backoff.next(&self.host.process)).await;
         }
     }
 
-    /// Fails what is asked, and for a while what comes.
+    /// Fails all pending reads with `error`, and also those that arrive during `pause`.
     async fn refuse(&mut self, why: &Status, pause: Duration) {
         let until = Instant::now() + pause;
         loop {
@@ -106,6 +109,7 @@ impl Session {
         }
     }
 
+    /// Sends reads and receives responses on `stream` until it ends.
     async fn serve(&mut self, mut stream: Stream) -> End {
         self.asked.begin();
         let mut reads = Vec::with_capacity(READS_TOGETHER);
@@ -118,7 +122,7 @@ impl Session {
             let mut beats = false;
             tokio::select! {
                 biased;
-                // First, for it is due only now and then: what follows may always be ready.
+                // Polled first, because the other branches may always be ready and would starve it.
                 now = beat.tick() => {
                     if now.saturating_duration_since(heard) >= failure_timeout() {
                         return End::Silent;
@@ -137,7 +141,8 @@ impl Session {
                         answer.answers.into_iter().for_each(|answered| self.asked.answered(answered));
                     }
                     Ok(None) => return End::Broken(unavailable("the store has ended the stream")),
-                    // The transport's keepalive has noticed the silence first. A redial would cost a second timeout.
+                    // The transport's keepalive detected the failure first. Reconnecting would cost a second
+                    // timeout.
                     Err(_) if heard.elapsed() >= SUSPECT_AFTER => return End::Silent,
                     Err(why) => return End::Broken(why),
                 },
@@ -158,7 +163,7 @@ impl Session {
             let now = Instant::now();
             let (due, urgent) = self.asked.due();
             if sending.is_some() {
-                tick_at = None; // What is due is looked at again when that has gone.
+                tick_at = None; // Checked again when the send completes.
             } else if beats || urgent || (due && tick_at.is_some_and(|at| at <= now)) {
                 tick_at = None;
                 sending = Some(send(&stream, self.asked.message()));
@@ -174,23 +179,23 @@ fn send(stream: &Stream, message: ReadsRequest) -> Sending {
     async move { sender.send(&message).await }.boxed()
 }
 
-/// Opens the stream and waits for the store's word: until then nothing was asked.
+/// Opens the stream and waits for the store's hello. No read is sent before that.
 async fn connect(host: &Host, peer: &Peer, node: NodeId) -> Result<Stream, Status> {
     let connecting = async {
         let opening = host.network.open(peer, store_service::READS, CallOptions::default());
         let (sender, mut receiver) = opening.await?;
         let hello = ReadsRequest { hello: Some(host.envelope()), ..ReadsRequest::default() };
-        // A send that fails says less than what the store answers.
+        // Ignore a send error, because the store's response has the more specific status.
         let _ = sender.send(&hello).await;
         let answer = receiver.next().await?.ok_or_else(|| unavailable("the store has ended the stream"))?;
-        let hello = answer.hello.ok_or_else(|| unavailable("the store has not said who it is"))?;
+        let hello = answer.hello.ok_or_else(|| unavailable("the store did not identify itself"))?;
         if hello.node != node.0 {
-            return Err(unavailable("another node answers at the store's address"));
+            return Err(unavailable("another node responds at the store's address"));
         }
         Ok(Stream { sender, receiver })
     };
     let connected = timeout(CONNECT_TIMEOUT, connecting).await;
-    connected.unwrap_or_else(|_| Err(unavailable("the store does not answer")))
+    connected.unwrap_or_else(|_| Err(unavailable("the store did not respond")))
 }
 
 fn unavailable(why: &str) -> Status {

@@ -1,5 +1,7 @@
-//! Which stores lack messages that are ordered, and for how long. A record is on its way for a moment after its ID is
-//! known; only who still lacks it after [`READ_THROUGH_AFTER`] is *late*, and others are asked for it.
+//! Tracks stores that lack messages which already have an ID.
+//!
+//! A record may reach a store shortly after its ID does. A store is *lagging* only if it still lacks the
+//! record after [`READ_THROUGH_AFTER`]. Reads then go to other stores.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -9,19 +11,22 @@ use tokio::time::Instant;
 use trunkline_types::limits::READ_THROUGH_AFTER;
 use trunkline_types::{NodeId, TopicId};
 
-/// Who was late may have caught up after so long: it is waited for once more.
+/// How long a store counts as lagging. After that it may have caught up, so reads wait for it again.
 const LATE_FOR: Duration = Duration::from_secs(5);
-/// Stores × topics remembered. Beyond it all are forgotten, and waited for once more.
+/// Maximum number of tracked (store, topic) pairs. When it is reached, all entries are cleared.
 const LACKING_MAX: usize = 1 << 16;
 
-/// By store and topic, since only a message that is missing says something of those behind it.
+/// The missing message of each (store, topic). Topics are tracked separately, because a missing message
+/// blocks only the later messages of its own topic.
 #[derive(Default)]
 pub(super) struct Late {
     lacking: Mutex<FxHashMap<(NodeId, TopicId), Lacking>>,
 }
 
+/// An ordered message that a store does not have.
 struct Lacking {
     id: u64,
+    /// The time from which the store counts as lagging.
     late_at: Instant,
 }
 
@@ -37,16 +42,17 @@ impl Lacking {
 
 impl Late {
     fn lock(&self) -> MutexGuard<'_, FxHashMap<(NodeId, TopicId), Lacking>> {
-        self.lacking.lock().expect("nobody panics while holding it")
+        self.lacking.lock().expect("the lock is not poisoned")
     }
 
-    /// Whether a store was late a moment ago with messages of a topic.
+    /// Returns whether `store` was recently lagging on `topic`.
     pub(super) fn is_late(&self, store: NodeId, topic: TopicId) -> bool {
         let lacking = self.lock();
         lacking.get(&(store, topic)).is_some_and(|lacking| lacking.is_late() && !lacking.is_over())
     }
 
-    /// A store's answer: how far it can be read.
+    /// Records a store's watermark. Clears its entry if the missing message has arrived or the entry has
+    /// expired.
     pub(super) fn can_read(&self, store: NodeId, topic: TopicId, watermark: u64) {
         let mut lacking = self.lock();
         if lacking.get(&(store, topic)).is_some_and(|lacking| lacking.id <= watermark || lacking.is_over()) {
@@ -54,7 +60,8 @@ impl Late {
         }
     }
 
-    /// A store lacks this message; `waited`: for so long that it is late. Whether it is.
+    /// Records that `store` lacks message `id`, and returns whether it is lagging. `waited` means that the
+    /// store has already waited out the grace period.
     pub(super) fn lacks(&self, store: NodeId, topic: TopicId, id: u64, waited: bool) -> bool {
         let now = Instant::now();
         let mut lacking = self.lock();

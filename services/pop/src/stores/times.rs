@@ -1,4 +1,4 @@
-//! Which ID was ordered when: by the nearest store that knows the topic.
+//! Maps between message IDs and commit times, using the nearest store that knows the topic.
 
 use std::time::Duration;
 
@@ -20,19 +20,20 @@ const OVERTAKING_MS: u64 = 1_000;
 const PROBE_WAIT: Duration = Duration::from_millis(500);
 
 impl Stores {
-    /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader may also
-    /// get messages that were ordered up to [`ORDER_TIME_STEP`] earlier.
+    /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader
+    /// may also get messages that were ordered up to one step of the commit clock (100 ms) earlier.
     ///
-    /// If the push time of the preceding message shows that order time was behind, push times are searched instead.
+    /// If the push time of the preceding message shows that the commit clock was behind, push times are
+    /// searched instead.
     pub(crate) async fn first_at(
         &self,
         topic: TopicId,
         at_ms: u64,
         deadline: Instant,
     ) -> Result<u64, Status> {
-        // The messages of one step are all dated at its start.
+        // All messages of one step have the commit time of its start.
         let step_ms = u64::try_from(ORDER_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
-        // 0 is not to be asked for, and nothing was ordered then.
+        // `at_ms` = 0 means "not set" in the request, and no message has that commit time.
         let step_at_ms = at_ms.saturating_sub(step_ms - 1).max(1);
         let first = self.find_time(topic, step_at_ms, 0, deadline).await?.first_id.max(1);
         if first == 1 || !self.is_pushed_since(topic, first - 1, at_ms, deadline).await? {
@@ -70,12 +71,15 @@ impl Stores {
         Ok(message.and_then(|message| timestamp::to_ms(message.push_time.as_ref()?)) >= Some(at_ms))
     }
 
-    /// When an ID was ordered; `None` where nobody who knows answers.
+    /// Returns the commit time of message `id` in Unix milliseconds, or `None` if no reachable store knows
+    /// it.
     pub(crate) async fn order_time(&self, topic: TopicId, id: u64, deadline: Instant) -> Option<u64> {
         let found = self.find_time(topic, 0, id, deadline).await.ok()?;
         (found.order_time_ms > 0).then_some(found.order_time_ms)
     }
 
+    /// Looks up the first ID at time `at_ms`, or the commit time of `id`; the unused argument is 0. Tries the
+    /// next store if one does not know the topic or the ID yet.
     async fn find_time(
         &self,
         topic: TopicId,
@@ -100,6 +104,6 @@ impl Stores {
                 Err(error) => return young.ok_or(error),
             }
         }
-        young.ok_or_else(|| error::out_of_time("no store of the topic could be asked"))
+        young.ok_or_else(|| error::out_of_time("no store of the topic could be reached"))
     }
 }

@@ -1,4 +1,4 @@
-//! Acknowledgements on their way to the position groups.
+//! Batching and backoff of acknowledgement commits.
 
 use trunkline_wire::internal::position_service::{COMMIT, COMMIT_ALL};
 
@@ -6,7 +6,8 @@ use super::*;
 
 const CONSUMERS: usize = 40;
 
-/// As many subscriptions, each with two messages that its next pop acknowledges.
+/// Creates [`CONSUMERS`] subscriptions and pops two messages from each. Returns each consumer's name and
+/// tokens.
 async fn popped(world: &World) -> Vec<(String, Vec<bytes::Bytes>)> {
     world.push("t", 3);
     let mut popped = Vec::new();
@@ -25,7 +26,7 @@ async fn acknowledge(world: &World, popped: Vec<(String, Vec<bytes::Bytes>)>) {
     }
 }
 
-/// Waits until each has an entry beside the first so many.
+/// Waits until the groups have committed one entry per consumer beyond the first `entries`.
 async fn are_committed(world: &World, entries: u64) {
     while world.committed() < entries + CONSUMERS as u64 {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -70,7 +71,7 @@ async fn a_group_without_a_quorum_is_asked_seldom_however_many_have_something_to
     let before = world.asked(COMMIT_ALL.path());
     tokio::time::sleep(Duration::from_secs(10)).await;
     let calls = world.asked(COMMIT_ALL.path()) - before;
-    // Twice a second at most, at each of three voters.
+    // At most twice a second, at each of three voters.
     let most = 10 * 2 * 3 * u64::from(world.map.position_groups);
     assert!((1..=most).contains(&calls), "{calls} calls in 10 s, expected up to {most}");
     world.set_quorum(true);

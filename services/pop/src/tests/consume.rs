@@ -1,4 +1,4 @@
-//! Consume, with dispatchers that are here, elsewhere, moved, or gone.
+//! Consume streams with local, remote, moving and failed dispatchers.
 
 use super::modes::{ack, options};
 use super::world::Consumer;
@@ -10,7 +10,7 @@ fn start() -> v1::ConsumeStart {
 }
 
 impl Consumer {
-    /// The next deliveries; whatever else comes before is passed over.
+    /// Returns the next deliveries, skipping responses that have none.
     async fn deliveries(&mut self) -> Vec<v1::Delivery> {
         loop {
             let response = self.response().await;
@@ -22,7 +22,7 @@ impl Consumer {
 
     async fn response(&mut self) -> v1::ConsumeResponse {
         let next = tokio::time::timeout(Duration::from_secs(20), self.receiver.next()).await;
-        next.expect("in time").expect("no error").expect("the stream goes on")
+        next.expect("a response arrives in time").expect("no error").expect("the stream is open")
     }
 
     async fn end(&mut self) -> Status {
@@ -77,7 +77,7 @@ async fn deliveries_stop_where_the_credit_of_bytes_ends_and_what_was_overdrawn_i
     let mut consumer = world.consume("nyc", start(), 1).await;
     let first = consumer.deliveries().await.remove(0);
     let each = crate::memory::size(&first.message.unwrap().message.unwrap());
-    // Takes back the bytes that the stream was opened with.
+    // Cancel the byte credit that the stream was opened with.
     consumer.say(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
     consumer.credit(100).await;
     for (credit_bytes, expected) in
@@ -102,18 +102,18 @@ async fn two_clients_share_the_keys_and_one_that_vanishes_leaves_its_own_to_the_
     assert_eq!(ids(&one.deliveries().await), [1]);
     let mut other = world.consume("sea", start(), 100).await;
     let got = other.deliveries().await;
-    assert_eq!(ids(&got), [2, 4, 6], "a is with the first");
+    assert_eq!(ids(&got), [2, 4, 6], "the first client owns key a");
     other.ack(tokens(&got)).await;
     assert!(other.response().await.errors.is_empty());
     one.credit(1).await;
     let third = one.deliveries().await;
-    assert_eq!(ids(&third), [3], "in order, to the same");
+    assert_eq!(ids(&third), [3], "key a stays in order with its client");
     assert!(other.is_silent().await);
     drop(one);
     let rest = other.deliveries().await;
-    assert_eq!(ids(&rest), [1, 3, 5], "at once, and not only at the ack deadline");
+    assert_eq!(ids(&rest), [1, 3, 5], "redelivered before the ack deadline");
     let late = ack(&world, "nyc", &tokens(&third)).await.unwrap_err();
-    assert_eq!(reason_of(&late).1, reason::DELIVERY_EXPIRED, "two never both get OK");
+    assert_eq!(reason_of(&late).1, reason::DELIVERY_EXPIRED, "only one client can acknowledge a message");
     other.ack(tokens(&rest)).await;
     assert_eq!(other.response().await.acked, tokens(&rest));
     assert_eq!(world.describe("sea").await.unwrap().0.position, 6);
@@ -151,10 +151,10 @@ async fn what_is_said_of_a_delivery_counts_for_itself_and_wrong_words_are_answer
     assert!(errors.contains(&"acks[1] is not a delivery token"), "{errors:?}");
     assert!(errors.contains(&"nacks.delay must be 0 s to 3600 s"), "{errors:?}");
     let again = consumer.deliveries().await;
-    assert_eq!((ids(&again), again[0].attempt, again[0].nacks), (vec![2], 2, 1), "after its five seconds");
+    assert_eq!((ids(&again), again[0].attempt, again[0].nacks), (vec![2], 2, 1), "redelivered after the 5 s delay");
     tokio::time::sleep(Duration::from_secs(30)).await;
     let overdue = consumer.deliveries().await;
-    assert_eq!(ids(&overdue), [4], "3 has more time");
+    assert_eq!(ids(&overdue), [4], "the deadline of 3 was extended");
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,7 +168,7 @@ async fn a_stream_goes_on_when_the_dispatch_moves_or_its_dispatcher_dies() {
     for round in 0..24 {
         if round == 12 {
             let there = world.describe("mci").await.unwrap().1.dispatching_datacenter;
-            assert_eq!(there, "nyc", "n would lose what it works on");
+            assert_eq!(there, "nyc", "client n has an outstanding delivery");
             ack(&world, "sea", &with_n).await.unwrap();
         }
         world.push("t", 1);
@@ -180,12 +180,12 @@ async fn a_stream_goes_on_when_the_dispatch_moves_or_its_dispatcher_dies() {
     assert_eq!(
         world.describe("mci").await.unwrap().1.dispatching_datacenter,
         "sea",
-        "to where it is consumed"
+        "the dispatcher moves to the consumer"
     );
     let far = Side::node("sea-pop-1");
     world.network.cut(&far, &Side::node("nyc-pop-1"));
     world.network.cut(&far, &Side::node("mci-pop-1"));
-    // Who cannot reach the dispatcher takes over; the stream follows it.
+    // A server that cannot reach the dispatcher takes over, and the stream follows.
     world.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
     world.network.heal_all();
     world.push("t", 3);
@@ -209,14 +209,14 @@ async fn who_wants_no_more_takes_its_credit_back_and_keeps_what_it_has() {
     assert!(consumer.is_silent().await);
     world.push("t", 1);
     assert!(consumer.is_silent().await);
-    assert_eq!(ids(&world.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap()), [2], "for others, at once");
+    assert_eq!(ids(&world.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap()), [2], "other clients get new messages");
     consumer.ack(has.clone()).await;
     assert_eq!(consumer.response().await.acked, has);
     world.push("t", 1);
     consumer
         .say(v1::ConsumeRequest { credit_messages: 1, credit_bytes: 1 << 10, ..Default::default() })
         .await;
-    assert_eq!(ids(&consumer.deliveries().await), [3], "until it gives some again");
+    assert_eq!(ids(&consumer.deliveries().await), [3], "new credit resumes the stream");
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,7 +233,7 @@ async fn on_drain_a_stream_ends_cleanly_and_the_next_one_acknowledges_what_the_c
     assert_eq!(reason_of(&consumer.end().await), (Code::Unavailable, reason::DRAINING.to_owned()));
     nyc.service.drained.await;
     let mut next = world.consume("mci", start(), 100).await;
-    assert_eq!(ids(&next.deliveries().await), [5, 6], "what the client has does not come to another");
+    assert_eq!(ids(&next.deliveries().await), [5, 6], "outstanding messages are not redelivered");
     next.ack(tokens(&has)).await;
     let answered = next.response().await;
     assert_eq!((answered.acked.len(), answered.errors.len()), (3, 0));
@@ -252,7 +252,7 @@ async fn a_stream_that_cannot_be_says_why() {
     let mut nameless = world.consume("nyc", nameless, 1).await;
     assert_eq!(nameless.end().await.message(), "start.topic must not be empty");
     let mut greedy = world.consume("nyc", start(), 100_001).await;
-    assert!(greedy.end().await.message().starts_with("credit_messages makes 100001"));
+    assert!(greedy.end().await.message().starts_with("credit_messages raises the credit to 100001"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -337,10 +337,10 @@ async fn a_reader_is_told_when_its_topic_is_another_one() {
     assert_ne!(topic_id, 0);
     world.delete("t");
     world.push("t", 3);
-    assert_eq!(reader.end().await.code(), Code::NotFound, "11 is not to be waited for");
+    assert_eq!(reader.end().await.code(), Code::NotFound, "the reader does not wait for ID 11 of the new topic");
     let mut late = world.consume("sea", from(2, topic_id), 100).await;
     let error = late.end().await;
-    assert!(error.message().ends_with("another one has its name"), "{error}");
+    assert!(error.message().ends_with("the topic was re-created"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Messages that nobody can process, on their way to another topic.
+//! Dead-lettering of messages that are out of delivery attempts.
 
 use super::modes::options;
 use super::world::CHUNK;
@@ -13,7 +13,7 @@ fn with_dead_letters() -> v1::SubscriptionOptions {
     }
 }
 
-/// Delivers message 1 twice in vain.
+/// Delivers message 1 twice, and lets its ack deadline expire each time.
 async fn fail_twice(world: &World, at: &str) {
     for attempt in 1..=2 {
         let given = world.pop(at, "a", Vec::new(), 1, 3_000).await.unwrap();
@@ -74,11 +74,11 @@ async fn a_dispatcher_that_dies_before_it_could_acknowledge_has_moved_it_once_al
     tokio::time::sleep(Duration::from_secs(1)).await;
     world.pops["nyc"].node.process.crash();
     world.set_quorum(true);
-    assert_eq!(world.describe("mci").await.unwrap().0.position, 0, "nobody knows of it");
+    assert_eq!(world.describe("mci").await.unwrap().0.position, 0, "the acknowledgement was not committed");
     assert_eq!(ids(&world.pop("sea", "s", Vec::new(), 9, 1_000).await.unwrap()), []);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let position = world.describe("sea").await.unwrap().0.position;
-    assert_eq!((world.bodies("dead").len(), position), (1, 1), "moved by the next, and a duplicate");
+    assert_eq!((world.bodies("dead").len(), position), (1, 1), "the new dispatcher's push is deduplicated");
 }
 
 #[tokio::test(start_paused = true)]
@@ -94,7 +94,7 @@ async fn what_is_not_known_to_be_spent_is_not_moved_for_its_client_may_yet_ackno
     }
     assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 1_000).await.unwrap()), []);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(world.bodies("dead"), [], "nobody else would know");
+    assert_eq!(world.bodies("dead"), [], "no push before the commit");
     world.pops["nyc"].node.process.crash();
     world.set_quorum(true);
     modes::ack(&world, "sea", &last).await.unwrap();
@@ -115,7 +115,7 @@ async fn letters_are_one_producers_without_gaps_whatever_their_ids_are() {
     assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), []);
     let mut letters = world.records("dead");
     letters.sort_by_key(|letter| letter.producer_sequence);
-    let [first, second] = &letters[..] else { panic!("two letters") };
+    let [first, second] = &letters[..] else { panic!("two dead letters") };
     assert_eq!(first.producer_id, second.producer_id);
     assert_eq!((first.producer_sequence, second.producer_sequence), (1, 2));
 }
@@ -176,7 +176,7 @@ async fn a_dead_letter_topic_can_come_and_go_under_way() {
     assert_eq!(
         ids(&world.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()),
         [],
-        "it has failed often enough"
+        "the message is out of attempts"
     );
     assert_eq!(world.bodies("dead").len(), 1);
     let itself = Some(v1::DeadLetter { topic: "t".to_owned(), attempts: 2 });

@@ -1,4 +1,4 @@
-//! Fetch, among stores that fail.
+//! Fetch, including failover between stores.
 
 use trunkline_ports::{CallOptions, Class, Peer};
 use trunkline_testkit::fixture::node;
@@ -10,21 +10,22 @@ use trunkline_wire::{Code, Status};
 use super::EARLIEST;
 use super::world::{CHUNK, World};
 
-/// All chunks from one on, each of which fits its checksum, and what was said of the whole.
+/// Fetches message `id` from `first_chunk` on, and verifies each chunk's checksum. Returns the payload's
+/// description and the bytes.
 async fn fetch(world: &World, id: u64, first_chunk: u32) -> Result<(LargePayload, Vec<u8>), Status> {
     let place = node(Role::Pop, &"nyc".into(), 1);
     let to = Peer::new(place.address.as_str(), Class::Payloads);
     let (sender, mut receiver) = world.caller.open(&to, FETCH, CallOptions::default()).await?;
     let request = FetchRequest { topic: "t".to_owned(), message_id: id, first_chunk };
-    sender.send(&request).await.expect("it is open");
-    let head = receiver.next().await?.expect("what it is");
+    sender.send(&request).await.expect("the stream is open");
+    let head = receiver.next().await?.expect("the first response arrives");
     assert_eq!(head.chunk_bytes as usize, CHUNK);
     let mut bytes = Vec::new();
     while let Some(chunk) = receiver.next().await? {
         assert_eq!(checksum(&chunk.data), chunk.checksum);
         bytes.extend_from_slice(&chunk.data);
     }
-    Ok((head.payload.expect("what it is"), bytes))
+    Ok((head.payload.expect("the first response describes the payload"), bytes))
 }
 
 fn payload(bytes: usize) -> Vec<u8> {
@@ -49,7 +50,7 @@ async fn a_large_message_comes_as_a_reference_and_its_payload_by_fetch() {
 #[tokio::test(start_paused = true)]
 async fn a_store_that_fails_or_lacks_it_or_gives_other_bytes_is_left_for_the_next() {
     let large = payload(12 * CHUNK);
-    for fault in ["fails", "lacks", "spoils"] {
+    for fault in ["fails", "lacks", "corrupts"] {
         let world = World::new().await;
         world.push_large("t", &large);
         for store in world.stores("nyc", "t") {
@@ -68,12 +69,12 @@ async fn the_last_word_is_what_all_stores_say_together() {
     let world = World::new().await;
     world.push_large("t", &payload(5 * CHUNK));
     world.push("t", 1);
-    assert_eq!(fetch(&world, 2, 0).await.expect_err("a small one").code(), Code::FailedPrecondition);
-    assert_eq!(fetch(&world, 3, 0).await.expect_err("none").code(), Code::NotFound);
+    assert_eq!(fetch(&world, 2, 0).await.expect_err("the message is not large").code(), Code::FailedPrecondition);
+    assert_eq!(fetch(&world, 3, 0).await.expect_err("the message does not exist").code(), Code::NotFound);
     let all: Vec<String> = ["nyc", "mci", "sea"].iter().flat_map(|name| world.stores(name, "t")).collect();
     all.iter().for_each(|store| world.corrupt(store, 1));
-    let lost = fetch(&world, 1, 0).await.expect_err("spoiled everywhere");
+    let lost = fetch(&world, 1, 0).await.expect_err("all replicas are corrupt");
     assert_eq!(lost.code(), Code::DataLoss);
     world.gives(&all[0], 0);
-    assert_eq!(fetch(&world, 1, 0).await.expect_err("one may have it").code(), Code::Unavailable);
+    assert_eq!(fetch(&world, 1, 0).await.expect_err("the failing store may have an intact copy").code(), Code::Unavailable);
 }

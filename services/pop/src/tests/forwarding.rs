@@ -1,4 +1,4 @@
-//! Pops and acks elsewhere than at the dispatcher.
+//! Pops and acks that reach a server other than the dispatcher.
 
 use super::*;
 
@@ -13,7 +13,7 @@ async fn pops_elsewhere_are_forwarded_until_eight_in_a_row_move_the_dispatch() {
     for pop in 1..=9 {
         assert_eq!(world.describe("mci").await.unwrap().1.dispatching_datacenter, "nyc", "before pop {pop}");
         if pop == 9 {
-            // Until then nyc's client would lose what it works on.
+            // The dispatcher cannot move while the client in nyc has an outstanding delivery.
             modes::ack(&world, "nyc", &tokens(&first)).await.unwrap();
         }
         let deliveries = world.pop("sea", "s", echo, 1, 0).await.unwrap();
@@ -21,7 +21,7 @@ async fn pops_elsewhere_are_forwarded_until_eight_in_a_row_move_the_dispatch() {
         echo = tokens(&deliveries);
     }
     assert_eq!(world.describe("mci").await.unwrap().1.dispatching_datacenter, "sea");
-    assert_eq!(got, (1..=10).collect::<Vec<_>>(), "nothing comes twice");
+    assert_eq!(got, (1..=10).collect::<Vec<_>>(), "no message is redelivered");
     let count = |name| world.metric("sea", name);
     assert_eq!((count("pop_forwards_total{outcome=\"answered\"}"), count("pop_acquires")), (8, 1));
 }
@@ -35,7 +35,7 @@ async fn a_forwarded_long_poll_is_not_taken_for_a_dead_dispatcher() {
     let waiting = world.pop("sea", "s", Vec::new(), 1, 9_500);
     let push = async {
         tokio::time::sleep(Duration::from_secs(8)).await;
-        assert_eq!(world.committed(), committed, "nobody has taken it over");
+        assert_eq!(world.committed(), committed, "there was no takeover");
         world.push("t", 1);
     };
     let (deliveries, ()) = futures::join!(waiting, push);
@@ -63,7 +63,7 @@ async fn a_bare_pop_whose_forwarded_reply_is_lost_loses_nothing_inside_the_clust
     let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
     world.network.cut_one_way(&pop("nyc"), &pop("sea"));
     let deliveries = world.pop("sea", "", Vec::new(), 2, 0).await.unwrap();
-    assert_eq!(ids(&deliveries), [1, 2], "by a new dispatcher, which knows nothing of the lost reply");
+    assert_eq!(ids(&deliveries), [1, 2], "a new dispatcher redelivers the messages of the lost reply");
     assert_eq!(world.metric("sea", "pop_bare_pops"), 1);
 }
 

@@ -1,4 +1,4 @@
-//! EXPLICIT and IMMEDIATE, as clients see them.
+//! The ack modes EXPLICIT and IMMEDIATE, cancelled Pops, and expired ranges.
 
 use super::*;
 
@@ -39,6 +39,7 @@ pub(super) async fn extend(
     world.call(at, pop_service::EXTEND_DEADLINE, &request, PATIENCE).await.map(drop)
 }
 
+/// Returns `(attempt, nacks)` of each delivery.
 pub(super) fn attempts(deliveries: &[v1::Delivery]) -> Vec<(u32, u32)> {
     deliveries.iter().map(|delivery| (delivery.attempt, delivery.nacks)).collect()
 }
@@ -59,7 +60,7 @@ async fn explicit_deliveries_are_given_back_kept_longer_and_acknowledged_from_an
     assert_eq!((ids(&again), attempts(&again)), (vec![1, 4], vec![(2, 1), (2, 0)]));
     let refused = ack(&world, "sea", &given).await.unwrap_err();
     assert_eq!(reason_of(&refused), (Code::FailedPrecondition, reason::DELIVERY_EXPIRED.to_owned()));
-    assert_eq!(status::metadata_of(&refused, "expired").as_deref(), Some("0"), "the others count");
+    assert_eq!(status::metadata_of(&refused, "expired").as_deref(), Some("0"), "the other tokens are accepted");
     assert_eq!(world.describe("nyc").await.unwrap().1.outstanding, 2);
 }
 
@@ -75,7 +76,7 @@ async fn attempts_are_counted_on_by_the_next_dispatcher() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     world.pops["nyc"].node.process.crash();
     let after = world.pop("sea", "s", Vec::new(), 9, 0).await.unwrap();
-    assert_eq!((ids(&after), attempts(&after)), (vec![1, 2], vec![(2, 1), (1, 0)]), "what was told of");
+    assert_eq!((ids(&after), attempts(&after)), (vec![1, 2], vec![(2, 1), (1, 0)]), "only committed failures count");
     ack(&world, "sea", &tokens(&after)).await.unwrap();
     let refused = ack(&world, "sea", &given).await.unwrap_err();
     assert_eq!(status::metadata_of(&refused, "expired").as_deref(), Some("0,1"));
@@ -92,7 +93,7 @@ async fn immediate_is_committed_before_it_leaves_and_comes_at_most_once() {
         got.extend(ids(&world.pop("sea", "s", Vec::new(), 10, 0).await.unwrap()));
     }
     assert_eq!(world.describe("mci").await.unwrap().1.dispatching_datacenter, "sea", "moved");
-    assert_eq!(got, (1..=90).collect::<Vec<_>>(), "what was reserved was given back");
+    assert_eq!(got, (1..=90).collect::<Vec<_>>(), "reserved IDs were released");
     world.set_quorum(false);
     let refused = loop {
         match world.pop("sea", "s", Vec::new(), 100, 0).await {
@@ -107,7 +108,7 @@ async fn immediate_is_committed_before_it_leaves_and_comes_at_most_once() {
         got.extend(ids(&world.pop("nyc", "n", Vec::new(), 100, 0).await.unwrap()));
     }
     assert!(got.is_sorted_by(|a, b| a < b), "each once, in order");
-    assert!(got.len() >= 500, "{}: a dispatcher that dies takes a batch with it, no more", got.len());
+    assert!(got.len() >= 500, "{}: a crash loses at most one reservation", got.len());
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +132,7 @@ async fn who_is_gone_leaves_its_place_at_once() {
     let reads = world.reads();
     drop(waiting);
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert!(world.reads() <= reads + 1, "nobody waits, so nothing is read for anybody");
+    assert!(world.reads() <= reads + 1, "reads stop when no Pop is waiting");
     assert_eq!(ids(&world.pop("nyc", "one more", Vec::new(), 1, 0).await.unwrap()), []);
 }
 
@@ -158,7 +159,7 @@ async fn an_expired_range_is_told_until_it_is_acknowledged_also_by_the_next_disp
     let first = pop("nyc", Vec::new()).await;
     assert_eq!((range(&first), ids(&first.deliveries)), (vec![(1, 6)], vec![6, 7]));
     let again = pop("nyc", tokens(&first.deliveries)).await;
-    assert_eq!((range(&again), ids(&again.deliveries)), (vec![(1, 6)], vec![8, 9]), "it was not echoed");
+    assert_eq!((range(&again), ids(&again.deliveries)), (vec![(1, 6)], vec![8, 9]), "the range was not acknowledged");
     assert_eq!(world.describe("nyc").await.unwrap().0.position, 0);
     tokio::time::sleep(Duration::from_secs(1)).await;
     world.pops["nyc"].node.process.crash();

@@ -1,4 +1,4 @@
-//! Pops where the dispatcher is.
+//! Pops at the server that is the dispatcher.
 
 use super::*;
 
@@ -19,7 +19,7 @@ async fn a_consumer_that_subscribed_gets_every_message_in_order_and_once() {
     assert_eq!(world.reads(), reads, "no call to a store on the path of a Pop");
     let began = Instant::now();
     assert_eq!(ids(&world.pop("nyc", "a", echo, 10, 0).await.unwrap()), []);
-    assert_eq!(world.reads(), reads + 1, "a store is asked before it is said that there is nothing");
+    assert_eq!(world.reads(), reads + 1, "a store is checked before an empty response");
     assert!(began.elapsed() < Duration::from_millis(5), "{:?}", began.elapsed());
     let (subscription, status) = world.describe("sea").await.unwrap();
     assert_eq!((subscription.position, status.lag_messages, status.outstanding), (25, 0, 0));
@@ -53,7 +53,7 @@ async fn a_subscription_that_nobody_pops_is_given_up_and_taken_again() {
     assert_eq!(world.metric("nyc", "pop_dispatched"), 0);
     let reads = world.reads();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(world.reads(), reads, "nothing is read for nobody");
+    assert_eq!(world.reads(), reads, "a released subscription causes no reads");
     assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap()), [2]);
 }
 
@@ -64,7 +64,7 @@ async fn callers_who_are_gone_hold_no_place_at_a_subscription() {
     let clients: Vec<String> = (0..WAITING_POPS_MAX).map(|client| format!("gone-{client}")).collect();
     let gone = clients.iter().map(|client| world.pop("nyc", client, Vec::new(), 1, 9_000));
     let gone = tokio::time::timeout(Duration::from_millis(500), futures::future::join_all(gone)).await;
-    assert!(gone.is_err(), "they gave up while they waited");
+    assert!(gone.is_err(), "the Pops were cancelled while waiting");
     let waiting = world.pop("nyc", "a", Vec::new(), 9, 5_000);
     let push = async {
         tokio::time::sleep(Duration::from_secs(1)).await;

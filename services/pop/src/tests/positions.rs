@@ -1,4 +1,4 @@
-//! Seek, UpdateSubscription, DeleteSubscription, times.
+//! Seek, UpdateSubscription, DeleteSubscription, time-based positions and lag.
 
 use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
 
@@ -15,7 +15,8 @@ fn is(error: &Status, expected: (Code, &str)) {
     assert_eq!(reason_of(error), (expected.0, expected.1.to_owned()), "{error}");
 }
 
-/// 20 messages, of which a client in nyc has acknowledged 1 to 8 and holds 9 to 12.
+/// Pushes 20 messages. A client in nyc acknowledges 1 to 8 and leaves 9 to 12 outstanding. Returns the tokens
+/// of the latter.
 async fn at_eight(world: &World) -> Vec<bytes::Bytes> {
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     world.push("t", 20);
@@ -37,13 +38,13 @@ async fn after_a_seek_all_comes_again_from_there_and_nothing_of_before_counts() 
     is(&ack(&world, "nyc", &held).await.unwrap_err(), EXPIRED);
     assert_eq!(world.describe("nyc").await.unwrap().0.position, 2);
     let again = world.pop("nyc", "a", held, 10, 0).await.unwrap();
-    assert_eq!(ids(&again), [3, 4, 5, 6, 7, 8, 9, 10, 11, 12], "the echo of old tokens counts for nothing");
+    assert_eq!(ids(&again), [3, 4, 5, 6, 7, 8, 9, 10, 11, 12], "old tokens acknowledge nothing");
     assert!(again.iter().all(|delivery| delivery.attempt == 1));
     ack(&world, "mci", &tokens(&again)).await.unwrap();
     assert_eq!(world.describe("sea").await.unwrap().0.position, 12);
-    assert_eq!(world.seek("nyc", LATEST, "").await.unwrap().position, 20, "and forward");
+    assert_eq!(world.seek("nyc", LATEST, "").await.unwrap().position, 20, "a forward seek works too");
     let next = world.pop_as("d", "nyc", "a", tokens(&other), 5, 0).await.unwrap();
-    assert_eq!(ids(&next), [6, 7, 8, 9, 10], "the other consumer has not noticed");
+    assert_eq!(ids(&next), [6, 7, 8, 9, 10], "the other consumer is unaffected");
     assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()), []);
 }
 
@@ -89,7 +90,7 @@ async fn a_dispatcher_that_cannot_be_told_of_a_seek_finds_out_and_moves_nothing(
     world.network.cut(&pop("nyc"), &pop("sea"));
     let began = Instant::now();
     assert_eq!(world.seek("sea", At::MessageId(3), "").await.unwrap().position, 2);
-    assert!(began.elapsed() < Duration::from_secs(1), "nobody waits long for it: {:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(1), "the seek does not wait long for the dispatcher: {:?}", began.elapsed());
     // The change feed reports the seek to the dispatcher, so the old tokens acknowledge nothing.
     let again = world.pop("nyc", "a", held, 20, 0).await.unwrap();
     assert_eq!(world.describe("mci").await.unwrap().0.position, 2);
@@ -107,14 +108,14 @@ async fn who_acknowledges_seldom_has_no_leader_asked_each_time() {
     for minute in 0..5 {
         popped = world.pop("nyc", "a", tokens(&popped), 3, 0).await.unwrap();
         assert_eq!(popped.len(), 3);
-        // What the first pop brings is acknowledged by the second: until then there is nothing to commit.
+        // The second pop acknowledges the first one's messages. There is nothing to commit before that.
         if minute == 1 {
             before = looks();
         }
         tokio::time::sleep(Duration::from_secs(60)).await;
     }
     assert!(before > 0, "the first pop finds the subscription");
-    assert_eq!(looks(), before, "its commits say as much");
+    assert_eq!(looks(), before, "the commits confirm ownership");
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,8 +147,8 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
     world.pass(1_000);
     world.push("t", 5);
     world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    // Every message was pushed at 1,000 ms by its push server's clock, whatever that shows.
-    // A message that is dated 1,000 may have been ordered as late as 1,099.
+    // Every message has a push time of 1,000 ms. A message with commit time 1,000 may have been ordered as
+    // late as 1,099.
     for (ms, first) in [(0, 1), (1_000, 1), (1_099, 1), (1_100, 6), (2_099, 6), (2_100, 11), (99_000, 11)] {
         assert_eq!(world.seek("sea", at_ms(ms), "").await.unwrap().position + 1, first, "{ms}");
         let request = v1::ReadRequest {
@@ -177,7 +178,7 @@ async fn a_time_is_order_time_for_seek_subscribe_and_read() {
 #[tokio::test(start_paused = true)]
 async fn seek_uses_push_times_if_order_time_is_behind() {
     let world = World::new().await;
-    // Message 6 has overtaken message 7. All order times are below one second.
+    // Message 6 has overtaken message 7. All commit times are below one second.
     for push_time_ms in [10_000, 20_000, 30_000, 40_000, 50_000, 60_050, 59_950, 70_000, 80_000] {
         world.pass(100);
         world.push_dated("t", &[""], push_time_ms);
@@ -223,11 +224,11 @@ async fn lag_in_time_is_since_the_oldest_unacknowledged_message_was_ordered() {
     world.pass(1_500);
     assert_eq!(lag().await, (1, 3, Some(6_500)));
     let two = world.pop("nyc", "a", Vec::new(), 2, 0).await.unwrap();
-    assert_eq!(lag().await, (1, 3, Some(6_500)), "handed out is not acknowledged");
+    assert_eq!(lag().await, (1, 3, Some(6_500)), "outstanding messages count as lag");
     ack(&world, "nyc", &tokens(&two)).await.unwrap();
     assert_eq!(lag().await, (3, 1, Some(1_500)));
     world.pass(86_400_000);
-    assert_eq!(lag().await, (3, 1, Some(86_401_500)), "also where nothing is ordered any more");
+    assert_eq!(lag().await, (3, 1, Some(86_401_500)), "the lag grows while the topic is idle");
 }
 
 #[tokio::test(start_paused = true)]
@@ -255,11 +256,11 @@ async fn options_change_under_way_and_what_is_handed_out_stays_handed_out() {
     let committed = world.committed();
     assert_eq!(world.update("mci", 5).await.unwrap().generation, 0);
     let more = world.pop("nyc", "b", Vec::new(), 2, 0).await.unwrap();
-    assert_eq!(ids(&more), [13, 14], "what another client holds stays with it");
-    assert_eq!(world.committed(), committed + 1, "nobody has taken it over");
+    assert_eq!(ids(&more), [13, 14], "the other client keeps its deliveries");
+    assert_eq!(world.committed(), committed + 1, "there was no takeover");
     tokio::time::sleep(Duration::from_secs(6)).await;
     let again = world.pop("nyc", "x", Vec::new(), 9, 0).await.unwrap();
-    assert_eq!(ids(&again)[..2], [13, 14], "by the new ack deadline");
+    assert_eq!(ids(&again)[..2], [13, 14], "the new ack deadline applies");
     ack(&world, "nyc", &held).await.unwrap();
     assert_eq!(world.describe("nyc").await.unwrap().0.position, 12);
 }
@@ -276,7 +277,7 @@ async fn a_dispatcher_that_has_missed_a_change_of_options_notices_at_its_next_co
     let next = world.pop("nyc", "b", Vec::new(), 2, 0).await.unwrap();
     assert_eq!(ids(&next), [13, 14], "9 is still with the other client");
     tokio::time::sleep(Duration::from_secs(6)).await;
-    assert_eq!(ids(&world.pop("nyc", "c", Vec::new(), 2, 0).await.unwrap()), [13, 14], "by the new deadline");
+    assert_eq!(ids(&world.pop("nyc", "c", Vec::new(), 2, 0).await.unwrap()), [13, 14], "the new ack deadline applies");
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,7 +285,7 @@ async fn what_is_deleted_is_not_popped_and_created_again_it_begins_anew() {
     let world = World::new().await;
     let held = at_eight(&world).await;
     let waiting = world.pop("mci", "b", Vec::new(), 1, 9_000);
-    // Nothing is left for a second client to wait with: it gets 13, and waits with what comes after.
+    // This Pop gets message 13 immediately. Seek to the end, so that the next one has to wait.
     let first = waiting.await.unwrap();
     assert_eq!(ids(&first), [13]);
     world.seek("nyc", LATEST, "").await.unwrap();
@@ -343,5 +344,5 @@ async fn a_list_says_how_far_each_is_behind_where_that_is_asked() {
     }
     let listed = list(true).await;
     let told = listed.statuses.iter().map(|status| status.error.is_some()).collect::<Vec<_>>();
-    assert!(told[1], "nobody can say it: {told:?}");
+    assert!(told[1], "the status has an error without stores: {told:?}");
 }

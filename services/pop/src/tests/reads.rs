@@ -1,4 +1,4 @@
-//! What pop servers ask of stores.
+//! The reads that pop servers send to stores.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ async fn those_who_wait_for_the_same_message_share_one_wait_at_the_store() {
     let ids =
         |answer: &v1::ReadResponse| answer.messages.iter().map(|one| one.message_id).collect::<Vec<_>>();
     let ids: Vec<Vec<u64>> = answers.iter().map(|answer| ids(answer.as_ref().unwrap())).collect();
-    assert_eq!(ids, [vec![4, 5], vec![4], vec![4, 5]], "each as much as it asked for");
+    assert_eq!(ids, [vec![4, 5], vec![4], vec![4, 5]], "each reader's own limit applies");
     assert_eq!(world.reads(), 1);
 }
 
@@ -49,7 +49,7 @@ async fn what_was_delivered_stays_in_memory_only_for_who_pops_often() {
         let second = async || ids(&world.pop("nyc", "a", tokens(&first), 1, 0).await.unwrap());
         assert_eq!(second().await, [2]);
         let reads = world.reads();
-        assert_eq!(second().await, [2], "its answer may have been lost");
+        assert_eq!(second().await, [2], "redelivered, because the response may have been lost");
         assert_eq!(world.reads() > reads, is_read_again, "after {pause_s} s");
     }
 }

@@ -1,4 +1,4 @@
-//! Messages come from whichever replica has them, with a subscription or without.
+//! Replica selection and failover for Pop and Read.
 
 use super::*;
 
@@ -9,7 +9,7 @@ async fn a_corrupt_record_comes_from_another_replica_and_only_if_all_are_bad_is_
     world.push("t", 3);
     world.corrupt(&world.stores("nyc", "t")[0], 2);
     let deliveries = world.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap();
-    assert_eq!(ids(&deliveries), [1], "the prefix that is good");
+    assert_eq!(ids(&deliveries), [1], "the intact prefix is delivered");
     let more = world.pop("nyc", "a", tokens(&deliveries), 3, 1_000).await.unwrap();
     assert_eq!(ids(&more), [2, 3]);
     world.push("t", 1);
@@ -99,7 +99,7 @@ async fn what_is_on_its_way_here_is_not_fetched_from_elsewhere() {
     world.push("t", 3);
     let first = world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&first), [1]);
-    // Pops that do not wait find nothing yet, and have nobody ask further away.
+    // Pops that do not wait return nothing yet, and cause no remote read.
     for _ in 0..5 {
         assert_eq!(ids(&world.pop("nyc", "a", tokens(&first), 9, 0).await.unwrap()), [0; 0]);
     }
@@ -141,7 +141,7 @@ async fn pops_that_never_wait_get_what_stays_away_from_here() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(got, [1, 2]);
-    // Both stores here have so much time, one after the other.
+    // Each of the two local stores gets the grace period, one after the other.
     let took = began.elapsed();
     assert!(READ_THROUGH_AFTER * 2 <= took && took < READ_THROUGH_AFTER * 3, "{took:?}");
 }

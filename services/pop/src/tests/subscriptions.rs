@@ -1,4 +1,4 @@
-//! Subscribing, why it cannot be done, and what is left when the topic is deleted.
+//! Subscribe, ListSubscriptions, their errors, and the effects of deleting a topic.
 
 use trunkline_types::Role;
 
@@ -31,7 +31,7 @@ async fn in_a_datacenter_that_is_cut_off_every_call_says_in_time_why_it_cannot_b
         assert!(began.elapsed() < Duration::from_secs(10), "{call}: {:?}", began.elapsed());
         assert!(
             !error.message().contains(":7") && !error.message().contains("nyc"),
-            "no address that the caller has not named: {error}"
+            "the error must not reveal internal addresses: {error}"
         );
     };
     let began = Instant::now();
@@ -40,13 +40,13 @@ async fn in_a_datacenter_that_is_cut_off_every_call_says_in_time_why_it_cannot_b
     let began = Instant::now();
     let subscribed = world.subscribe("nyc", "t", "d", EARLIEST).await.unwrap_err();
     in_time("subscribe", reason::NO_QUORUM, subscribed, began);
-    // Without a voter of this datacenter nobody can say more than that nobody answers.
+    // Without a local voter, the only available reason is UNREACHABLE.
     for (role, topic) in [(Role::SubscriptionPosition, "t"), (Role::MessageId, "new")] {
         let voters = world.map.nodes_of(role).filter(|node| node.datacenter == "nyc".into());
         voters.for_each(|voter| world.nodes[&voter.name].process.pause());
         let began = Instant::now();
         let subscribed = world.subscribe("nyc", topic, "d", EARLIEST).await.unwrap_err();
-        assert!(!status::is_not_stored(&subscribed), "a voter that hangs may do it yet");
+        assert!(!status::is_not_stored(&subscribed), "a hung voter may still execute the request");
         in_time(topic, reason::UNREACHABLE, subscribed, began);
     }
 }
@@ -56,7 +56,7 @@ async fn subscribing_again_answers_the_same_and_other_options_differ() {
     let world = World::new().await;
     world.push("t", 7);
     let latest = world.subscribe("nyc", "t", "c", LATEST).await.unwrap();
-    assert_eq!(latest.position, 7, "after what this datacenter can read");
+    assert_eq!(latest.position, 7, "the position is the local watermark");
     world.push("t", 5);
     assert_eq!(world.subscribe("sea", "t", "c", LATEST).await.unwrap().position, 7);
     let differs = world.subscribe("sea", "t", "c", At::MessageId(8)).await.unwrap_err();
@@ -91,7 +91,7 @@ async fn a_topic_that_is_deleted_ends_its_subscriptions() {
     assert_eq!(
         ids(&world.pop("nyc", "b", Vec::new(), 9, 1_000).await.unwrap()),
         [1, 2],
-        "another topic of that name"
+        "the topic was re-created"
     );
 }
 
@@ -118,7 +118,7 @@ async fn tokens_of_a_topic_that_was_deleted_and_created_again_are_refused_with_a
     let new = world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&new), [1]);
     let next = world.pop("sea", "a", tokens(&new), 1, 0).await.unwrap();
-    assert_eq!(ids(&next), [2], "those of the new one count");
+    assert_eq!(ids(&next), [2], "tokens of the new topic are accepted");
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,11 +149,11 @@ async fn however_seldom_a_topic_is_popped_voters_are_not_asked_for_it_each_time(
         tokio::time::sleep(Duration::from_secs(20)).await;
     }
     assert_eq!(world.finds(), before);
-    // Nor does what is remembered hide what has come of it since.
+    // The cache does not hide a re-creation of the topic.
     world.delete("t");
     world.push("t", 1);
     world.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
-    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()), [1], "of the new one");
+    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()), [1], "the message is from the new topic");
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,9 +199,9 @@ async fn subscriptions_are_listed_by_topic_then_consumer_in_pages() {
     assert_eq!(list("", 2).await, "a/x a/y b/x b/y c/x");
     assert_eq!(list("b", 1).await, "b/x b/y");
     world.delete("b");
-    assert_eq!(list("", 0).await, "a/x a/y c/x", "they went with their topic");
+    assert_eq!(list("", 0).await, "a/x a/y c/x", "subscriptions are deleted with their topic");
     world.subscribe("nyc", "b", "x", LATEST).await.unwrap();
-    assert_eq!(list("", 0).await, "a/x a/y b/x c/x", "of another topic of that name");
+    assert_eq!(list("", 0).await, "a/x a/y b/x c/x", "b/x belongs to the re-created topic");
     world
         .nodes
         .values()
@@ -213,7 +213,7 @@ async fn subscriptions_are_listed_by_topic_then_consumer_in_pages() {
 #[tokio::test(start_paused = true)]
 async fn without_auto_creation_a_subscription_is_refused_until_its_topic_is_created() {
     let world = World::with(crate::Options { auto_create_topics: false, ..Default::default() }).await;
-    // The second would find what the first had created.
+    // The second attempt would find the topic if the first had created it.
     for at in ["nyc", "sea"] {
         let missing = world.subscribe(at, "t", "c", EARLIEST).await.unwrap_err();
         assert_eq!(missing.code(), Code::NotFound, "{missing}");

@@ -1,4 +1,4 @@
-//! Who dispatches after one that has died, is cut off, or drains.
+//! Takeover of a subscription whose dispatcher crashes, is partitioned or drains.
 
 use super::*;
 
@@ -17,7 +17,7 @@ async fn a_dead_dispatcher_is_replaced_after_two_seconds_and_what_was_not_acknow
     world.pops["nyc"].node.process.crash();
     let began = Instant::now();
     let deliveries = world.pop("sea", "s", Vec::new(), 3, 0).await.unwrap();
-    assert_eq!(ids(&deliveries), [2, 3, 4], "handed out is not delivered");
+    assert_eq!(ids(&deliveries), [2, 3, 4], "unacknowledged messages are redelivered");
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
     let other = world.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&other), [5]);
@@ -35,7 +35,7 @@ async fn a_pop_server_that_was_started_again_takes_back_what_it_dispatched() {
     assert_eq!(ids(&world.pop("nyc", "n", Vec::new(), 3, 0).await.unwrap()), [1, 2, 3]);
     assert!(
         began.elapsed() < Duration::from_millis(500),
-        "another node answers at its address: {:?}",
+        "a ping detects the restart immediately: {:?}",
         began.elapsed()
     );
 }
@@ -62,7 +62,7 @@ async fn a_dispatcher_that_is_cut_off_goes_on_up_to_the_limit_and_loses_to_who_t
     assert!((900..=1_000).contains(&got), "{got}");
     world.set_quorum(true);
     let after = world.pop("sea", "s", echo, 10, 5_000).await.unwrap();
-    assert_eq!(after.len(), 10, "and goes on when a commit succeeds");
+    assert_eq!(after.len(), 10, "delivery resumes after a commit");
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,7 +77,7 @@ async fn a_deposed_dispatcher_sends_its_callers_to_the_new_one() {
     assert_eq!(ids(&taken), [1, 2, 3, 4]);
     modes::ack(&world, "nyc", &tokens(&taken)).await.unwrap();
     world.network.heal_all();
-    // Its echo makes it commit, which is refused, so that it hears of the other.
+    // The tokens in `previous` cause a commit. Its rejection reveals the new dispatcher.
     let (mut echo, mut got) = (tokens(&first), Vec::new());
     for _ in 0..10 {
         let deliveries = world.pop("sea", "s", echo, 1, 0).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_draining_server_commits_and_hands_over_at_once() {
     assert_eq!(reason_of(&refused), (Code::Unavailable, reason::DRAINING.to_owned()));
     let began = Instant::now();
     let next = world.pop("sea", "n", tokens(&rest), 9, 0).await.unwrap();
-    assert_eq!(ids(&next), [4], "what was echoed there and here does not come again");
+    assert_eq!(ids(&next), [4], "messages acknowledged at either server are not redelivered");
     assert!(began.elapsed() < Duration::from_millis(700), "{:?}", began.elapsed());
 }
 

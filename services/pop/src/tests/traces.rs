@@ -1,4 +1,4 @@
-//! What a trace has of a pop.
+//! Propagation of a Pop's trace context.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Three datacenters: pop servers and position groups as they are, stores and message-id nodes made up.
+//! A simulated cluster of three datacenters, with real pop servers and position groups, and fake stores and
+//! message-id nodes.
 
 mod appends;
 mod calls;
@@ -25,7 +26,7 @@ use trunkline_wire::{Message, Status, v1};
 
 use crate::Options;
 
-/// Bytes of a chunk.
+/// The chunk size of large payloads, in bytes.
 pub(super) const CHUNK: usize = 10;
 
 fn chunked(payload: &[u8]) -> ChunkedPayload {
@@ -34,40 +35,42 @@ fn chunked(payload: &[u8]) -> ChunkedPayload {
     ChunkedPayload { bytes, chunk_bytes, checksum: checksum(payload), chunks }
 }
 
+/// The topics, injected faults and request counters of the fake nodes.
 #[derive(Default)]
 struct Data {
     ids: BTreeMap<String, TopicId>,
     records: BTreeMap<TopicId, Vec<Record>>,
     deleted: BTreeSet<TopicId>,
-    /// Of each message of a topic: when it was ordered.
+    /// The commit time of each message, by topic.
     times: BTreeMap<TopicId, Vec<u64>>,
-    /// Now.
+    /// The current commit time.
     order_time_ms: u64,
-    /// Stores that can give nothing above this ID, though they know of it.
+    /// Lagging stores, each with the highest ID that it can serve. They still know of the higher IDs.
     behind: BTreeMap<String, u64>,
-    /// (store, ID) whose record's checksum is wrong.
+    /// The (store, message ID) pairs whose record is corrupt.
     corrupt: BTreeSet<(String, u64)>,
-    /// The ID that all stores say it of.
+    /// The message ID that all stores report as lost.
     declared_lost: Option<u64>,
+    /// The number of reads, by store.
     reads: BTreeMap<String, u64>,
-    /// How often voters were asked for a topic by its name.
+    /// The number of topic lookups by name at voters.
     finds: u64,
-    /// Of large messages.
+    /// The payloads of large messages.
     payloads: BTreeMap<(TopicId, u64), Vec<u8>>,
-    /// Payloads that were brought for a record, the first of them number 1.
+    /// The uploaded payloads. Upload IDs start at 1.
     uploads: Vec<Vec<u8>>,
-    /// Stores that fail after so many chunks.
+    /// Stores that fail, each with the number of chunks that it sends first.
     gives: BTreeMap<String, u32>,
     /// The traceparents of reads that had one.
     traced_reads: Vec<String>,
-    /// A topic takes no new producer.
+    /// Whether appends with a producer ID are rejected with `PRODUCER_LIMIT`.
     has_all_producers: bool,
     refuses_appends: bool,
-    /// When they will be expired: nothing below is readable.
+    /// The lowest unexpired ID of each trimmed topic.
     earliest: BTreeMap<TopicId, u64>,
 }
 
-/// What all stores and message-id nodes know.
+/// The shared state behind all fake stores and message-id nodes.
 #[derive(Clone)]
 pub(super) struct Truth {
     data: Arc<Mutex<Data>>,
@@ -82,7 +85,7 @@ impl Truth {
     }
 }
 
-/// A Consume stream.
+/// The client's end of a Consume stream.
 pub(super) struct Consumer {
     pub(super) sender: Sender<v1::ConsumeRequest>,
     pub(super) receiver: Receiver<v1::ConsumeResponse>,
@@ -95,6 +98,7 @@ pub(super) struct PopServer {
     pub(super) metrics: Registry,
 }
 
+/// The simulated cluster, and a client of it.
 pub(super) struct World {
     pub(super) map: ClusterMap,
     pub(super) network: SimulatedNetwork,
@@ -118,7 +122,7 @@ impl World {
         let network = SimulatedNetwork::new(&Random::new(7));
         network.follow(&map);
         let caller_process = network.process("caller", &"nyc".into());
-        // Clients stand beside the pop server that they call: the way to it counts nothing here.
+        // Latency from the client to the pop server is irrelevant in these tests.
         let caller = network.network(&caller_process);
         let mut world = Self {
             truth: Truth { data: Arc::default(), changed: watch::Sender::new(0), feed: Feed::default() },
@@ -165,7 +169,7 @@ impl World {
         self.nodes.insert(node.name.clone(), started);
     }
 
-    /// A pop server: at each start another node at the same address.
+    /// Starts the pop server of `datacenter`. Each start uses the same address and a new node ID.
     pub(super) async fn start_pop(&mut self, datacenter: &str) {
         self.starts += 1;
         let place = node(Role::Pop, &datacenter.into(), 1);
@@ -192,20 +196,20 @@ impl World {
         self.caller.call(&to, method, request, CallOptions::until(Instant::now() + patience)).await
     }
 
-    /// The stores of a datacenter, best rank for the topic first.
+    /// Returns the names of the topic's stores in `datacenter`, by rank.
     pub(super) fn stores(&self, datacenter: &str, topic: &str) -> Vec<String> {
         let bucket = TopicName::new(topic).unwrap().bucket(self.map.buckets);
         let ranked = trunkline_placement::replicas_in(&self.map, bucket, &datacenter.into());
         ranked.into_iter().map(|node| node.name.clone()).collect()
     }
 
-    /// How often nodes were asked this.
+    /// Returns the number of requests that were sent to the method `path`.
     pub(super) fn asked(&self, path: &str) -> u64 {
         let tally = self.network.tally();
         tally.iter().filter(|((of, asked), _)| *of == path && *asked).map(|(_, count)| count).sum()
     }
 
-    /// The voters of position groups are of a version that does not know this.
+    /// Makes the position voters return `UNIMPLEMENTED` for the method `path`, like an older version.
     pub(super) fn forget(&self, path: &'static str) {
         let unknown = || Handler::Unary(Arc::new(|_, _| Box::pin(async { Err(Status::unimplemented("")) })));
         for (voter, service) in self.map.nodes_of(Role::SubscriptionPosition).zip(&self._positions) {
@@ -215,12 +219,12 @@ impl World {
         }
     }
 
-    /// All entries of all position groups.
+    /// Returns the total number of committed entries in all position groups.
     pub(super) fn committed(&self) -> u64 {
         (0..self.map.position_groups).map(|group| self.memory.committed(GroupId::position(group))).sum()
     }
 
-    /// Whether the position groups have a quorum.
+    /// Sets whether the position groups have a quorum.
     pub(super) fn set_quorum(&self, is_there: bool) {
         for group in (0..self.map.position_groups).map(GroupId::position) {
             let leader = self.map.nodes_of(Role::SubscriptionPosition).next().map(|node| node.id);
@@ -228,7 +232,8 @@ impl World {
         }
     }
 
-    /// A metric of a pop server, as text.
+    /// Returns the value of the first metric whose line starts with `name` at the pop server of `at`, or 0 if
+    /// there is none.
     pub(super) fn metric(&self, at: &str, name: &str) -> u64 {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.pops[at].metrics).unwrap();

@@ -1,4 +1,4 @@
-//! What Seek and UpdateSubscription may say.
+//! Validation of Seek and UpdateSubscription requests.
 
 use trunkline_types::limits::SEEK_ID_BYTES_MAX;
 use trunkline_types::{ConsumerName, TopicName};
@@ -7,24 +7,25 @@ use trunkline_wire::{Status, v1};
 
 use super::{at_most, consumer, options, start, topic};
 
-/// A checked Seek: where to, and what it is called.
+/// Validates a Seek. Returns the subscription's names and the target position.
 pub(crate) fn seek(request: &v1::SeekRequest) -> Result<(TopicName, ConsumerName, v1::start::At), Status> {
     let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
     match start("to", request.to)? {
         Some(at) => Ok((topic, consumer, at)),
-        None => Err(invalid("to", "must say where: latest, earliest, a message ID or a time")),
+        None => Err(invalid("to", "must be set to latest, earliest, a message ID or a time")),
     }
 }
 
-/// Options that are to change, and to what.
+/// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
 pub(crate) struct Changes {
     options: v1::SubscriptionOptions,
+    /// The options to change. Their new values are in `options`.
     named: Vec<Changing>,
 }
 
-/// An option that can change.
+/// A subscription option that can be updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Changing {
     AckDeadline,
@@ -65,24 +66,25 @@ impl Changing {
 }
 
 impl Changes {
-    /// Those that the mask names, or, without one, those that are set.
+    /// Validates the request. It changes the options in `update_mask`, or, without a mask, the options that
+    /// are set.
     pub(crate) fn of(request: &v1::UpdateSubscriptionRequest) -> Result<Self, Status> {
         let options = request.options.clone().unwrap_or_default();
         let paths = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths);
         let named = if paths.is_empty() {
             if options.start.is_some() {
-                return Err(invalid("options.start", "cannot change: seek"));
+                return Err(invalid("options.start", "cannot be updated; use Seek instead"));
             }
             Changing::ALL.into_iter().filter(|one| one.is_set(&options)).collect()
         } else {
             paths.iter().map(|path| changing(path)).collect::<Result<_, _>>()?
         };
-        // What is wrong with them is said before anything is asked of anybody.
+        // Validate the new values now, before any lookup.
         let changes = Self { options, named };
         changes.to(&v1::SubscriptionOptions::default()).map(|_| changes)
     }
 
-    /// All options as they are then.
+    /// Returns `current` with the changes applied, validated as a whole.
     pub(crate) fn to(&self, present: &v1::SubscriptionOptions) -> Result<v1::SubscriptionOptions, Status> {
         let mut all = present.clone();
         self.named.iter().for_each(|one| one.carry(&self.options, &mut all));
@@ -90,12 +92,13 @@ impl Changes {
     }
 }
 
+/// Parses a path of the update mask.
 fn changing(path: &str) -> Result<Changing, Status> {
     if path == "start" {
-        return Err(invalid("update_mask", "names start, which cannot change: seek"));
+        return Err(invalid("update_mask", "names start, which cannot be updated; use Seek instead"));
     }
     let known = Changing::ALL.into_iter().find(|one| one.name() == path);
-    known.ok_or_else(|| invalid("update_mask", format!("names {path:?}, which is no option")))
+    known.ok_or_else(|| invalid("update_mask", format!("names {path:?}, which is not a subscription option")))
 }
 
 #[cfg(test)]
@@ -153,9 +156,9 @@ mod tests {
         let mut start = update(&[], None);
         start.options = Some(v1::SubscriptionOptions { start: Some(latest()), ..Default::default() });
         for (request, expected) in [
-            (start, "options.start cannot change: seek"),
-            (update(&["start"], None), "update_mask names start, which cannot change: seek"),
-            (update(&["hue"], None), "update_mask names \"hue\", which is no option"),
+            (start, "options.start cannot be updated; use Seek instead"),
+            (update(&["start"], None), "update_mask names start, which cannot be updated; use Seek instead"),
+            (update(&["hue"], None), "update_mask names \"hue\", which is not a subscription option"),
             (update(&[], seconds(601)), "options.ack_deadline must be 1 s to 600 s"),
         ] {
             assert_eq!(Changes::of(&request).unwrap_err().message(), expected);
@@ -177,9 +180,9 @@ mod tests {
             v1::start::At::Time(prost_types::Timestamp { seconds: 5, nanos: 1_000_000 })
         );
         for (request, expected) in [
-            (request(None, ""), "to must say where: latest, earliest, a message ID or a time"),
+            (request(None, ""), "to must be set to latest, earliest, a message ID or a time"),
             (request(to(v1::start::At::MessageId(0)), ""), "to.message_id must be at least 1"),
-            (request(to(time(-5)), ""), "to.time is before 1970, or no time"),
+            (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
             (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
         ] {
             assert_eq!(seek(&request).unwrap_err().message(), expected);

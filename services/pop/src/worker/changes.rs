@@ -15,13 +15,13 @@ use crate::lease::{dead_letter_topic, lease};
 use crate::routes::Route;
 use crate::under_way::UnderWay;
 
-/// Looks when it was used and nothing was committed for so long.
+/// A worker that receives calls checks its ownership if no commit has confirmed it for this long.
 const LOOK_AFTER: Duration = Duration::from_secs(20);
-/// What a call acknowledges is committed within so much, and the commit says as much as a look, which waits for the group's
-/// leader and its followers: who is popped once a minute need not look each time.
+/// How long after a call the ownership check waits for that call's commit. The commit confirms ownership too,
+/// so a subscription that is popped once a minute needs no linearizable read each time.
 const COMMITTED_AFTER: Duration = Duration::from_secs(1);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Messages in memory are handed out for so long without a word of their topic.
+/// How long cached messages are delivered without evidence that the topic still exists.
 const UNHEARD_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for which calls wait while the worker reads a changed subscription.
 const REVALIDATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,8 +39,8 @@ impl Worker {
         }
     }
 
-    /// Sought, deleted or taken over: nothing more is handed out, and who waits is to look again. Other options: they
-    /// count from here on, or for the next dispatcher.
+    /// Applies a change. After a seek, deletion or takeover the worker ends, and its pending calls are routed
+    /// again. New options take effect immediately if possible, and otherwise with the next dispatcher.
     pub(super) fn changed(&mut self, change: Change) {
         match (change.bearing_on(self.tenure), change) {
             (Bearing::Old, _) => {}
@@ -56,6 +56,7 @@ impl Worker {
         }
     }
 
+    /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
     fn configure(&mut self, present: &StoredSubscription) {
         let policy = lease(&self.key, present).policy;
         if !self.dispatcher.configure(policy) {
@@ -66,13 +67,15 @@ impl Worker {
         self.dead_letter_topic = present.options.as_ref().and_then(dead_letter_topic);
     }
 
-    /// The position group has said that this tenure goes on; or could not be asked, and is asked again after [`LOOK_AFTER`].
+    /// Restarts the [`OWNERSHIP_CHECK_INTERVAL`] timer, after a successful commit or after an ownership
+    /// check, even a failed one.
     pub(super) fn is_confirmed(&mut self) {
         self.confirmed = Instant::now();
         self.used = None;
     }
 
-    /// When it is to look, if nothing is committed until then.
+    /// Returns when the next ownership check is due, unless a commit succeeds first. Returns `None` if a
+    /// check is in flight or there was no call since the last one.
     pub(super) fn look_at(&self) -> Option<Instant> {
         let used = self.used.filter(|_| self.look.is_none());
         used.map(|used| (used + COMMITTED_AFTER).max(self.confirmed + LOOK_AFTER))
@@ -84,18 +87,20 @@ impl Worker {
         }
     }
 
+    /// Starts a linearizable read of the subscription.
     pub(super) fn look(&mut self) {
         let (positions, key, instance) =
             (self.tools.positions.clone(), self.key.clone(), self.tenure.instance);
         let until = Instant::now() + LOOK_TIMEOUT;
         let look = async move {
-            // The nearest voter may know no more than this server.
+            // The nearest voter's state may be as outdated as this server's.
             let present = positions.confirmed(&key, until).await.ok()?;
             Some(present.map_or(Change::Deleted(instance), |present| Change::Is(Box::new(present))))
         };
         self.look = Some(UnderWay::new(0, look));
     }
 
+    /// Handles the result of an ownership check. `result` is `None` if the check failed.
     pub(super) fn has_looked(&mut self, found: Option<Change>) {
         self.is_confirmed();
         if let Some(change) = found {
@@ -103,6 +108,8 @@ impl Worker {
         }
     }
 
+    /// Starts a check for the topic's deletion if the worker has served only from its cache for
+    /// [`DELETION_CHECK_INTERVAL`].
     pub(super) fn ask_if_due(&mut self) {
         let is_used = self.last_call > self.heard && self.dispatcher.held_bytes() > 0;
         let hears = self.read.is_some() || self.waiting_read.is_some() || self.asking.is_some();
@@ -120,6 +127,7 @@ impl Worker {
         }
     }
 
+    /// Ends the worker because its topic is deleted.
     pub(super) fn topic_is_deleted(&mut self) {
         self.tools.topics.forget(&self.topic);
         self.deleted = true;

@@ -1,7 +1,7 @@
-//! Finds out that messages have expired while the dispatcher does not read.
+//! Detects that messages have expired while the dispatcher is not reading.
 //!
-//! Every read reports the topic's earliest ID. A dispatcher does not read while its delivery window is full or while it
-//! delivers from memory, so it would go on delivering expired messages or waiting for them.
+//! Every read reports the topic's earliest ID. A dispatcher does not read while its delivery window is full
+//! or while it delivers from memory, so it would go on delivering expired messages or waiting for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl ExpiryCheck {
         Self { due: Instant::now() + EXPIRY_CHECK_INTERVAL, request: None }
     }
 
-    /// When the next request may start; `None` while one is in flight.
+    /// Returns when the next request may start, or `None` while one is in flight.
     pub(super) fn due(&self) -> Option<Instant> {
         self.request.is_none().then_some(self.due)
     }

@@ -1,4 +1,5 @@
-//! Three datacenters with one order, whose servers do what the API says, but for one fault.
+//! A fake cluster of three datacenters that implements the public API correctly, apart from one injected
+//! fault.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,42 +21,42 @@ use trunkline_wire::v1::{
 };
 
 pub(super) const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
-/// From a datacenter to another, where a link is slow.
+/// The replication delay over a slow link.
 const DELAY_MAX: Duration = Duration::from_millis(1_200);
-/// The receipt of the message that is lost.
+/// The receipt of the lost message.
 const LOST: &str = "lost";
 
-/// What is wrong.
+/// The fault to inject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Fault {
     #[default]
     None,
-    /// What others push can be read at sea after 1.2 s.
+    /// Messages from other datacenters become readable in sea after 1.2 s.
     SlowLink,
     /// A LOCAL push at nyc takes 600 ms.
     SlowStore,
-    /// nyc takes no LOCAL push.
+    /// nyc rejects all LOCAL pushes.
     Refuses,
     /// A message is acknowledged and not stored.
     Loses,
     /// A message is stored twice.
     Doubles,
-    /// Two messages stand the other way round at sea.
+    /// Two messages are swapped in sea.
     Swaps,
-    /// A byte is another at sea.
+    /// One payload byte is corrupted in sea.
     Flips,
     /// An acknowledgement is forgotten.
     GoesBack,
-    /// Not of the cluster: the probe gets a fifth of the processor time.
+    /// The probe runs only a fifth of the time. The cluster itself is healthy.
     Starves,
-    /// No more topics are created than a few.
+    /// At most three topics can be created.
     FewTopics,
 }
 
 #[derive(Debug, Default)]
 struct State {
     topics: BTreeMap<String, Vec<Stored>>,
-    /// By topic and consumer: the last ID that is acknowledged.
+    /// The last acknowledged ID, by topic and consumer.
     positions: BTreeMap<(String, String), u64>,
     fault: Fault,
     has_failed: bool,
@@ -66,11 +67,11 @@ struct Stored {
     message: Message,
     from: &'static str,
     at: Instant,
-    /// Of faults that a single message has, it has this one.
+    /// The single-message fault that applies to this message.
     fault: Fault,
 }
 
-/// Cheap to clone.
+/// A handle to the fake cluster. Clones share its state.
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {
     state: Arc<Mutex<State>>,
@@ -93,7 +94,7 @@ impl Cluster {
         cluster
     }
 
-    /// From now on something is wrong.
+    /// Enables a fault from now on.
     pub(super) fn begin(&self, fault: Fault) {
         self.state().fault = fault;
     }
@@ -110,7 +111,7 @@ impl Cluster {
         self.state.lock().expect("not poisoned")
     }
 
-    /// Whether it happens now, for the first time.
+    /// Returns true once: the first time that `fault` is enabled and `applies` is true.
     fn fails(&self, fault: Fault, is_it: bool) -> bool {
         let mut state = self.state();
         let fails = state.fault == fault && is_it && !state.has_failed;
@@ -198,7 +199,7 @@ impl Cluster {
             let loses = self.fails(Fault::Loses, level == AckLevel::Local);
             let doubles = self.fails(Fault::Doubles, level == AckLevel::Local);
             let copies = if loses { 0 } else { 1 + usize::from(doubles) };
-            // The first of a round: another one soon comes after it.
+            // Choose the first push of a round, because another message follows it soon.
             let has = [Fault::Swaps, Fault::Flips].into_iter().find(|fault| self.fails(*fault, at == "nyc"));
             let stored = Stored { message, from: at, at: Instant::now(), fault: has.unwrap_or_default() };
             let mut state = self.state();
@@ -217,7 +218,8 @@ impl Cluster {
         Ok(PushResponse { results })
     }
 
-    /// What can be read here from an ID on; the watermark; when there will be more of what is stored now.
+    /// Returns the messages from ID `from` that are readable in datacenter `at`, the watermark, and the time
+    /// at which the next stored message becomes readable.
     fn readable(&self, at: &str, topic: &str, from: u64) -> (Vec<ReceivedMessage>, u64, Option<Instant>) {
         let state = self.state();
         let log = state.topics.get(topic).map(Vec::as_slice).unwrap_or_default();
@@ -254,7 +256,7 @@ impl Cluster {
         (messages, log.len() as u64, None)
     }
 
-    /// The same, once there is something, or after a while.
+    /// Like `readable`, but waits up to `wait` for a message.
     async fn awaited(
         &self,
         at: &str,
@@ -302,7 +304,7 @@ impl Cluster {
     fn ack(&self, request: &AckRequest) {
         let id = |token: &bytes::Bytes| u64::from_be_bytes(token[..].try_into().expect("one of ours"));
         let Some(last) = request.tokens.iter().map(id).max() else { return };
-        // Of a subscription that goes on to be popped.
+        // The fault applies only to a subscription that is popped again later.
         let forgets = self.fails(Fault::GoesBack, !request.consumer.starts_with("moves-"));
         let key = (request.topic.clone(), request.consumer.clone());
         self.state().positions.insert(key, if forgets { last - 1 } else { last });
@@ -319,7 +321,7 @@ impl Cluster {
     }
 }
 
-/// The place in the log of what stands at an ID here.
+/// Returns the index in `log` of the message that datacenter `at` serves for `id`.
 fn stands(log: &[Stored], at: &str, id: u64) -> usize {
     let place = usize::try_from(id - 1).expect("few");
     let is_swapped =

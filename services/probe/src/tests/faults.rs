@@ -1,6 +1,7 @@
-//! How soon the probe sees what is wrong: each fault turns its own indicator red within a minute, and no other.
+//! Checks that each injected fault violates its own indicators within a minute, and no others.
 //!
-//! All in simulated time, so the figures are the same on every machine. They stand in docs/operations/slo.md.
+//! The tests use simulated time, so the results are the same on every machine. They are published in
+//! docs/operations/slo.md.
 
 use std::fmt::Write as _;
 use std::{env, fs};
@@ -8,20 +9,21 @@ use std::{env, fs};
 use super::*;
 
 const PAGE: &str = "../../docs/operations/slo.md";
-/// The table stands between these.
+/// The markers that enclose the generated table.
 const MARKS: [&str; 2] = ["<!-- `make faults` writes from here … -->\n", "<!-- … to here -->"];
 /// Set by `make faults`.
 const WRITE: &str = "TRUNKLINE_WRITE_FAULTS";
 
-/// Before a fault all is well for so long, and somewhat longer: the worst of these counts.
+/// The healthy period before a fault. Each fault is tried with every extra delay in `EXTRA_DELAYS_SECS`, and
+/// the slowest detection counts.
 const BEFORE: Duration = WINDOW;
 const LATER: [u64; 3] = [0, 7, 17];
 
 struct Row {
     fault: Fault,
-    /// In words.
+    /// The description in the generated table.
     what: &'static str,
-    /// What turns red, and nothing else; where it is nothing, the probe says that it cannot measure.
+    /// Exactly the indicators that must be violated. If empty, the probe must report that it cannot measure.
     red: &'static [&'static str],
 }
 
@@ -49,7 +51,7 @@ const ROWS: [Row; 9] = [
     Row { fault: Fault::Starves, what: "the probe gets a fifth of the processor time", red: &[] },
 ];
 
-/// After how many seconds all of it is red that must be.
+/// Returns the number of seconds until all expected indicators are violated.
 async fn seconds(row: &Row, later: u64) -> u64 {
     let world = world(Fault::None);
     let probe = begin(&service(&world.target)).await;
@@ -99,6 +101,6 @@ async fn each_fault_turns_its_own_indicator_red_within_a_minute_and_no_other() {
         let page = [before, MARKS[0], &table, MARKS[1], after].concat();
         fs::write(PAGE, page).expect(PAGE);
     } else {
-        assert!(known == table, "{PAGE} says otherwise; `make faults` writes it anew:\n{table}");
+        assert!(known == table, "{PAGE} is out of date; run `make faults` to update it:\n{table}");
     }
 }

@@ -1,4 +1,4 @@
-//! Who waits for which answer of a store.
+//! Matches a store's append responses to the callers that wait for them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ struct Waiter {
     _room: Arc<Room>,
 }
 
-/// The records that were handed over and whose last answer has not come. Tags increase over the link's whole life.
+/// The records that were sent and have not received their final response. Tags increase over the link's whole
+/// lifetime.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     waiters: BTreeMap<u64, Waiter>,
@@ -32,9 +33,9 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    /// Registers a batch's records and turns them into what goes on the wire.
+    /// Registers a batch's records and appends their wire form to `frame`.
     pub(super) fn hand_over(&mut self, batch: Batch, now: Instant, frame: &mut Vec<AppendRecord>) {
-        // Never 0, which would say that the caller waits for ever.
+        // At least 1 ms, because 0 means no timeout.
         let patience = batch.until.saturating_duration_since(now).as_micros().div_ceil(1_000).max(1);
         let patience_ms = u32::try_from(patience).unwrap_or(u32::MAX);
         let traceparent = batch.span.as_ref().map(|span| span.traceparent());
@@ -54,19 +55,19 @@ impl Pending {
         if batch.barrier.is_some() {
             add(0, None, 0, batch.barrier);
         }
-        // A log keeps the order of its records: the last one's way is that of all.
+        // A log keeps its records in order, so tracing the last record covers the whole batch.
         if let (Some(last), Some(traceparent)) = (frame.last_mut(), traceparent) {
             last.traceparent = traceparent;
         }
     }
 
-    /// Passes a store's answer on. Returns whether the store said that it takes no more.
+    /// Forwards a store's response to its caller. Returns whether the store reported that it is draining.
     pub(super) fn answer(&mut self, answer: Appended) -> bool {
         let Some(waiter) = self.waiters.get(&answer.tag) else {
-            return false; // Nobody waits any more.
+            return false; // The caller no longer waits.
         };
         let Some(outcome) = outcome(answer.what) else {
-            return false; // Of a later version.
+            return false; // A response that this version cannot decode.
         };
         let refusing = matches!(&outcome, Outcome::Refused(why)
             if status::reason_of(why).as_deref() == Some(reason::DRAINING));
@@ -78,19 +79,20 @@ impl Pending {
         refusing
     }
 
-    /// The stream is gone: what was handed over is lost to sight.
+    /// Reports `Lost` for every pending record, after the stream has broken.
     pub(super) fn lose(&mut self) {
         for (_, waiter) in std::mem::take(&mut self.waiters) {
             let _ = waiter.reply.try_send(Told { index: waiter.index, outcome: Outcome::Lost });
         }
     }
 
-    /// Forgets what nobody listens for any more.
+    /// Removes the records whose deadline has passed.
     pub(super) fn forget_overdue(&mut self, now: Instant) {
         self.waiters.retain(|_, waiter| waiter.until > now);
     }
 }
 
+/// Returns whether `outcome` is the last one that a store sends for a record at `level`.
 fn is_last(level: AckLevel, outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Accepted => level <= AckLevel::None,

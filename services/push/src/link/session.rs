@@ -1,4 +1,4 @@
-//! The task behind a link: connect, append, notice silence, connect again.
+//! The task behind a link. It connects to the store, sends batches, detects failures and reconnects.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use trunkline_wire::internal::{AppendRecord, AppendRequest, AppendResponse, stor
 use super::pending::Pending;
 use super::{Batch, LinkState};
 
-/// Batches readily waiting join a frame until it has so many bytes; one batch more may come on top.
+/// Queued batches are added to a frame until it reaches this size. The last batch may exceed it.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 const FRAME_RECORDS_TARGET: usize = 4_096;
 const RECONNECT_FIRST: Duration = Duration::from_millis(20);
@@ -24,6 +24,7 @@ const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
 type Sending = BoxFuture<'static, Result<(), StreamClosed>>;
 
+/// The state of a link's task.
 #[derive(Debug)]
 pub(super) struct Session {
     host: Host,
@@ -32,11 +33,11 @@ pub(super) struct Session {
     queue: mpsc::Receiver<Batch>,
     state: watch::Sender<LinkState>,
     pending: Pending,
-    /// Counts the streams that were opened.
+    /// The number of streams opened so far, which identifies the current one.
     streams: u64,
 }
 
-/// An open stream.
+/// An open Append stream.
 struct Stream {
     sender: Sender<AppendRequest>,
     receiver: Receiver<AppendResponse>,
@@ -54,7 +55,7 @@ impl Session {
         Self { host, peer, node, queue, state, pending: Pending::default(), streams: 0 }
     }
 
-    /// Until the link is dropped.
+    /// Runs until the link is dropped.
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_MAX);
         loop {
@@ -64,11 +65,11 @@ impl Session {
                     self.streams += 1;
                     self.state.send_replace(LinkState::Open(stream.boot, self.streams));
                     let why = self.append(stream).await;
-                    tracing::debug!(store = %self.node, %why, "the stream of appends has ended");
+                    tracing::debug!(store = %self.node, %why, "the append stream has ended");
                     self.pending.lose();
                     backoff.reset_if_stable(opened.elapsed());
                 }
-                Err(why) => tracing::debug!(store = %self.node, %why, "no stream of appends"),
+                Err(why) => tracing::debug!(store = %self.node, %why, "failed to open the append stream"),
             }
             self.state.send_replace(LinkState::Down);
             let pause = backoff.next(&self.host.process);
@@ -76,7 +77,7 @@ impl Session {
         }
     }
 
-    /// Does `work` while refusing every batch.
+    /// Runs `work` and rejects every batch that arrives in the meantime.
     async fn refusing<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -88,7 +89,8 @@ impl Session {
         }
     }
 
-    /// Serves the stream until it breaks; returns why. The store sends heartbeats, so silence means that it has failed.
+    /// Serves the stream until it breaks, and returns the cause. The store sends heartbeats, so an idle
+    /// stream means that it has failed.
     async fn append(&mut self, mut stream: Stream) -> Status {
         let mut heard = Instant::now();
         let mut sending: Option<Sending> = None;
@@ -115,7 +117,7 @@ impl Session {
                     let now = Instant::now();
                     self.pending.forget_overdue(now);
                     if now.saturating_duration_since(heard) >= failure_timeout() {
-                        return Status::unavailable("the store is silent");
+                        return Status::unavailable("the store has stopped sending heartbeats");
                     }
                 }
                 Some(batch) = self.queue.recv(), if sending.is_none() => {
@@ -133,7 +135,8 @@ impl Session {
         }
     }
 
-    /// Puts what is readily waiting into one frame.
+    /// Puts `first` and further queued batches into one frame. Returns the send operation, or `None` if the
+    /// frame is empty.
     fn send(&mut self, first: Batch, stream: &Stream) -> Option<Sending> {
         let now = Instant::now();
         let mut frame: Vec<AppendRecord> = Vec::new();
@@ -158,6 +161,7 @@ impl Session {
     }
 }
 
+/// Awaits `work`, or never resolves if it is `None`.
 async fn maybe<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
     match work {
         Some(work) => work.await,
@@ -165,25 +169,25 @@ async fn maybe<T>(work: &mut Option<BoxFuture<'static, T>>) -> T {
     }
 }
 
-/// Opens the stream and waits for the store's word that it takes records: until then nothing of a client was sent.
+/// Opens the stream and waits for the store's handshake. No client data is sent before the handshake.
 async fn connect(host: Host, peer: Peer, node: NodeId) -> Result<Stream, Status> {
     let connecting = async {
         let (sender, mut receiver) =
             host.network.open(&peer, store_service::APPEND, CallOptions::default()).await?;
         let hello = AppendRequest { hello: Some(host.envelope()), records: Vec::new() };
-        // A send that fails says less than what the store answers.
+        // Ignore a send error, because the store's response has the more precise status.
         let _ = sender.send(&hello).await;
         let answer =
             receiver.next().await?.ok_or_else(|| Status::unavailable("the store has ended the stream"))?;
-        let hello = answer.hello.ok_or_else(|| Status::unavailable("the store has not said who it is"))?;
+        let hello = answer.hello.ok_or_else(|| Status::unavailable("the store's first response has no handshake"))?;
         if hello.node != node.0 {
-            return Err(Status::unavailable("another node answers at the store's address"));
+            return Err(Status::unavailable("another node responds at the store's address"));
         }
         Ok(Stream { sender, receiver, boot: hello.boot() })
     };
     timeout(CONNECT_TIMEOUT, connecting)
         .await
-        .unwrap_or_else(|_| Err(Status::unavailable("the store does not answer")))
+        .unwrap_or_else(|_| Err(Status::unavailable("the store does not respond")))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! A message whose payload comes in chunks: these go on to the coordinator as they come, and the record when all are
-//! there. Its place in the order is that of its record.
+//! Handles a PushStream message whose payload arrives in chunks.
+//!
+//! Each chunk is forwarded to the coordinator as it arrives, and the record is appended after the last one.
+//! The record determines the message's position in the order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,28 +23,30 @@ use crate::push::{Refusal, refusal};
 use crate::upload::Upload;
 use crate::validate;
 
-/// Coordinators that are asked to take one payload.
+/// Maximum number of coordinators that are tried for one upload.
 const ATTEMPTS_MAX: usize = 3;
-/// From its last chunk on, how long a large message may take to reach its level: it has a long way to go.
+/// Time for a large message to reach its ack level, counted from its last chunk. It is long because
+/// replicating the payload is slow.
 pub(super) const LEVEL_WITHIN: Duration = DEADLINE_MAX;
 
-/// What the chunks that come belong to.
+/// The state of the large message to which arriving chunks belong.
 #[derive(Debug)]
 pub(super) enum Incoming {
-    /// A message that was answered already.
+    /// The message has already been rejected, so its remaining chunks are dropped.
     Answered,
     Uploading(Box<Uploading>),
 }
 
+/// A large message whose chunks are being forwarded.
 #[derive(Debug)]
 pub(super) struct Uploading {
     name: TopicName,
     message: Message,
     coordinator: Coordinator,
     upload: Upload,
-    /// The record's, once there is one.
+    /// The batch that will carry the record after the last chunk.
     run: Taken,
-    /// Nothing has come for so long: given up.
+    /// The upload is abandoned if no chunk arrives by this time.
     idle_at: Instant,
 }
 
@@ -56,7 +60,7 @@ impl Incoming {
 }
 
 impl Reader<'_> {
-    /// A message begins whose payload follows. It is refused before any of that is read, if it is to be.
+    /// Starts a large message. Validation errors are reported before any chunk is read.
     pub(super) async fn begin_large(
         &mut self,
         name: TopicName,
@@ -70,7 +74,7 @@ impl Reader<'_> {
             Ok(()) => large.message.unwrap_or_default(),
             Err(why) => return self.refuse_all(1, &why).await,
         };
-        // What is held of it at a time; the rest is on its way or on disk.
+        // Only a few chunks are in memory at a time, so only their size is reserved.
         run.bytes = self.server.options.chunk_bytes.as_usize() * UPLOAD_CHUNKS_AHEAD as usize;
         run.first = self.next;
         run.places.push(self.places.take(run.bytes).await);
@@ -86,6 +90,8 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Opens an upload at the bucket's coordinator, failing over to another store if that cannot reorder the
+    /// stream.
     async fn upload(
         &mut self,
         name: &TopicName,
@@ -101,7 +107,7 @@ impl Reader<'_> {
                 Ok(upload) => return Ok((coordinator, upload)),
                 Err(why) => why,
             };
-            // Another coordinator takes it only where nothing of this stream is with the first.
+            // Fail over only if this stream has not sent anything to the bucket yet.
             let instead = match refusal(&why) {
                 Refusal::StoreUnfit => server.coordinators.instead_of(coordinator.link.node, topic.bucket()),
                 Refusal::TopicEnded => {
@@ -122,7 +128,7 @@ impl Reader<'_> {
         Err(error::no_coordinator(topic.bucket()))
     }
 
-    /// The next chunk of the message that has begun.
+    /// Forwards the next chunk of the current large message.
     pub(super) async fn chunk(&mut self, chunk: PayloadChunk) -> Result<(), Stop> {
         match self.incoming.take() {
             None => Err(Err(invalid("chunk", "belongs to no message"))),
@@ -145,7 +151,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Nothing more comes of a message that has begun: certainly not stored.
+    /// Rejects the current large message, if any, because its remaining chunks will not arrive.
     pub(super) async fn abandon(&mut self, why: &Status) -> Result<(), Stop> {
         match self.incoming.take() {
             Some(Incoming::Uploading(uploading)) => {
@@ -156,7 +162,7 @@ impl Reader<'_> {
         }
     }
 
-    /// All chunks have come: the record follows them.
+    /// Completes the upload after the last chunk, and appends the record.
     async fn finish(&mut self, uploading: Uploading) -> Result<(), Stop> {
         let Uploading { name, message, coordinator, mut upload, mut run, .. } = uploading;
         let payload = match upload.finish().await {
@@ -171,7 +177,8 @@ impl Reader<'_> {
         self.bring(&name, run, coordinator, Lane::LARGE).await
     }
 
-    /// What this stream, or a producer, sent to the bucket in another lane has its ID.
+    /// Waits until the messages that this stream, or a producer of `records`, sent to the bucket in the other
+    /// lane have an ID.
     pub(super) async fn in_lane(
         &mut self,
         lane: Lane,
@@ -197,7 +204,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A request, unless nothing comes of a payload that has begun.
+    /// Awaits `next`. Returns `None` if the idle deadline of an upload passes first.
     pub(super) async fn in_time<T>(idle_at: Option<Instant>, next: impl Future<Output = T>) -> Option<T> {
         match idle_at {
             Some(idle_at) => timeout_at(idle_at, next).await.ok(),

@@ -1,4 +1,4 @@
-//! The half that takes requests.
+//! The reading half of a PushStream. It validates requests and sends their records to coordinators.
 
 use std::collections::BTreeMap;
 
@@ -24,38 +24,42 @@ use crate::trace;
 use crate::upload::Upload;
 use crate::validate;
 
-/// Why the reader stops, with what the stream is to end with.
+/// The status with which the stream ends after the reader has stopped.
 pub(super) type Stop = Result<(), Status>;
 
+/// Reads the requests of one PushStream.
 pub(super) struct Reader<'a> {
     pub(super) server: &'a Server,
     pub(super) deadline: Instant,
     pub(super) places: Places,
     notes: mpsc::Sender<Note>,
     reply: mpsc::Sender<Told>,
+    /// Cancelled when the stream's order can no longer be guaranteed.
     pub(super) broken: CancellationToken,
     /// The index of the next message.
     pub(super) next: u64,
+    /// The topic of the latest request that named one.
     topic: Option<TopicName>,
     level: AckLevel,
-    /// Who took the messages of each bucket so far, and in which lane the last of them went.
+    /// For each bucket used so far, the Append stream and the lane of its last message.
     pub(super) writers: BTreeMap<Bucket, (Writer, Lane)>,
-    /// What chunks belong to.
+    /// The large message to which arriving chunks belong.
     pub(super) incoming: Option<Incoming>,
 }
 
-/// The messages of one request that go to a coordinator, each with its place.
+/// Consecutive valid messages of one request, which are sent to the coordinator together.
 #[derive(Debug)]
 pub(super) struct Taken {
     pub(super) topic: Topic,
     level: AckLevel,
+    /// The stream index of the first message.
     pub(super) first: u64,
     pub(super) since: Instant,
     pub(super) until: Instant,
     pub(super) records: Vec<Encoded>,
     pub(super) places: Vec<Place>,
     pub(super) bytes: usize,
-    /// What the one record's payload came by.
+    /// The upload of a large payload. If it is set, the batch has a single record.
     pub(super) upload: Option<Box<Upload>>,
 }
 
@@ -103,12 +107,12 @@ impl<'a> Reader<'a> {
                 break stop;
             }
         };
-        // It has its answer, too.
+        // An unfinished large message also needs a result.
         let _ = self.abandon(&error::payload_not_sent()).await;
         let _ = self.notes.send(Note::Ended(ended)).await;
     }
 
-    /// `Err` ends the stream.
+    /// Handles one request. An `Err` ends the stream.
     async fn take(&mut self, request: PushStreamRequest) -> Result<(), Stop> {
         if let Some(chunk) = request.chunk {
             if !request.messages.is_empty() || request.large.is_some() {
@@ -136,7 +140,8 @@ impl<'a> Reader<'a> {
         };
         let level = if self.level == AckLevel::Unspecified { topic.default_level } else { self.level };
         let now = self.server.host.process.wall_clock_ms();
-        // Runs of valid messages travel together; one that is not valid is answered in its turn.
+        // Consecutive valid messages form one batch. An invalid message ends the batch and is rejected
+        // individually.
         let new = |first| Taken {
             topic,
             level,
@@ -158,7 +163,7 @@ impl<'a> Reader<'a> {
             }
             let bytes = validate::size(&message);
             if !run.places.is_empty() && self.must_wait(bytes) {
-                // What is taken goes out first: its answers make the room that this one waits for.
+                // Send the current batch first, because only its results free the window for this message.
                 let before = std::mem::replace(&mut run, new(self.next));
                 self.give(&name, before).await?;
             }
@@ -174,7 +179,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Topic and level hold on until another one is said.
+    /// Updates the stream's topic and ack level, which stay in effect until a request changes them. Returns
+    /// the topic.
     fn settle(&mut self, request: &PushStreamRequest) -> Result<TopicName, Status> {
         let level = validate::ack_level("ack_level", request.ack_level)?;
         if level != AckLevel::Unspecified {
@@ -190,7 +196,7 @@ impl<'a> Reader<'a> {
         self.places.messages.available_permits() == 0 || self.places.bytes.available_permits() < bytes
     }
 
-    /// Brings a run to its coordinator, in one batch.
+    /// Sends a batch of small messages to its bucket's coordinator.
     async fn give(&mut self, name: &TopicName, run: Taken) -> Result<(), Stop> {
         if run.records.is_empty() {
             return Ok(());
@@ -201,7 +207,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// To this coordinator, into this lane: after another one only once all that went there is ordered.
+    /// Sends a batch to `coordinator` in `lane`. After a lane change, first waits until the earlier messages
+    /// are ordered.
     pub(super) async fn bring(
         &mut self,
         name: &TopicName,
@@ -245,7 +252,7 @@ impl<'a> Reader<'a> {
             span,
         };
         if timeout_at(run.until, coordinator.link.append(batch)).await.is_err() {
-            // Never given to the link: told as the link would have.
+            // The link never received the batch, so report the rejections in its place.
             for index in (run.first..).take(count) {
                 let outcome = progress::Outcome::Refused(error::no_time_left("sending to the coordinator"));
                 let _ = self.reply.send(Told { index, outcome }).await;
@@ -254,12 +261,13 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Whether what is sent now could overtake what this stream sent to the bucket before.
+    /// Returns whether records sent on `current` could overtake those that this stream sent on `previous`.
     fn moves(&self, before: Writer, now: Writer, held: usize) -> bool {
         let same_log = before.node == now.node && before.boot == now.boot;
         !same_log || (before.stream != now.stream && !self.places.idle(held))
     }
 
+    /// Sends a `Started` event to the writer for each message of the batch.
     async fn note(
         &mut self,
         name: &TopicName,
@@ -268,7 +276,7 @@ impl<'a> Reader<'a> {
         span: Option<&Span>,
     ) -> Result<(), Stop> {
         let cluster = self.server.host.map().cluster;
-        // The payload of one record, which is alone then.
+        // A batch with an upload has only one record.
         let mut upload = run.upload.take();
         for ((index, record), place) in (run.first..).zip(&run.records).zip(&run.places) {
             let progress = Progress::new(cluster, run.topic.id, record.checksum, run.level);
@@ -281,12 +289,14 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// Assigns indexes to the next `count` messages and rejects them.
     pub(super) async fn refuse_all(&mut self, count: usize, why: &Status) -> Result<(), Stop> {
         let first = self.next;
         self.next += count as u64;
         self.refuse(first, count, why).await
     }
 
+    /// Rejects `count` messages that already have indexes, starting at `first`.
     pub(super) async fn refuse(&mut self, first: u64, count: usize, why: &Status) -> Result<(), Stop> {
         self.server.metrics.refused(self.level, count);
         for index in (first..).take(count) {

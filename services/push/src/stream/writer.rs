@@ -1,4 +1,4 @@
-//! The half that answers.
+//! The writing half of a PushStream. It turns outcomes into results and sends them to the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,9 +21,10 @@ use crate::progress::{Outcome, Progress, Step};
 use crate::push::{Refusal, refusal};
 use crate::upload::Upload;
 
-/// Results that one response carries at most.
+/// Maximum number of results in one response.
 const RESULTS_MAX: usize = 1_000;
 
+/// A message that was sent to its coordinator and has no result yet.
 struct Begun {
     topic: (TopicName, TopicId),
     node: NodeId,
@@ -35,16 +36,19 @@ struct Begun {
     _upload: Option<Box<Upload>>,
 }
 
+/// A poll of the replicas for the message with the given index.
 type Asked = BoxFuture<'static, (u64, Option<Vec<Outcome>>)>;
 
+/// Tracks the messages in flight on one PushStream and sends their results.
 pub(super) struct Writer<'a> {
     server: &'a Server,
     noted: mpsc::Receiver<Note>,
     told: mpsc::Receiver<Told>,
     broken: CancellationToken,
-    /// By index.
+    /// The messages in flight, by index.
     begun: BTreeMap<u64, Begun>,
-    /// The same by deadline: a large message has a later one than those behind it.
+    /// Their deadlines and indexes. The order can differ from index order, because large messages have a
+    /// longer timeout.
     deadlines: BTreeSet<(Instant, u64)>,
     asking: FuturesUnordered<Asked>,
     results: Vec<PushStreamResult>,
@@ -91,7 +95,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Waits for one event. Notes come first: nothing is told of a message that was not noted before.
+    /// Waits for one event. Reader events take priority, so that a message is registered before its first
+    /// outcome is handled.
     async fn wait(&mut self) {
         let overdue = self.deadlines.first().map(|&(until, _)| until);
         tokio::select! {
@@ -107,7 +112,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Takes what is readily waiting, so that it shares a response.
+    /// Handles the events that are already queued, so that their results share a response.
     fn gather(&mut self) {
         while self.results.len() < RESULTS_MAX {
             if let Ok(note) = self.noted.try_recv() {
@@ -153,6 +158,7 @@ impl<'a> Writer<'a> {
         self.asking.push(Box::pin(async move { (index, server.follow(receipt, level, until).await) }));
     }
 
+    /// Completes every message whose deadline has passed.
     fn give_up(&mut self) {
         let now = Instant::now();
         while let Some((_, index)) = self.deadlines.first().copied().filter(|(until, _)| *until <= now) {
@@ -173,7 +179,8 @@ impl<'a> Writer<'a> {
         self.results.push(PushStreamResult { index, result: Some(result) });
     }
 
-    /// What a certain refusal means for the messages that follow.
+    /// Reacts to a "not stored" error: evicts a deleted topic from the cache, or fails over and ends the
+    /// stream.
     fn refused(&self, begun: &Begun, why: &Status) {
         let (name, topic) = &begun.topic;
         match refusal(why) {
@@ -183,7 +190,7 @@ impl<'a> Writer<'a> {
                     self.broken.cancel();
                 }
             }
-            // The link knows it, and the reader asks the link.
+            // The reader detects a lost store from the link's state.
             Refusal::StoreGone | Refusal::Final => {}
         }
     }

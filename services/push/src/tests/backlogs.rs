@@ -1,4 +1,4 @@
-//! A backlog of one ack level or topic leaves room for the others.
+//! Tests that a backlog of one ack level or topic leaves capacity for the others.
 
 use futures::future::join_all;
 use trunkline_wire::status::{is_not_stored, retry_after};

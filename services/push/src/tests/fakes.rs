@@ -1,4 +1,4 @@
-//! Stores and voters that do as they are told.
+//! Fake stores and voters with scripted behavior.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,16 +21,16 @@ use trunkline_wire::status::reason;
 use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
 use trunkline_wire::{Status, status};
 
-/// What a store does with what it is given.
+/// How a fake store responds to appends.
 #[derive(Clone, Debug)]
 pub(super) enum Conduct {
-    /// Stores, and orders up to this level.
+    /// Reports progress up to this ack level.
     Reach(AckLevel),
-    /// Takes it and says nothing.
+    /// Accepts records and never responds to them.
     Silent,
-    /// Stores, and finds all of it to be duplicates.
+    /// Stores every record and reports it as a duplicate.
     Duplicates,
-    /// Refuses records of this topic; stores others.
+    /// Rejects the records of this topic and stores the others.
     RefuseTopic(TopicId, Status),
     Refuse(Status),
 }
@@ -41,7 +41,7 @@ struct State {
     taken: Vec<AppendRecord>,
     resolved: ResolveResponse,
     knows: BTreeMap<String, u64>,
-    /// Bytes by number, and how many of their streams are open.
+    /// The uploaded bytes, by upload ID.
     uploads: BTreeMap<u64, Vec<u8>>,
     uploads_open: usize,
     refuses_uploads: Option<Status>,
@@ -87,7 +87,7 @@ impl FakeStore {
         self.state.lock().expect("not poisoned").taken.len()
     }
 
-    /// What the records that were taken are called.
+    /// Returns the producer sequence numbers of the received records.
     pub(super) fn produced(&self) -> Vec<u64> {
         let state = self.state.lock().expect("not poisoned");
         let sequence =
@@ -95,7 +95,7 @@ impl FakeStore {
         state.taken.iter().map(sequence).collect()
     }
 
-    /// All that was taken, in order.
+    /// Returns all received records, in order.
     pub(super) fn appends(&self) -> Vec<AppendRecord> {
         self.state.lock().expect("not poisoned").taken.clone()
     }
@@ -112,7 +112,7 @@ impl FakeStore {
         self.state.lock().expect("not poisoned").refuses_uploads = why;
     }
 
-    /// Of all records, in the order in which they were taken.
+    /// Returns the `traceparent` of each received record, in order.
     pub(super) fn traceparents(&self) -> Vec<String> {
         let state = self.state.lock().expect("not poisoned");
         state.taken.iter().map(|record| record.traceparent.clone()).collect()
@@ -146,7 +146,7 @@ impl FakeStore {
     }
 }
 
-/// Counts an open stream until it is dropped.
+/// Counts an upload stream as open until it is dropped.
 struct Open(Arc<Mutex<State>>);
 
 impl Drop for Open {
@@ -205,7 +205,7 @@ async fn appends(
             let mut results = Vec::new();
             for record in request.records {
                 let sequence = state.taken.len() as u64 + 1;
-                // A barrier has none.
+                // A barrier has no record.
                 let topic = TopicId(record.record.as_ref().map_or(1, |record| record.topic_id));
                 let log = LogName {
                     bucket: topic.bucket(),
@@ -269,19 +269,19 @@ fn answers(
     .collect()
 }
 
-/// The topics that all voters know.
+/// The topic table that all fake voters share.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     topics: Mutex<BTreeMap<String, u64>>,
     counter: Mutex<u64>,
     options: Mutex<Option<TopicOptions>>,
     pub(super) created: std::sync::atomic::AtomicU64,
-    /// How often voters were asked for a topic.
+    /// The number of `FindTopic` requests that voters have received.
     pub(super) asked: std::sync::atomic::AtomicU64,
     /// The Raft index of every group.
     pub(super) index: watch::Sender<u64>,
     pub(super) feed: Feed,
-    /// Its voters reach no quorum, and say so when their caller's time is over.
+    /// If set, voters have no quorum and report that just before the caller's deadline.
     pub(super) is_cut_off: std::sync::atomic::AtomicBool,
 }
 
@@ -296,7 +296,7 @@ impl Table {
         })
     }
 
-    /// What every topic is created with.
+    /// Sets the options of every topic.
     pub(super) fn has_options(&self, options: Option<TopicOptions>) {
         *self.options.lock().expect("not poisoned") = options;
     }

@@ -1,4 +1,4 @@
-//! Payloads in chunks.
+//! Tests of large payloads that are sent in chunks.
 
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ impl Stream {
         all
     }
 
-    /// The one result that comes next: a failure.
+    /// Returns the error of the next result, which must be a "not stored" rejection of message `index`.
     async fn refusal(&mut self, index: u64) -> Status {
         let results = self.results(1).await;
         let [result] = &results[..] else { panic!("one result: {results:?}") };
@@ -99,7 +99,7 @@ fn payload(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| u8::try_from(at % 251).expect("small")).collect()
 }
 
-/// What a store was given, one word each.
+/// Returns a label for each record and barrier that the store received.
 fn words(store: &FakeStore) -> Vec<&'static str> {
     let word = |append: &AppendRecord| match (&append.barrier, append.upload) {
         (Some(barrier), _) if barrier.lane == 0 => "after small",
@@ -135,7 +135,7 @@ async fn a_large_message_goes_in_chunks_and_lanes_change_once_all_before_is_orde
     assert_eq!(store.uploaded(appends[3].upload), payload);
     drop(stream);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(store.uploads_open(), 0, "a store keeps no stream of what is answered");
+    assert_eq!(store.uploads_open(), 0, "uploads are closed once their messages complete");
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,7 +175,7 @@ async fn what_is_announced_beyond_a_limit_is_refused_before_it_is_read() {
         let refused = stream.refusal(index).await;
         assert_eq!(refused.code(), Code::InvalidArgument);
         assert!(refused.message().starts_with("large.payload_bytes is "), "{refused}");
-        // What its sender had under way is passed over.
+        // Chunks that the sender already had in flight are dropped.
         stream.chunk(&[1; CHUNK]).await;
         stream.chunk(&[1; CHUNK]).await;
     }
@@ -204,13 +204,13 @@ async fn a_payload_that_does_not_fit_or_ends_half_way_is_certainly_not_stored() 
     stream.say(wrong(Some(checksum(&[1; CHUNK])), Some(9))).await;
     stream.say(wrong(None, Some(9))).await;
     assert_eq!(stream.refusal(2).await.message(), "chunk.payload_checksum does not fit the payload");
-    // Another message before its last chunk.
+    // Another message arrives before the last chunk.
     stream.begin(2 * CHUNK as u64).await;
     stream.chunk(&[1; CHUNK]).await;
     stream.small("a").await;
     assert_eq!(stream.refusal(3).await.code(), Code::Unavailable);
     assert_eq!(stream.results(1).await[0].index, 4);
-    // Nothing for too long.
+    // The upload is idle for too long.
     stream.begin(2 * CHUNK as u64).await;
     stream.chunk(&[1; CHUNK]).await;
     assert_eq!(stream.refusal(5).await.code(), Code::Unavailable);
@@ -251,7 +251,7 @@ async fn a_full_store_passes_a_large_message_to_its_sibling() {
     assert_eq!(stream.refusal(1).await.code(), Code::ResourceExhausted);
 }
 
-/// The simulator's seed 812: a node was replaced in another datacenter, and streams ended here.
+/// Regression test for simulator seed 812, where replacing a node in another datacenter ended local streams.
 #[tokio::test(start_paused = true)]
 async fn a_store_that_has_a_newer_map_first_stays_the_coordinator() {
     let cluster = cluster().await;

@@ -1,4 +1,4 @@
-//! Pushes of messages that have a producer id and a sequence.
+//! Tests of messages that have a producer ID and a sequence number.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn produced(sequences: &[u64]) -> Vec<Message> {
     sequences.iter().map(one).collect()
 }
 
-/// Crashes a store once it has taken something.
+/// Crashes the store with the given rank once it has received a record.
 async fn crash_when_taken(cluster: &Cluster, which: usize) {
     let store = cluster.ranked("orders")[which];
     while store.taken() == 0 {
@@ -81,7 +81,7 @@ async fn a_duplicate_is_answered_with_the_first_messages_id_at_the_level_that_th
     let all = cluster.all_of("orders");
     let duplicate = ResolveResponse { decided: true, duplicate: true, ..ResolveResponse::default() };
     let first = ResolveResponse { message_id: 5, on_disk: true, ..duplicate };
-    // One store of another datacenter knows the first message; it is not on disk elsewhere.
+    // Only one store, in another datacenter, has the original message.
     all.iter()
         .for_each(|store| store.resolves(ResolveResponse { on_disk: true, ..ResolveResponse::default() }));
     let elsewhere =

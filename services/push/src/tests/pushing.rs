@@ -1,4 +1,4 @@
-//! Push and GetReceipt.
+//! Tests of Push and GetReceipt.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -112,7 +112,7 @@ async fn a_silent_coordinator_is_given_up_only_when_it_answers_nothing_at_all() 
     first.conduct(Conduct::Silent);
     let slow = cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await.expect("answered");
     let error = only(&slow).1.expect("late");
-    assert_eq!(reason_of(&error).as_deref(), Some(reason::LEVEL_NOT_REACHED), "it lives: it is waited for");
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::LEVEL_NOT_REACHED), "a live store is waited for");
     first.node.process.pause();
     let begun = Instant::now();
     let lost = cluster.push("orders", AckLevel::Local, TEN).await.expect("answered");
@@ -175,7 +175,7 @@ async fn a_datacenter_that_is_cut_off_takes_local_pushes_to_topics_that_exist() 
     for other in ["mci", "sea"] {
         cluster.network.cut(&nyc, &Side::Datacenter(other.into()));
     }
-    // Its own voter is gone as well.
+    // The local voter is down too.
     cluster.voters[0].process.crash();
     let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("stored");
     assert_eq!(code(&response), None);
@@ -320,7 +320,7 @@ async fn draining_refuses_what_is_new_and_finishes_what_is_under_way() {
         assert!(is_not_stored(&error));
         let begun = Instant::now();
         drained.await;
-        assert!(begun.elapsed() > SECOND, "it waited for what was under way");
+        assert!(begun.elapsed() > SECOND, "draining waits for the push in flight");
     };
     let (response, ()) = futures::join!(under_way, draining);
     assert_eq!(only(&response.expect("answered")).0.reached(), AckLevel::Local);

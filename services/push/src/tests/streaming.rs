@@ -1,4 +1,4 @@
-//! PushStream.
+//! Tests of PushStream.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn request(topic: &str, level: AckLevel, payloads: &[usize]) -> PushStreamReques
     }
 }
 
-/// So many results, in the order in which they came.
+/// Receives at least `count` results, in arrival order.
 async fn results(stream: &mut Stream, count: usize) -> Vec<PushStreamResult> {
     let mut all = Vec::new();
     while all.len() < count {
@@ -44,7 +44,7 @@ fn error(result: &PushStreamResult) -> Option<Status> {
     result.result.as_ref().expect("a result").error.as_ref().map(from_message)
 }
 
-/// The status that the stream ends with, after what results are left.
+/// Reads the stream to its end, and returns the remaining results and the final status.
 async fn end(stream: &mut Stream) -> (Vec<PushStreamResult>, Result<(), Status>) {
     let mut left = Vec::new();
     loop {
@@ -106,7 +106,7 @@ async fn a_coordinator_that_dies_ends_the_stream_and_says_what_is_certain() {
     }
     first.node.process.crash();
     let (left, ended) = end(&mut stream).await;
-    assert_eq!(left.len(), 2, "both were handed over, and both are answered");
+    assert_eq!(left.len(), 2, "both were sent, so both get a result");
     assert!(left.iter().all(|one| error(one).is_some_and(|why| !is_not_stored(&why))));
     let ended = ended.expect_err("order is lost");
     assert_eq!(

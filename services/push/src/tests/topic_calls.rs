@@ -1,4 +1,4 @@
-//! TopicService.
+//! Tests of `TopicService` and the topic cache.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -81,7 +81,7 @@ async fn a_creation_in_a_datacenter_that_is_cut_off_says_so_in_time() {
     for within in [Duration::from_secs(10), Duration::from_secs(1)] {
         assert_eq!(create(within).await, said, "within {within:?}");
     }
-    // The one voter that could say so hangs: it is not the caller's business which voters there are.
+    // The only reachable voter hangs too. The error must not name individual voters.
     cluster.voters.iter().for_each(|voter| voter.process.pause());
     let (because, message) = create(Duration::from_secs(10)).await;
     assert_eq!(because, reason::UNREACHABLE);

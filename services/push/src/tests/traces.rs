@@ -1,4 +1,4 @@
-//! What a trace has of a push.
+//! Tests of the spans and trace context of a push.
 
 use std::time::Duration;
 

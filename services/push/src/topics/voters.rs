@@ -1,5 +1,5 @@
-//! What the voters of the ordering groups know of topics: the nearest is asked first, and the next when it does not
-//! answer.
+//! The client for topic requests to the voters of the ordering groups. It tries the nearest voter first and
+//! fails over to the next.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,15 +22,15 @@ use trunkline_wire::{Code, Message, Status};
 use crate::error::try_elsewhere;
 use crate::trace;
 
-/// What a voter may take beyond the round trips that its answer needs.
+/// Time allowed for a voter's response in addition to the network round trips.
 const SLACK: Duration = Duration::from_millis(1_000);
 
-/// Why none of the voters that were asked has answered.
+/// The errors of the voters that were tried for one request.
 #[derive(Debug, Default)]
 struct Failures {
-    /// Of a voter that said something, which is more than that it cannot be reached.
+    /// The last error with a more specific reason than `UNREACHABLE`.
     said: Option<Status>,
-    /// One of them may have done it all the same.
+    /// Whether one of the voters may have applied the request despite its error.
     is_open: bool,
 }
 
@@ -44,7 +44,7 @@ impl Failures {
         }
     }
 
-    /// In words of the caller, who has named no voter.
+    /// Returns one error for the client, which does not name individual voters.
     fn told(self, group: GroupId) -> Status {
         let (because, message) = match &self.said {
             Some(said) => (reason_of(said).unwrap_or_default(), said.message().to_owned()),
@@ -55,11 +55,11 @@ impl Failures {
     }
 }
 
-/// Cheap to clone.
+/// Sends topic requests to voters, and watches the topic changes that they report. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Voters {
     host: Host,
-    /// Per group, the highest index at which something was changed through this server: lists wait for it.
+    /// For each group, the index of the last change made through this server. Listings wait for it.
     changed: Arc<Mutex<BTreeMap<u32, u64>>>,
     /// Recent updates and deletions of topics, through any server.
     pub(crate) changes: Watcher,
@@ -71,13 +71,13 @@ impl Voters {
         Self { host: host.clone(), changed: Arc::default(), changes }
     }
 
-    /// Whether a voter has recently reported the deletion of this topic.
+    /// Returns whether a voter has recently reported the deletion of this topic.
     pub(crate) fn is_deleted(&self, topic: TopicId) -> bool {
         self.changes.read(self.host.map().ordering_group(topic.bucket()), |log| log.is_deleted(topic))
     }
 
-    /// Like [`Voters::is_deleted`], but also finds deletions that are too old for the change log, by asking the voter of
-    /// this datacenter. Returns `false` if that voter does not respond by `deadline`.
+    /// Like [`Self::is_deleted`], but also finds deletions that are too old for the change log, by querying
+    /// the voter of this datacenter. Returns `false` if that voter does not respond by `deadline`.
     pub(crate) async fn was_deleted(&self, topic: TopicId, deadline: Instant) -> bool {
         let group = self.host.map().ordering_group(topic.bucket());
         self.changes.fresh(group).await;
@@ -90,7 +90,7 @@ impl Voters {
             && self.ask_nearby(group, &request, deadline).await.is_some_and(|answer| answer.deleted)
     }
 
-    /// Whether a voter has reported an update or the deletion of this topic after `index`.
+    /// Returns whether a voter has reported an update or the deletion of this topic after `index`.
     pub(crate) fn is_changed_after(&self, topic: TopicId, index: u64) -> bool {
         let group = self.host.map().ordering_group(topic.bucket());
         self.changes.read(group, |log| log.latest(topic, "").is_some_and(|change| change.index > index))
@@ -111,7 +111,8 @@ impl Voters {
         map.ordering_group(name.bucket(map.buckets))
     }
 
-    /// What a voter of this datacenter says, if it is found; `None` also where none of them answers.
+    /// Looks a topic up at a voter of this datacenter. Returns `None` if it is not found or no voter
+    /// responds.
     pub(crate) async fn find_nearby(
         &self,
         name: &TopicName,
@@ -140,7 +141,7 @@ impl Voters {
         None
     }
 
-    /// The topic and its next message ID, as the group's leader knows them.
+    /// Returns the topic and its next message ID, confirmed by the group's leader.
     pub(crate) async fn find_confirmed(
         &self,
         name: &TopicName,
@@ -151,7 +152,8 @@ impl Voters {
         Ok(answer.topic.filter(|_| answer.found).map(|topic| (topic, answer.next_id)))
     }
 
-    /// The topic and its next message ID as the nearest voter has them; if it has none or is behind, as the leader does.
+    /// Returns the topic and its next message ID from the nearest voter, or from the leader if that voter
+    /// lacks the topic or is behind.
     pub(crate) async fn find_anywhere(
         &self,
         name: &TopicName,
@@ -171,8 +173,8 @@ impl Voters {
         OrderFindTopicRequest { envelope, name, topic_id: 0, confirmed }
     }
 
-    /// Commits a creation; the topic, and at which index of its group it was so. With `automatic`, an existing topic is
-    /// answered whatever its options are.
+    /// Creates a topic, and returns it with the index in its group. With `automatic`, an existing topic is
+    /// returned even if its options differ.
     pub(crate) async fn create(
         &self,
         name: &TopicName,
@@ -185,7 +187,7 @@ impl Voters {
         let answer = self.call(self.group(name), order_service::CREATE_TOPIC, &request, deadline).await?;
         self.note(answer.group, answer.index);
         let topic = answer.topic;
-        let topic = topic.ok_or_else(|| Status::internal("a voter created a topic and did not say which"))?;
+        let topic = topic.ok_or_else(|| Status::internal("the voter's response does not contain the created topic"))?;
         Ok((topic, answer.index))
     }
 
@@ -203,7 +205,7 @@ impl Voters {
         let answer = self.call(self.group(name), order_service::UPDATE_TOPIC, &request, deadline).await?;
         self.note(answer.group, answer.index);
         let topic = answer.topic;
-        let topic = topic.ok_or_else(|| Status::internal("a voter changed a topic and did not say which"))?;
+        let topic = topic.ok_or_else(|| Status::internal("the voter's response does not contain the updated topic"))?;
         Ok((topic, answer.index, answer.expired_below))
     }
 
@@ -217,7 +219,7 @@ impl Voters {
         Ok(answer.deleted)
     }
 
-    /// One group's topics by name, above `after`.
+    /// Returns up to `limit` topics of one group whose names have `prefix` and sort after `after`.
     pub(crate) async fn list(
         &self,
         group: GroupId,
@@ -245,7 +247,7 @@ impl Voters {
         *newest = index.max(*newest);
     }
 
-    /// One call to the nearest voter that answers. Everything asked of voters may be asked twice.
+    /// Calls the voters in order of distance until one responds. All of these requests are idempotent.
     async fn call<Q: Message, A: Message + Default>(
         &self,
         group: GroupId,
@@ -268,14 +270,15 @@ impl Voters {
         Err(failures.told(group))
     }
 
-    /// Until when one voter may answer, so that each of those left may have its turn; the last one has twice that.
-    /// `None` when nothing is left.
+    /// Returns the deadline for one voter, which leaves time for the remaining ones. The last voter gets
+    /// twice as long. Returns `None` if `deadline` has passed.
     fn share(&self, voter: &Node, left: usize, deadline: Instant) -> Option<Instant> {
         let now = Instant::now();
         let remaining = deadline.checked_duration_since(now).filter(|remaining| !remaining.is_zero())?;
         let map = self.host.map();
         let there = map.round_trip(&self.host.identity.datacenter, &voter.datacenter);
-        // There and back, to the leader, a commit, and once more for whoever must be asked first.
+        // One round trip to the voter, and one each for forwarding to the leader, the commit and a preceding
+        // lookup.
         let fair = there + map.round_trip_worst() * 3 + SLACK;
         let share = if left == 1 { fair * 2 } else { fair };
         Some(now + share.min(remaining))

@@ -1,4 +1,4 @@
-//! Acknowledgements of dispatchers, one subscription's or many subscriptions' at a time.
+//! The Commit and CommitAll handlers, which store dispatchers' acknowledgements.
 
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -26,8 +26,11 @@ impl Calls {
         self.commit_one(request, until).await
     }
 
-    /// Proposed together, and so they share frames and fsyncs; the answer leaves with the last of them. What is wrong with one
-    /// is told of that one; where this voter could do nothing for any, the caller is to ask another.
+    /// Proposes all commits concurrently, so that they share frames and fsyncs, and responds when all have
+    /// completed.
+    ///
+    /// Errors are reported per commit. If this voter could process none of them, the whole call fails, so
+    /// that the caller tries another voter.
     pub(super) async fn commit_all(
         &self,
         request: CommitAllRequest,
@@ -73,13 +76,14 @@ impl Calls {
             other => return Err(unexpected(&other)),
         };
         self.groups.metrics.proposed("commit", if subscription.is_none() { "committed" } else { "refused" });
-        // Not of this commit, but late by no more than this voter is.
+        // The revision is read from the current state and not from this entry, so it is as recent as this
+        // voter.
         let revision = member.state.read().find(topic_id, &consumer).map_or(0, |present| present.revision);
         Ok(CommitResponse { committed: subscription.is_none(), subscription, revision })
     }
 }
 
-/// This voter cannot do it, or has another map.
+/// Returns whether another voter might succeed: this one is unavailable or has a different cluster map.
 fn another_may(error: &Status) -> bool {
     error.code() == Code::Unavailable || status::reason_of(error).as_deref() == Some(reason::STALE)
 }

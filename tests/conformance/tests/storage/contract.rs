@@ -1,4 +1,4 @@
-//! The contract of `Storage`, as one suite for every implementation.
+//! The contract of `Storage`, as one test suite that runs against every implementation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ fn keys(rows: &[Row]) -> String {
     rows.iter().map(|(key, _)| std::str::from_utf8(key).unwrap()).collect::<Vec<_>>().join(" ")
 }
 
-/// Writes single letters, each with itself as value.
+/// Writes one row per letter, with the letter as both key and value.
 async fn write_letters(store: &dyn Storage, letters: &str) {
     let mut batch = Batch::new();
     for letter in letters.chars() {
@@ -48,7 +48,7 @@ async fn write_letters(store: &dyn Storage, letters: &str) {
     store.write(batch).await.unwrap();
 }
 
-/// Everything that holds for a store that stays open. `make` gives an empty one each time.
+/// Runs all checks that do not reopen the store. `make` must return a new empty store on each call.
 pub(crate) async fn holds(make: impl Fn() -> Arc<dyn Storage>) {
     what_was_written_is_read(&*make()).await;
     spaces_are_apart(&*make()).await;
@@ -199,7 +199,7 @@ async fn parts_are_replayed_one_after_the_other_within_one_limit(store: &dyn Sto
     assert_eq!(replay(parts.clone(), ALL).await, "f g b c a");
     assert_eq!(replay(parts.clone(), ScanLimit::rows(3)).await, "f g b");
     assert_eq!(replay(parts.clone(), ScanLimit { rows: 9, bytes: 7 }).await, "f g b");
-    assert_eq!(replay(parts, ScanLimit { rows: 9, bytes: 1 }).await, "f", "one row comes, whatever its size");
+    assert_eq!(replay(parts, ScanLimit { rows: 9, bytes: 1 }).await, "f", "one row is returned regardless of its size");
     assert_eq!(replay(Vec::new(), ALL).await, "");
 }
 
@@ -224,12 +224,12 @@ async fn a_scan_among_keys_with_one_prefix_finds_them_all(store: &dyn Storage) {
     }
 }
 
-/// The key of a chunk.
+/// Returns the key of a chunk.
 pub(crate) fn chunk_key(payload: u64, chunk: u32) -> Bytes {
     [&payload.to_be_bytes()[..], &chunk.to_be_bytes()].concat().into()
 }
 
-/// A chunk, and a row that says that there are some.
+/// Returns a batch with one chunk and an index row for its payload.
 pub(crate) fn put_chunk(payload: u64, chunk: u32, bytes: impl Into<Bytes>) -> Batch {
     let mut batch = put(INDEX, &payload.to_string(), "has begun");
     batch.put(CHUNKS, chunk_key(payload, chunk), bytes);
@@ -272,7 +272,7 @@ async fn chunks_that_are_deleted_on_their_way_stay_deleted(store: &dyn Storage) 
     for chunk in 0..9 {
         assert_eq!(get_chunk(store, 7, chunk).await, None);
     }
-    assert_eq!(get(store, INDEX, "7").await, None, "nor does what came with them stay");
+    assert_eq!(get(store, INDEX, "7").await, None, "the other rows of those batches are deleted too");
 }
 
 async fn keys_are_ordered_as_unsigned_bytes(store: &dyn Storage) {
@@ -351,7 +351,7 @@ async fn a_reader_never_sees_half_of_a_batch(store: &dyn Storage) {
         let mut batch = put(INDEX, "one", round.to_string());
         batch.put(INDEX, "two", round.to_string());
         let write = store.write(batch);
-        // Before, while or after it is written: both or none.
+        // The scan races with the write and must see both rows or neither.
         match &scan(store, "one", "tz", ALL).await[..] {
             [(_, one), (_, two)] => assert_eq!(one, two),
             rows => assert!(rows.is_empty() && round == 0, "{rows:?}"),

@@ -1,4 +1,4 @@
-//! A node's database that has lost writes or is corrupt.
+//! Tests of a node's database that has lost writes or is corrupt.
 
 use std::fs;
 use std::path::Path;

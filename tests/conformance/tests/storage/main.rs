@@ -1,4 +1,4 @@
-//! The contract of `trunkline_ports::Storage`, held against RocksDB and against the store in memory.
+//! Tests the contract of `trunkline_ports::Storage` against RocksDB and the in-memory implementation.
 
 #![allow(clippy::disallowed_methods, reason = "tests may use the runtime that they made")]
 

@@ -1,4 +1,5 @@
-//! The store in memory, on which every simulation stands: the same contract, and its durability for many seeds.
+//! Tests of the in-memory storage that all simulations use: the contract, and durability after a crash for
+//! many seeds.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What reading costs on RocksDB, by its own counters: filters, caches, payloads.
+//! Tests of the cost of reads, measured with RocksDB's counters for filters, caches and payloads.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const TOPICS: Space = Space::new("topics").with_prefix(8);
 const SMALL: Space = Space::of_payloads("small");
 const LARGE: Space = Space::of_payloads("large");
 const ONE: ScanLimit = ScanLimit::rows(1);
-/// Rows whose keys alone are more than a cache of 1 MiB.
+/// A number of rows whose keys alone exceed a cache of 1 MiB.
 const OLD: u64 = 60_000;
 
 fn key(topic: u64, id: u64) -> Bytes {
@@ -40,7 +40,7 @@ fn noise(number: usize, bytes: usize) -> Vec<u8> {
     (0..bytes.div_ceil(8)).flat_map(word).take(bytes).collect()
 }
 
-/// A store whose rows are all in table files: what the log holds goes there when it is opened again.
+/// Returns a store whose rows are all in table files. Reopening it flushes the write-ahead log.
 async fn filled(
     rows: impl Iterator<Item = (Space, Bytes, usize)>,
     cache: ByteSize,
@@ -71,7 +71,7 @@ fn since(store: &RocksStorage, before: Reads) -> Reads {
 
 #[tokio::test]
 async fn what_is_not_there_costs_no_disk() {
-    // Topics with even numbers, of which each fills a block of its own.
+    // Only topics with even numbers exist, and each fills its own block.
     let rows = (0..500).flat_map(|topic| (0..16).map(move |id| (TOPICS, key(topic * 2, id), 1_000)));
     let (_directory, store) = filled(rows, ByteSize::mib(4)).await;
     let absent = async |topic: u64| {
@@ -84,8 +84,8 @@ async fn what_is_not_there_costs_no_disk() {
         absent(topic * 2 + 1).await;
     }
     let cost = since(&store, before);
-    assert!(cost.filtered >= 1_400, "of 1,500 looks into a table: {cost:?}");
-    // A filter is wrong once in a hundred times.
+    assert!(cost.filtered >= 1_400, "of 1,500 table lookups: {cost:?}");
+    // A Bloom filter has about 1% false positives.
     assert!(cost.files <= 50, "{cost:?}");
     let before = store.reads();
     for topic in 0..500 {
@@ -96,7 +96,7 @@ async fn what_is_not_there_costs_no_disk() {
         );
     }
     let cost = since(&store, before);
-    assert!(cost.files >= 400, "what is there is read, so the counter counts: {cost:?}");
+    assert!(cost.files >= 400, "existing rows must increase the counter: {cost:?}");
 }
 
 #[tokio::test]
@@ -104,7 +104,8 @@ async fn a_replay_leaves_the_cache_as_it_was() {
     let hot = [1, 3].into_iter().flat_map(|topic| (0..50).map(move |id| (TOPICS, key(topic, id), 1_000)));
     let old = (0..OLD).map(|id| (SMALL, key(2, id), 300));
     let (_directory, store) = filled(hot.chain(old), ByteSize::mib(1)).await;
-    // Each topic once before and once after: what is read again and again, no scan drives out.
+    // Each topic is read only once before and once after, because the cache protects entries with repeated
+    // hits from scans.
     let read_hot = async |topic| {
         let before = store.reads();
         for id in 0..50 {

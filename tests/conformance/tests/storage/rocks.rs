@@ -1,4 +1,5 @@
-//! RocksDB: the contract, and what holds when it is closed, killed, torn or damaged.
+//! Tests of the RocksDB storage: the contract, and its behavior after a close, a crash, a torn write or
+//! corruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use trunkline_types::ByteSize;
 
 use crate::contract::{self, INDEX, PAYLOADS, SPACES, get, put};
 
-/// Remembers why it was to end, and closes the store, instead of ending.
+/// A process that records failures and closes the store instead of exiting.
 #[derive(Clone, Default)]
 pub(crate) struct Listener {
     pub(crate) failures: Arc<Mutex<Vec<String>>>,
@@ -52,7 +53,7 @@ pub(crate) fn open(path: &Path) -> Result<Arc<RocksStorage>, OpenError> {
     open_with(path, &Options::small())
 }
 
-/// A copy of the directory as a crash would leave it: the store is open and nothing is flushed by closing it.
+/// Copies the directory of an open store, which yields the state that a crash would leave.
 fn crash(path: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for entry in fs::read_dir(path).unwrap() {
@@ -92,7 +93,7 @@ fn numbered(number: u32) -> String {
     format!("{number:06}")
 }
 
-/// Writes batches one after the other, so that each has a record of the log of its own.
+/// Writes `count` batches sequentially, so that each gets its own WAL record.
 async fn write_numbered(store: &RocksStorage, count: u32) {
     for number in 0..count {
         store.write(put(INDEX, &numbered(number), vec![b'v'; 200])).await.unwrap();
@@ -250,7 +251,7 @@ async fn a_record_that_is_half_there_and_followed_by_more_is_no_tail() {
 #[tokio::test]
 async fn a_log_that_is_missing_refuses_to_open() {
     let directory = tempfile::tempdir().unwrap();
-    // A log as small as can be, so that it is followed by others.
+    // The smallest write buffer, so that several WAL files are created.
     let options = Options { write_buffer: ByteSize::mib(1), ..Options::small() };
     let store = open_with(directory.path(), &options).unwrap();
     store.write(put(contract::OTHER, "holds the first log", "")).await.unwrap();
@@ -270,7 +271,7 @@ async fn a_log_that_is_missing_refuses_to_open() {
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
 }
 
-/// A store whose rows are in table and blob files, closed.
+/// Returns the directory of a closed store whose rows are in table and blob files.
 async fn in_files() -> TempDir {
     flushed_at(None).await
 }
@@ -300,7 +301,7 @@ fn noise(seed: u32, length: usize) -> Vec<u8> {
     (0..length).map(|_| next()).collect()
 }
 
-/// Past the page cache, files are written in whole pages, and cut to their length.
+/// With direct I/O, files are written in whole pages and then truncated to their length.
 #[tokio::test]
 async fn what_was_flushed_in_steps_is_read_as_any_other() {
     let directory = flushed_at(Some(ByteSize::mib(16))).await;
@@ -354,7 +355,7 @@ async fn a_damaged_table_or_blob_answers_corrupt_and_never_other_bytes() {
         assert!(corrupt > 0, "a damaged {extension} file went unnoticed");
         let rows =
             store.scan(space, Bytes::new(), Bytes::from_static(&[0xff]), ScanLimit::rows(usize::MAX)).await;
-        assert!(matches!(rows, Err(StorageError::Corrupt(_))), "a scan stopped in silence");
+        assert!(matches!(rows, Err(StorageError::Corrupt(_))), "a scan ended without reporting the corruption");
     }
 }
 
@@ -374,14 +375,14 @@ fn files_of_chunks(path: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Waits for another thread.
+/// Waits until another thread has made `condition` true.
 async fn until(is_so: impl Fn() -> bool) {
     let waiting = async {
         while !is_so() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("it comes to that");
+    tokio::time::timeout(Duration::from_secs(30), waiting).await.expect("the condition becomes true");
 }
 
 #[tokio::test]
@@ -442,7 +443,7 @@ async fn a_damaged_chunk_answers_corrupt_and_never_other_bytes() {
     fs::remove_file(&file).unwrap();
     assert!(matches!(read().await, Err(StorageError::Corrupt(_))), "it is gone");
     store.write(contract::put_chunk(1, 0, noise(1, 1_000))).await.unwrap();
-    assert_eq!(read().await.unwrap().unwrap(), noise(1, 1_000), "written again, it is whole");
+    assert_eq!(read().await.unwrap().unwrap(), noise(1, 1_000), "rewriting repairs the chunk");
 }
 
 #[tokio::test]
@@ -470,7 +471,7 @@ async fn a_failed_write_fails_the_process_and_every_later_call() {
     let store = RocksStorage::open(directory.path(), &SPACES, &options, &memory, process).unwrap();
     listener.store.set(Arc::downgrade(&store)).unwrap();
     store.write(put(INDEX, "a", "")).await.unwrap();
-    // The next table or log file has nowhere to go.
+    // Removing the directory makes the creation of the next table or WAL file fail.
     fs::remove_dir_all(directory.path()).unwrap();
     let mut outcome = Ok(());
     for number in 0..200 {

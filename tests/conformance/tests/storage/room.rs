@@ -1,4 +1,4 @@
-//! What was deleted gives its room back to the disk: shown by the bytes of the files of a real store.
+//! Tests that deleting rows frees disk space, measured by the file sizes of a real store.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +22,7 @@ async fn get(store: &RocksStorage, n: u32) -> Option<Vec<u8>> {
     store.get(PAYLOADS, key(n)).await.expect("read").map(|value| value.to_vec())
 }
 
-/// Bytes of payload and table files; the write-ahead log is bounded by itself.
+/// Returns the total size of the blob and table files. The write-ahead log has its own limit.
 fn on_disk(path: &Path) -> u64 {
     let files = fs::read_dir(path).expect("a directory").map(|file| file.expect("a file"));
     let of_rows = |name: &str| name.ends_with(".blob") || name.ends_with(".sst");
@@ -32,7 +32,7 @@ fn on_disk(path: &Path) -> u64 {
         .sum()
 }
 
-/// 32 MB of payloads that cannot be compressed, each told by its key.
+/// Writes 32 MB of incompressible payloads, each derived from its key.
 async fn fill(store: &Arc<RocksStorage>) {
     for chunk in (0..ROWS).collect::<Vec<_>>().chunks(100) {
         let mut batch = Batch::new();
@@ -67,7 +67,7 @@ async fn a_range_that_is_deleted_gives_its_room_back() {
     let left = on_disk(directory.path());
     assert!(
         left < full / 3 && reclaimed > full / 2,
-        "{full} bytes before, {left} after, {reclaimed} given back"
+        "{full} bytes before, {left} after, {reclaimed} reclaimed"
     );
     assert_eq!(get(&store, 1_900).await, Some(payload(1_900)));
     assert_eq!(get(&store, 7).await, None);

@@ -1,4 +1,5 @@
-//! Real text through three datacenters at once, one of them cut off half-way: one sequence everywhere.
+//! Pushes real text in three datacenters at once, and cuts one off halfway. All consumers must see the same
+//! sequence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use trunkline_wire::v1::{AckLevel, Message, PushStreamRequest};
 
 const TOPIC: &str = "changelogs";
 const MESSAGES_PER_REQUEST: usize = 50;
-/// Messages without a result that a publisher has under way.
+/// Maximum number of messages in flight per publisher.
 const UNDER_WAY_MAX: usize = 2_000;
 /// Long enough that fresh messages overtake the backlog (`limits::OVERTAKE_AFTER`).
 const CUT: Duration = Duration::from_secs(8);
 const STEP_MAX: Duration = Duration::from_secs(300);
 
-/// What one publisher pushed, in order, each with the log that took it.
+/// The lines that one publisher pushed, in order, each with the origin log that stored it.
 type Pushed = Vec<(Line, LogName)>;
 
 /// A message as it was popped.
@@ -30,7 +31,8 @@ struct Popped {
     line: Line,
 }
 
-/// Pushes `lines` in order through one PushStream, never beyond what `gate` lets through; `acked` tells how far it is.
+/// Pushes `lines` in order on one PushStream, up to the count in `gate`. Publishes the acknowledged count to
+/// `acked`.
 async fn push(
     client: Client,
     lines: Vec<Line>,
@@ -111,11 +113,11 @@ async fn pop(client: Client, count: usize) -> Vec<Popped> {
     popped
 }
 
-/// Gives files to datacenters in turn.
+/// Distributes the files over the datacenters.
 fn shares() -> Vec<Vec<Line>> {
     let mut shares = vec![Vec::new(); DATACENTERS.len()];
     for (index, file) in changelogs().into_iter().enumerate() {
-        // Few long files make shares of unequal size; the shortest takes the next one.
+        // File sizes vary widely, so give each file to the datacenter with the fewest lines.
         let shortest = (0..shares.len()).min_by_key(|share| shares[*share].len()).unwrap_or(index % 3);
         shares[shortest].extend(file);
     }
@@ -142,7 +144,7 @@ async fn push_everywhere(dev: &Dev, shares: &[Vec<Line>]) -> Vec<Pushed> {
         let cut = Instant::now();
         let refused = dev.at("sea").create_topic("without-quorum").await.expect_err("sea is cut off");
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-        // The others push all; sea keeps its last tenth for after the heal.
+        // The other datacenters push everything. Sea keeps its last tenth until the partition heals.
         let tenth = shares[2].len() / 10;
         let open = [shares[0].len(), shares[1].len(), shares[2].len() - tenth];
         for (gate, open) in gates.iter().zip(open) {
@@ -174,7 +176,7 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
     done.into_iter().flatten().collect()
 }
 
-/// The order in which a publisher's lines were popped: as their places in what it pushed.
+/// Returns the indexes in `pushed` of a publisher's lines, in the order in which they were popped.
 fn places(pushed: &Pushed, popped: &[Popped]) -> Vec<usize> {
     let place: BTreeMap<&Line, usize> =
         pushed.iter().enumerate().map(|(place, (line, _))| (line, place)).collect();
@@ -199,7 +201,8 @@ fn check(pushed: &[Pushed], sequences: &[Vec<Popped>]) {
     check_sea(&pushed[2], &sequences[0]);
 }
 
-/// In order within each origin log; of those there are at most two: what followed the cut may overtake its backlog.
+/// Checks that sea's lines are in order within each origin log. There are at most two logs, because an
+/// overtaking log may start after the partition.
 fn check_sea(pushed: &Pushed, sequence: &[Popped]) {
     let places = places(pushed, sequence);
     assert_eq!(places.len(), pushed.len(), "all of sea's lines");

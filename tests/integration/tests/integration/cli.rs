@@ -1,11 +1,11 @@
-//! The command line from end to end: what it prints for programs, and its exit codes.
+//! End-to-end tests of the CLI's machine-readable output and exit codes.
 
 use std::time::Duration;
 
 use serde_json::Value;
 use trunkline_integration::{Dev, eventually};
 
-/// One object a line.
+/// Parses one JSON object per line.
 fn rows(text: &str) -> Vec<Value> {
     text.lines()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}")))
@@ -142,7 +142,7 @@ async fn ctrl_c_ends_a_pop_that_waits_with_130() {
     assert_eq!(dispatcher(), None, "nobody pops yet");
     let log = dev.directory().join("pop");
     let mut pop = dev.begin_command("trunkline pop", &["pop", "orders", "billing", "--wait", "50s"], &log);
-    // Somebody dispatches once it waits there, so it listens for Ctrl-C by then.
+    // Once the subscription has a dispatcher, the pop is waiting and its Ctrl-C handler is installed.
     eventually(Duration::from_secs(30), "the pop to wait at a dispatcher", async || dispatcher()).await;
     pop.interrupt();
     assert_eq!(pop.ended().await.code(), Some(130));

@@ -1,4 +1,4 @@
-//! The Rust client over gRPC: it goes on through another datacenter while the near one's servers are gone.
+//! Tests the Rust client over gRPC, including failover to another datacenter.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ fn message(text: &str) -> Message {
     Message { payload: text.to_owned().into(), ..Message::default() }
 }
 
-/// Pushes until one is stored: what may have been stored the client does not push again by itself.
+/// Pushes until an attempt is stored, and returns its payload. The client does not itself retry a push whose
+/// outcome is unknown.
 async fn push(client: &Client, text: &str) -> String {
     let mut attempt = 0;
     eventually(Duration::from_secs(10), "a push to be stored elsewhere", async || {
@@ -45,7 +46,7 @@ async fn a_client_goes_on_through_another_datacenter_while_servers_are_gone() {
             for received in response.deliveries.into_iter().filter_map(|delivery| delivery.message) {
                 let payload = received.message.unwrap_or_default().payload;
                 let text = String::from_utf8_lossy(&payload).into_owned();
-                // What was handed out before its dispatcher ended may come again.
+                // Messages delivered before the dispatcher stopped may be redelivered.
                 if pushed.contains(&text) && !popped.contains(&text) {
                     popped.push(text);
                 }

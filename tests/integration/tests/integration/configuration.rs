@@ -1,4 +1,4 @@
-//! Where settings come from: the file, then the environment, then flags.
+//! Tests the precedence of settings: flags override the environment, which overrides the file.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ const FILE: &str = r#"
     message-id = "127.0.0.1:7104"
 "#;
 
-/// What `serve` says when it does not begin.
+/// Runs `serve`, expects it to reject the configuration, and returns the error line.
 fn refusal(environment: &[(&str, &str)], flags: &[&str]) -> String {
     let directory = tempfile::tempdir().expect("a temporary directory can be made");
     let file = directory.path().join("nyc.toml");
@@ -32,7 +32,7 @@ fn the_environment_wins_over_the_file_and_flags_over_both() {
     let said = refusal(&[elsewhere], &[]);
     assert!(said.contains("listen.message-id: 0.0.0.0:7104 is not loopback"), "{said}");
     let said = refusal(&[elsewhere, ("TRUNKLINE_NODE__INSECURE", "true")], &[]);
-    assert!(said.contains("advertise.message-id: must be said"), "a boolean is read as one: {said}");
+    assert!(said.contains("advertise.message-id: must be set"), "a boolean is read as one: {said}");
     let said = refusal(&[elsewhere], &["--set", "listen.message-id=0.0.0.0:9"]);
     assert!(said.contains("listen.message-id: 0.0.0.0:9 is not loopback"), "{said}");
     let said = refusal(&[("TRUNKLINE_CLUSTER__SEEDS", "[]")], &[]);

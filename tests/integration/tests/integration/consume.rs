@@ -1,5 +1,5 @@
-//! Consume over gRPC: two clients in two datacenters share the keys of one subscription, one server goes, a poisoned
-//! message ends in the dead letter topic.
+//! Tests Consume over gRPC. Clients in two datacenters share the keys of one subscription while a server
+//! stops and a poison message is dead-lettered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,7 +42,8 @@ async fn poison_has_ended(dev: &Dev) -> bool {
     dev.at("nyc").read("orders-dead", 1).await.is_ok_and(|read| !read.messages.is_empty())
 }
 
-/// Works until all is done: what each client has acknowledged, in the order in which it got it.
+/// Consumes all messages. Returns the client, key and ID of each acknowledged delivery in order of arrival,
+/// and the number of nacks.
 async fn work(
     mut consumers: [Consumer; 2],
     dev: &Dev,
@@ -65,7 +66,8 @@ async fn work(
         got.push((client, delivery.message().key.clone(), delivery.id()));
         done.insert(text(&delivery));
         drop(delivery.ack());
-        // A delivery of the poison that is lost with the server would be one more attempt.
+        // Stop the server only after dead-lettering, because a lost delivery of the poison message would
+        // count as an attempt.
         if done.len() >= 150 && !stopped && poison_has_ended(dev).await {
             stopped = true;
             dev.cli(&["stop", "sea-pop"]);
@@ -79,7 +81,7 @@ async fn work(
 async fn two_clients_share_the_keys_of_a_subscription_while_a_server_goes_and_poison_ends_elsewhere() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
-    // On one machine all are alike near: this one goes to Seattle first, and elsewhere when that fails.
+    // All datacenters are equally near on one machine, so configure this client to prefer Seattle.
     let sea_first = ["sea", "mci", "nyc"].map(|datacenter| dev.at(datacenter).clone());
     let sea = rust_client(&sea_first, Options { as_configured: true, ..Options::default() });
     client.subscribe(TOPIC, "workers", options()).await.expect("subscribed");
@@ -97,7 +99,7 @@ async fn two_clients_share_the_keys_of_a_subscription_while_a_server_goes_and_po
     }
     let (got, nacks) = work(consumers, &dev, BTreeSet::new()).await;
     assert!(nacks >= 3, "{nacks}");
-    // First deliveries of a key are in order, whoever got them.
+    // The first deliveries of a key are in order across both clients.
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     let mut seen = BTreeSet::new();
     for (_, key, id) in got.iter().filter(|(_, _, id)| seen.insert(*id)) {

@@ -1,4 +1,5 @@
-//! Large payloads through the binary: the same bytes everywhere, in little memory, and nothing of what ends half-way.
+//! Large payloads arrive intact in every datacenter and use little memory. An interrupted upload leaves no
+//! message.
 
 use std::fs;
 use std::io;
@@ -17,11 +18,11 @@ use trunkline_wire::v1::{AckLevel, Message, ReceiptState};
 
 const TOPIC: &str = "films";
 const LARGEST: usize = 100_000_000;
-/// What four of them at once may take in any process.
+/// Limit on the memory growth of any process while four maximum-size payloads are in flight.
 const MORE_MIB_MAX: u64 = 64;
 const EVERYWHERE_WITHIN: Duration = Duration::from_secs(180);
 
-/// Bytes that nothing compresses.
+/// Returns incompressible bytes.
 fn payload(seed: u64, bytes: usize) -> Bytes {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut payload = Vec::with_capacity(bytes + 8);
@@ -40,7 +41,7 @@ async fn push(client: &Client, payload: Bytes, level: AckLevel) -> trunkline_cli
     outcome.unwrap_or_else(|failure| panic!("not stored: {}", failure.status))
 }
 
-/// The message's ID, once every datacenter has it on disk.
+/// Waits until the message is durable in every datacenter, and returns its ID.
 async fn everywhere(client: &Client, receipt: &str) -> u64 {
     eventually(EVERYWHERE_WITHIN, "a payload in three datacenters", async || {
         let known = client.receipt(receipt).await.ok()?;
@@ -50,7 +51,7 @@ async fn everywhere(client: &Client, receipt: &str) -> u64 {
     .await
 }
 
-/// Of a process, in bytes: what it has now, or the most since the mark.
+/// Returns a memory `field` of `/proc/PID/status` in bytes: `VmRSS` for current use, `VmHWM` for the peak.
 fn memory(pid: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a line of it");
@@ -66,7 +67,7 @@ async fn four_of_the_largest_at_once_are_the_same_in_three_datacenters_and_take_
     push(&client, payload(9, 100), AckLevel::Everywhere).await;
     let mut before = Vec::new();
     for (name, pid) in cluster.pids() {
-        // From here on the most memory is counted anew.
+        // Reset the peak memory counter.
         fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("it is ours");
         before.push((name.to_owned(), pid, memory(pid, "VmRSS")));
     }
@@ -93,7 +94,7 @@ async fn four_of_the_largest_at_once_are_the_same_in_three_datacenters_and_take_
     cluster.stop().await;
 }
 
-/// Gives its first part at once, and the rest when it is let.
+/// A payload source that returns its first half at once, and the rest when the gate opens.
 struct Gated {
     payload: Bytes,
     at: u64,
@@ -133,7 +134,7 @@ impl PayloadSource for Gated {
 async fn a_client_that_vanishes_half_way_leaves_nothing_behind() {
     let mut dev = Dev::start("none").await;
     let (source, _gate, reached) = Gated::new(payload(1, 20_000_000));
-    // A client of its own, so that all of it goes.
+    // Use a separate client, so that dropping it closes all of its connections.
     {
         let client = rust_client(dev.clients(), Options::default());
         let pushing = client.push_large(TOPIC, Message::default(), source, AckLevel::Local);
@@ -158,14 +159,14 @@ async fn a_payload_whose_coordinator_dies_half_way_is_pushed_again_and_stored_on
     let pushing = client.push_large(TOPIC, Message::default(), source, AckLevel::Ordered);
     let killing = async {
         reached.subscribe().wait_for(|half| *half).await.expect("it is sent");
-        // Either of the two coordinates; the other goes on.
+        // Either store may be the coordinator. The other one keeps running.
         dev.cli(&["stop", "nyc-store-1"]);
         gate.send_replace(true);
     };
     let (pushed, ()) = futures::join!(pushing, killing);
     let id = match pushed {
         Ok(pushed) => pushed.message_id.expect("ordered"),
-        // Its stream may have ended with an unknown outcome of nothing: certainly not stored, then.
+        // An interrupted upload stores nothing, so the client must have retried it.
         Err(failure) => panic!("{}", failure.status),
     };
     assert_eq!(id, 1, "stored once");

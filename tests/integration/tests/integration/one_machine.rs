@@ -1,5 +1,5 @@
-//! The files of deploy/systemd: one datacenter gets two others, and three on one machine move to others, as
-//! docs/operations/one-machine.md says.
+//! Runs the procedures of docs/operations/one-machine.md with the files in deploy/systemd: growing from one
+//! datacenter to three, and moving datacenters to other machines.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,15 +14,15 @@ use trunkline_integration::ports::free;
 use trunkline_integration::{Client, DATACENTERS, eventually};
 use trunkline_wire::v1::AckLevel;
 
-/// As in trunkline@.service.
+/// The roles that trunkline@.service runs.
 const ROLES: &str = "push,pop,message-id,subscription-position,message-store,probe";
-/// Of those, the ones that stand in the map.
+/// The roles that appear in the cluster map.
 const MAPPED: [&str; 3] = ["message-id", "subscription-position", "message-store"];
 const WAIT: Duration = Duration::from_secs(120);
 const WITHIN: Duration = Duration::from_secs(10);
 const OLD: u64 = 30;
 
-/// One process for each datacenter. A machine is a directory.
+/// A cluster with one process per datacenter. A directory stands in for each machine.
 struct Machines {
     directory: TempDir,
     base_port: u16,
@@ -31,7 +31,7 @@ struct Machines {
 }
 
 impl Machines {
-    /// These on the first machine, made a cluster by a map.
+    /// Starts `datacenters` on the first machine and initializes the cluster from `map`.
     async fn start(datacenters: &[&'static str], map: &str) -> Self {
         let base_port = free(300);
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
@@ -45,7 +45,7 @@ impl Machines {
         machines
     }
 
-    /// Starts datacenters on the first machine, and makes them a cluster, or part of one.
+    /// Starts `datacenters` on the first machine, then runs `cluster init` or `cluster add`.
     async fn join(&mut self, datacenters: &[&'static str], how: &str, map: &str) {
         for datacenter in datacenters {
             self.shipped(&format!("{datacenter}.toml"));
@@ -59,12 +59,12 @@ impl Machines {
         }
     }
 
-    /// A file of deploy/systemd, with names, ports and directories of this test.
+    /// Copies a file from deploy/systemd, substituting this test's addresses. Returns the path of the copy.
     fn shipped(&self, name: &str) -> PathBuf {
         let folder = Path::new("../../deploy/systemd");
         let mut text = fs::read_to_string(folder.join(name)).expect("it is shipped");
         for (datacenter, index) in DATACENTERS.iter().zip(0..) {
-            // nyc's ports are 7101 and so on, mci's 7201: the hundreds are another datacenter's.
+            // The hundreds of a port identify the datacenter: nyc uses 71xx, mci uses 72xx.
             let (hundreds, own) = (71 + index, self.base_port / 100 + index);
             text = text.replace(&format!("{datacenter}.trunkline.internal:"), "127.0.0.1:");
             text = text.replace(&format!("127.0.0.1:{hundreds}"), &format!("127.0.0.1:{own}"));
@@ -102,13 +102,13 @@ impl Machines {
         .await;
     }
 
-    /// An operator's command, at nyc.
+    /// Runs an admin command against nyc.
     fn run(&self, args: &[&str]) -> Output {
         let admin = format!("127.0.0.1:{}", self.base_port + 20);
         command().args(args).env("TRUNKLINE_ADMIN", admin).output().expect("trunkline can be run")
     }
 
-    /// Whether a store answers and has all that it is to have.
+    /// Returns whether `store` is reachable and has finished copying.
     fn is_complete(&self, store: &str) -> bool {
         let said = String::from_utf8_lossy(&self.run(&["status", "--json"]).stdout).into_owned();
         let mut lines = said.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
@@ -119,7 +119,7 @@ impl Machines {
         })
     }
 
-    /// Ends a datacenter's process, and begins it on another machine, whose disk is empty.
+    /// Stops a datacenter, restarts it on a machine with an empty disk, and replaces its nodes.
     async fn move_away(&mut self, datacenter: &'static str) {
         self.stop(datacenter).await;
         self.begin(datacenter, "another");
@@ -139,7 +139,7 @@ impl Machines {
     }
 }
 
-/// Before anything happens.
+/// Pushes the messages that must survive the change.
 async fn push_old(machines: &Machines) {
     for number in 1..=OLD {
         let payload = format!("message {number}");
@@ -148,7 +148,7 @@ async fn push_old(machines: &Machines) {
     }
 }
 
-/// The first datacenter ends, and what was pushed there first is at the others; then all end.
+/// Stops nyc, checks that the other datacenters have its initial messages, and stops them too.
 async fn end_without_nyc(mut machines: Machines) {
     machines.stop("nyc").await;
     for datacenter in ["sea", "mci"] {

@@ -1,4 +1,5 @@
-//! Positions on a real cluster: replay beside others, by time, and what stays of what was deleted.
+//! Tests subscription positions on a real cluster: seeking by ID and by time, and deleting subscriptions and
+//! topics.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ fn ids(text: &str) -> Vec<u64> {
     rows(text).iter().map(|row| row["message_id"].as_u64().expect("an ID")).collect()
 }
 
-/// Its ID, once it can be read in every datacenter.
+/// Pushes a message, waits until it is readable in every datacenter, and returns its ID.
 async fn push(dev: &Dev, datacenter: &str, text: &str) -> u64 {
     let pushed = dev.cli(&["push", TOPIC, text, "--dc", datacenter, "--ack", "ordered", "--json"]);
     let id = rows(&pushed)[0]["message_id"].as_u64().expect("it is ordered");
@@ -37,7 +38,7 @@ async fn push(dev: &Dev, datacenter: &str, text: &str) -> u64 {
     id
 }
 
-/// Everything that is left for a consumer, acknowledged.
+/// Pops and acknowledges the consumer's remaining messages. Returns their IDs.
 fn pop(dev: &Dev, consumer: &str, datacenter: &str) -> Vec<u64> {
     ids(&dev.cli(&["pop", TOPIC, consumer, "--max", "1000", "--wait", "2s", "--dc", datacenter, "--json"]))
 }
@@ -74,7 +75,8 @@ async fn one_consumer_goes_back_while_another_goes_on() {
     assert_eq!(pop(&dev, "billing", "nyc"), Vec::<u64>::new(), "the other has not noticed");
     by_time(&dev).await;
     dev.cli(&["subscriptions", "update", TOPIC, "billing", "--ack-deadline", "1s"]);
-    // One message alone: with more, the second pop rightly begins with what the first was not given.
+    // Leave only one message. With more, the second pop would start with those that the first did not
+    // receive.
     pop(&dev, "billing", "nyc");
     let id = push(&dev, "nyc", "comes again").await;
     let left = ids(&dev.cli(&["pop", TOPIC, "billing", "--no-ack", "--wait", "5s", "--json"]));
@@ -93,18 +95,19 @@ async fn one_consumer_goes_back_while_another_goes_on() {
     dev.stop().await;
 }
 
-/// IDs from `first` to what can be read.
+/// Returns the IDs from `first` to the watermark, inclusive.
 fn describe_upto(dev: &Dev, first: u64) -> Vec<u64> {
     let topic = rows(&dev.cli(&["topics", "describe", TOPIC, "--json"])).remove(0);
     (first..=topic["watermark"].as_u64().expect("a watermark")).collect()
 }
 
-/// The clocks of all voters are this machine's: what was pushed before a moment was ordered before it, too.
+/// Checks seeking by time. All voters use this machine's clock, so commit times are comparable with the
+/// test's clock.
 async fn by_time(dev: &Dev) {
     let process = OsProcess::new(|why| panic!("{why}")).process();
     let before = push(dev, "sea", "before").await;
     let moment = process.wall_clock_ms();
-    // Order time goes in steps, so what comes soon may still have been ordered then.
+    // Commit time advances in steps, so leave a gap around the target time.
     eventually(Duration::from_secs(30), "time to pass", async || {
         (process.wall_clock_ms() > moment + 1_500).then_some(())
     })

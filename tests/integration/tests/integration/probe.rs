@@ -1,4 +1,4 @@
-//! Probes of a real cluster: all is well, and then a datacenter is cut off.
+//! Runs probes against a real cluster, both healthy and partitioned.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use trunkline_integration::{DATACENTERS, Dev, eventually};
 
-/// On a machine with two busy cores.
+/// Sized for a machine with two busy cores.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The sum of a metric over all series with these labels.
@@ -18,14 +18,14 @@ fn sum(metrics: &str, name: &str, labels: &[String]) -> u64 {
     wanted.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
-/// Messages between two datacenters with this outcome, as all probes have seen them.
+/// Returns the number of probe messages from `from` to `to` with this outcome, summed over all probes.
 fn messages(dev: &Dev, from: &str, to: &str, outcome: &str) -> u64 {
     let labels = [("from", from), ("to", to), ("outcome", outcome)];
     let labels = labels.map(|(label, value)| format!("{label}=\"{value}\""));
     sum(&dev.page("/metrics"), "trunkline_probe_messages_total", &labels)
 }
 
-/// All metrics that a file in deploy/ names.
+/// Returns the metric names that a file in deploy/ uses.
 fn named(file: &str) -> BTreeSet<String> {
     let path = Path::new("../../deploy").join(file);
     let text = fs::read_to_string(path).expect(file);
@@ -78,7 +78,7 @@ async fn a_run_sees_every_pair_and_nothing_wrong_and_leaves_nothing() {
     let output = dev.run(&["probe", "--duration", "20s", "--large", "--json"]);
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let seen: Value = serde_json::from_str(&said).expect("one object");
-    // How fast it was is this machine's matter: `trunkline probe` is for that.
+    // Accept any verdict, because latency depends on the test machine.
     let code = ["kept", "broken", "not_measured"].iter().position(|verdict| seen["verdict"] == *verdict);
     assert_eq!(output.status.code(), code.and_then(|code| i32::try_from(code).ok()), "{said}");
     assert!(seen["violations"].as_object().expect("by kind").values().all(|times| times == 0), "{said}");

@@ -1,4 +1,4 @@
-//! Every role as a process of its own, killed and started again under load.
+//! Kills and restarts the processes of a multi-process cluster under load.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ async fn all_processes_killed_at_once_come_back_with_everything_that_was_acknowl
     cluster.stop().await;
 }
 
-/// An ORDERED push that is stored and gets no ID within its deadline; its receipt.
+/// Sends an ORDERED push that is stored but gets no ID before its deadline. Returns its receipt.
 async fn unreached(at: &Client, topic: &str) -> String {
     let deadline = Duration::from_secs(3);
     let start = Instant::now();
@@ -77,7 +77,7 @@ async fn without_a_quorum_local_goes_on_ordered_says_so_and_ids_continue_after_i
     let within = Duration::from_secs(10);
     let first = nyc.push("quorum", "first", AckLevel::Ordered, within).await.expect("ordered");
     assert_eq!(first.message_id, 1);
-    // LOCAL answers once the topic is known where it is pushed.
+    // Warm the topic caches, because a LOCAL push needs the topic to be known in its datacenter.
     for client in cluster.clients() {
         client.push("quorum", "warm", AckLevel::Local, within).await.expect("stored");
     }
@@ -100,7 +100,7 @@ async fn without_a_quorum_local_goes_on_ordered_says_so_and_ids_continue_after_i
         });
         highest = highest.max(id.await);
     }
-    // first, three warm ones, three local ones, and the one whose ORDERED was not reached.
+    // One first message, three warm-up messages, three LOCAL messages and the failed ORDERED push.
     assert_eq!(highest, 8, "IDs have no holes");
     cluster.begin("sea-message-id");
     cluster.wait_until_healthy().await;

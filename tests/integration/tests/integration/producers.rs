@@ -1,5 +1,5 @@
-//! A message that is pushed again through another datacenter counts once, also where the first push comes back from a
-//! datacenter that was cut off.
+//! A push that is retried in another datacenter is deduplicated, even if the original arrives later from a
+//! partitioned datacenter.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use trunkline_wire::v1::{AckLevel, GetReceiptResponse, ReceiptState};
 const TOPIC: &str = "payments";
 const LONG: Duration = Duration::from_secs(30);
 
-/// Pushes by the command line; what it printed.
+/// Pushes with the CLI and returns its JSON output.
 fn push(dev: &Dev, datacenter: &str, ack: &str, sequence: u64, text: &str) -> Value {
     let (sequence, dc) = (sequence.to_string(), ["--dc", datacenter]);
     let named = ["push", TOPIC, text, "--producer", "p", "--sequence", &sequence, "--ack", ack, "--json"];
@@ -22,7 +22,7 @@ fn receipt(pushed: &Value) -> &str {
     pushed["receipt"].as_str().expect("it is stored")
 }
 
-/// What becomes of a receipt, once it has an ID or is a duplicate.
+/// Waits until the receipt resolves to a message ID, either its own or that of the original message.
 async fn resolved(at: &Client, receipt: &str) -> GetReceiptResponse {
     eventually(LONG, "a receipt to be resolved", async || {
         let answer = at.receipt(receipt).await.ok()?;
@@ -31,7 +31,7 @@ async fn resolved(at: &Client, receipt: &str) -> GetReceiptResponse {
     .await
 }
 
-/// All that a consumer pops, in order, until it has the message that was pushed last.
+/// Pops until the payload `last` arrives. Returns all payloads in order.
 async fn popped(at: &Client, consumer: &str, last: &str) -> Vec<String> {
     let (mut popped, mut previous) = (Vec::new(), Vec::new());
     while popped.last().is_none_or(|text| text != last) {

@@ -14,7 +14,7 @@ fn python() -> Option<PathBuf> {
     output.status.success().then(|| Path::new(environment.trim_end()).join("bin/python"))
 }
 
-/// What a successful command has printed.
+/// Runs `command`, asserts that it succeeds, and returns its standard output.
 fn output(command: &mut Command) -> String {
     let output = command.current_dir(ROOT).output().expect("python can be run");
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -22,7 +22,7 @@ fn output(command: &mut Command) -> String {
     out.into_owned()
 }
 
-/// As the head of examples/worker.py says.
+/// Generates the stubs as described at the top of examples/worker.py.
 fn make_stubs(python: &Path, stubs: &Path) {
     std::fs::create_dir(stubs).expect("a new directory");
     let api = ["message", "pop", "push", "topic"].map(|file| format!("proto/trunkline/v1/{file}.proto"));

@@ -1,4 +1,4 @@
-//! A node whose disk is lost gets a successor: under load, with nothing lost, and for good.
+//! Replaces nodes that lost their disks. Replacement works under load, loses no messages and is permanent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +20,7 @@ fn topic(number: usize) -> String {
     format!("old-{number}")
 }
 
-/// Message IDs with their payloads, as one datacenter reads them.
+/// Reads the topic in `datacenter` and returns the payloads by message ID.
 async fn read_all(dev: &Dev, datacenter: &str, topic: &str) -> BTreeMap<u64, String> {
     eventually(WAIT, &format!("{MESSAGES} messages of {topic} at {datacenter}"), async || {
         let response = dev.at(datacenter).read(topic, 1).await.ok()?;
@@ -34,7 +34,7 @@ async fn read_all(dev: &Dev, datacenter: &str, topic: &str) -> BTreeMap<u64, Str
     .await
 }
 
-/// Topics with messages, as they are read; from before anything goes wrong.
+/// Fills the topics before any fault. Returns the payloads by topic and message ID.
 async fn filled(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
     let mut before = BTreeMap::new();
     for topic in (0..TOPICS).map(topic) {
@@ -49,9 +49,9 @@ async fn filled(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
     before
 }
 
-/// What `trunkline status` says of a node.
+/// Returns the node's row in `trunkline status`.
 fn node(dev: &Dev, name: &str) -> serde_json::Value {
-    // It fails while a node is missing, and says of all the same.
+    // The command fails while a node is missing, but still prints all rows.
     let said = dev.run(&["status", "--json"]);
     let said = String::from_utf8_lossy(&said.stdout).into_owned();
     let mut lines = said.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
@@ -75,7 +75,7 @@ async fn a_store_with_an_emptied_directory_is_replaced_under_load_and_nothing_is
  {
     let mut dev = Dev::start("none").await;
     let before = filled(&dev).await;
-    // Its logs of this boot are closed once all have said what they hold of them.
+    // The restart closes this incarnation's logs, once all replicas have reported their progress.
     dev.cli(&["stop", "nyc-store-1"]);
     dev.cli(&["start", "nyc-store-1"]);
     let process = OsProcess::new(|_| ());
@@ -132,7 +132,7 @@ async fn voters_with_emptied_directories_are_replaced_under_load_and_then_make_q
         load.wait_for_acks(30).await;
         load.wait_for_pops(30).await;
     }
-    // Without these two others there is no quorum but with the new ones.
+    // With these two voters stopped, every quorum needs the new voters.
     dev.cli(&["stop", "sea-message-id"]);
     dev.cli(&["stop", "sea-subscription-position"]);
     eventually(WAIT, "a push to be ordered", async || {

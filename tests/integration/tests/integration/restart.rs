@@ -1,4 +1,4 @@
-//! The embedded cluster on the same data again, and refusals to start: one clear line, exit code 2.
+//! Restarts `trunkline dev` on existing data. A rejected start prints one error line and exits with code 2.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use trunkline_wire::v1::{AckLevel, ReceiptState};
 const WITHIN: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(60);
 
-/// Message IDs with their payloads, as one datacenter reads them.
+/// Reads at least `count` messages in `datacenter` and returns the payloads by message ID.
 async fn read_all(dev: &Dev, datacenter: &str, topic: &str, count: usize) -> BTreeMap<u64, String> {
     eventually(WAIT, &format!("{count} messages at {datacenter}"), async || {
         let response = dev.at(datacenter).read(topic, 1).await.ok()?;
@@ -62,7 +62,7 @@ async fn started_again_on_the_same_data_everything_is_there() {
     dev.stop().await;
 }
 
-/// Runs to its end; its exit code and the lines of its standard error.
+/// Runs the binary and returns its exit code and the lines of its standard error.
 fn refusal(args: &[String]) -> (Option<i32>, Vec<String>) {
     let output = command().args(args).output().expect("trunkline can be run");
     let said = String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect();
@@ -91,7 +91,7 @@ async fn another_base_port_than_the_data_has_is_refused_in_one_line() {
     assert!(lines[0].contains(&format!("was made with --base-port {was}")), "{lines:?}");
 }
 
-/// Replaces a directory by a copy of another.
+/// Copies the directory `from` to `to`.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp can be run");
     assert!(copied.success(), "{copied}");

@@ -1,4 +1,4 @@
-//! Messages that are kept no more: readers hear of it, in every datacenter, and the disks get their room back.
+//! When messages expire, readers in every datacenter receive an expired range, and the disk space is freed.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +10,10 @@ use trunkline_wire::v1::{AckLevel, ExpiredRange, Message, PushRequest, push_serv
 const WITHIN: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(90);
 const PAYLOAD_BYTES: usize = 64 << 10;
-/// Messages of one push.
+/// Number of messages per push.
 const TOGETHER: usize = 20;
 
-/// Bytes of all payload files below a directory.
+/// Returns the total size of the blob files under a directory.
 fn payload_bytes(at: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(at) else { return 0 };
     let of = |entry: fs::DirEntry| {
@@ -28,7 +28,7 @@ fn payload_bytes(at: &Path) -> u64 {
     entries.flatten().map(of).sum()
 }
 
-/// 64 KiB that cannot be compressed away by whoever might.
+/// Returns 64 KiB of text that compresses poorly.
 fn payload(n: u64) -> String {
     let mut state = n << 32 | 0x9e37_79b9;
     let mut next = || {
@@ -59,7 +59,8 @@ async fn watermark(dev: &Dev, topic: &str, least: u64) {
     }
 }
 
-/// 500 messages, on six stores some 190 MB: more than what they gather in memory before it goes to payload files.
+/// Pushes 500 messages, about 190 MB over six stores. This exceeds the write buffers, so the stores write
+/// blob files.
 async fn fill_payload_files(dev: &Dev, topic: &str) {
     fill(dev, topic, 500).await;
     watermark(dev, topic, 500).await;
@@ -69,10 +70,10 @@ async fn fill_payload_files(dev: &Dev, topic: &str) {
 
 async fn room_is_back(dev: &Dev) {
     let is_little = async || (payload_bytes(&dev.data()) < 20 << 20).then_some(());
-    eventually(WAIT, "the disks to have their room back", is_little).await;
+    eventually(WAIT, "the disk space to be freed", is_little).await;
 }
 
-/// All of that topic is far older than it keeps messages by then.
+/// Checks that the topic `waits` keeps its messages past their retention age until they are acknowledged.
 async fn what_is_not_acknowledged_has_stayed(dev: &Dev) {
     for datacenter in DATACENTERS {
         let read = dev.at(datacenter).read("waits", 1).await.expect("read");
@@ -104,7 +105,7 @@ async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_t
     let first = dev.at("sea").pop("brief", "behind", Vec::new()).await.expect("popped");
     let got = first.deliveries.iter().map(|delivery| delivery.token.clone()).collect::<Vec<_>>();
     assert!(!got.is_empty() && first.expired.is_empty());
-    // Only now, so that nothing goes before it was seen on disk, however slow the machine is.
+    // Lower the retention only now, so that nothing expires on a slow machine before it was observed on disk.
     dev.cli(&["topics", "update", "brief", "--retention-age", "20s"]);
 
     for datacenter in DATACENTERS {
@@ -117,7 +118,7 @@ async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_t
         assert_eq!(read.expired, [all], "{datacenter}");
     }
     what_is_not_acknowledged_has_stayed(&dev).await;
-    // A subscription that is behind hears of what it will never get, and goes on.
+    // A lagging subscription receives the expired range and then continues.
     let next = dev.at("mci").push("brief", "next", AckLevel::Ordered, WITHIN).await.expect("ordered");
     assert_eq!(next.message_id, 501);
     let mut previous = got;
@@ -157,7 +158,7 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
         (&changed["retention_bytes"], &changed["labels"]["team"]),
         (&1_048_576.into(), &"billing".into())
     );
-    // Seattle's voter may hear of it a moment later.
+    // Seattle's voter may apply the change slightly later.
     eventually(WAIT, "the change in Seattle", async || {
         let described = dev.cli(&["topics", "describe", "orders", "--dc", "sea"]);
         (described.contains("1048576 bytes") && described.contains("100days")).then_some(())
@@ -166,7 +167,7 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
     let refused = dev.run(&["topics", "update", "orders", "--retention-age", "1ms"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("options.retention_age"), "{refused:?}");
 
-    // By bytes: 1 MiB of the newest are kept, and not much more.
+    // Retention by size keeps the newest 1 MiB and little more.
     fill(&dev, "orders", 100).await;
     let earliest = eventually(WAIT, "the oldest to go", async || {
         let read = dev.at("sea").read("orders", 1).await.ok()?;

@@ -1,4 +1,4 @@
-//! Traces over OTLP: a push and a pop, followed from node to node.
+//! Checks that the OTLP traces of a push and a pop span several nodes.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ const WAIT: Duration = Duration::from_secs(60);
 const PUSH: &str = "/trunkline.v1.PushService/Push";
 const POP: &str = "/trunkline.v1.PopService/Pop";
 const FORWARD: &str = "/trunkline.internal.v1.PopPeerService/ForwardPop";
-/// On the stream of reads that the pop server has to the store.
+/// The span of a read on the stream from a pop server to a store.
 const READ: &str = "read";
 
-/// The only span of this name at this node, under this parent.
+/// Returns the only span with this parent, node name prefix and name.
 fn under<'a>(spans: &'a [Span], parent: Option<&Span>, node: &str, name: &str) -> &'a Span {
     let id = parent.map_or(&[][..], |parent| &parent.id);
     let is_it = |span: &&Span| span.parent == id && span.node.starts_with(node) && span.name == name;
@@ -27,7 +27,7 @@ fn under<'a>(spans: &'a [Span], parent: Option<&Span>, node: &str, name: &str) -
     span
 }
 
-/// The client of people, which pings.
+/// Returns an SDK client. Unlike the test client, it also sends pings.
 fn client_of(at: &trunkline_integration::Client) -> Client {
     let endpoint = Endpoint { datacenter: at.name().into(), address: at.address().into() };
     let endpoints = Endpoints::new(vec![endpoint]).expect("one");
@@ -47,10 +47,10 @@ async fn a_push_and_a_pop_are_followed_from_node_to_node() {
     let popped = nyc.pop("orders", "billing", Vec::new()).await.expect("popped");
     assert_eq!(popped.deliveries.len(), 1);
     let token = popped.deliveries[0].token.clone();
-    // nyc dispatches the subscription: sea brings the call there.
+    // nyc dispatches the subscription, so sea forwards the call there.
     let nothing = sea.pop("orders", "billing", vec![token]).await.expect("popped");
     assert!(nothing.deliveries.is_empty());
-    // What is left of the traces goes out at the end.
+    // Stopping flushes the remaining spans.
     dev.stop().await;
     let spans = eventually(WAIT, "the spans of both pops", async || {
         let spans = collector.spans();
@@ -71,5 +71,5 @@ async fn a_push_and_a_pop_are_followed_from_node_to_node() {
     let noise: Vec<&Span> = begun
         .filter(|span| !span.name.starts_with("/trunkline.v1.") || span.name.ends_with("/GetReceipt"))
         .collect();
-    assert!(noise.is_empty(), "nobody's push or pop: {noise:?}");
+    assert!(noise.is_empty(), "unexpected root spans: {noise:?}");
 }

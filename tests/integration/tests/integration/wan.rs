@@ -1,4 +1,4 @@
-//! The delay line below HTTP/2: ORDERED crosses the WAN twice, LOCAL not at all.
+//! Measures pushes over the emulated WAN. ORDERED takes two round trips, and LOCAL takes none.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use trunkline_wire::v1::AckLevel;
 const WITHIN: Duration = Duration::from_secs(10);
 const PUSHES: usize = 21;
 
-/// The times of some pushes, ascending.
+/// Returns the latencies of `PUSHES` pushes, in ascending order.
 async fn times(dev: &Dev, level: AckLevel) -> Vec<Duration> {
     let mut times = Vec::new();
     for number in 0..PUSHES {
@@ -22,7 +22,7 @@ async fn times(dev: &Dev, level: AckLevel) -> Vec<Duration> {
     times
 }
 
-/// Times at LOCAL and ORDERED, once the topic is there and warm.
+/// Returns the LOCAL and ORDERED latencies after a warm-up push.
 async fn measure(wan: &'static str) -> (Vec<Duration>, Vec<Duration>) {
     let mut dev = Dev::start(wan).await;
     eventually(Duration::from_secs(60), "a first message with an ID", async || {
@@ -45,7 +45,7 @@ async fn ordered_takes_two_round_trips_and_local_none() {
         "the median ORDERED took {:?}",
         ordered_far[PUSHES / 2]
     );
-    // No WAN in it: what the distance adds is less than one way, let alone a round trip.
+    // LOCAL does not cross the WAN, so the distance adds less than a one-way delay.
     let (near, far) = (local_near[PUSHES / 2], local_far[PUSHES / 2]);
     assert!(far < near + Duration::from_millis(75), "the median LOCAL took {far:?}, without a WAN {near:?}");
 }

@@ -1,8 +1,8 @@
-//! `make mutants`: runs each deliberately broken build under one seed after another until a check catches it, and writes
-//! a table of the results. A seed counts only if the correct build passes it.
+//! `make mutants`: runs each mutant with one seed after another until a check catches it, and writes a table
+//! of the results. A seed counts only if the correct build passes it.
 //!
-//! Runs are expensive, so the seed from the previous table comes first, then the seeds whose plan has the fault that
-//! exposes the mutant, and then the rest.
+//! Runs are expensive, so the seed from the previous table comes first, then the seeds whose plan has the
+//! fault that exposes the mutant, and then the rest.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         campaign.mutants.iter().for_each(|mutant| replay(*mutant, seed));
         return ExitCode::SUCCESS;
     }
-    // A broken build may panic. `findings` reports that.
+    // A mutant may panic. `findings` reports that.
     std::panic::set_hook(Box::new(|_| {}));
     if campaign.run() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -97,7 +97,7 @@ struct Campaign {
     seeds: u64,
     threads: usize,
     table: Option<String>,
-    /// One seed only, with its whole history.
+    /// A single seed to replay with its full history.
     replay: Option<u64>,
     /// The rows of the table. A mutant keeps its previous row until it has run.
     rows: Mutex<BTreeMap<Mutant, String>>,

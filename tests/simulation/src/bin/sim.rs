@@ -1,4 +1,5 @@
-//! `make sim SEEDS=200`, `make sim SEED=7`: runs seeds over all cores, one thread per seed; or replays one, readably.
+//! The simulator's command line. `make sim SEEDS=200` runs many seeds on all cores. `make sim SEED=7` replays
+//! one seed and prints its history.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,7 +11,7 @@ use trunkline_simulation::report::{Report, line};
 use trunkline_simulation::run::{Outcomes, explore};
 use trunkline_simulation::{History, Simulation};
 
-/// One seed in so many is run twice, and its histories compared.
+/// Every seed that is a multiple of this runs twice, to check that it is deterministic.
 const TWICE_EVERY: u64 = 20;
 
 const USAGE: &str = "sim [--seeds N] [--first N] [--threads N] | sim --seed N";
@@ -28,7 +29,7 @@ struct Campaign {
     first: u64,
     count: u64,
     threads: usize,
-    /// One seed only, with its whole history.
+    /// Whether to replay a single seed with its full history.
     replay: bool,
     next: AtomicU64,
     told: Mutex<Told>,
@@ -75,7 +76,7 @@ impl Campaign {
         let rare = if self.replay { Vec::new() } else { told.report.too_rare() };
         rare.iter().for_each(|rare| println(&format!("too rare: {rare}")));
         if !told.wrong.is_empty() {
-            println(&format!("{} of {} seeds are wrong: {:?}", told.wrong.len(), self.count, told.wrong));
+            println(&format!("{} of {} seeds failed: {:?}", told.wrong.len(), self.count, told.wrong));
             println(&format!("replay: make sim SEED={}", told.wrong[0]));
         }
         told.wrong.is_empty() && rare.is_empty()
@@ -89,7 +90,7 @@ impl Campaign {
             }
             let ran = catch_unwind(AssertUnwindSafe(|| self.one(seed)));
             let (history, mut outcomes) = ran.unwrap_or_else(|panic| {
-                let text = panic.downcast_ref::<String>().map_or("it panicked", String::as_str);
+                let text = panic.downcast_ref::<String>().map_or("the run panicked", String::as_str);
                 let wrong = vec![text.to_owned()];
                 (History::default(), Outcomes { wrong, ..Outcomes::default() })
             });
@@ -106,7 +107,7 @@ impl Campaign {
         if self.is_run_twice(seed) {
             let (again, _) = Simulation::new(seed).run(explore);
             if let Some((one, other)) = history.first_difference(&again) {
-                outcomes.wrong.push(format!("it has two histories:\n    {one}\n    {other}"));
+                outcomes.wrong.push(format!("two runs of this seed diverged:\n    {one}\n    {other}"));
             }
         }
         (history, outcomes)
@@ -139,12 +140,12 @@ impl Campaign {
         if std::io::stderr().is_terminal() {
             const WIDTH: u64 = 40;
             let filled = "#".repeat(usize::try_from(done * WIDTH / self.count).unwrap_or(0));
-            eprint!("[{filled:<40}] {done}/{} seeds, {wrong} wrong", self.count);
+            eprint!("[{filled:<40}] {done}/{} seeds, {wrong} failed", self.count);
         }
     }
 }
 
-/// What this process has used so far, where the system says it.
+/// Returns the CPU time that this process has used, or `None` if `/proc` is unavailable.
 fn cpu_seconds() -> Option<f64> {
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
@@ -160,7 +161,7 @@ fn clear_bar() {
     }
 }
 
-/// Not `println!`: a closed pipe is no reason to panic.
+/// Unlike `println!`, this does not panic on a closed pipe.
 fn println(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }

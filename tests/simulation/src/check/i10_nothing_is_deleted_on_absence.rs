@@ -1,7 +1,10 @@
-//! I10: of topics that keep for long nothing expires, no acknowledged push's receipt says that it is gone, and what has an
-//! ID is on disk in every datacenter at the end. Of a topic that keeps for some seconds nothing expires that is younger or
-//! that some datacenter has not got; a topic that is created again is another one; and what is kept no more leaves all
-//! disks.
+//! I10: data is deleted only when retention or a topic deletion requires it.
+//!
+//! - In topics with long retention, nothing expires, no receipt of an acknowledged push reports the message
+//!   as lost or deleted, and every ordered message ends up on disk in every datacenter.
+//! - In the topic with short retention, no message expires early or before every datacenter has it, and
+//!   expired messages are eventually removed from all disks.
+//! - A recreated topic contains no messages of its predecessor.
 
 use trunkline_wire::v1::ReceiptState;
 

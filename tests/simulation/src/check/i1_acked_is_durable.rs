@@ -1,5 +1,5 @@
-//! I1: at the moment a client is told LOCAL or more, the message is on disk on two stores, and it stays there; told
-//! EVERYWHERE, it is on disk in every datacenter.
+//! I1: when a client receives an acknowledgement at LOCAL or above, the message is on disk on two stores and
+//! stays there. At EVERYWHERE, it is on disk in every datacenter.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(super) fn check(record: &Record) -> Findings {
                 "{message} was acknowledged at Everywhere while on disk in {datacenters} datacenter(s)"
             ));
         }
-        // Of a duplicate the first message must stay.
+        // For a duplicate, the original message is the one that must stay on disk.
         let stays = push.produced.and_then(|of| first.get(&(push.topic, of))).unwrap_or(&message);
         let now = record.copies_at_the_end.get(stays).unwrap_or(&none);
         if record.is_finished() && now.stores() < least {

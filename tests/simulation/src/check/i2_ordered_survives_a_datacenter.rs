@@ -1,5 +1,8 @@
-//! I2: whatever has an ID, when a client first sees it, is on disk in two datacenters (and on two stores), and stays so.
-//! A copy on a disk that was destroyed counts only if the ID may be from before.
+//! I2: when a client first sees a message's ID, the message is on disk in two datacenters and on two stores,
+//! and it stays there.
+//!
+//! A copy on a destroyed disk counts only if the ID may have been assigned before that disk's store was
+//! replaced.
 
 use std::time::Duration;
 
@@ -25,7 +28,7 @@ pub(super) fn check(record: &Record) -> Findings {
     findings
 }
 
-/// The copies that the order may have counted on.
+/// Returns the copies that the ordering group may have counted when it assigned the ID.
 fn counting(record: &Record, name: Name, seen: &Sighting) -> Copies {
     let gone: Vec<_> =
         seen.destroyed.iter().filter(|(_, since)| is_ordered_after(record, name, *since)).collect();
@@ -33,7 +36,8 @@ fn counting(record: &Record, name: Name, seen: &Sighting) -> Copies {
     Copies(seen.copies.0.iter().filter(counts).copied().collect())
 }
 
-/// Whether an ID is certainly from after that time: a message that was pushed later has a lower one.
+/// Returns whether the ID was definitely assigned after `time`, because a message pushed after `time` has a
+/// lower ID.
 fn is_ordered_after(record: &Record, name: Name, time: Duration) -> bool {
     let lower = record.named.range(Name { id: 0, ..name }..name).rev().flat_map(|(_, seen)| seen);
     lower.filter_map(|seen| record.push(seen.message)).any(|push| push.sent > time)

@@ -1,4 +1,5 @@
-//! I3: a name stands for one message everywhere, a message has one name, names are dense; what is received was pushed.
+//! I3: an ID refers to the same message everywhere, each message has one ID, IDs have no gaps, and every
+//! received message was pushed.
 
 use super::Findings;
 use crate::oracle::{Name, Record};
@@ -23,7 +24,8 @@ pub(super) fn check(record: &Record) -> Findings {
     findings
 }
 
-/// All datacenters read the same, without a gap, and what was ever seen is there.
+/// Checks that the final reads of all datacenters are equal, have no gaps, and include every ID that a client
+/// has seen.
 fn at_the_end(record: &Record, findings: &mut Findings) {
     for ((datacenter, topic), rows) in &record.at_the_end {
         let place = &record.deployment.names[*datacenter];

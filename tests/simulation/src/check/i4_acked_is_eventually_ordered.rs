@@ -1,10 +1,13 @@
-//! I4: once all is well enough, everything acknowledged that a live store holds gets an ID within a bound, and so does
-//! everything once all has returned; of a producer's messages of one name, one. (That it gets only one is I3 and I6.)
+//! I4: once enough nodes are healthy, every acknowledged message on a live store gets an ID within a time
+//! limit. After all nodes have recovered, this holds for every acknowledged message.
+//!
+//! Among messages with the same deduplication key, one must get an ID. I3 and I6 check that no more than one
+//! does.
 
 use super::Findings;
 use crate::oracle::Record;
 
-/// How many are named.
+/// Maximum number of messages listed in a finding.
 const SHOWN: usize = 5;
 
 pub(super) fn check(record: &Record) -> Findings {
@@ -37,14 +40,14 @@ mod tests {
     fn an_acknowledged_message_without_an_id_is_found() {
         let mut record = record();
         let message = local(&mut record, 0, 1);
-        assert_eq!(check(&record), ["1 acknowledged messages were never seen under an ID: [Message(0)]"]);
+        assert_eq!(check(&record), ["1 acknowledged messages were never seen under an ID: [MessageNumber(0)]"]);
         named(&mut record, 1, message);
         assert_eq!(check(&record), Findings::new());
         let (when, took) = ("all has returned".to_owned(), ms(60_000));
         record.settled.push(Settled { when, took, not_ordered: vec![message], not_delivered: Vec::new() });
         assert_eq!(
             check(&record),
-            ["all has returned: 1 acknowledged messages have no ID after 60 s: [Message(0)]"]
+            ["all has returned: 1 acknowledged messages have no ID after 60 s: [MessageNumber(0)]"]
         );
     }
 }

@@ -1,7 +1,11 @@
-//! I5: a position never passes an ID that no client of the subscription has acknowledged, unless it is in the dead letter
-//! topic, where none is twice; no push that begins after it was told gets an ID at or below it; and every ID is delivered in
-//! the end. In IMMEDIATE, instead, no ID comes twice. In the other modes no key is with two clients of one dispatcher at
-//! once, and no client gets a message of a key while there is one before it that nobody has got.
+//! I5: a subscription's position never skips a message.
+//!
+//! - The position passes an ID only if a client has acknowledged it or it is in the dead-letter topic. No
+//!   message is dead-lettered twice.
+//! - A push that starts after a position was reported gets a higher ID than that position.
+//! - Every ID is eventually delivered. In IMMEDIATE mode, no ID is delivered twice instead.
+//! - In the other modes, one dispatcher never has a key outstanding at two clients at once, and the first
+//!   deliveries of a key are in ID order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,7 +79,7 @@ fn two_at_once(who: &str, subscription: &Subscription, findings: &mut Findings) 
     for hold in &subscription.holds {
         let before = last.entry((hold.dispatcher, hold.key)).or_default();
         before.retain(|other| other.until > hold.from);
-        // It was handed out while the other certainly had the key.
+        // Look for another client that definitely still had the key when this message was delivered.
         let others = before
             .iter()
             .find(|other| other.client != hold.client && hold.asked.is_some_and(|asked| asked >= other.from));
@@ -90,7 +94,7 @@ fn two_at_once(who: &str, subscription: &Subscription, findings: &mut Findings) 
     }
 }
 
-/// Of a subscription that was sought: what was acknowledged in one generation counts for nothing in another.
+/// Checks a subscription that is rewound by seeks. An acknowledgement counts only within its own generation.
 fn replays(who: &str, replayed: &Replayed, findings: &mut Findings) {
     let mut first: BTreeMap<(u64, u64), Duration> = BTreeMap::new();
     for (((_, generation), id), at) in &replayed.acknowledged {
@@ -210,7 +214,7 @@ mod tests {
         replayed.got = [((9, 0), 1), ((9, 0), 2), ((9, 0), 3), ((9, 1), 2)].into();
         assert_eq!(replayed.lacks(1..=3), [3]);
         replayed.stands_since = None;
-        assert_eq!(replayed.lacks(1..=3), [2, 3], "while it is sought nobody knows");
+        assert_eq!(replayed.lacks(1..=3), [2, 3], "the era is unknown during a seek");
         let fickle = Replayed {
             deleted: true,
             stands_since: Some(ms(7)),
@@ -219,7 +223,7 @@ mod tests {
             got: [((9, 0), 1)].into(),
             ..Replayed::default()
         };
-        assert_eq!(fickle.lacks(1..=1), [1], "that was the one before");
+        assert_eq!(fickle.lacks(1..=1), [1], "the delivery belongs to the previous instance");
     }
 
     #[test]

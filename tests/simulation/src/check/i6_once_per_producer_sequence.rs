@@ -1,5 +1,5 @@
-//! I6: of all messages of one (topic, producer, sequence) one has an ID, through whichever datacenter they were pushed;
-//! and whoever was told that his is a duplicate was told the ID of that one.
+//! I6: at most one message per (topic, producer, sequence) gets an ID, regardless of the datacenter it was
+//! pushed through. A push that is reported as a duplicate is given the ID of that message.
 
 use trunkline_wire::v1::ReceiptState;
 
@@ -38,7 +38,8 @@ pub(super) fn check(record: &Record) -> Findings {
     findings
 }
 
-/// A message is said to be a duplicate of this ID: that one has the same name.
+/// Checks that `id`, which `by` reported as the original of `message`, belongs to a message with the same
+/// deduplication key.
 fn wrong_first(record: &Record, message: Message, id: u64, by: &str) -> Option<String> {
     let push = record.push(message)?;
     let named = record.named.get(&Name { topic: push.topic, id });
@@ -72,7 +73,7 @@ mod tests {
         record.pushes[at].produced = Some(Produced { producer: ProducerId([7; 16]), sequence });
     }
 
-    /// #0 has ID 1 and the name 5; #1 is of the same name.
+    /// Returns a record in which #0 has ID 1 and sequence number 5, and #1 is its duplicate.
     fn good() -> Record {
         let mut record = record();
         let first = local(&mut record, 0, 1);

@@ -1,6 +1,8 @@
-//! I7: a push at LOCAL succeeds while two stores of its datacenter and its push server work, whatever else is down. (In
-//! a datacenter with one store the other may be anywhere: there, while nothing at all is wrong. The same holds for
-//! publishers that change lanes.)
+//! I7: a LOCAL push succeeds as long as its push server and two stores of its datacenter are healthy,
+//! regardless of other failures.
+//!
+//! Two cases depend on other datacenters, so any fault excuses them: a datacenter with only one store, and a
+//! publisher that changes lanes.
 
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use super::Findings;
 use crate::load::PUSH;
 use crate::oracle::{Fault, Outcome, Push, Record, VANISHED};
 
-/// Until connections are made again after a fault: silence is noticed, a dial fails and backs off.
+/// Time to reconnect after a fault, including failure detection and dial backoff.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(8);
 
 pub(super) fn check(record: &Record) -> Findings {
@@ -20,10 +22,11 @@ pub(super) fn check(record: &Record) -> Findings {
             Outcome::Acked(_) | Outcome::Waiting => continue,
             Outcome::Refused(why) | Outcome::Unknown(why) => why,
         };
-        // Who vanishes hears no answer, unless it had time enough for one.
+        // A publisher that abandons its stream misses the response. That is excused unless the response was
+        // already overdue.
         let took = push.ended.unwrap_or(push.sent).saturating_sub(push.sent);
         let is_unheard = why.contains(VANISHED) && took < PUSH;
-        // Who roams pushes from afar, through links that are cut.
+        // A roaming producer may push to a remote datacenter over a link that is cut.
         let is_local = !push.roams && !is_unheard;
         if is_local && is_quiet(record, push) {
             let (publisher, at) = (&push.publisher, push.sent.as_millis());
@@ -38,7 +41,7 @@ fn is_quiet(record: &Record, push: &Push) -> bool {
     let from = push.sent.saturating_sub(RECOVERS_WITHIN);
     let (name, stores) =
         (&record.deployment.names[push.datacenter], record.deployment.stores[push.datacenter].len());
-    // Who changes lanes waits for IDs, and so for voters and stores everywhere.
+    // A lane change waits for IDs, so it depends on voters and stores in all datacenters.
     let needs_all = stores < 2 || record.lane_changers.contains(&push.publisher);
     let touches = |fault: &Fault| needs_all || fault.is_on_push_path_of(name);
     !record.faults.iter().any(|fault| fault.overlaps(from, until) && touches(fault))

@@ -1,8 +1,8 @@
-//! I8: what one PushStream sends, and what is sent after the answer to the one before, gets IDs in that order, while its
-//! coordinator lives and its datacenter is not cut off.
+//! I8: messages get IDs in send order if they share a PushStream, or if each was sent after the response to
+//! the previous one. This requires that the coordinator stays alive and its datacenter is not cut off.
 //!
-//! A PushStream is held to it always: it ends where the order could not be kept. Only an outage takes it back, after
-//! which fresh messages overtake the backlog; and that must not happen without an outage.
+//! Faults do not excuse a PushStream, because the stream ends if order cannot be kept. The only exception is
+//! an outage, after which new messages overtake the backlog. Overtaking without an outage is a violation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::Findings;
 use crate::faults::Kind;
 use crate::oracle::{Message, Push, Record};
 
-/// An overtaking succession comes so long after the fault that it comes from, at most.
+/// Maximum time between a fault and the overtaking that it causes.
 const AFTER_FAULT: Duration = Duration::from_secs(45);
-/// A push server may still learn so late which coordinator it has lost.
+/// Maximum time for a push server to notice that it has lost a coordinator.
 const MARGIN: Duration = Duration::from_secs(8);
 
 /// A publisher, its PushStream if it has one, and a topic.
@@ -44,7 +44,7 @@ pub(super) fn check(record: &Record) -> Findings {
     }
     for (at, datacenter) in &record.overtakes {
         let from = at.saturating_sub(AFTER_FAULT);
-        // A clock keeps no record from its ID.
+        // A clock fault never delays ordering.
         let mut faults = record.faults.iter().filter(|fault| fault.kind != Kind::Clock);
         if !faults.any(|fault| fault.overlaps(from, *at)) {
             findings.push(format!("messages overtook each other in {datacenter} without an outage"));
@@ -55,7 +55,7 @@ pub(super) fn check(record: &Record) -> Findings {
 
 fn is_held_to_it(record: &Record, before: &Push, push: &Push) -> bool {
     let name = &record.deployment.names[push.datacenter];
-    // Until the later one had its ID for certain, an outage may have come between.
+    // An outage can affect the order until the later message has its ID.
     let until = push.ended.unwrap_or(push.sent) + MARGIN;
     let overtaken =
         |(at, datacenter): &(Duration, String)| datacenter == name && *at >= before.sent && *at <= until;

@@ -1,4 +1,5 @@
-//! I8b: what was acknowledged at ORDERED before another push began, anywhere, has the lower ID.
+//! I8b: if a message was acknowledged at ORDERED before another push started in any datacenter, it has the
+//! lower ID.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ pub(super) fn check(record: &Record) -> Findings {
     let ids = record.ids();
     let mut findings = Findings::new();
     let id_of = |message: &Message| ids.get(message).and_then(|ids| ids.first().copied());
-    // Per topic: when ORDERED was told, and the highest ID that had been told so by then.
+    // Per topic: the time of each ORDERED acknowledgement, and the highest ID acknowledged by then.
     let mut told: BTreeMap<usize, Vec<(std::time::Duration, u64, Message)>> = BTreeMap::new();
     for (message, push) in record.messages() {
         if let (true, Some(ended), Some(id)) =

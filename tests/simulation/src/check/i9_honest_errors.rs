@@ -1,4 +1,4 @@
-//! I9: what was said to be certainly not stored never gets an ID, and is on no disk.
+//! I9: a message that was reported as definitely not stored never gets an ID and is not on any disk.
 
 use super::Findings;
 use crate::oracle::{Outcome, Record};

@@ -1,4 +1,4 @@
-//! Small histories for the tests of checks: two stores in each of three datacenters, one topic.
+//! Builders of small records for the checkers' tests: three datacenters with two stores each, and one topic.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// On the first store of so many datacenters.
+/// Returns copies on the given (datacenter, store) indexes.
 pub(super) fn copies(places: &[(usize, usize)]) -> Copies {
     Copies(places.to_vec())
 }
@@ -24,7 +24,7 @@ pub(super) fn record() -> Record {
     Record::new(Deployment { names, stores })
 }
 
-/// One more push, by PushStream 1 of nyc, sent and acknowledged at these times.
+/// Adds a push on PushStream 1 of nyc, with start and end times in milliseconds.
 pub(super) fn push(record: &mut Record, sent: u64, ended: u64, outcome: Outcome) -> Message {
     record.pushes.push(Push {
         topic: 0,
@@ -61,7 +61,7 @@ pub(super) fn named(record: &mut Record, id: u64, message: Message) {
     record.named.entry(Name { topic: 0, id }).or_default().push(sighting);
 }
 
-/// A consumer that began at the first ID.
+/// Returns a subscription that starts at the first ID, creating it if needed.
 pub(super) fn subscription(record: &mut Record) -> &mut Subscription {
     let subscription = record.subscriptions.entry((0, "alone".to_owned())).or_default();
     subscription.began = Some((ms(0), 0));

@@ -1,4 +1,4 @@
-//! Further datacenters, as an operator adds them.
+//! Adds datacenters to a simulated cluster in the same way as an operator.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(500);
 
 impl Cluster {
-    /// Starts the nodes that this map has and the cluster lacks. They wait until they are given a place.
+    /// Starts the nodes of `wanted` that the cluster does not have yet. They wait until a committed map
+    /// includes them.
     pub fn begin_others(&mut self, wanted: &ClusterMap) {
         self.world.network.follow(wanted);
         for node in all_nodes(wanted) {
@@ -29,7 +30,8 @@ impl Cluster {
         }
     }
 
-    /// The command, repeated until the datacenters of this map count and have everything.
+    /// Repeats the `AddDatacenters` request until the new datacenters of `wanted` are fully active and have
+    /// caught up.
     pub async fn add_datacenters(&mut self, wanted: &ClusterMap) {
         loop {
             match self.ask_to_add(wanted).await {

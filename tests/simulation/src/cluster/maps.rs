@@ -1,4 +1,5 @@
-//! How nodes hear of newer cluster maps: as in production, from what group 0 commits, and by asking the message-id nodes.
+//! Distribution of cluster maps. As in production, nodes get new maps from the commits of group 0 and by
+//! polling the message-id nodes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,13 +16,13 @@ use trunkline_wire::internal::{
 const WAIT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The newest map that a node has on its disk. Cheap to clone.
+/// The newest cluster map on a node's disk. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct KnownMap {
     on_disk: Arc<Mutex<ClusterMap>>,
 }
 
-/// What a node that runs learns maps by.
+/// Stores newer maps and publishes them to a running node.
 #[derive(Clone, Debug)]
 pub(super) struct Learner {
     known: KnownMap,
@@ -51,7 +52,7 @@ impl Learner {
         }
     }
 
-    /// Takes what group 0 commits, on a node that votes in it.
+    /// Applies the maps that group 0 commits. Runs on the voters of that group.
     pub(super) async fn take(self, mut committed: watch::Receiver<Option<Arc<ClusterMap>>>) {
         loop {
             if let Some(map) = committed.borrow_and_update().clone() {
@@ -63,7 +64,7 @@ impl Learner {
         }
     }
 
-    /// Asks one message-id node after the other, each for as long as it answers.
+    /// Long-polls a message-id node for new maps, and moves to the next node after an error.
     pub(super) async fn follow(self, host: Host, addresses: Vec<String>) {
         let mut turn = usize::try_from(host.identity.node.0 % 1_024).unwrap_or(0);
         loop {
@@ -82,7 +83,7 @@ impl Learner {
     }
 }
 
-/// Answers the same question.
+/// Returns a router that serves `GetMap`.
 pub(super) fn router(host: &Host) -> Router {
     let host = host.clone();
     Router::new().unary(node_service::GET_MAP, move |_, request: GetMapRequest| {
@@ -97,7 +98,7 @@ pub(super) fn router(host: &Host) -> Router {
     })
 }
 
-/// Answers what a service says of itself.
+/// Returns a router that serves `GetStatus` for `service`.
 pub(super) fn status(service: &Service) -> Router {
     let (status, ready) = (service.status.clone(), service.ready.clone());
     Router::new().unary(node_service::GET_STATUS, move |_, _: GetStatusRequest| {

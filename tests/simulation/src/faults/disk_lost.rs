@@ -1,5 +1,5 @@
-//! A node's disk is lost, or an older copy of a directory is put in its place: a new node takes over, as an operator
-//! would have it.
+//! Faults in which a node loses its disk or is restored from an old backup. The node is then replaced in the
+//! same way as an operator would replace it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use crate::cluster::Backup;
 
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(500);
-/// Links are whole again, and connections made, by then.
+/// Time for network faults to heal and nodes to reconnect, so that a restored store can detect its rollback.
 const NOTICED_WITHIN: Duration = Duration::from_secs(40);
 
 impl Injector {
@@ -35,7 +35,8 @@ impl Injector {
         self.ends(begun);
     }
 
-    /// A store goes on with what it had some seconds ago. It ends by itself as soon as it hears of what it has told since.
+    /// Restarts a store from a backup that is a few seconds old. The store exits as soon as it learns that it
+    /// has lost data that it reported as durable.
     pub(super) async fn directory_restored(&self) {
         let Some(_turn) = self.may_lose_a_disk() else { return };
         let Some(name) = self.any_node(|node| node.role == Role::MessageStore) else { return };
@@ -47,21 +48,21 @@ impl Injector {
         self.cluster().restore(&name, backup);
         self.disk_changed(&name);
         self.cluster().begin(&name);
-        let process = self.cluster().process(&name).cloned().expect("it runs");
+        let process = self.cluster().process(&name).cloned().expect("the node was just started");
         match timeout(NOTICED_WITHIN, process.ended()).await {
             Ok(why) => {
                 self.world.tell(format_args!("{name} has ended: {why}"));
                 self.cluster().crash(&name);
                 self.make_good(&name).await;
             }
-            // It had told nothing since.
+            // The store had reported nothing since the backup.
             Err(_) => drop(self.busy().remove(&name)),
         }
         self.ends(begun);
     }
 
-    /// Copies a node's directory, in half of the cases while the node is stopped. Such a copy lacks a whole boot, so the
-    /// node later repeats that boot's counter.
+    /// Copies a node's directory, in half of the cases while the node is stopped. Such a copy lacks a whole
+    /// incarnation, so the node later repeats that incarnation's counter.
     pub(super) fn backup(&self, name: &str) -> Backup {
         let (mut cluster, is_stopped) = (self.cluster(), self.random.one_in(2));
         if is_stopped {
@@ -74,25 +75,27 @@ impl Injector {
         backup
     }
 
-    /// One at a time: what only two disks had is lost with both, and nobody promises otherwise.
+    /// Returns a permit to destroy a disk, or `None` if another disk is still being replaced. Losing two
+    /// disks at once is not covered by the durability guarantee.
     pub(super) fn may_lose_a_disk(&self) -> Option<Turn> {
         let is_free = !self.disk_is_lost.swap(true, Ordering::Relaxed);
         is_free.then(|| Turn(self.disk_is_lost.clone()))
     }
 
-    /// A new node with an empty disk takes the place of one that is down.
+    /// Replaces a stopped node with a new node that has an empty disk, and waits until it has caught up.
     pub(super) async fn make_good(&self, name: &str) {
         let new = self.take_place(name).await;
         self.caught_up(&new).await;
         self.busy().remove(name);
     }
 
-    /// The same, up to where the map names the new node.
+    /// Replaces a stopped node, and waits only until the cluster map contains the new node.
     pub(super) async fn take_place(&self, name: &str) -> Node {
         let old = self.cluster().node(name).id;
         let new = self.cluster().lose_disk(name);
         self.disk_changed(name);
-        // Nothing else is done to it before it has caught up: until then it is its siblings that count.
+        // The node stays marked as busy until it has caught up, because until then only the other replicas
+        // have its data.
         self.cluster().begin(name);
         self.replace(old, &new).await;
         self.rare.replaced(new.role);
@@ -112,7 +115,7 @@ impl Injector {
         }
     }
 
-    /// A store's place in the oracle's eyes.
+    /// Returns the oracle's (datacenter, store) index of `node`, or `None` if it is not a store.
     fn place(&self, node: &Node) -> Option<(usize, usize)> {
         self.oracle.with(|record| {
             let at = record.deployment.names.iter().position(|name| *name == node.datacenter.0)?;
@@ -121,7 +124,7 @@ impl Injector {
         })
     }
 
-    /// The command, repeated until it is done.
+    /// Repeats the `ReplaceNode` request until it is done, then fetches the new cluster map.
     async fn replace(&self, old: NodeId, new: &Node) {
         let mut turn = 0;
         loop {
@@ -174,7 +177,7 @@ impl Injector {
         serde_json::from_slice(&answer.map).map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// A store copies what it lacks; a voter had all when it got its vote.
+    /// Waits until a new store has copied its data. A new voter has already caught up when it is promoted.
     pub(super) async fn caught_up(&self, new: &Node) {
         if new.role != Role::MessageStore {
             return;
@@ -188,7 +191,7 @@ impl Injector {
     }
 }
 
-/// Until it is dropped no other disk is lost.
+/// A guard that prevents further disk losses until it is dropped.
 pub(super) struct Turn(Arc<AtomicBool>);
 
 impl Drop for Turn {

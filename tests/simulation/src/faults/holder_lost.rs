@@ -1,5 +1,5 @@
-//! One store alone has what another datacenter takes, and its disk is destroyed before anything of that could be ordered:
-//! the word of a disk that is no more must order nothing.
+//! A fault in which the only remote copy of a datacenter's messages is destroyed before they are ordered. The
+//! reports about that copy must no longer count towards ordering.
 
 use trunkline_testkit::network::Side;
 use trunkline_types::{Node, Role};
@@ -8,12 +8,17 @@ use super::Kind;
 use super::inject::Injector;
 
 impl Injector {
-    /// A datacenter is cut off from all but one store, and that from all other stores: voters hear from it alone what the
-    /// datacenter takes. Its disk is lost, another store takes its place; then voters hear the datacenter again, and only a
-    /// while later its stores reach others. Until then nothing that they alone have may get an ID.
+    /// Injects the fault in four steps:
+    ///
+    /// 1. Cuts the origin datacenter off from everything except one remote store, and that store from all
+    ///    other stores. Voters learn about the origin's messages only from that store.
+    /// 2. Destroys the store's disk and replaces the store.
+    /// 3. Reconnects the origin datacenter to the voters.
+    /// 4. Reconnects the origin's stores to the other stores. Until this step, messages that only the origin
+    ///    has must not get an ID.
     pub(super) async fn holder_lost(&self) {
         let Some(_turn) = self.may_lose_a_disk() else { return };
-        // Whoever asks for the replacement is in the first datacenter: that one is not cut off.
+        // The replacement request comes from the first datacenter, so that one is never cut off.
         let Some(origin) = self.random.pick(&self.plan.topology.datacenters[1..]).copied() else { return };
         let is_away = |node: &Node| node.datacenter.0 != origin;
         let Some(holder) = self.any_node(|node| node.role == Role::MessageStore && is_away(node)) else {
@@ -53,7 +58,7 @@ impl Injector {
         cluster.names().filter(|name| wanted(cluster.node(name))).map(Side::node).collect()
     }
 
-    /// Nothing goes between any of these and any of those.
+    /// Cuts every link between `these` and `those`.
     fn part(&self, these: &[Side], those: &[Side]) {
         these.iter().for_each(|this| those.iter().for_each(|that| self.world.network.cut(this, that)));
     }

@@ -1,4 +1,4 @@
-//! Draws faults, one after another, until its time is over; several may be at work on one cluster.
+//! Injects random faults one after another. Several injectors can run on one cluster at the same time.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -17,10 +17,10 @@ use crate::plan::Plan;
 use crate::rare::Rare;
 use crate::simulation::World;
 
-/// Between two faults of one injector.
+/// Maximum pause between two faults of one injector, in milliseconds.
 const GAP_MS: u64 = 3_000;
 
-/// Does faults to a cluster, and writes them down.
+/// Injects faults into a cluster and records them in the oracle.
 #[derive(Clone, Debug)]
 pub struct Injector {
     pub(super) world: World,
@@ -29,19 +29,20 @@ pub struct Injector {
     pub(super) rare: Rare,
     pub(super) random: Random,
     pub(super) plan: Arc<Plan>,
-    /// Nodes that something is being done to.
+    /// Nodes that a fault is currently using.
     pub(super) busy: Arc<Mutex<BTreeSet<String>>>,
-    /// Somebody's disk was lost, and it is not made good yet.
+    /// Whether a lost disk is still being replaced.
     pub(super) disk_is_lost: Arc<AtomicBool>,
     /// Each fault holds a read lock, so a fault that needs a healthy cluster takes the write lock.
     pub(super) healthy: Arc<RwLock<()>>,
 }
 
-/// A fault that is at work, by its place in the record.
+/// An active fault, identified by its index in the record.
 #[derive(Debug)]
 pub(super) struct Begun(usize);
 
 impl Injector {
+    /// Creates an injector for the fault kinds in `plan`.
     pub fn new(
         world: &World,
         cluster: &Arc<Mutex<Cluster>>,
@@ -62,13 +63,13 @@ impl Injector {
         }
     }
 
-    /// Another one on the same cluster.
+    /// Returns another injector for the same cluster, with its own random sequence derived from `name`.
     #[must_use]
     pub fn another(&self, name: &str) -> Self {
         Self { random: self.world.random.fork(name), ..self.clone() }
     }
 
-    /// One fault after another until `until`; none is at work any more when this returns.
+    /// Injects one fault after another until `until`. All of them have been undone when this returns.
     pub async fn run(&self, until: Instant) {
         loop {
             self.wait(500, GAP_MS).await;
@@ -119,7 +120,7 @@ impl Injector {
         self.busy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits from `least` to `most` milliseconds.
+    /// Sleeps for a random number of milliseconds in `min_ms..max_ms`.
     pub(super) async fn wait(&self, least: u64, most: u64) {
         sleep(Duration::from_millis(least + self.random.below(most - least))).await;
     }
@@ -149,7 +150,7 @@ impl Injector {
         self.world.tell(format_args!("{kind} is over"));
     }
 
-    /// Any node that runs, that nothing is being done to, and that `wanted` takes.
+    /// Picks a random running node that is not busy and matches `predicate`.
     pub(super) fn any_node(&self, wanted: impl Fn(&Node) -> bool) -> Option<String> {
         let cluster = self.cluster();
         let busy = self.busy();
@@ -159,10 +160,10 @@ impl Injector {
     }
 
     pub(super) fn any_datacenter(&self) -> &'static str {
-        self.random.pick(&self.plan.topology.datacenters).copied().expect("there is one")
+        self.random.pick(&self.plan.topology.datacenters).copied().expect("a topology has at least one datacenter")
     }
 
-    /// Two different ones.
+    /// Picks two different datacenters at random.
     pub(super) fn two_datacenters(&self) -> (&'static str, &'static str) {
         let all = &self.plan.topology.datacenters;
         let one = crate::plan::index(&self.random, all.len());
@@ -170,7 +171,7 @@ impl Injector {
         (all[one], all[other])
     }
 
-    /// Crashes a node that runs, and marks it as busy.
+    /// Crashes a running node and marks it as busy.
     pub(super) fn take_down(&self, name: &str) {
         self.cluster().crash(name);
         self.busy().insert(name.to_owned());

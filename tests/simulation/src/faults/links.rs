@@ -1,4 +1,4 @@
-//! Faults of links.
+//! Faults of network links.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use trunkline_testkit::network::Side;
 use super::Kind;
 use super::inject::Injector;
 
-/// Longer than a coordinator takes for an outage.
+/// Longer than the time after which a coordinator assumes an outage.
 const LONG_MS: u64 = 14_000;
 
-/// A link, and what the record says that it touches.
+/// A link, with the nodes and datacenters to record as affected.
 struct Link {
     a: Side,
     b: Side,
@@ -20,7 +20,8 @@ struct Link {
 }
 
 impl Injector {
-    /// Between two nodes, a node and all others, two datacenters, or a datacenter and all others.
+    /// Picks a link between two nodes, a node and all others, two datacenters, or a datacenter and all
+    /// others.
     fn any_link(&self) -> Link {
         match self.random.below(4) {
             0 => self.two_nodes().unwrap_or_else(|| self.datacenter_link()),
@@ -40,7 +41,7 @@ impl Injector {
     fn node_link(&self) -> Option<Link> {
         let node = self.any_node(|_| true)?;
         let name = format!("{node} and all others");
-        // Whoever it talks to is at the other end.
+        // The other side is every other node, so only this node is recorded.
         let nodes = vec![node.clone()];
         Some(Link { a: Side::node(node), b: Side::Others, nodes, datacenters: Vec::new(), name })
     }
@@ -61,7 +62,7 @@ impl Injector {
         Link { a: Side::datacenter(one), b: Side::datacenter(other), nodes: Vec::new(), datacenters, name }
     }
 
-    /// Does something to a link, and undoes it.
+    /// Applies `disturb` to a link and heals the link after a random time.
     async fn disturb(&self, kind: Kind, link: Link, most_ms: u64, disturb: impl FnOnce(&Side, &Side)) {
         let begun = self.begins(kind, link.nodes, link.datacenters, &link.name);
         disturb(&link.a, &link.b);
@@ -81,7 +82,7 @@ impl Injector {
         self.disturb(Kind::CutDatacenters, link, LONG_MS, |a, b| self.world.network.cut(a, b)).await;
     }
 
-    /// b still hears a third one, and so does a.
+    /// Cuts the link between two datacenters that can both still reach a third.
     pub(super) async fn bridge(&self) {
         let link = self.between(self.two_datacenters());
         self.disturb(Kind::Bridge, link, LONG_MS, |a, b| self.world.network.cut(a, b)).await;

@@ -12,7 +12,7 @@ const DAY_MS: u64 = 86_400_000;
 
 impl Injector {
     pub(super) async fn crash(&self) {
-        // Stores and voters twice as often as those that keep nothing.
+        // Crash stateful nodes twice as often as stateless ones.
         let stateful = !self.random.one_in(3);
         if let Some(node) = self.any_node(|node| node.role.is_stateful() == stateful) {
             let away_ms = if self.random.one_in(4) { 50 } else { 6_000 };
@@ -45,7 +45,7 @@ impl Injector {
         self.ends(begun);
     }
 
-    /// Long enough that the others forget what it lacks.
+    /// Keeps a node down until the others have discarded the log entries or order events that it needs.
     pub(super) async fn away(&self, role: Role, kind: Kind) {
         let alike = |other: Role| match role {
             Role::MessageStore => other == Role::MessageStore,
@@ -56,7 +56,7 @@ impl Injector {
         }
     }
 
-    /// The first-ranked store of some bucket: most likely relays something now.
+    /// Disrupts the highest-ranked store of some bucket, which is probably acting as a relay.
     pub(super) async fn relay_switch(&self) {
         let relays: Vec<String> = {
             let cluster = self.cluster();
@@ -96,7 +96,7 @@ impl Injector {
         self.ends(begun);
     }
 
-    /// A store has no room for new messages.
+    /// Makes a store's disk report that it is full for some time.
     pub(super) async fn disk_full(&self) {
         let Some(name) = self.any_node(|node| node.role == Role::MessageStore) else { return };
         let begun = self.begins(Kind::DiskFull, [name.clone()], [], &name);
@@ -107,7 +107,7 @@ impl Injector {
     }
 
     pub(super) async fn clock(&self) {
-        // Leaders as often as all others together: a build that trusts its leader's clock alone is to be caught.
+        // Pick a leader half of the time, to catch mutants that trust only the leader's clock.
         let leaders = self.rare.leaders();
         let leads = self.random.one_in(2);
         let Some(node) = self.any_node(|node| leaders.contains(&node.name) == leads) else { return };

@@ -1,4 +1,4 @@
-//! Whole datacenters lose their power.
+//! Power outages of whole datacenters.
 
 use super::Kind;
 use super::inject::{Begun, Injector};
@@ -21,7 +21,8 @@ impl Injector {
         }
     }
 
-    /// The second falls into the first's catching up: the same datacenter, or one that it catches up from.
+    /// Starts a second outage while the first datacenter is catching up. It hits the same datacenter or one
+    /// that it is catching up from.
     pub(super) async fn outage_in_catch_up(&self) {
         let first = self.any_datacenter();
         let outage = self.power_fails(Kind::OutageInCatchUp, first);

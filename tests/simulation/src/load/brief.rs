@@ -1,6 +1,7 @@
-//! Topics whose messages do not stay: one keeps them for some seconds, under readers that fall behind; one is deleted and
-//! created again, while pushes to it go on. What clients see of them is in a record of its own, for all other checks
-//! expect that messages stay.
+//! Clients of the two topics whose messages disappear. One topic has a retention of a few seconds and readers
+//! that fall behind. The other is deleted and recreated while pushes continue.
+//!
+//! The observations go into a separate record, because all other checks assume that messages are kept.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::plan::{between, index};
 
 pub(super) const KEPT: &str = "brief";
 pub(super) const REBORN: &str = "reborn";
-/// Numbers of these messages begin here: the oracle's own are below.
+/// The first message number used for these topics. The oracle's regular message numbers are lower.
 pub const FIRST: u64 = 5_000_000_000;
 const ASK: Duration = Duration::from_secs(3);
 const BYTES: usize = 200;
@@ -29,7 +30,8 @@ const POP_WAIT: Duration = Duration::from_millis(300);
 /// The delay of [`metadata_links`] during a deletion. It is well below the lease of one second.
 const LAG: Duration = Duration::from_millis(100);
 
-/// Notes that a call to [`REBORN`] begins. Call the result with the topic ID that the response reveals.
+/// Notes that a call to [`RECREATED_TOPIC`] begins. Call the result with the topic ID that the response
+/// reveals.
 fn begin_use<'a>(shared: &'a Shared, method: &'static str, datacenter: usize) -> impl FnOnce(u64) + use<'a> {
     let sent = shared.oracle.now();
     let deletions_before = shared.oracle.with(|record| record.deletions.returned.len());
@@ -49,7 +51,7 @@ pub(super) async fn create(shared: &Shared, topic: &str) -> Option<u64> {
     created.ok().and_then(|created| created.topic).map(|topic| topic.topic_id)
 }
 
-/// Pushes to both from its own datacenter.
+/// Pushes to both topics in the client's own datacenter.
 pub(super) async fn publish(shared: Arc<Shared>, datacenter: usize) {
     let random = shared.random(&format!("brief publisher {datacenter}"));
     loop {
@@ -89,7 +91,7 @@ async fn push(shared: &Shared, datacenter: usize, topic: &str, level: AckLevel, 
     }
 }
 
-/// Reads in its own datacenter, now and then from far back.
+/// Reads both topics in the client's own datacenter, and sometimes rewinds to an earlier ID.
 pub(super) async fn read(shared: Arc<Shared>, datacenter: usize) {
     let random = shared.random(&format!("brief reader {datacenter}"));
     let client = shared.clients[datacenter][datacenter].clone();
@@ -121,7 +123,7 @@ async fn read_kept(shared: &Shared, client: &Client, from: u64) -> Option<u64> {
     Some(response.next.max(1))
 }
 
-/// All that one answer has is of one topic, whichever it is by now.
+/// Reads the recreated topic. All messages of one response must belong to the same topic ID.
 async fn read_reborn(shared: &Shared, datacenter: usize) {
     let (client, used) = (&shared.clients[datacenter][datacenter], begin_use(shared, "Read", datacenter));
     let request = ReadRequest { topic: REBORN.to_owned(), from: 1, ..ReadRequest::default() };
@@ -158,8 +160,8 @@ fn of(received: &v1::ReceivedMessage) -> Option<(u64, Message)> {
     Some((received.message_id, number_of(&received.message.as_ref()?.payload)?))
 }
 
-/// Deletes [`REBORN`] now and then. It uses the topic just before, to fill the servers' caches, and again at once after.
-/// The topic is created again by `CreateTopic` or by a push.
+/// Deletes [`RECREATED_TOPIC`] from time to time. It uses the topic just before the deletion, to fill the
+/// servers' caches, and again immediately after it. The topic is recreated by `CreateTopic` or by a push.
 pub(super) async fn delete(shared: Arc<Shared>) {
     let random: Random = shared.random("brief deleter");
     loop {
@@ -205,7 +207,7 @@ fn metadata_links(shared: &Shared, datacenter: usize) -> Vec<(Side, Side)> {
 
 impl Brief {
     fn push_mut(&mut self, message: Message) -> &mut BriefPush {
-        &mut self.pushes[usize::try_from(message.0 - FIRST).expect("it was counted in memory")]
+        &mut self.pushes[usize::try_from(message.0 - FIRST).expect("the index fits in usize")]
     }
 
     fn sends(&mut self, topic: &str, sent: Duration) -> Message {

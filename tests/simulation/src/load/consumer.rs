@@ -1,5 +1,5 @@
-//! Consumes one subscription over one stream after the other: acknowledges, gives back, asks for more time, and now and
-//! then vanishes in the middle of it.
+//! A subscriber that uses one Consume stream after another. It acks, nacks, extends deadlines, and sometimes
+//! abandons the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use super::subscriber::{Got, Subscriber};
 use super::{AFTER_ERROR, Shared};
 use crate::plan;
 
-/// A stream that says nothing for so long is left: there may be nothing.
+/// The subscriber abandons a stream that is idle for this long. This is not an error, because there may be no
+/// messages.
 const SILENCE: Duration = Duration::from_secs(4);
 const CREDIT: u32 = 40;
 const CREDIT_BYTES: u64 = 200_000;
@@ -30,7 +31,7 @@ pub(super) async fn run(shared: Arc<Shared>, plan: plan::Subscriber) {
     }
 }
 
-/// One stream; false if it ended by itself.
+/// Runs one stream. Returns `false` if it failed or the server closed it.
 async fn stream(subscriber: &mut Subscriber) -> bool {
     let opened = subscriber.client().open(pop_service::CONSUME).await;
     let Ok((sender, mut receiver)) = opened else { return false };
@@ -60,7 +61,8 @@ fn credit(messages: u32, bytes: u64) -> ConsumeRequest {
     ConsumeRequest { credit_messages: messages, credit_bytes: bytes, ..ConsumeRequest::default() }
 }
 
-/// Acknowledges most of it, gives some back, asks for more time for some, forgets some.
+/// Acks most deliveries in `response`. Nacks, extends or ignores the rest. Returns `false` if the stream has
+/// closed.
 async fn answer(
     subscriber: &mut Subscriber,
     response: ConsumeResponse,

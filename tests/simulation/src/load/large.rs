@@ -1,4 +1,5 @@
-//! Messages whose payload comes in chunks: their key has the message's number, and a fetch shows the bytes.
+//! Large messages, whose payload is sent in chunks. Their key holds the message number, and a fetch verifies
+//! the payload.
 
 use trunkline_ports::Sender;
 use trunkline_testkit::Random;
@@ -11,10 +12,10 @@ use super::producer::named;
 use crate::oracle::{Message, VANISHED, payload};
 use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX};
 
-/// A few chunks mostly.
+/// Limit on the random part of a payload's size. Most payloads have only a few chunks.
 const BYTES_MAX: u64 = 20 * CHUNK_BYTES;
 
-/// Sends one in chunks; some publishers stop half-way.
+/// Sends one message in chunks. One time in 20, it abandons the upload and returns an error.
 pub(super) async fn send(
     sender: &Sender<PushStreamRequest>,
     topic: String,
@@ -48,7 +49,7 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// Fetches a large message where it was seen; false if it could not be had.
+/// Fetches and verifies the payload if `received` is a large message. Returns `false` if the fetch failed.
 pub(super) async fn look(
     shared: &Shared,
     datacenter: usize,

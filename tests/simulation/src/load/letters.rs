@@ -1,4 +1,4 @@
-//! Reads the dead letter topic, in one datacenter after the other.
+//! Reads the dead-letter topic, and moves to the next datacenter after an error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use trunkline_wire::v1::{ReadRequest, ReceivedMessage, pop_service};
 
 use super::{AFTER_ERROR, Shared};
 
-/// Where all subscriptions of the run have theirs.
+/// The dead-letter topic of all subscriptions in the run.
 pub(super) const TOPIC: &str = "dead-letters";
 const ASK: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(800);
@@ -30,7 +30,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Whose it was, and which ID it has here.
+/// Records a dead letter's ID under its source subscription and original ID.
 fn note(shared: &Shared, letter: &ReceivedMessage) {
     let said = |name: &str| {
         let attributes = letter.message.as_ref().map(|message| &message.attributes);

@@ -1,6 +1,7 @@
-//! Pushes each message of a producer once, and some again: after an error, beside the first or later, through another
-//! datacenter, in another order than they are called. Each attempt is a message of its own to the oracle, so that it sees
-//! which one got the ID.
+//! A producer that exercises deduplication. It pushes every sequence number, out of order, and repeats some
+//! of them: after an error, concurrently or much later, and through other datacenters.
+//!
+//! The oracle treats each attempt as a separate message, so it can tell which attempt got the ID.
 
 use std::sync::Arc;
 
@@ -14,19 +15,19 @@ use super::{AFTER_ERROR, PUSH, Shared};
 use crate::oracle::{Sending, payload};
 use crate::plan::{self, between, index};
 
-/// Sequences whose order is drawn.
+/// Number of consecutive sequence numbers that are pushed in random order.
 const AT_ONCE: u64 = 4;
-/// A message is pushed again so often at most.
+/// Maximum number of retries of one sequence number.
 const AGAIN_MAX: usize = 3;
 const BYTES: usize = 60;
 
-/// A producer id.
+/// Generates a random producer ID.
 pub(super) fn name(random: &Random) -> [u8; 16] {
     let half = || random.below(u64::MAX).to_be_bytes();
     [half(), half()].concat().try_into().expect("two halves")
 }
 
-/// A message as its producer calls it.
+/// Sets a message's producer ID and sequence number.
 pub(super) fn named(message: v1::Message, produced: Option<Produced>) -> v1::Message {
     let (producer_id, producer_sequence) = from_produced(produced);
     v1::Message { producer_id, producer_sequence, ..message }
@@ -50,7 +51,7 @@ pub(super) async fn run(shared: Arc<Shared>, plan: plan::Producer) {
             let sequence = block.swap_remove(index(&producer.random, block.len()));
             producer.push(sequence).await;
             if producer.random.one_in(6) {
-                // What was pushed long ago, wherever.
+                // Repeat an arbitrary earlier sequence number through a random datacenter.
                 producer.attempt(producer.anywhere(), 1 + producer.random.below(next - 1)).await;
             }
         }
@@ -84,7 +85,7 @@ impl Producer {
         }
     }
 
-    /// Whether it is acknowledged.
+    /// Pushes `sequence` once through `datacenter`. Returns whether the push was acknowledged.
     async fn attempt(&self, datacenter: usize, sequence: u64) -> bool {
         let levels = [AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere, AckLevel::Local];
         let level = levels[index(&self.random, levels.len())];

@@ -1,4 +1,4 @@
-//! Publishes by Push: some messages per call, one call after the other.
+//! A publisher that makes sequential unary `Push` calls with several messages each.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ pub(super) async fn run(shared: Arc<Shared>, publisher: Publisher) {
         produced: None,
         roams: false,
     };
-    // Half of them name their messages, as the client library does: that changes nothing in what they are promised.
+    // Half of the publishers use a producer ID, as the client library does. Their guarantees are the same.
     let producer = random.one_in(2).then(|| ProducerId(name(&random)));
     let mut pushed = 0;
     loop {

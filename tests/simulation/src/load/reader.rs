@@ -1,4 +1,5 @@
-//! Reads topics in its own datacenter, without a subscription, and now and then again from an earlier ID.
+//! A reader without a subscription. It reads topics in its own datacenter and sometimes rewinds to an earlier
+//! ID.
 
 use std::sync::Arc;
 use std::time::Duration;

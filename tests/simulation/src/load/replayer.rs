@@ -1,6 +1,5 @@
-//! A client that pops a subscription, and beside it somebody who takes the subscription back to earlier places, or
-//! deletes it and creates it again. Neither knows of the other: what the client acknowledges may be of an era that is
-//! over.
+//! Two uncoordinated clients of one subscription. One pops it, while the other seeks it backwards or deletes
+//! and recreates it. Acknowledgements may therefore belong to an earlier instance or generation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +23,12 @@ const ACK_DEADLINE: Duration = Duration::from_secs(4);
 const MOVES_MIN: Duration = Duration::from_secs(3);
 const MOVES_MORE_MS: u64 = 7_000;
 
-/// One of the two.
+/// The state of either client.
 struct Side {
     shared: Arc<Shared>,
     plan: plan::Replayer,
     random: Random,
-    /// The datacenter whose pop server it calls.
+    /// Index of the datacenter whose pop server this client calls.
     at: usize,
 }
 
@@ -62,7 +61,7 @@ impl Side {
         answer
     }
 
-    /// As often as it takes.
+    /// Retries a call until it succeeds.
     async fn surely<Q: Message, A: Message + Default>(&mut self, method: Unary<Q, A>, request: &Q) -> A {
         loop {
             if let Ok(answer) = self.call(method, request).await {
@@ -72,7 +71,7 @@ impl Side {
     }
 }
 
-/// Pops, and acknowledges by echo or by Ack, at once or late.
+/// Pops forever. Acknowledges through `previous` or with `Ack`, sometimes after a delay.
 pub(super) async fn pop(shared: Arc<Shared>, plan: plan::Replayer) {
     let mut side = Side::new(shared, plan, "pops");
     let mut previous: Vec<(Era, u64, bytes::Bytes)> = Vec::new();
@@ -82,7 +81,7 @@ pub(super) async fn pop(shared: Arc<Shared>, plan: plan::Replayer) {
         }
         side.acknowledges(&previous);
         let (topic, consumer) = side.names();
-        // In the end all is replayed within the time that there is for it.
+        // Speed up once pushing has stopped, so the replay finishes within the time limit.
         let is_slow = side.shared.is_pushing();
         let request = PopRequest {
             topic,
@@ -98,7 +97,7 @@ pub(super) async fn pop(shared: Arc<Shared>, plan: plan::Replayer) {
             previous = response.deliveries.iter().filter_map(|delivery| side.gets(delivery)).collect();
         }
         if is_slow && side.random.one_in(4) {
-            // What it holds may be of another era by then.
+            // The outstanding tokens may belong to an old era after this delay.
             tokio::time::sleep(Duration::from_millis(side.random.below(2_000))).await;
         }
     }
@@ -118,7 +117,8 @@ impl Side {
         Some((era, received.message_id, delivery.token.clone()))
     }
 
-    /// From now on what it was given may count as acknowledged, in the era that it was given in.
+    /// Records that these deliveries may count as acknowledged from now on, in the era in which they were
+    /// delivered.
     fn acknowledges(&self, given: &[(Era, u64, bytes::Bytes)]) {
         let now = self.shared.oracle.now();
         self.with(|replayed| {
@@ -133,14 +133,14 @@ impl Side {
         let (topic, consumer) = self.names();
         let tokens = previous.iter().map(|(_, _, token)| token.clone()).collect();
         let answer = self.call(pop_service::ACK, &AckRequest { topic, consumer, tokens }).await;
-        // Of another outcome it echoes them once more.
+        // Otherwise the same tokens are sent again in the next pop's `previous`.
         if answer.is_ok_and(|_| self.random.one_in(2)) {
             previous.clear();
         }
     }
 }
 
-/// Takes the subscription elsewhere, and asks for its position in between.
+/// Repeatedly checks the subscription's position, and then seeks or recreates the subscription.
 pub(super) async fn move_about(shared: Arc<Shared>, plan: plan::Replayer) {
     let mut side = Side::new(shared, plan, "moves");
     let deletes = side.plan.deletes;
@@ -149,7 +149,7 @@ pub(super) async fn move_about(shared: Arc<Shared>, plan: plan::Replayer) {
     loop {
         tokio::time::sleep(MOVES_MIN + Duration::from_millis(side.random.below(MOVES_MORE_MS))).await;
         let position = side.ask_position().await;
-        // While nothing is pushed all is to come to its end.
+        // Leave the subscription alone while pushing is stopped, so it can catch up.
         if side.shared.is_pushing() {
             match position {
                 _ if deletes => side.delete_and_create().await,
@@ -167,7 +167,7 @@ impl Side {
         let ack_mode = if self.plan.explicit { AckMode::Explicit } else { AckMode::OnNextPop }.into();
         let options = SubscriptionOptions { start, ack_deadline, ack_mode, ..SubscriptionOptions::default() };
         let request = SubscribeRequest { topic, consumer, options: Some(options) };
-        // It is there from some moment of this call on.
+        // The subscription may exist from any moment during this call.
         let begun = self.shared.oracle.now();
         self.surely(pop_service::SUBSCRIBE, &request).await;
         self.with(|replayed| {
@@ -185,7 +185,7 @@ impl Side {
         self.shared.world.tell(format_args!("{consumer} of {topic} was deleted and created again"));
     }
 
-    /// Never to beyond what this generation has come to: nothing is to be skipped.
+    /// Seeks to an ID of at most `position + 1`, so no message is skipped.
     async fn seek(&mut self, position: u64) {
         let stood = self.with(|replayed| replayed.stands_since.take());
         let (topic, consumer) = self.names();
@@ -204,7 +204,7 @@ impl Side {
         ));
     }
 
-    /// Of the present generation, if that is what is told.
+    /// Records and returns the position if the response is for the current generation.
     async fn ask_position(&mut self) -> Option<u64> {
         let (topic, consumer) = self.names();
         let answer =

@@ -1,4 +1,4 @@
-//! Publishes by PushStream: some messages under way at a time; a new stream where one has ended.
+//! A publisher that uses `PushStream` with several messages in flight. It opens a new stream when one ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use super::{AFTER_ERROR, PUSH, Shared, large};
 use crate::oracle::{Message, Sending};
 use crate::plan::Publisher;
 
-/// Messages of a burst, as far as so many may be under way.
+/// Number of messages in a burst, subject to the in-flight limit.
 const TOGETHER: u64 = 4;
-/// Less than this is between two of them, in half of the streams; in the others nothing.
+/// Exclusive limit on the gap between messages of a burst. Half of the streams have no gap.
 const APART_MS: u64 = 60;
 
 pub(super) async fn run(shared: Arc<Shared>, publisher: Publisher) {
@@ -30,14 +30,14 @@ pub(super) async fn run(shared: Arc<Shared>, publisher: Publisher) {
         let mut under_way = BTreeMap::new();
         let ended = one_stream(&shared, &publisher, stream, &random, &mut under_way).await;
         let why = ended.err().unwrap_or_else(|| unavailable(reason::UNREACHABLE, "the stream has ended"));
-        // Sent on a stream: nobody can say any more that nothing was stored.
+        // These messages were already sent, so they may have been stored.
         let why = Status::unknown(format!("{:?} {}", why.code(), why.message()));
         under_way.into_values().for_each(|message| shared.oracle.failed(message, &why));
         tokio::time::sleep(AFTER_ERROR).await;
     }
 }
 
-/// Until the stream ends, or answers nothing for too long.
+/// Runs one stream until it ends or its responses time out.
 async fn one_stream(
     shared: &Shared,
     publisher: &Publisher,
@@ -60,7 +60,7 @@ async fn one_stream(
         produced: None,
         roams: false,
     };
-    // Half of the streams have a producer each: that changes nothing in what they are promised.
+    // Half of the streams have their own producer ID. Their guarantees are the same.
     let producer = random.one_in(2).then(|| ProducerId(name(random)));
     let apart = random.one_in(2);
     let mut index = 0_u64;
@@ -76,7 +76,7 @@ async fn one_stream(
                 answered(shared, under_way, &response);
             }
             () = tokio::time::sleep_until(next), if may_send => {
-                // Those of a burst are ordered by one entry, or by several that follow closely.
+                // The messages of a burst are ordered by one entry, or by several in quick succession.
                 let is_last = (index + 1).is_multiple_of(TOGETHER);
                 let soon = if apart { Duration::from_millis(random.below(APART_MS)) } else { Duration::ZERO };
                 next += if is_last { publisher.pace } else { soon };

@@ -1,4 +1,5 @@
-//! Pops one subscription, from the next pop server that answers; acknowledges what it got, by echo or by Ack.
+//! A subscriber that pops one subscription and fails over between pop servers. It acknowledges through
+//! `previous` or with `Ack`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,12 @@ use crate::plan::{self, index};
 
 const ASK: Duration = Duration::from_secs(3);
 const WAIT: Duration = Duration::from_secs(1);
-/// One pop in so many is followed by a question for the position.
+/// The position is checked after one in this many pops.
 const ASKS_POSITION: u64 = 8;
 const ACK_DEADLINE: Duration = Duration::from_secs(4);
-/// In vain, before a message goes to the dead letter topic.
+/// Number of failed deliveries after which a message is dead-lettered.
 const ATTEMPTS: u32 = 2;
-/// No hold lasts longer.
+/// Upper bound on the duration of a [`KeyHold`].
 const HOLDS: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(shared: Arc<Shared>, plan: plan::Subscriber) {
@@ -37,7 +38,7 @@ pub(super) async fn run(shared: Arc<Shared>, plan: plan::Subscriber) {
     }
 }
 
-/// What a client was given.
+/// A delivery that a client has received.
 #[derive(Clone, Debug)]
 pub(super) struct Got {
     pub(super) id: u64,
@@ -48,9 +49,9 @@ pub(super) struct Subscriber {
     shared: Arc<Shared>,
     plan: plan::Subscriber,
     pub(super) random: trunkline_testkit::Random,
-    /// The datacenter whose pop server it calls.
+    /// Index of the datacenter whose pop server this client calls.
     at: usize,
-    /// Got, and not yet acknowledged.
+    /// Deliveries that are not yet acknowledged.
     previous: Vec<Got>,
 }
 
@@ -71,7 +72,7 @@ impl Subscriber {
         &self.shared.clients[self.plan.datacenter][self.at]
     }
 
-    /// Topic, consumer, client id.
+    /// Returns the topic name, consumer name and client ID.
     pub(super) fn names(&self) -> (String, String, String) {
         (self.topic(), self.plan.consumer.clone(), self.plan.client_id.clone())
     }
@@ -85,7 +86,7 @@ impl Subscriber {
         self.shared.oracle.with(|record| act(record.subscriptions.entry(key).or_default()))
     }
 
-    /// Home, or, after an error, mostly there, too.
+    /// Backs off after an error, and switches to the home datacenter or a random one.
     pub(super) async fn turn_elsewhere(&mut self) {
         let all = self.shared.clients.len();
         self.at = if self.random.one_in(2) { self.plan.datacenter } else { index(&self.random, all) };
@@ -111,7 +112,8 @@ impl Subscriber {
                 let base = response.subscription.map_or(0, |subscription| subscription.position);
                 let (now, mode) = (self.shared.oracle.now(), self.plan.mode);
                 self.with(|subscription| {
-                    // Another client of it may have begun to pop meanwhile: the first one knows where it begins.
+                    // Another client may already be popping, so only the first response shows where the
+                    // subscription starts.
                     subscription.late = late;
                     subscription.mode = mode;
                     subscription.began.get_or_insert((now, if late { base } else { 0 }));
@@ -150,12 +152,13 @@ impl Subscriber {
         let asked = self.shared.oracle.now();
         self.acknowledges(&self.previous.clone());
         if self.plan.mode == Mode::OnNextPop {
-            // What it does not echo comes again, perhaps behind another of its key.
+            // Deliveries that are not acknowledged now are redelivered, possibly after another message with
+            // the same key.
             self.lets_go_of(|_| true);
         }
         match self.client().call_within(ASK, pop_service::POP, &request).await {
             Ok(response) if self.plan.loses_one_in.is_some_and(|one_in| self.random.one_in(one_in)) => {
-                // It came, as far as the server could know.
+                // Simulate a lost response. The server considers these messages delivered.
                 response.deliveries.iter().for_each(|delivery| self.counts(delivery));
                 self.previous.clear();
             }
@@ -165,7 +168,7 @@ impl Subscriber {
                 self.previous = deliveries.filter_map(|delivery| self.gets(delivery, Some(asked))).collect();
             }
             Err(_) => {
-                // What was echoed may have been acknowledged or not; what is not comes again.
+                // The tokens may or may not have been acknowledged. Unacknowledged messages are redelivered.
                 self.previous.clear();
                 self.turn_elsewhere().await;
             }
@@ -179,7 +182,7 @@ impl Subscriber {
         }
     }
 
-    /// `asked`: when the Pop began that it is the answer of.
+    /// Records a delivery. `requested_at` is the start time of the Pop, or `None` for a stream.
     pub(super) fn gets(&self, delivery: &Delivery, asked: Option<Duration>) -> Option<Got> {
         let received = delivery.message.as_ref()?;
         let by = format!("a pop of {} in {}", self.plan.client_id, self.client().name());
@@ -206,11 +209,11 @@ impl Subscriber {
 
     fn hold(&self, delivery: &Delivery, key: u64, asked: Option<Duration>, now: Duration) -> Option<Hold> {
         if self.plan.mode == Mode::Immediate {
-            // It was nobody's when it left.
+            // The message was acknowledged before it was delivered, so the client never holds its key.
             return None;
         }
         let Ok(Token::Delivery(token)) = Token::decode(&delivery.token) else { return None };
-        // The dispatcher's clock began to run when the Pop came at the earliest. Of a stream that is not known.
+        // The ack deadline cannot start before the Pop was sent. For a stream there is no such lower bound.
         let until = asked.map_or(now, |asked| (asked + ACK_DEADLINE).max(now));
         Some(Hold {
             dispatcher: token.token.0,
@@ -223,7 +226,7 @@ impl Subscriber {
         })
     }
 
-    /// From now on what it was given may count as acknowledged.
+    /// Records that these deliveries may count as acknowledged from now on.
     pub(super) fn acknowledges(&self, got: &[Got]) {
         let now = self.shared.oracle.now();
         self.with(|subscription| {
@@ -234,7 +237,7 @@ impl Subscriber {
         self.lets_go(got);
     }
 
-    /// From now on others may be given it.
+    /// Records that these deliveries may go to other clients from now on.
     pub(super) fn lets_go(&self, got: &[Got]) {
         self.lets_go_of(|hold| got.iter().any(|one| one.id == hold.id));
     }
@@ -248,7 +251,8 @@ impl Subscriber {
         });
     }
 
-    /// By Ack; in EXPLICIT, now and then by Nack or for more time.
+    /// Acks the outstanding deliveries. In EXPLICIT mode, it sometimes nacks them or extends their deadline
+    /// instead.
     async fn settle(&mut self) {
         let got = std::mem::take(&mut self.previous);
         let (topic, consumer, _) = self.names();

@@ -1,4 +1,4 @@
-//! Reads by time at the end of a run, to show whether order time has recovered from wrong clocks.
+//! Reads by time at the end of a run, to show whether commit time has recovered from wrong clocks.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What clients saw of topics whose messages do not stay, and what is wrong with that.
+//! Records and checks what clients observed of the short-retention topic and the recreated topic.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,30 +13,37 @@ use crate::load::FIRST;
 /// How early a message may expire. The entries of one step share their time, and clients get responses late.
 const AHEAD: Duration = Duration::from_millis(2_000);
 
+/// A push to the short-retention topic or the recreated topic.
 #[derive(Clone, Copy, Debug)]
 pub struct BriefPush {
-    /// To the topic that keeps for some time; else to the one that is deleted now and then.
+    /// `true` for the short-retention topic, and `false` for the recreated topic.
     pub is_kept: bool,
+    /// When the push started.
     pub sent: Duration,
+    /// The topic ID from the receipt, if there was one.
     pub topic_id: Option<u64>,
+    /// The message ID from the response, if there was one.
     pub id: Option<u64>,
 }
 
-/// That record.
+/// The observations of the two topics whose messages disappear.
 #[derive(Clone, Debug, Default)]
 pub struct Brief {
+    /// The retention of the short-retention topic.
     pub kept_for: Duration,
-    /// From message [`FIRST`] on.
+    /// All pushes, indexed by message number minus [`FIRST_EPHEMERAL_MESSAGE`].
     pub pushes: Vec<BriefPush>,
-    /// Of the topic that keeps for some time: which message has an ID.
+    /// The message that was read under each ID of the short-retention topic.
     ids: BTreeMap<u64, Message>,
-    /// IDs below it were said to be expired.
+    /// Exclusive upper bound of the IDs that were reported as expired.
     pub expired_below: u64,
-    /// Of expired messages: (sent, said, datacenters that have had it on disk).
+    /// Per expired ID: when it was pushed, when it was reported as expired, and how many datacenters had
+    /// stored it.
     pub expired: BTreeMap<u64, (Duration, Duration, usize)>,
-    /// Messages of one answer that are of several topics, IDs that change their message, holes that nobody explains.
+    /// Violations found while reading: responses that mix topics, IDs whose message changed, and unexplained
+    /// gaps.
     pub wrong: Vec<String>,
-    /// Expired or deleted long ago, and still on some disk at the end.
+    /// Number of messages that should have expired but are still on a disk at the end.
     pub left: usize,
 }
 
@@ -45,7 +52,7 @@ impl Brief {
         self.pushes.get(usize::try_from(message.0.checked_sub(FIRST)?).ok()?)
     }
 
-    /// An answer to a reader that asked from `from` on says that these are expired.
+    /// Records that a read starting at ID `from` reported `range` as expired.
     pub fn expires(&mut self, range: Range<u64>, from: u64, now: Duration, disks: &Disks) {
         if range.start != from || range.start >= range.end {
             self.wrong.push(format!("a read from {from} on says that {range:?} is expired"));
@@ -63,7 +70,8 @@ impl Brief {
         }
     }
 
-    /// What a read from `from` on gave: consecutive, from there or from where what is expired ends.
+    /// Records a read starting at ID `from`. Its IDs must be consecutive and start at `from` or at the end of
+    /// the expired ranges.
     pub fn reads(&mut self, from: u64, read: &[(u64, Message)], expired: &[ExpiredRange]) {
         let mut next = expired.last().map_or(from, |range| range.to);
         for &(id, message) in read {
@@ -81,6 +89,7 @@ impl Brief {
         }
     }
 
+    /// Records a read of the recreated topic. All its messages must belong to one topic ID.
     pub fn reads_reborn(&mut self, read: &[(u64, Message)]) {
         let ids = read.iter().filter_map(|(_, message)| self.push(*message)?.topic_id);
         let mut ids: Vec<u64> = ids.collect();
@@ -94,7 +103,7 @@ impl Brief {
         }
     }
 
-    /// Younger than the topic keeps messages, or not in every datacenter.
+    /// Returns all violations, including messages that expired too early or before all datacenters had them.
     pub fn findings(&self, datacenters: usize) -> Vec<String> {
         let mut findings: Vec<String> = self.wrong.clone();
         for (id, (sent, said, copies)) in &self.expired {

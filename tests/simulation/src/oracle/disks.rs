@@ -1,4 +1,4 @@
-//! The oracle's eye on the stores' simulated disks: which message is on disk where.
+//! Observes the stores' simulated disks to track which message is durable where.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,20 +15,23 @@ use trunkline_wire::internal::{ChunkedPayload, Record, RecordBody};
 use super::number_of;
 use super::record::Message;
 
-/// The spaces of a store that hold messages, as `services/message-store/src/keys.rs` names them.
+/// The column families of a store that hold messages. The names must match
+/// `services/message-store/src/keys.rs`.
 const RECORDS: &str = "records";
 const PAYLOADS: &str = "payloads";
 const CHUNKS: &str = "chunks";
 
-/// A set of stores, each at its (datacenter, number).
+/// The stores that have a copy of a message, as sorted (datacenter, store) indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Copies(pub Vec<(usize, usize)>);
 
 impl Copies {
+    /// Returns the number of stores with a copy.
     pub fn stores(&self) -> usize {
         self.0.len()
     }
 
+    /// Returns the number of datacenters with a copy.
     pub fn datacenters(&self) -> usize {
         let mut all: Vec<usize> = self.0.iter().map(|(datacenter, _)| *datacenter).collect();
         all.dedup();
@@ -36,22 +39,23 @@ impl Copies {
     }
 }
 
+/// A datacenter's index and a store's index within that datacenter.
 pub(super) type Place = (usize, usize);
 
-/// What a disk had that is no more.
+/// The former contents of a destroyed disk.
 struct LostDisk {
-    /// Its place among the disks.
+    /// Its index in the list of disks.
     at: usize,
     messages: BTreeSet<Message>,
-    /// Since when another store has its place, and nobody may count on it.
+    /// When its store's replacement completed. Its copies must not count after this time.
     replaced: Option<Duration>,
 }
 
-/// All stores' disks. Cheap to clone.
+/// An observer of all stores' disks. Cheap to clone.
 #[derive(Clone)]
 pub struct Disks {
     disks: Arc<Mutex<Vec<(Place, MemoryStorage)>>>,
-    /// By message, one bit per place.
+    /// Per message, a bit mask of the disks on which it has become durable.
     held: Arc<Mutex<BTreeMap<Message, u32>>>,
     lost: Arc<Mutex<Vec<LostDisk>>>,
 }
@@ -62,11 +66,12 @@ impl fmt::Debug for Disks {
     }
 }
 
-/// Which chunks were written to one disk, and whose payloads are complete: a record without its payload is no copy.
+/// Tracks the chunks and complete payloads on one disk. A large record counts as a copy only with its full
+/// payload.
 #[derive(Default)]
 struct Payloads {
     chunks: BTreeSet<Bytes>,
-    /// Places of their records.
+    /// Keys of the records whose payload is complete.
     complete: BTreeSet<Bytes>,
 }
 
@@ -89,7 +94,7 @@ impl Payloads {
     }
 }
 
-/// The keys of all chunks that a row of `payloads` names.
+/// Returns the keys of all chunks that a row of `payloads` refers to.
 fn chunk_keys(row: &Bytes) -> Option<impl Iterator<Item = Bytes> + use<>> {
     let number = row.get(..8)?.to_vec();
     let what = ChunkedPayload::decode(row.slice(8..)).ok()?;
@@ -97,7 +102,7 @@ fn chunk_keys(row: &Bytes) -> Option<impl Iterator<Item = Bytes> + use<>> {
 }
 
 impl Disks {
-    /// Watches the disks of stores at their (datacenter, number), in this order.
+    /// Starts observing the disks, which must be sorted by (datacenter, store) index.
     pub fn watch(disks: Vec<(Place, MemoryStorage)>) -> Self {
         let watched = Self { disks: Arc::new(Mutex::new(disks)), held: Arc::default(), lost: Arc::default() };
         for (at, (_, disk)) in watched.disks().iter().enumerate() {
@@ -132,7 +137,7 @@ impl Disks {
         self.lost.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk at a place was lost, and there is another.
+    /// Records that a store's disk was destroyed, and observes `disk` instead.
     pub fn replace(&self, place: Place, disk: MemoryStorage) {
         let mut disks = self.disks();
         if let Some(at) = disks.iter().position(|(known, _)| *known == place) {
@@ -148,7 +153,7 @@ impl Disks {
         }
     }
 
-    /// Another store has the place of the one whose disk was lost.
+    /// Records that the replacement of a store with a destroyed disk has completed.
     pub fn replaced(&self, place: Place, now: Duration) {
         let at = self.disks().iter().position(|(known, _)| *known == place);
         for lost in self.lost().iter_mut().filter(|lost| Some(lost.at) == at) {
@@ -156,7 +161,8 @@ impl Disks {
         }
     }
 
-    /// Where a message is on disk now, or was on one that is lost: what was told of it may be from before.
+    /// Returns the stores on which a message has become durable. Destroyed disks are included, because a
+    /// response may predate their loss.
     pub fn copies(&self, message: Message) -> Copies {
         self.disks().iter().for_each(|(_, disk)| disk.settle());
         let held = self.held().get(&message).copied().unwrap_or_default();
@@ -165,12 +171,14 @@ impl Disks {
         self.of(had.fold(held, |bits, lost| bits | 1 << lost.at))
     }
 
-    /// Of these copies, those on disks that are no more, and since when nobody may count on them.
+    /// Returns the copies of a message that were only on destroyed disks, each with the time after which it
+    /// must not count.
     pub fn destroyed(&self, message: Message) -> Vec<(Place, Duration)> {
         let held = self.held().get(&message).copied().unwrap_or_default();
         let mut destroyed: BTreeMap<usize, Option<Duration>> = BTreeMap::new();
         for lost in self.lost().iter().filter(|lost| lost.messages.contains(&message)) {
-            // The last of several at one place; the one that is not replaced yet comes last.
+            // If a store lost several disks, the last one wins. A disk that is not yet replaced is always the
+            // last.
             destroyed.insert(lost.at, lost.replaced);
         }
         let disks = self.disks();
@@ -184,10 +192,10 @@ impl Disks {
         Copies(here.map(|(_, (place, _))| *place).collect())
     }
 
-    /// What is on all disks, read anew.
+    /// Scans all disks and returns the current copies of every message.
     ///
     /// # Panics
-    /// If a disk cannot be read.
+    /// Panics if a disk cannot be read.
     pub async fn read(&self) -> BTreeMap<Message, Copies> {
         let mut bits: BTreeMap<Message, u32> = BTreeMap::new();
         let disks: Vec<MemoryStorage> = self.disks().iter().map(|(_, disk)| disk.reopen()).collect();
@@ -205,7 +213,7 @@ impl Disks {
     }
 }
 
-/// Whether all chunks of the large record at a place are there.
+/// Returns whether all chunks of the large record with this key are on the disk.
 async fn has_payload(disk: &MemoryStorage, place: &Bytes) -> bool {
     let row = disk.get(Space::new(PAYLOADS), place.clone()).await.expect("a disk in memory");
     let Some(keys) = row.as_ref().and_then(chunk_keys) else { return false };
@@ -217,7 +225,7 @@ async fn has_payload(disk: &MemoryStorage, place: &Bytes) -> bool {
     true
 }
 
-/// The message of a row, and whether its payload is elsewhere.
+/// Returns the message in a record row, and whether it is a large message.
 fn message_of(row: Bytes) -> Option<(Message, bool)> {
     let record = Record::decode(row).ok()?;
     let body = RecordBody::decode(record.body).ok()?;

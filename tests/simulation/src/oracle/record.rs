@@ -1,4 +1,5 @@
-//! The record: plain data, so that a bad history can be written down in a test.
+//! The oracle's record of a run. It is plain data, so tests can construct histories that violate an
+//! invariant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +13,7 @@ use super::deletions::Deletions;
 use super::disks::{Copies, Place};
 use crate::faults::Kind;
 
-/// A message, by the order in which pushes began.
+/// The oracle's number for a message, assigned in the order in which pushes start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Message(pub u64);
 
@@ -22,10 +23,12 @@ impl fmt::Display for Message {
     }
 }
 
-/// (topic, message ID).
+/// A message ID together with its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
+    /// Index of the topic in the plan.
     pub topic: usize,
+    /// The message ID within the topic.
     pub id: u64,
 }
 
@@ -35,64 +38,81 @@ impl fmt::Display for Name {
     }
 }
 
-/// How many there are of what.
+/// The datacenters and stores of the simulated cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Deployment {
-    /// By datacenter, its stores' names; each holds every bucket.
+    /// Store names by datacenter index. Every store has every bucket.
     pub stores: Vec<Vec<String>>,
-    /// By datacenter.
+    /// Datacenter names by index.
     pub names: Vec<String>,
 }
 
 impl Deployment {
-    /// On how many stores an acknowledged message is.
+    /// Returns the number of stores that must have an acknowledged message.
     pub fn stores_min(&self) -> usize {
         self.stores.iter().map(Vec::len).sum::<usize>().min(2)
     }
 
+    /// Returns the number of datacenters that must have an ordered message.
     pub fn datacenters_min(&self) -> usize {
         self.names.len().min(2)
     }
 }
 
+/// One attempt to push one message. Times are measured from the start of the run.
 #[derive(Clone, Debug)]
 pub struct Push {
+    /// Index of the topic in the plan.
     pub topic: usize,
-    /// Of the push server.
+    /// Index of the push server's datacenter.
     pub datacenter: usize,
+    /// Name of the publisher.
     pub publisher: String,
-    /// Which PushStream, if by one.
+    /// The publisher's stream number, or `None` for a unary push.
     pub stream: Option<u64>,
+    /// The requested ack level.
     pub level: AckLevel,
-    /// What its producer calls it. A message pushed again is another one under the same name.
+    /// The producer ID and sequence number, if any. A retry is a separate `Push` with the same value.
     pub produced: Option<Produced>,
-    /// Its producer pushes through any datacenter, in any order, and more than once.
+    /// Whether the publisher pushes through any datacenter, out of order and repeatedly.
     pub roams: bool,
+    /// When the push started.
     pub sent: Duration,
+    /// When the push completed, or `None` while it is in flight.
     pub ended: Option<Duration>,
+    /// The result that the client observed.
     pub outcome: Outcome,
 }
 
-/// Why a publisher that stops in the middle of a payload hears of none of its pushes.
+/// The error for the pushes in flight when a publisher abandons its stream in the middle of a payload.
 pub const VANISHED: &str = "its publisher has vanished";
 
+/// The result of a push, as its client observed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
+    /// The push is still in flight.
     Waiting,
+    /// The push was acknowledged.
     Acked(Acked),
-    /// Certainly not stored.
+    /// The push failed with this error and was definitely not stored.
     Refused(String),
-    /// It may have been stored.
+    /// The push failed with this error but may have been stored.
     Unknown(String),
 }
 
+/// The acknowledgement of a push.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Acked {
+    /// The ack level that the push reached.
     pub reached: AckLevel,
+    /// The message ID, if the response had one. For a duplicate, the ID of the original.
     pub id: Option<u64>,
+    /// The receipt in its text form.
     pub receipt: String,
-    /// Where it was on disk at this moment; a duplicate: where some message of its name was.
+    /// The stores that had the message at this moment. For a duplicate, those of the best-replicated message
+    /// with the same deduplication key.
     pub copies: Copies,
+    /// Whether the push was reported as a duplicate.
     pub duplicate: bool,
 }
 
@@ -112,7 +132,7 @@ impl fmt::Display for Outcome {
 }
 
 impl Push {
-    /// The level that was reached, if it was acknowledged.
+    /// Returns the ack level that was reached, or `None` if the push was not acknowledged.
     pub fn reached(&self) -> Option<AckLevel> {
         match &self.outcome {
             Outcome::Acked(acked) => Some(acked.reached),
@@ -120,110 +140,126 @@ impl Push {
         }
     }
 
-    /// Whether it must never be lost.
+    /// Returns whether the push was acknowledged at LOCAL or above, and so must never be lost.
     pub fn is_durable(&self) -> bool {
         self.reached() >= Some(AckLevel::Local)
     }
 }
 
-/// The first time that a message was seen under a name, and where it was on disk then.
+/// The first observation of a message under an ID.
 #[derive(Clone, Debug)]
 pub struct Sighting {
+    /// The message that was observed.
     pub message: Message,
+    /// When it was observed.
     pub at: Duration,
+    /// A description of the response that contained it.
     pub by: String,
+    /// The stores that had the message at that time.
     pub copies: Copies,
-    /// Of these, those on disks that were destroyed, each with the time from which on nobody might count on it.
+    /// The entries of `copies` whose disk was destroyed, each with the time after which it must not count.
     pub destroyed: Vec<(Place, Duration)>,
 }
 
-/// What the clients of one subscription have seen.
+/// The observations of all clients of one subscription.
 #[derive(Clone, Debug, Default)]
 pub struct Subscription {
-    /// When Subscribe had returned, and every ID up to which was then behind it. `None` until it has.
+    /// When `Subscribe` first returned, and the initial position. `None` until then.
     pub began: Option<(Duration, u64)>,
-    /// At LATEST.
+    /// Whether the subscription starts at LATEST.
     pub late: bool,
-    /// IDs that a client has got, and when first.
+    /// The time of the first delivery of each ID.
     pub got: BTreeMap<u64, Duration>,
-    /// The same, of those with a key, by key and ID.
+    /// The time of the first delivery of each keyed message, by (key, ID).
     pub keyed: BTreeMap<(u64, u64), Duration>,
-    /// IDs that a client has acknowledged: when it first began to.
+    /// The time when a client first started to acknowledge each ID.
     pub acknowledged: BTreeMap<u64, Duration>,
-    /// Positions that were told.
+    /// The positions that the server has reported.
     pub positions: Vec<Position>,
+    /// The subscription's ack mode.
     pub mode: Mode,
-    /// IDs that were moved to the dead letter topic, and those that they have there: one each.
+    /// Maps each dead-lettered ID to its IDs in the dead-letter topic. There should be exactly one.
     pub letters: BTreeMap<u64, BTreeSet<u64>>,
-    /// How often an ID came to a client, all clients together.
+    /// The number of deliveries of each ID, across all clients.
     pub times: BTreeMap<u64, u64>,
-    /// Deliveries of messages with keys, in the order in which they came.
+    /// The deliveries of keyed messages, in order of arrival.
     pub holds: Vec<Hold>,
 }
 
-/// How a subscription acknowledges.
+/// The ack mode of a subscription.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
+    /// The next pop acknowledges the previous deliveries.
     #[default]
     OnNextPop,
+    /// The client acknowledges each delivery explicitly.
     Explicit,
-    /// At most once.
+    /// Messages are acknowledged before delivery (at most once).
     Immediate,
 }
 
-/// A message with a key, with one client.
+/// A period during which a keyed message was outstanding at one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
-    /// The fencing token of the dispatcher that handed it out.
+    /// The fencing token of the dispatcher that delivered the message.
     pub dispatcher: u64,
+    /// The number of the message's key.
     pub key: u64,
+    /// The message ID.
     pub id: u64,
+    /// The client ID.
     pub client: String,
-    /// It was handed out after this; unknown of what came by stream.
+    /// When the Pop started, which is a lower bound on the delivery time. `None` for a stream.
     pub asked: Option<Duration>,
+    /// When the client received the message.
     pub from: Duration,
-    /// Until here the client had certainly not let go of it; later at the latest by its ack deadline.
+    /// The client definitely had the message until this time. It is never later than the ack deadline.
     pub until: Duration,
 }
 
+/// A subscription position that a server reported.
 #[derive(Clone, Copy, Debug)]
 pub struct Position {
+    /// When the client received it.
     pub at: Duration,
+    /// The highest ID up to which everything was acknowledged.
     pub position: u64,
 }
 
-/// (instance, generation) of a subscription, as the tokens of its deliveries say.
+/// The (instance, generation) of a subscription, taken from its delivery tokens.
 pub type Era = (u64, u64);
 
-/// What the clients of one subscription have seen that is taken back to earlier places, or deleted and created again.
+/// The observations of a subscription that is repeatedly rewound by seeks, or deleted and recreated.
 #[derive(Clone, Debug, Default)]
 pub struct Replayed {
-    /// It is deleted and created again, at the first ID; else sought.
+    /// `true` if it is deleted and recreated at the first ID, and `false` if it is rewound by seeks.
     pub deleted: bool,
-    /// When it was created last. `None`: not yet, or it is being sought, deleted or created: nobody knows how it is.
+    /// When it was last created. `None` before that, and while a seek, deletion or creation makes its state
+    /// unknown.
     pub stands_since: Option<Duration>,
-    /// By generation, every ID up to which was behind it when it began.
+    /// The initial position of each generation.
     pub bases: BTreeMap<u64, u64>,
-    /// When a delivery of an instance was first seen.
+    /// The time of the first delivery from each instance.
     pub instances: BTreeMap<u64, Duration>,
-    /// IDs that a client has got, by era.
+    /// The delivered IDs, by era.
     pub got: BTreeSet<(Era, u64)>,
-    /// When a client first began to acknowledge a delivery.
+    /// The time when a client first started to acknowledge each delivery.
     pub acknowledged: BTreeMap<(Era, u64), Duration>,
-    /// Positions that were told of a generation.
+    /// The reported positions, each with its generation.
     pub positions: Vec<(u64, Position)>,
 }
 
 impl Replayed {
-    /// The generation that there is, and what is behind it.
+    /// Returns the current generation and its initial position.
     pub fn last(&self) -> (u64, u64) {
         self.bases.last_key_value().map_or((0, 0), |(generation, base)| (*generation, *base))
     }
 
-    /// Of `ids`, those that the present era has still to deliver; all of them while nobody knows which that is.
+    /// Returns the `ids` that the current era still has to deliver. While the era is unknown, no delivery
+    /// counts.
     pub fn lacks(&self, ids: impl Iterator<Item = u64>) -> Vec<u64> {
         let (generation, base) = self.last();
-        // One that was deleted and created again is known by a delivery that came since.
+        // A recreated subscription's instance is known only after a delivery that followed its creation.
         let newest = self.instances.last_key_value();
         let stands = self
             .stands_since
@@ -233,29 +269,33 @@ impl Replayed {
     }
 }
 
-/// What was done to the cluster, and how long.
+/// A fault that was injected into the cluster.
 #[derive(Clone, Debug)]
 pub struct Fault {
+    /// The kind of fault.
     pub kind: Kind,
+    /// When the fault started.
     pub from: Duration,
+    /// When the fault ended, or `None` while it is active.
     pub until: Option<Duration>,
-    /// Nodes that it touched, and those at an end of a link that it touched.
+    /// The affected nodes, including the endpoints of affected links.
     pub nodes: BTreeSet<String>,
-    /// Datacenters whose links to others it touched.
+    /// The datacenters whose links to other datacenters were affected.
     pub datacenters: BTreeSet<String>,
 }
 
 impl Fault {
+    /// Returns whether the fault was active at any time in `from..=until`.
     pub fn overlaps(&self, from: Duration, until: Duration) -> bool {
         self.from <= until && self.until.is_none_or(|end| end >= from)
     }
 
-    /// Whether it touched a datacenter's links or any of its nodes.
+    /// Returns whether the fault affected a datacenter's links or any of its nodes.
     pub fn touches(&self, datacenter: &str) -> bool {
         self.datacenters.contains(datacenter) || self.nodes.iter().any(|node| node.starts_with(datacenter))
     }
 
-    /// Whether it touched a datacenter's push server or one of its stores.
+    /// Returns whether the fault affected a datacenter's push server or one of its stores.
     pub fn is_on_push_path_of(&self, datacenter: &str) -> bool {
         let is_on_it = |node: &String| {
             let rest = node.strip_prefix(datacenter).unwrap_or_default();
@@ -265,39 +305,51 @@ impl Fault {
     }
 }
 
+/// The result of a `GetReceipt` call.
 #[derive(Clone, Copy, Debug)]
 pub struct ResolvedReceipt {
+    /// The message that the receipt belongs to.
     pub message: Message,
+    /// The reported state.
     pub state: ReceiptState,
+    /// The reported message ID, or 0 if there is none.
     pub id: u64,
+    /// Index of the datacenter that served the call.
     pub datacenter: usize,
 }
 
-/// A time at which everything was to be ordered and delivered, and what was not.
+/// The result of waiting for all messages to be ordered and delivered.
 #[derive(Clone, Debug)]
 pub struct Settled {
+    /// A description of the run's phase.
     pub when: String,
+    /// How long the wait took.
     pub took: Duration,
-    /// Acknowledged, held by a store that lives, and not seen under an ID.
+    /// Messages that are acknowledged and on a live store, but were not seen with an ID.
     pub not_ordered: Vec<Message>,
-    /// Subscription, and IDs that none of its clients got.
+    /// Each subscription that is behind, with the IDs that none of its clients received.
     pub not_delivered: Vec<(String, Vec<u64>)>,
 }
 
 /// A voter that was started on a copy of its directory.
 #[derive(Clone, Debug)]
 pub struct VoterRestore {
+    /// Name of the voter.
     pub node: String,
     /// Whether the copy lacks writes that the peers have had time to record.
     pub is_stale: bool,
+    /// How its quarantine ended.
     pub outcome: RestoreOutcome,
 }
 
 /// How the quarantine of a restored voter ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreOutcome {
+    /// The voter exited.
     Stopped,
+    /// The voter left its quarantine and rejoined its groups.
     Rejoined,
+    /// The voter was still in quarantine at the timeout.
     StillQuarantined,
 }
 
@@ -310,38 +362,44 @@ pub struct TimeRead {
     pub found: Option<u64>,
 }
 
-/// Everything that the checks look at.
+/// All observations of a run. This is the only input of the checkers.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
+    /// The datacenters and stores of the cluster.
     pub deployment: Deployment,
-    /// By message number.
+    /// All pushes, indexed by message number.
     pub pushes: Vec<Push>,
-    /// Publishers by stream that have some payloads in chunks: these and their others wait for each other's IDs.
+    /// Streaming publishers that mix large and small payloads. They wait for IDs whenever they change lanes.
     pub lane_changers: BTreeSet<String>,
-    /// More than one sighting of a name is more than one message under it.
+    /// The messages observed under each ID. More than one is a violation.
     pub named: BTreeMap<Name, Vec<Sighting>>,
-    /// By topic and consumer.
+    /// The regular subscriptions, by topic index and consumer name.
     pub subscriptions: BTreeMap<(usize, String), Subscription>,
-    /// The same.
+    /// The subscriptions that are rewound or recreated, by topic index and consumer name.
     pub replayed: BTreeMap<(usize, String), Replayed>,
+    /// The injected faults, in start order.
     pub faults: Vec<Fault>,
-    /// When a coordinator of which datacenter let fresh messages overtake its backlog.
+    /// The time and datacenter of each case in which a coordinator let new messages overtake its backlog.
     pub overtakes: Vec<(Duration, String)>,
+    /// The receipts that were resolved at the end of the run.
     pub receipts: Vec<ResolvedReceipt>,
-    /// What was said to have expired.
+    /// Descriptions of the expired ranges reported for topics with long retention.
     pub expired: Vec<String>,
-    /// Large payloads that were had whole.
+    /// Number of large payloads that were fetched completely.
     pub fetched: u64,
-    /// What was received that nobody has pushed.
+    /// Descriptions of received messages that match no push.
     pub foreign: Vec<String>,
+    /// The results of the liveness waits.
     pub settled: Vec<Settled>,
-    /// At the end, by datacenter and topic: all that Read gives, from ID 1 on.
+    /// The final read of each (datacenter, topic), as (ID, message) from ID 1 on.
     pub at_the_end: BTreeMap<(usize, usize), Vec<(u64, Message)>>,
-    /// At the end, by message: where it is on disk.
+    /// The stores that have each message at the end of the run.
     pub copies_at_the_end: BTreeMap<Message, Copies>,
-    /// Topics whose messages do not stay.
+    /// The observations of the short-retention topic and the recreated topic.
     pub brief: Brief,
+    /// The deletions and uses of the recreated topic.
     pub deletions: Deletions,
+    /// The voters that were restored from a copy of their directory.
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.
     pub time_read: Option<Result<TimeRead, String>>,
@@ -350,28 +408,31 @@ pub struct Record {
 }
 
 impl Record {
+    /// Creates an empty record.
     pub fn new(deployment: Deployment) -> Self {
         Self { deployment, ..Self::default() }
     }
 
+    /// Returns whether the run has finished.
     pub fn is_finished(&self) -> bool {
         self.unfinished_at.is_none()
     }
 
+    /// Returns the push of `message`, if it is in this record.
     pub fn push(&self, message: Message) -> Option<&Push> {
         self.pushes.get(usize::try_from(message.0).ok()?)
     }
 
     pub(super) fn push_mut(&mut self, message: Message) -> &mut Push {
-        &mut self.pushes[usize::try_from(message.0).expect("it was counted in memory")]
+        &mut self.pushes[usize::try_from(message.0).expect("the index fits in usize")]
     }
 
-    /// All messages with what became of their push.
+    /// Returns all messages with their pushes, in start order.
     pub fn messages(&self) -> impl Iterator<Item = (Message, &Push)> {
         (0..).map(Message).zip(&self.pushes)
     }
 
-    /// Messages of one name, of each name that was used.
+    /// Groups the messages that have a producer by (topic, producer ID and sequence number).
     pub fn by_name(&self) -> BTreeMap<(usize, Produced), Vec<Message>> {
         let mut names: BTreeMap<_, Vec<Message>> = BTreeMap::new();
         for (message, push) in self.messages() {
@@ -382,7 +443,7 @@ impl Record {
         names
     }
 
-    /// The messages that have an ID or are duplicates of one that has.
+    /// Returns the messages that have an ID or are duplicates of a message that has one.
     pub fn ordered(&self) -> BTreeSet<Message> {
         let mut ordered: BTreeSet<Message> = self.ids().into_keys().collect();
         for messages in self.by_name().into_values() {
@@ -393,7 +454,7 @@ impl Record {
         ordered
     }
 
-    /// Each message's IDs; there should be one.
+    /// Returns the observed IDs of each message. There should be exactly one.
     pub fn ids(&self) -> BTreeMap<Message, Vec<u64>> {
         let mut ids: BTreeMap<Message, Vec<u64>> = BTreeMap::new();
         for (name, sightings) in &self.named {

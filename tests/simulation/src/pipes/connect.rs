@@ -1,4 +1,4 @@
-//! How a connection comes to be: a packet there and one back, and a queue of those who wait to be accepted.
+//! Connection setup: the handshake and the accept queue.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,8 @@ use super::end::End;
 use super::half::Half;
 use super::{Connection, Pipes, host_of};
 
-/// A first packet that is lost is sent again after so long, counted from the first (Linux: 1 s, doubling).
+/// Times at which the SYN is sent, in milliseconds after the first attempt. Linux starts at 1 s and doubles
+/// the interval.
 const FIRST_PACKET_AGAIN: [u64; 4] = [0, 1_000, 3_000, 7_000];
 
 #[derive(Debug)]
@@ -69,12 +70,13 @@ impl Pipes {
         match listener.try_send(Box::new(far)) {
             Ok(()) => Ok(Box::new(near)),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(io::ErrorKind::ConnectionRefused.into()),
-            // The queue of those who wait is full: the first packet is dropped, and in the end nobody waits.
+            // The accept queue is full, so the SYN is dropped and the dial hangs until the caller gives up.
             Err(mpsc::error::TrySendError::Full(_)) => std::future::pending().await,
         }
     }
 
-    /// The first packet and its answer: for ever where each of its repetitions is lost.
+    /// Waits until a SYN reaches `to` over a link that works in both directions. Never returns if all
+    /// attempts are lost.
     async fn pass(&self, from: &str, to: &str) {
         let began = Instant::now();
         for at in FIRST_PACKET_AGAIN {

@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 16 * 1024;
 pub(super) struct End {
     pipes: Pipes,
     number: u64,
-    /// Which of the connection's hosts has it: also the direction that it writes.
+    /// Index of this end's host in the connection, which is also the direction in which it writes.
     side: usize,
     outgoing: Arc<Mutex<Half>>,
     incoming: Arc<Mutex<Half>>,
@@ -29,7 +29,7 @@ pub(super) struct End {
 
 impl fmt::Debug for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "End({}.{})", self.number, self.side)
+        write!(f, "PipeSocket({}.{})", self.number, self.side)
     }
 }
 
@@ -44,7 +44,8 @@ impl End {
         Self { pipes, number, side, outgoing, incoming, to_read: None, to_write: None }
     }
 
-    /// Bytes for the reader, none at the end; or when it is worth to look again, `None` where somebody will say.
+    /// Reads up to `max_bytes`. Empty bytes mean end of stream. If the read would block, returns `Err` with
+    /// the time to retry, or with `None` to wait for a wakeup.
     fn read(&self, most: usize, context: &Context<'_>) -> Result<io::Result<Bytes>, Option<Instant>> {
         let now = Instant::now();
         let mut state = self.pipes.state();
@@ -69,7 +70,8 @@ impl End {
         Ok(Ok(bytes))
     }
 
-    /// How many bytes are taken; or when there may be room.
+    /// Returns the number of bytes accepted. If the write would block, returns `Err` with the time when space
+    /// may be free.
     fn write(&self, bytes: &[u8], context: &Context<'_>) -> Result<io::Result<usize>, Option<Instant>> {
         let now = Instant::now();
         let state = self.pipes.state();
@@ -106,7 +108,7 @@ impl End {
     }
 }
 
-/// Pending until `at`, or until somebody wakes the task.
+/// Returns `Pending` and arranges a wakeup at `at`, if given.
 fn wait<T>(
     timer: &mut Option<Pin<Box<Sleep>>>,
     at: Option<Instant>,

@@ -1,4 +1,4 @@
-//! One direction of one connection: what its writer has sent and its reader has not read.
+//! One direction of a connection: the bytes that are written but not yet read.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{SEND_BUFFER_BYTES, Way};
 
-/// What is written at once; nothing in it is the end.
+/// The bytes of one write. An empty chunk marks the end of the stream.
 #[derive(Debug)]
 pub(super) struct Chunk {
     pub(super) written: Instant,
@@ -20,16 +20,16 @@ pub(super) struct Chunk {
 #[derive(Debug, Default)]
 pub(super) struct Half {
     pub(super) chunks: VecDeque<Chunk>,
-    /// What was read, and when its writer may know.
+    /// Byte counts that have been read, each with the time when its acknowledgement reaches the writer.
     freed: VecDeque<(Instant, usize)>,
     used: usize,
     sent_until: Option<Instant>,
     last_due: Option<Instant>,
-    /// After a stall: when what was lost has been sent again.
+    /// When the retransmission after a stall completes.
     pub(super) open_at: Option<Instant>,
     pub(super) ended: bool,
     pub(super) reader_is_gone: bool,
-    /// From when on the writer's end is no connection any more.
+    /// When the writer's end sees a connection reset.
     pub(super) reset_at: Option<Instant>,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
@@ -40,7 +40,8 @@ impl Half {
         self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
     }
 
-    /// The reader's host answers bytes with a reset: what is under way, once it is sent again; else the next.
+    /// Marks the connection as unknown to the reader's host. The writer gets a reset at `retransmit_at` if
+    /// bytes are in flight, and otherwise after its next write.
     pub(super) fn is_unknown_there(&mut self, sent_again: Instant) {
         self.reader_is_gone = true;
         if self.used > 0 {
@@ -52,7 +53,7 @@ impl Half {
         SEND_BUFFER_BYTES - self.used
     }
 
-    /// When there is more room.
+    /// Returns when more buffer space becomes free.
     pub(super) fn next_freed(&self) -> Option<Instant> {
         self.freed.front().map(|(at, _)| *at)
     }
@@ -77,7 +78,7 @@ impl Half {
         self.reader.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Up to `most` bytes of the first chunk; the writer gets room back at `known`.
+    /// Takes up to `max_bytes` from the first chunk. The writer regains the space at `acked_at`.
     pub(super) fn take(&mut self, most: usize, known: Instant) -> Bytes {
         let Some(chunk) = self.chunks.front_mut() else { return Bytes::new() };
         let taken = chunk.bytes.split_to(most.min(chunk.bytes.len()));

@@ -1,4 +1,5 @@
-//! Waits until all is ordered and delivered that must be, and writes down what is not within the bound.
+//! The liveness check: waits for messages to be ordered and delivered, and records those that miss the time
+//! limit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,15 +10,15 @@ use trunkline_types::{GroupId, Role};
 use super::Run;
 use crate::oracle::{Message, Mode, Record, Settled};
 
-/// Everything is ordered and delivered so soon after the last fault.
+/// Time limit for ordering and delivering everything after the last fault.
 const BOUND: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(500);
-/// Where nothing is promised, wrong things have so long to happen.
+/// How long to keep running when progress is not guaranteed, so that safety violations can still show.
 const NOTHING_PROMISED: Duration = Duration::from_secs(8);
 
 impl Run {
-    /// Waits until every acknowledged message that a live store holds is ordered and delivered to every subscription;
-    /// where the live nodes cannot promise that, only a while.
+    /// Waits until every acknowledged message on a live store is ordered and delivered to every subscription.
+    /// If too few nodes are alive to guarantee that, it only waits for a fixed time.
     pub(super) async fn settle(&self, when: &str) {
         if !self.is_promised() {
             self.world.tell(format_args!("{when}: nothing is promised"));
@@ -39,7 +40,7 @@ impl Run {
         self.oracle.with(|record| record.settled.push(settled));
     }
 
-    /// Whether the live voters are a quorum of every group and the live stores satisfy "two datacenters".
+    /// Returns whether every group has a quorum and enough stores are alive to meet the two-datacenter rule.
     fn is_promised(&self) -> bool {
         let cluster = self.cluster();
         let map = cluster.map();
@@ -90,7 +91,7 @@ fn is_done(settled: &Settled) -> bool {
     settled.not_ordered.is_empty() && settled.not_delivered.is_empty()
 }
 
-/// Of each subscription, the known IDs after its begin that no client of it has got, nor the dead letter topic.
+/// Returns, per subscription, the observed IDs after its start that were neither delivered nor dead-lettered.
 fn not_delivered(record: &Record) -> Vec<(String, Vec<u64>)> {
     let mut missing = Vec::new();
     for ((topic, consumer), subscription) in &record.subscriptions {

@@ -1,5 +1,6 @@
-//! What a message costs in frames between nodes: each is a wake-up, system calls and HTTP/2 on both sides, and at the planned
-//! peak they are most of the processor time (docs/profile.md). `-- --nocapture` prints the table.
+//! Counts the frames that nodes exchange per message. Each frame costs a wake-up, system calls and HTTP/2
+//! processing on both sides, and at the planned peak frames account for most of the CPU time
+//! (docs/profile.md). Run with `-- --nocapture` to print the table.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,22 +13,26 @@ use trunkline_testkit::{Client, MapBuilder};
 use trunkline_wire::v1::AckLevel;
 
 const TOPICS: usize = 4;
-/// 723 messages a second from three datacenters: the peak of the requirements.
+/// Push interval of each of the three publishers. Together they send 723 messages per second, the required
+/// peak.
 const PACE: Duration = Duration::from_nanos(3_000_000_000 / 723);
 const WARM: Duration = Duration::from_secs(3);
 const MEASURED: Duration = Duration::from_secs(4);
 const PUSH: Duration = Duration::from_secs(5);
-/// Of all nodes together, for a message that is on six disks and popped in three datacenters.
+/// Limit on the frames of all nodes for one message that is stored on six disks and popped in three
+/// datacenters.
 const FRAMES_PER_MESSAGE_MAX: f64 = 12.0;
-/// In a second where nothing happens. The metadata long polls of the six push and pop servers account for 45.
+/// Limit on the frames per second in an idle cluster. The metadata long polls of the six push and pop servers
+/// account for 45.
 const IDLE_FRAMES_MAX: f64 = 465.0;
 
-/// Ten subscriptions of each topic, as in the requirements, each popped seldom; and so few topics that they share little.
+/// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
+/// and there are too few topics to gain much from batching.
 const POLLED_TOPICS: u32 = 100;
 const POLLED: u32 = 10 * POLLED_TOPICS;
 const POLLED_EVERY: Duration = Duration::from_secs(25);
 const POLLED_PACE: Duration = Duration::from_millis(69);
-/// For a pop of three or four messages, with what it took to push and order these.
+/// Limit on the frames for one pop of three or four messages, including pushing and ordering them.
 const FRAMES_PER_POP_MAX: f64 = 25.0;
 
 fn topic(number: usize) -> String {
@@ -49,7 +54,7 @@ async fn publish(client: Client, process: trunkline_ports::Process) {
     }
 }
 
-/// Acknowledges what the pop before has brought; returns the tokens of what it brings.
+/// Acknowledges the `previous` tokens, pops, and returns the new tokens.
 async fn pop(client: &Client, topic: &str, consumer: &str, previous: Vec<Bytes>) -> Vec<Bytes> {
     let popped = client.pop(topic, consumer, previous).await.expect("all is well");
     popped.deliveries.into_iter().map(|delivery| delivery.token).collect()
@@ -64,7 +69,7 @@ async fn subscribe(client: Client, topic: String) {
     }
 }
 
-/// One of [`POLLED`] subscriptions, whose pops are evenly spread.
+/// Polls one of the [`POLLED_SUBSCRIPTIONS`] subscriptions. Their pops are spread evenly over time.
 async fn poll(client: Client, number: u32) {
     let (topic, consumer) = (polled_topic(number), format!("polls-{number}"));
     client.subscribe(&topic, &consumer).await.expect("all is well");
@@ -77,7 +82,7 @@ async fn poll(client: Client, number: u32) {
     }
 }
 
-/// Frames between nodes in a second, by method.
+/// Measures the frames per second between nodes, by method and direction.
 async fn rates(world: &World) -> BTreeMap<String, f64> {
     let before = world.network.tally();
     sleep(MEASURED).await;
@@ -92,7 +97,7 @@ async fn rates(world: &World) -> BTreeMap<String, f64> {
     after.iter().filter(|((path, _), _)| path.contains("internal")).map(rate).collect()
 }
 
-/// Sums them up, and prints them by size.
+/// Prints the rates divided by `per`, largest first, and returns their sum.
 fn total(what: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
     let total = rates.values().sum::<f64>() / per;
     eprintln!("{total:8.2}  {what}");
@@ -105,7 +110,7 @@ fn total(what: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
     total
 }
 
-/// A cluster, and how many frames it has a second while nothing happens.
+/// Starts a cluster and returns it with its idle frame rate per second.
 async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
     let cluster = Cluster::start(world, &map).await;
@@ -132,7 +137,7 @@ async fn count(world: World) {
     sleep(WARM).await;
     let busy = rates(&world).await;
     let busy = total("frames for each message", &busy, 723.0);
-    assert!(idle <= IDLE_FRAMES_MAX, "{idle:.0} frames a second where nothing happens");
+    assert!(idle <= IDLE_FRAMES_MAX, "{idle:.0} frames per second in an idle cluster");
     assert!(busy <= FRAMES_PER_MESSAGE_MAX, "{busy:.1} frames for each message");
 }
 

@@ -1,4 +1,4 @@
-//! One datacenter, where many start, gets two others.
+//! Grows a cluster from one datacenter to three.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use trunkline_testkit::{Client, Load, MapBuilder};
 use trunkline_types::Role;
 use trunkline_wire::v1::AckLevel;
 
-/// Between two pushes of one publisher.
+/// Interval between the pushes of one publisher.
 const PACE: Duration = Duration::from_millis(100);
 const TOPIC: &str = "growing";
 const PUSH: Duration = Duration::from_secs(5);
 
-/// All of the topic, as a datacenter has it.
+/// Reads the IDs and payloads of all messages of the topic in the client's datacenter.
 async fn everything(client: &Client) -> Vec<(u64, String)> {
     let mut all = Vec::new();
     loop {
@@ -29,7 +29,7 @@ async fn everything(client: &Client) -> Vec<(u64, String)> {
     }
 }
 
-/// Under load; then the first datacenter vanishes.
+/// Adds two datacenters under load, then crashes the original one.
 async fn one_becomes_three(world: World) {
     let sized = |builder: MapBuilder| builder.nodes(Role::MessageStore, 1).build();
     let (one, three) = (sized(MapBuilder::of(&["nyc"])), sized(MapBuilder::three_datacenters()));
@@ -39,7 +39,7 @@ async fn one_becomes_three(world: World) {
     let process = cluster.clients().process();
     let load = Load::start(&process, TOPIC, &cluster.clients_everywhere(), PACE, tell).await;
     load.wait_for_acks(50).await;
-    // There are logs that are closed, and will be copied, and some that go on, and will be followed.
+    // The restart leaves both closed logs, which will be copied, and open logs, which will be replicated.
     cluster.crash("nyc-message-store-1");
     cluster.begin("nyc-message-store-1");
     cluster.wait_until_ready().await;

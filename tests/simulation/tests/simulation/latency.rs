@@ -1,5 +1,5 @@
-//! The time budgets of ARCHITECTURE.md in simulated time, where no machine is slow: how often a message waits for the
-//! WAN before it can be read. What a real machine adds to it, `make bench` measures.
+//! Checks the latency budgets of ARCHITECTURE.md in simulated time, which shows how many WAN round trips a
+//! message needs before it is readable. `make bench` measures the overhead of real machines.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,32 +12,32 @@ use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::ClusterMap;
 use trunkline_wire::v1::{AckLevel, ReadRequest, pop_service};
 
-/// So many that each group has some.
+/// Enough topics to give each group some.
 const TOPICS: u32 = 8;
-/// Between two pushes of one publisher, of which each topic has one in each datacenter.
+/// Interval between the pushes of one publisher. Each topic has one publisher per datacenter.
 const PACE: Duration = Duration::from_millis(97);
-/// Until every session is with the nearest voter.
+/// Time for every session to move to the nearest voter.
 const WARM: Duration = Duration::from_secs(3);
 const MEASURED: Duration = Duration::from_secs(5);
 const PUSH: Duration = Duration::from_secs(5);
-/// A push that waits for no other datacenter: two disks and two hops.
+/// Budget for a push that waits for no other datacenter: two disk writes and two hops.
 const LOCAL_MS: u128 = 10;
-/// What may be added to the WAN's share: a tick each of the report, of the assignment and of the facts, half a one of the word
-/// that it is committed, and disks.
+/// Budget on top of the WAN delay: one batch interval each for the report, the assignment and the order
+/// events, half an interval for the commit notification, and disk writes.
 const TICKS_MS: u128 = 60;
 
-/// In milliseconds, by what took them.
+/// Latency samples in milliseconds, by label.
 #[derive(Clone, Default)]
 struct Figures(Arc<Mutex<BTreeMap<String, Vec<u128>>>>);
 
 impl Figures {
     fn add(&self, what: String, took: Duration) {
-        self.0.lock().expect("nobody panicked").entry(what).or_default().push(took.as_millis());
+        self.0.lock().expect("the lock is not poisoned").entry(what).or_default().push(took.as_millis());
     }
 
-    /// Checks that all figures whose name begins with `what` lie within bounds.
+    /// Asserts that all samples whose label starts with `label` are within `min..=max`.
     fn check(&self, what: &str, least: u128, most: u128) {
-        let figures = self.0.lock().expect("nobody panicked");
+        let figures = self.0.lock().expect("the lock is not poisoned");
         let mut found = 0;
         for (name, all) in figures.iter().filter(|(name, _)| name.starts_with(what)) {
             let (low, high) = (all.iter().min().expect("one"), all.iter().max().expect("one"));
@@ -48,7 +48,7 @@ impl Figures {
     }
 }
 
-/// The payload says from where and when.
+/// Pushes messages whose payloads contain the origin and the send time.
 async fn publish(client: Client, topic: String, level: AckLevel, begun: Instant, figures: Figures) {
     let mut ticks = interval(PACE);
     loop {
@@ -90,7 +90,7 @@ async fn measure(world: &World, map: &ClusterMap) -> Figures {
     for number in 0..TOPICS {
         let topic = format!("topic-{number}");
         clients[0].create_topic(&topic).await.expect("all is well");
-        // Spread over the pace, so that no two of them wait for the same.
+        // Stagger the publishers over the push interval so that they do not wait for the same batch.
         sleep(PACE / TOPICS).await;
         let level = if number % 2 == 0 { AckLevel::Local } else { AckLevel::Ordered };
         for client in &clients {
@@ -104,8 +104,9 @@ async fn measure(world: &World, map: &ClusterMap) -> Figures {
     figures
 }
 
-/// Round trips of 150 ms: 2 r after the push where the leader is elsewhere than the origin, 2.5 r where it is there, and
-/// half a round trip less in the leader's own datacenter.
+/// Measures with a round trip r of 150 ms. A message is readable 2 r after the push if the leader is outside
+/// the origin datacenter, and after 2.5 r otherwise. The leader's own datacenter can read it half a round
+/// trip earlier.
 async fn pessimistic(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
     let figures = measure(&world, &map).await;
@@ -121,8 +122,8 @@ fn a_message_waits_for_the_wan_no_more_often_than_it_must_at_150_ms() {
     Simulation::check(1, pessimistic);
 }
 
-/// The measured round trips, 33, 70 and 72 ms, and leaders in New York and Kansas City: at most a report and a commit
-/// between those two (66 ms), and what has the longest way to Seattle.
+/// Measures with the real round trips (33, 70 and 72 ms) and leaders in New York and Kansas City. The worst
+/// case is a report and a commit between those two (66 ms), plus the longest route to Seattle.
 async fn measured(world: World) {
     let map = MapBuilder::three_datacenters().groups(4, 2).build();
     let figures = measure(&world, &map).await;
@@ -137,7 +138,8 @@ fn a_message_waits_for_the_wan_no_more_often_than_it_must_at_the_measured_round_
     Simulation::check(1, measured);
 }
 
-/// Nothing else is proposed meanwhile, which would tell followers of the commit by the way.
+/// Checks how soon a new topic is listed. The cluster is idle, so no later proposal carries the commit index
+/// to the followers.
 async fn listed(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
     let cluster = Cluster::start(&world, &map).await;

@@ -1,5 +1,6 @@
-//! The real transport, tonic and HTTP/2, over simulated byte pipes: deadlines, keepalive, half-open connections, flow
-//! control. Each scenario runs under some seeds, together a few hundred, each twice: same seed, same bytes.
+//! Tests the real transport (tonic and HTTP/2) over simulated byte pipes: deadlines, keepalive, half-open
+//! connections and flow control. The scenarios use a few hundred seeds in total. Each seed runs twice and
+//! must deliver the same bytes.
 
 mod bed;
 mod calls;

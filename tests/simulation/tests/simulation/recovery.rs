@@ -89,7 +89,7 @@ fn stores_leave_a_voter_that_is_cut_off_from_the_other_voters() {
 
 #[test]
 fn store_that_returns_after_two_minutes_delays_no_consumer() {
-    // With few facts kept, the store has to copy its index.
+    // If the voters keep few order events, the store has to copy its index.
     for fact_runs_kept in [Options::default().message_id.fact_runs_kept, 8] {
         Simulation::check(1, |world| async move {
             let mut options = Options::default();

@@ -1,4 +1,4 @@
-//! A few whole seeds, each run twice; `make sim` runs many.
+//! Runs the full simulation for a few seeds, twice each. `make sim` runs many more.
 
 use trunkline_simulation::run::explore;
 use trunkline_simulation::{Simulation, World};
@@ -14,19 +14,19 @@ fn whatever_fails_every_promise_is_kept_and_a_seed_has_one_history() {
     Simulation::check(4, nothing_is_wrong);
 }
 
-/// Seeds that found a defect once. (What a seed stands for moves when the simulator's choices do; the tables and service
-/// tests named here stay.)
+/// Reruns seeds that once found a bug. A seed's scenario changes whenever the simulator's random choices do,
+/// so unit and service tests are the lasting regression tests.
 #[test]
 fn seeds_that_found_something_stay_mended() {
     for (seed, found) in [
         (
             1,
-            "facts were taken only from the local voter: `a_voter_that_hears_its_leader_no_more_sends_stores_to_one_that_does`",
+            "stores took order events only from the local voter",
         ),
         (81, "an index copied from a store that had itself just copied had a gap"),
         (
             113,
-            "a leader that a cut-off voter still took for one: `a_voter_that_hears_no_leader_sends_stores_to_one_that_does`",
+            "an isolated voter still believed in a former leader",
         ),
     ] {
         let (_, outcomes) = Simulation::new(seed).run(explore);

@@ -1,4 +1,4 @@
-//! The simulator itself: a seed decides everything, and different seeds differ.
+//! Tests the simulator itself: the seed determines the whole run, and different seeds give different runs.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Three Raft nodes, a cut and a crash.
+//! Runs three Raft nodes through partitions and crashes.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ async fn seconds(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
 
-/// Each node in turn is cut off, then killed and started again; which goes first the seed decides.
+/// Isolates one node, restarts the second, and cuts the third off in one direction. The seed selects the
+/// first node.
 async fn a_cut_and_a_crash(world: World) {
     let mut cluster = RaftCluster::start(&world).await;
     let voters = cluster.voters();
@@ -40,7 +41,7 @@ fn nothing_committed_is_lost_and_a_seed_has_one_history() {
     Simulation::check(6, a_cut_and_a_crash);
 }
 
-/// All crash at once; what was synced is enough to go on.
+/// Crashes all nodes at once. They must recover from their synced data.
 async fn power_fails(world: World) {
     let mut cluster = RaftCluster::start(&world).await;
     let voters = cluster.voters();

@@ -1,4 +1,4 @@
-//! Three datacenters, all five services, their production code.
+//! Runs the production code of all five services in three datacenters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Load, MapBuilder};
 
-/// Between two pushes of one publisher.
+/// Interval between the pushes of one publisher.
 const PACE: Duration = Duration::from_millis(200);
 
 async fn begin(world: &World) -> (Cluster, Load) {
@@ -20,7 +20,7 @@ async fn begin(world: &World) -> (Cluster, Load) {
     (cluster, load)
 }
 
-/// Nothing goes wrong, and nobody says so.
+/// Runs without faults, and asserts that no warning or error is logged.
 async fn all_is_well(world: World) {
     let (cluster, load) = begin(&world).await;
     load.wait_for_acks(60).await;
@@ -54,7 +54,7 @@ fn everything_is_popped_once_in_one_order_everywhere_although_a_datacenter_was_c
     Simulation::check(2, a_datacenter_is_cut_off);
 }
 
-/// One node of each kind crashes, one after another, and comes back.
+/// Crashes and restarts one node of each role in turn.
 async fn one_of_each_kind_crashes(world: World) {
     let (mut cluster, load) = begin(&world).await;
     let datacenters = ["nyc", "mci", "sea"];
@@ -76,7 +76,7 @@ fn any_node_may_crash_and_nothing_acknowledged_is_lost() {
     Simulation::check(2, one_of_each_kind_crashes);
 }
 
-/// All nodes crash at once, in the middle of everything.
+/// Crashes all nodes at once under load.
 async fn all_power_fails(world: World) {
     let (mut cluster, load) = begin(&world).await;
     load.wait_for_acks(30).await;

@@ -1,4 +1,4 @@
-//! What results mean: told to who waits for them, or a reason to send a message again, here or elsewhere.
+//! Handles the results of a push stream: completes each message, or queues it to be sent again.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use crate::push::{self, Outcome, is_producer_limit};
 use crate::retry::{Kind, Verdict, verdict};
 
 impl Worker {
-    /// Returns why the stream is to be left for another endpoint, if it is.
+    /// Processes one response. Returns an error if the worker should abandon this stream for another
+    /// endpoint.
     pub(super) fn tell(&mut self, stream: &mut Stream, answer: PushStreamResponse) -> Option<Status> {
         let (mut again, mut leaves) = (Vec::new(), None);
         for result in answer.results {
             let Some((mut waiter, _)) = stream.sent.remove(&result.index) else { continue };
             if stream.large == Some(result.index) {
-                // It is answered: the rest need not be sent.
+                // The message already has its result, so its remaining chunks need not be sent.
                 (stream.large, stream.sending) = (None, None);
             }
             let outcome = push::outcome(result.result.unwrap_or_default());
@@ -32,7 +33,8 @@ impl Worker {
             match (self.pause_before_another(&waiter, &outcome), outcome) {
                 (Some(pause), Err(failure)) => {
                     waiter.uncertain |= !is_not_stored(&failure.status);
-                    // The first time the server may only not have known yet that a store is gone.
+                    // Fail over only on a repeated failure: the first time, the server may just not have
+                    // noticed yet that a store is down.
                     let is_cut_off = reopening(&failure.status) == Verdict::Elsewhere { suspect: true };
                     if waiter.refused > 0 && is_cut_off && self.client.alternatives() {
                         leaves = Some(failure.status);
@@ -49,15 +51,18 @@ impl Worker {
             self.batch_bytes += size(&waiter.message);
             self.batch.push_front(waiter);
         }
-        // Without a producer, what is under way could not be sent again.
+        // Stay on this stream if an in-flight message has no producer ID, because it could not be sent again.
         leaves.filter(|_| stream.sent.values().all(|(waiter, _)| waiter.kind() == Kind::Produced))
     }
 
-    /// Whether a message is sent again without a producer, for the topic takes no more of them. Not behind others that
-    /// were taken, unless order may be given up.
+    /// Handles a producer limit error by removing the client-assigned deduplication keys. Returns true if the
+    /// message should be sent again without its key.
+    ///
+    /// That would reorder it behind messages that were already accepted, so after the first result it
+    /// requires `reopen`.
     fn goes_without_producer(&mut self, answered: bool, waiter: &mut Waiter, outcome: &Outcome) -> bool {
         let is_limit = outcome.as_ref().is_err_and(|failure| is_producer_limit(&failure.status));
-        // What may have been stored under its name keeps it.
+        // A message that may have been stored under its key must keep the key.
         let may_lose_name = |one: &Waiter| self.producer.is_own(&one.message) && !one.uncertain;
         if !is_limit || (answered && !self.options.reopen) || !may_lose_name(waiter) {
             return false;
@@ -68,7 +73,7 @@ impl Worker {
         true
     }
 
-    /// After how long a message that failed is sent again, if it is.
+    /// Returns the delay before a failed message is sent again, or `None` if it must not be retried.
     fn pause_before_another(&self, waiter: &Waiter, outcome: &Outcome) -> Option<Duration> {
         let failure = outcome.as_ref().err().filter(|_| self.options.reopen)?;
         if waiter.refused >= REFUSALS_MAX || !self.is_in_time(waiter) {
@@ -82,14 +87,14 @@ impl Worker {
         }
     }
 
-    /// What the server said before it closed its side.
+    /// Processes the remaining responses after a send has failed, and returns the stream's final status.
     pub(super) async fn last_word(&mut self, stream: &mut Stream) -> Status {
         loop {
             let answer = tokio::time::timeout(GRACE, stream.receiver.next()).await;
             match answer {
                 Ok(Ok(Some(answer))) => drop(self.tell(stream, answer)),
                 Ok(Err(status)) => return status,
-                Ok(Ok(None)) | Err(_) => return Status::unavailable("the server has ended the stream"),
+                Ok(Ok(None)) | Err(_) => return Status::unavailable("the server closed the stream"),
             }
         }
     }

@@ -1,12 +1,15 @@
-//! Deliveries that fail without a nack: the ack deadline passes, the stream ends, or the next Pop does not echo them.
+//! Deliveries that fail without a nack: the ack deadline passes, the stream ends, or the next Pop does not
+//! acknowledge them.
 //!
-//! A *batch* is everything that a stream or a named client with explicit acks holds. For other clients it is one Pop response.
-//! Any message of a batch may have crashed the client, so a failure uses up a message's last attempt only if the message was
-//! alone. A *suspect* is delivered alone, so that its next failure is its own. A message becomes a suspect before its last
-//! attempt, or after half of its attempts if others failed too.
+//! A *batch* is everything that a stream or a named client with explicit acks holds. For other clients it is
+//! one Pop response. Any message of a batch may have crashed the client, so a failure uses up a message's
+//! last attempt only if the message was alone. A *suspect* is delivered alone, so that its next failure is
+//! its own. A message becomes a suspect before its last attempt, or after half of its attempts if others
+//! failed too.
 //!
-//! A hung stream keeps its credit, so it also receives messages alone. After its first timeout a stream is therefore *stalled*
-//! on the oldest message that timed out. Until it settles a delivery, it cannot use up the last attempt of any other message.
+//! A hung stream keeps its credit, so it also receives messages alone. After its first timeout a stream is
+//! therefore *stalled* on the oldest message that timed out. Until it settles a delivery, it cannot use up
+//! the last attempt of any other message.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +23,7 @@ use crate::position::Counts;
 type NewCounts = Vec<(u64, Counts)>;
 
 impl Outstanding {
-    /// Fails the deliveries of a client that is gone, and schedules their redelivery.
+    /// Fails the deliveries of a client that has disconnected, and schedules their redelivery.
     pub(in crate::dispatcher) fn leave(
         &mut self,
         client: &Client,
@@ -43,7 +46,8 @@ impl Outstanding {
         counts
     }
 
-    /// Fails the deliveries that a client's Pop did not echo. The client keeps them, because it receives them again first.
+    /// Fails the deliveries that a client's Pop did not acknowledge. The client keeps them, because it
+    /// receives them again first.
     pub(in crate::dispatcher) fn not_echoed(&mut self, client: &Client, policy: &Policy) -> NewCounts {
         let ids: Vec<u64> = self.of(client).collect();
         self.count_failures(&ids, policy)

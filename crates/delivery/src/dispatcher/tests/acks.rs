@@ -1,4 +1,4 @@
-//! Acks: what they are answered, after which commit, and which tokens count.
+//! Tests of ack responses, their commits and token validation.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn a_delivery_that_is_overdue_and_nobody_elses_can_still_be_acknowledged() {
     let mut bench = Bench::new(1, &[], 1);
     let a = tokens(&bench.pop(named("a"), &[], 1));
     bench.advance(31_000);
-    assert_eq!(bench.commit(), [], "only that it was delivered in vain");
+    assert_eq!(bench.commit(), [], "the commit has only the failed attempt");
     let ack = bench.ack(&a);
     assert_eq!((bench.acked(ack), bench.commit()), (None, vec![1..2]));
     assert_eq!(bench.acked(ack), Some(Ok(())));
@@ -57,7 +57,7 @@ fn an_ack_answers_after_its_commit_and_again_at_once() {
         (bench.acked(first), bench.acked(same), bench.acked(other)),
         (Some(Ok(())), Some(Ok(())), None)
     );
-    assert_eq!(bench.commit(), [2..3], "what came meanwhile goes with the next");
+    assert_eq!(bench.commit(), [2..3], "a later ack is in the next commit");
     assert_eq!(bench.acked(other), Some(Ok(())));
     let repeated = bench.ack(&given[..2]);
     assert_eq!(bench.acked(repeated), Some(Ok(())), "acks are idempotent");

@@ -1,4 +1,4 @@
-//! How much is handed out before it is acknowledged or committed, and how much in one answer.
+//! Tests of the limits on uncommitted deliveries, on the delivery window and on response size.
 
 use trunkline_types::limits::HANDED_OUT_COMMIT_AT;
 
@@ -9,7 +9,7 @@ fn from_five_hundred_handed_out_it_confirms_and_at_a_thousand_a_pop_waits() {
     let mut bench = Bench::new(1, &[], 3_000);
     bench.pop(named("a"), &[], HANDED_OUT_COMMIT_AT - 1);
     assert!(bench.commit.is_none());
-    assert_eq!(bench.pop(named("b"), &[], 600).len(), 501, "as many as there are until the thousandth");
+    assert_eq!(bench.pop(named("b"), &[], 600).len(), 501, "deliveries stop at 1,000");
     assert_eq!(
         bench.commit.as_ref().map(|(_, set)| set.is_empty()),
         Some(true),

@@ -1,4 +1,4 @@
-//! What nobody can process goes to the dead letter topic, once.
+//! Tests of dead-lettering and of which failures count as attempts.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn bench(counts: &[(u64, u32)], last: u64) -> Bench {
 }
 
 impl Bench {
-    /// Once it is committed that they are spent.
+    /// Completes all commits, and returns the dead letters that the dispatcher then pushes.
     fn dead(&mut self) -> Vec<(u64, Counts)> {
         self.commit_all();
         let is_move = |effect: &mut Effect<Message>| matches!(effect, Effect::Move(_));
@@ -37,7 +37,7 @@ fn after_its_last_attempt_it_is_moved_and_then_acknowledged() {
     assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(2, 1)], "others go on");
     assert_eq!(bench.dead(), [(1, Counts { deliveries: 3, nacks: 3 })]);
     let late = bench.ack(&[last.unwrap()]);
-    assert!(matches!(bench.acked(late), Some(Err(AckRefusal::Expired(_)))), "it is on its way");
+    assert!(matches!(bench.acked(late), Some(Err(AckRefusal::Expired(_)))), "the push has started");
     bench.step(Event::MoveFailed { id: 1, retry_ms: 500 });
     assert_eq!(ids(&bench.pop(named("a"), &[], 9)), []);
     bench.advance(500);
@@ -55,7 +55,7 @@ fn attempts_under_earlier_dispatchers_count() {
     let mut bench = bench(&[(1, 3), (2, 2)], 3);
     let given = bench.pop(named("a"), &[], 9);
     assert_eq!(ids(&given), [(2, 1), (3, 1)]);
-    assert_eq!(bench.dead(), [(1, Counts { deliveries: 3, nacks: 1 })], "by whom it was to be moved died");
+    assert_eq!(bench.dead(), [(1, Counts { deliveries: 3, nacks: 1 })], "the previous dispatcher did not finish");
     assert_eq!(
         given.iter().map(|handed| (handed.attempt, handed.nacks)).collect::<Vec<_>>(),
         [(3, 1), (1, 0)]
@@ -73,7 +73,7 @@ fn only_the_first_of_a_key_is_blamed_for_what_became_of_all() {
         |bench, tokens| bench.nack(&[(tokens[1], None), (tokens[0], None)]).unwrap(),
         |bench, _| bench.advance(30_000),
         |bench, _| bench.step(Event::Left { client: Client::Stream("s".into()) }),
-        |_, _| {}, // In ON_NEXT_POP, and then in vain as well.
+        |_, _| {}, // In ON_NEXT_POP, the next Pop fails them.
     ];
     for (case, fail) in fails.into_iter().enumerate() {
         let mut bench = bench(&[], 2);

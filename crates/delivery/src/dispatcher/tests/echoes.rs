@@ -1,4 +1,4 @@
-//! What a client has, and what its next Pop says of it.
+//! Tests of ack mode ON_NEXT_POP, in which a Pop settles the deliveries of the previous one.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn a_client_gets_the_messages_in_order_and_acknowledges_what_it_echoes() {
     assert_eq!(ids(&second), [(3, 1), (4, 1), (5, 1)]);
     assert_eq!((bench.dispatcher.position(), bench.dispatcher.outstanding()), (2, 3));
     bench.advance(210);
-    assert_eq!(bench.commit(), [1..3], "committed behind it");
+    assert_eq!(bench.commit(), [1..3], "the commit is asynchronous");
 }
 
 #[test]
@@ -20,7 +20,7 @@ fn what_a_clients_next_pop_does_not_echo_comes_first_again_in_order() {
     let first = tokens(&bench.pop(named("a"), &[], 4));
     let second = bench.pop(named("a"), &[first[1]], 4);
     assert_eq!(ids(&second), [(1, 2), (3, 2), (4, 2), (5, 1)]);
-    assert_eq!(bench.dispatcher.position(), 0, "nothing hides behind a position");
+    assert_eq!(bench.dispatcher.position(), 0, "I5: message 1 is unacknowledged");
     let third = bench.pop(named("a"), &tokens(&second)[1..], 4);
     assert_eq!(ids(&third), [(1, 3), (6, 1), (7, 1), (8, 1)]);
 }
@@ -52,7 +52,7 @@ fn the_bare_form_acknowledges_what_the_bare_form_was_last_given() {
     let named_has = bench.pop(named("a"), &[], 1);
     assert_eq!(ids(&bench.pop(Client::Bare, &[], 2)), [(2, 1), (3, 1)]);
     assert_eq!(ids(&bench.pop(Client::Bare, &[], 2)), [(4, 1), (5, 1)]);
-    assert_eq!(bench.dispatcher.position(), 0, "what a named client has is not the bare form's");
+    assert_eq!(bench.dispatcher.position(), 0, "the named client still holds message 1");
     bench.pop(named("a"), &tokens(&named_has), 1);
     assert_eq!(bench.dispatcher.position(), 3);
 }

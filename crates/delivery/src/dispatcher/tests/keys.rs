@@ -1,8 +1,8 @@
-//! One key is with one client at a time, in order.
+//! Tests of per-key ordering and key shards.
 
 use super::*;
 
-/// Messages 1, 2, … with these keys; 0 is none.
+/// Returns a harness whose messages 1, 2, ... have these keys. 0 means no key.
 fn keyed(keys: &[Key], mode: AckMode) -> Bench {
     let policy = Policy { ack_mode: mode, ..lease(1, &[]).policy };
     let mut bench = Bench::with(Lease { policy, ..lease(1, &[]) }, keys.len() as u64);
@@ -99,7 +99,7 @@ fn a_nacked_key_waits_with_what_its_client_lets_go_of() {
     let mut bench = keyed(&[1, 1, 0], AckMode::OnNextPop);
     let a = tokens(&bench.pop(named("a"), &[], 2));
     bench.nack(&[(a[0], Some(5_000))]).unwrap();
-    assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(3, 1)], "2 is not echoed, and comes after 1");
+    assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(3, 1)], "2 is unacknowledged, and waits behind 1");
     bench.advance(5_000);
     assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 2), (2, 2)]);
 }

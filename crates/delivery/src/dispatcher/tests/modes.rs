@@ -1,4 +1,4 @@
-//! EXPLICIT, IMMEDIATE, and Consume streams.
+//! Tests of the ack modes EXPLICIT and IMMEDIATE, and of Consume streams.
 
 use super::*;
 
@@ -36,11 +36,11 @@ fn expired(indexes: &[usize], id: u64) -> Result<(), AckRefusal> {
 fn in_explicit_a_pop_says_nothing_of_the_one_before() {
     let mut bench = bench(AckMode::Explicit, 4);
     let first = bench.pop(named("a"), &[], 2);
-    assert_eq!(ids(&bench.pop(named("a"), &[], 1)), [(3, 1)], "what it has is its own until the deadline");
+    assert_eq!(ids(&bench.pop(named("a"), &[], 1)), [(3, 1)], "it keeps its messages until the deadline");
     assert_eq!(ids(&bench.pop(Client::Bare, &[], 1)), [(4, 1)]);
     bench.pop(Client::Bare, &[], 1);
     bench.advance(210);
-    assert_eq!(bench.commit, None, "the bare form acknowledges nothing either");
+    assert_eq!(bench.commit, None, "an anonymous pop acknowledges nothing");
     let ack = bench.ack(&tokens(&first)[1..]);
     assert_eq!((bench.commit(), bench.acked(ack)), (vec![2..3], Some(Ok(()))));
     bench.advance(30_000);
@@ -74,7 +74,7 @@ fn a_nack_brings_it_back_at_once_or_after_its_delay_or_the_subscriptions() {
     assert_eq!(
         (bench.commit(), counts),
         (vec![], vec![(1, 2)]),
-        "the first are under way, the others follow"
+        "later counts wait for the next commit"
     );
     bench.advance(210);
     assert_eq!(bench.counts[&1], Counts { deliveries: 4, nacks: 4 });
@@ -118,7 +118,7 @@ fn two_clients_never_both_acknowledge_one_message() {
     bench.advance(30_000);
     let late = bench.ack(&a);
     bench.commit_all();
-    assert_eq!(bench.acked(late), Some(Ok(())), "nobody has it now, and a was first to say so");
+    assert_eq!(bench.acked(late), Some(Ok(())), "no client holds it, and a acknowledged first");
     for (token, outcome) in [(&a, Ok(())), (&b, expired(&[0], 2))] {
         let again = bench.ack(token);
         assert_eq!(bench.acked(again), Some(outcome));
@@ -137,7 +137,7 @@ fn what_a_later_dispatchers_client_has_acknowledged_an_earlier_ones_cannot() {
     new.ack(&b);
     new.commit();
     let late = new.ack(&a);
-    assert_eq!(new.commit(), [2..3], "nobody has handed out 2 since");
+    assert_eq!(new.commit(), [2..3], "2 has not been redelivered");
     assert_eq!(new.acked(late), Some(expired(&[0], 1)));
 }
 
@@ -153,13 +153,13 @@ fn a_consume_streams_deliveries_are_its_own_until_it_ends_in_every_mode() {
         assert_eq!(ids(&bench.outcome(waiting).unwrap().unwrap()), [(4, 1)]);
         let waiting = bench.begin(stream("s"), &[], 9, 60_000);
         bench.step(Event::Left { client: stream("s") });
-        assert_eq!(bench.outcome(waiting), None, "nobody listens");
+        assert_eq!(bench.outcome(waiting), None, "the stream has ended");
         assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(2, 2), (3, 2), (4, 2)], "at once");
         bench.advance(210);
         assert_eq!(
             bench.counts.keys().copied().collect::<Vec<_>>(),
             [2, 3, 4],
-            "a client may have died of it"
+            "a message may have crashed the client"
         );
     }
 }
@@ -186,7 +186,7 @@ fn an_answer_that_a_stream_has_not_got_is_nobodys_and_what_it_has_is_its_own() {
     };
     assert_eq!(round(&mut bench, 1, 2), [(1, 1), (2, 1)]);
     assert_eq!(round(&mut bench, 2, 2), [(3, 1), (4, 1)]);
-    assert_eq!(round(&mut bench, 2, 1), [(3, 1)], "the way back was cut");
+    assert_eq!(round(&mut bench, 2, 1), [(3, 1)], "the response was lost");
     assert_eq!(round(&mut bench, 3, 9), [(4, 1), (5, 1)], "though less was asked for the second time");
 }
 
@@ -197,7 +197,7 @@ fn immediate_hands_out_only_what_is_committed_and_never_again() {
     assert_eq!(bench.outcome(pop), None, "not before the commit");
     assert_eq!(bench.commit(), [1..3]);
     assert_eq!(ids(&bench.outcome(pop).unwrap().unwrap()), [(1, 1), (2, 1)]);
-    assert_eq!(bench.commit(), [3..6], "ahead of the next, for it went fast");
+    assert_eq!(bench.commit(), [3..6], "the next batch is reserved in advance");
     assert_eq!(ids(&bench.pop(named("a"), &[], 2)), [(3, 1), (4, 1)], "at once");
     bench.advance(60_000);
     assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(5, 1)]);
@@ -224,7 +224,7 @@ fn what_is_reserved_and_not_handed_out_is_given_back_at_the_end() {
     assert_eq!(bench.outcome(pop).unwrap().unwrap().len(), 5);
     bench.commit();
     assert_eq!(ids(&bench.pop(named("a"), &[], 1)), [(6, 1)]);
-    assert!(bench.dispatcher.is_idle(), "nobody waits, and what is reserved is nobody's yet");
+    assert!(bench.dispatcher.is_idle(), "reservations do not prevent a release");
     bench.step(Event::Release);
     assert_eq!(bench.given_back.iter().collect::<Vec<_>>(), [7..16]);
     bench.commit();
@@ -256,7 +256,7 @@ fn who_asks_for_more_time_too_late_has_it_again_unless_somebody_else_was_given_i
     assert_eq!(
         bench.extend(&given[..1], 5_000),
         Ok(()),
-        "what was not with it any more it could not give back"
+        "the nack came after the deadline, and had no effect"
     );
     bench.nack(&[(given[0], None)]).unwrap();
     assert_eq!(bench.extend(&given[..1], 5_000), expired(&[0], 1));

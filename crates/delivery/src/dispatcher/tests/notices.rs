@@ -1,4 +1,4 @@
-//! What has expired is told until a client has acknowledged to know it.
+//! Tests of expired ranges.
 
 use super::*;
 
@@ -20,14 +20,14 @@ fn an_expired_range_is_told_until_somebody_has_acknowledged_it() {
     assert_eq!((pop, ids(&deliveries)), (waiting, vec![(4, 1), (5, 1)]));
     assert_eq!(ranges(&expired), [1..4]);
     bench.advance(210);
-    assert_eq!((bench.dispatcher.position(), &bench.commit), (0, &None), "nobody says that it has heard it");
+    assert_eq!((bench.dispatcher.position(), &bench.commit), (0, &None), "no client has acknowledged the range");
     bench.step(Event::TakenBack { deliveries: tokens(&deliveries), expired });
     let waiting = bench.begin(named("b"), &[], 1, 5_000);
     let (pop, deliveries, expired) = told(&mut bench);
     assert_eq!((pop, ids(&deliveries), ranges(&expired)), (waiting, vec![(4, 1)], vec![1..4]), "to the next");
     let waiting = bench.begin(named("c"), &[], 1, 5_000);
     let (pop, deliveries, others) = told(&mut bench);
-    assert_eq!((pop, ids(&deliveries), others), (waiting, vec![(5, 1)], vec![]), "b was told");
+    assert_eq!((pop, ids(&deliveries), others), (waiting, vec![(5, 1)], vec![]), "b holds the range");
     bench.begin(named("b"), &[], 1, 5_000);
     assert_eq!(ranges(&told(&mut bench).2), [1..4], "the answer may be lost");
     bench.pops += 1;
@@ -49,7 +49,7 @@ fn what_is_expired_holds_up_nothing_while_nobody_has_acknowledged_it() {
     assert_eq!((ids(&deliveries), expired[0].to), (vec![(first_id, 1)], first_id));
 }
 
-/// The IDs that a Pop for one message is given, and those that it is told to be expired.
+/// Pops one message, and returns the delivered IDs and the expired IDs.
 fn given_and_told(bench: &mut Bench, client: &str) -> (Vec<u64>, Vec<u64>) {
     bench.begin(named(client), &[], 1, 5_000);
     bench.advance(100);

@@ -1,4 +1,4 @@
-//! When messages are read from a store, and what becomes of Pops when that fails.
+//! Tests of prefetching and of failed reads.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ fn without_a_store_that_answers_a_pop_fails_at_its_deadline() {
     let damaged = |read: Wanted| Event::ReadFailed { number: read.number, retry_ms: 9, damaged: Some(1) };
     dispatcher.step(1_001, damaged(wanted), &mut effects);
     dispatcher.step(1_002, Event::Pop(Pop { deadline_ms: 5_000, ..pop(2, 4_000) }), &mut effects);
-    assert_eq!(dispatcher.wake_at(), Some(1_010), "it may be mended: it is read again");
+    assert_eq!(dispatcher.wake_at(), Some(1_010), "it is read again, because it may have been repaired");
     effects.clear();
     dispatcher.step(1_010, Event::Time, &mut effects);
     let [Effect::Read(wanted)] = effects[..] else { panic!("{effects:?}") };
@@ -86,10 +86,10 @@ fn what_was_shed_is_read_anew_when_somebody_asks_and_not_before() {
     let read =
         Event::Read { number: beyond.number, first_id: beyond.from, messages, more: true, earliest: 1 };
     bench.dispatcher.step(1_000, read, &mut effects);
-    assert_eq!((effects.len(), bench.dispatcher.held_bytes()), (0, 0), "it began before and lies beyond");
+    assert_eq!((effects.len(), bench.dispatcher.held_bytes()), (0, 0), "the read was superseded");
     bench.dispatcher.step(1_000, Event::Pop(pop(91, &[])), &mut effects);
     let [Effect::Read(wanted)] = effects[..] else { panic!("{effects:?}") };
-    assert_eq!((wanted.from, wanted.wait), (101, false), "what it was given and has not echoed");
+    assert_eq!((wanted.from, wanted.wait), (101, false), "it reads the unacknowledged messages again");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn ahead_is_read_in_large_batches_and_not_at_the_end_of_the_topic() {
     assert_eq!(
         (bench.dispatcher.reading.begun(), bench.reads.len()),
         (begun, 0),
-        "nothing is read for nobody"
+        "nothing is read while no pop waits"
     );
 }
 

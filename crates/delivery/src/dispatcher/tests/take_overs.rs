@@ -1,4 +1,4 @@
-//! From one dispatcher to the next: what counts of the one before, and how one ends.
+//! Tests of handovers and takeovers between dispatchers.
 
 use trunkline_types::limits::HANDED_OUT_MAX;
 
@@ -9,7 +9,7 @@ fn a_take_over_starts_from_what_was_committed_and_honors_tokens_until_it_hands_o
     let mut old = Bench::new(1, &[], 9);
     let given = tokens(&old.pop(named("a"), &[], 4));
     let mut new = Bench::new(2, &[3..4], 9);
-    assert_eq!(ids(&new.pop(named("b"), &[], 1)), [(1, 1)], "handed out is not delivered");
+    assert_eq!(ids(&new.pop(named("b"), &[], 1)), [(1, 1)], "unacknowledged messages are redelivered");
     let refused = new.ack(&given[..1]);
     assert!(matches!(new.acked(refused), Some(Err(AckRefusal::Expired(_)))), "b has it now");
     assert_eq!(ids(&new.pop(named("a"), &given[1..], 9)), [(5, 1), (6, 1), (7, 1), (8, 1), (9, 1)]);
@@ -79,7 +79,7 @@ fn a_token_of_a_later_dispatcher_makes_it_ask_whether_it_still_has_the_subscript
     assert_eq!(bench.outcome(late), Some(Err(PopRefusal::Elsewhere)));
 }
 
-/// A Pop that wants dispatch to move to its caller.
+/// Sends a Pop that requests a handover to its caller.
 fn pop_from_afar(bench: &mut Bench, number: u64, echoed: &[DeliveryToken]) {
     bench.step(Event::Pop(Pop {
         number,
@@ -104,7 +104,7 @@ fn a_release_counts_what_is_echoed_commits_it_and_sends_the_caller_on() {
     let last = tokens(&bench.outcome(77).unwrap().unwrap());
     assert_eq!(
         last[0].id, 4,
-        "it stays while somebody works on what the next dispatcher would give to others"
+        "no handover while a client holds a message"
     );
     let ack = bench.ack(&near);
     assert_eq!((bench.commit(), bench.acked(ack)), (vec![1..4], Some(Ok(()))));

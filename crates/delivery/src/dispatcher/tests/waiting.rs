@@ -1,4 +1,4 @@
-//! Pops that wait: who gets the next message, and when the answer is empty.
+//! Tests of long polls and empty responses.
 
 use super::*;
 
@@ -63,7 +63,7 @@ fn a_pop_that_waits_is_answered_empty_at_the_end_of_its_wait_and_not_later() {
     bench.advance(900);
     bench.last = 2;
     bench.advance(100);
-    assert_eq!(ids(&bench.outcome(pop).unwrap().unwrap()), [(2, 1)], "it has looked before it says so");
+    assert_eq!(ids(&bench.outcome(pop).unwrap().unwrap()), [(2, 1)], "the store is checked before an empty response");
 }
 
 #[test]
@@ -80,5 +80,5 @@ fn a_pop_whose_caller_is_gone_gets_nothing_and_holds_no_place() {
     bench.push(2);
     assert_eq!(ids(&bench.outcome(waiting).unwrap().unwrap()), [(1, 1), (2, 1)]);
     bench.advance(5_000);
-    assert!(pops.into_iter().all(|pop| bench.outcome(pop).is_none()), "nobody listens");
+    assert!(pops.into_iter().all(|pop| bench.outcome(pop).is_none()), "cancelled pops get no response");
 }

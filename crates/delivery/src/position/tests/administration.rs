@@ -17,7 +17,7 @@ pub(super) fn delete(instance: u64) -> Entry {
     Entry::Delete(Delete { topic_id: TOPIC, consumer: consumer("c"), instance })
 }
 
-/// Begun at 5, of which 5 and 6 are acknowledged, by the dispatcher of token 1.
+/// A subscription that starts at ID 5. Its first dispatcher has acknowledged 5 and 6.
 fn at_six() -> Positions {
     let mut positions = dispatched();
     positions.apply(11, commit(9, 0, 1, &[5..7]));
@@ -29,17 +29,17 @@ fn a_seek_begins_a_generation_and_what_was_under_way_in_the_one_before_counts_no
     let mut positions = at_six();
     positions.apply(12, commit_counts(&[(7, 4, 1)], &[]));
     let Answer::Sought { subscription, deposed } = positions.apply(12, seek(9, 0, 77, 3)) else {
-        panic!("not sought")
+        panic!("the seek was not applied")
     };
-    assert_eq!(deposed, Some(node(1)), "who must hear of it");
+    assert_eq!(deposed, Some(node(1)), "this dispatcher must be notified");
     assert_eq!((subscription.generation, subscription.position()), (Generation(1), 2));
-    assert!(subscription.acknowledged.is_empty(), "what is replayed is not acknowledged");
-    assert!(subscription.counts.is_empty(), "nor has anybody failed to process it");
+    assert!(subscription.acknowledged.is_empty(), "a seek clears acknowledgements");
+    assert!(subscription.counts.is_empty(), "a seek clears attempt counts");
     assert_eq!((subscription.dispatcher, subscription.token), (None, FencingToken(2)));
     for (what, entry) in [
         ("the generation before", commit(9, 0, 1, &[3..9])),
         ("its dispatcher in this one", commit(9, 1, 1, &[3..9])),
-        ("its generation by nobody", commit(9, 0, 2, &[3..9])),
+        ("the old generation with the new token", commit(9, 0, 2, &[3..9])),
     ] {
         assert!(matches!(positions.apply(13, entry), Answer::Refused(_)), "{what}");
     }

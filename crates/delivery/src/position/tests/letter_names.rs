@@ -1,4 +1,4 @@
-//! What a dispatcher has called its dead letters, the next one calls them too.
+//! Tests that dead-letter deduplication keys survive a change of dispatcher.
 
 use trunkline_types::{Produced, ProducerId};
 
@@ -25,7 +25,7 @@ fn a_name_reaches_the_next_dispatcher_through_log_snapshot_and_answer() {
     positions.apply(12, create("b", Start::Latest, 1));
     snapshot::restore(&mut restored, &snapshot::encode(&positions)).unwrap();
     assert_eq!(restored.subscriptions, positions.subscriptions);
-    // The second time as if the first answer had been lost.
+    // The second acquisition is a retry after a lost response.
     for index in [13, 14] {
         let answer = Answer::decode(&restored.apply(index, acquire(1, 2)).encode()).unwrap();
         let (Answer::Acquired(told) | Answer::Overtaken(told)) = answer else { panic!("{answer:?}") };

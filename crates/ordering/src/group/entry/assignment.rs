@@ -1,15 +1,15 @@
-//! An assignment as bytes, all numbers of variable length: most entries are assignments of one or a few messages, and
-//! each byte of them is paid per message.
+//! The compact encoding of an assignment, in which all numbers are varints. Most entries assign only a few
+//! messages, so every byte adds to the cost per message.
 //!
 //! ```text
 //! assignment  map version << 2 | 2 if a time follows | 1 if a trim follows, [time], [trim], part…
-//! time        order time, retention time, how far order time is ahead
-//! part        short number, or 0 and (name, predecessor); from; run…
-//! run         topic counter << 2 | 2 if a count follows | 1 if it is the part's last, [count]; no count is 1
-//!             counter 0: as the record before. Count 0: with a producer, which follows
-//! producer    short number << 1 | 1 if a count follows; number 0: its id; sequence; [count]
+//! time        commit time, retention time, how far commit time is ahead
+//! part        log number, or 0 and (log ID, predecessor); from; run…
+//! run         topic counter << 2 | 2 if a count follows | 1 if last in the part, [count]; the default count is 1
+//!             Topic counter 0 continues the previous record. Count 0 means that a producer follows.
+//! producer    producer number << 1 | 1 if a count follows; the ID if the number is 0; sequence; [count]
 //! ```
-//! A part without runs, which only opens its log, has one run of counter 0 and count 0.
+//! A part without runs, which only opens its log, is encoded as one run with counter 0 and count 0.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -22,7 +22,7 @@ const WITH_TRIM: u64 = 1;
 const WITH_COUNT: u64 = 2;
 const LAST: u64 = 1;
 
-/// What stands for a log that has no short number yet.
+/// The encoded reference to a log that has no number yet.
 #[derive(Serialize, Deserialize)]
 struct Named {
     #[serde(with = "log_name")]

@@ -94,9 +94,9 @@ fn an_entry_of_a_later_format_is_named_as_such() {
     assert!(matches!(Entry::decode(&[4, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
 }
 
-/// Bytes per message at 3,000 a second, with an assignment of a group every 4 ms (it is 16 where nothing is set), each
-/// counted once; the byte that consensus adds to an entry included. `logs` is how many logs share the messages of an
-/// entry. Pushes without a producer, and those of the Rust client, which has one: one in each datacenter.
+/// Measures the Raft log bytes per message at 3,000 messages per second, with one assignment per group every
+/// 4 ms (the default is 16 ms). It includes the byte that the consensus layer adds to each entry. It covers
+/// pushes without a producer, and pushes from the Rust client with one producer per datacenter.
 #[test]
 fn a_message_costs_a_few_bytes_of_consensus() {
     const NOW: u64 = 1_800_000_000_000;
@@ -104,10 +104,11 @@ fn a_message_costs_a_few_bytes_of_consensus() {
         name: &'static str,
         entries_per_second: usize,
         messages: usize,
+        /// The number of logs that share the messages of one entry.
         logs: usize,
-        /// The last topic of the group, the last short number given, and a sequence.
+        /// The highest topic counter, the highest log number, and a typical sequence.
         last: (u64, u32, u64),
-        /// Whether a log's records follow each other without others between, of other topics.
+        /// Whether consecutive records of a log belong to the same topic.
         alone: bool,
         bytes_max: f64,
     }
@@ -154,7 +155,7 @@ fn a_message_costs_a_few_bytes_of_consensus() {
                 let assignment = Assignment { map_version: 3, time, facts_trim: 0, logs };
                 1 + Entry::Assign(assignment).encode().len()
             };
-            // Ten steps of order time in each second.
+            // Ten entries per second carry a commit time.
             let bytes = 10 * entry(Some(EntryTime::at(NOW))) + (entries_per_second - 10) * entry(None);
             let per_message = bytes as f64 / (entries_per_second * messages) as f64;
             assert!(per_message <= shape.bytes_max, "{name}, {kind:?}: {per_message}");
@@ -164,7 +165,7 @@ fn a_message_costs_a_few_bytes_of_consensus() {
 
 proptest! {
     #[test]
-    fn an_assignment_survives_its_bytes(
+    fn assignment_encoding_round_trips(
         times in (0u64..1 << 62, any::<Option<u64>>(), any::<u64>()),
         numbers in prop::collection::vec((1..u32::MAX, any::<u64>()), 0..5),
         runs in prop::collection::vec((1u64..1 << 48, 1..u64::MAX, 0u8..4, any::<u64>(), 1..u32::MAX), 0..9),
@@ -191,7 +192,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_break_it(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         let _ = Entry::decode(&bytes);
     }
 }

@@ -1,27 +1,31 @@
-//! What may go.
+//! The entry that removes expired messages.
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::TopicId;
 
 use crate::group::EntryTime;
 
-/// Messages that are not kept any more, and how far every datacenter knows what was decided.
+/// An entry that removes expired messages, and allows stores to delete discarded records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    /// The time at which the ages of the messages were judged.
+    /// The time at which the leader evaluated the ages of the messages.
     pub time: EntryTime,
-    /// Facts at or below this index are on disk in every datacenter: what they decide to be no message, and what is
-    /// left of the topics that they delete, may go. 0 where nothing new is.
+    /// Events up to and including this Raft index are durable in every datacenter. Stores may delete the
+    /// records that those events discarded and the remains of the topics that they deleted. 0 means no
+    /// change.
     pub everywhere: u64,
+    /// The topics to trim.
     pub topics: Vec<TrimPart>,
 }
 
-/// Of one topic.
+/// The part of a [`Trim`] that applies to one topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimPart {
+    /// The topic to trim.
     pub topic: TopicId,
-    /// The index that gave the topic the options under which this was proposed: under others it is refused.
+    /// The topic's `config_index` when the trim was proposed. The trim is rejected if the options have
+    /// changed since.
     pub configured: u64,
-    /// Messages with IDs below it are there no more.
+    /// Messages with lower IDs are removed.
     pub below: u64,
 }

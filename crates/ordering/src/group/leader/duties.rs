@@ -1,5 +1,5 @@
-//! What a leader does once a second: fences off stores that are no more, ends boots, closes logs, trims facts, forgets
-//! producers.
+//! The leader's once-per-second tasks: fencing replaced stores, ending incarnations, closing logs, dropping
+//! old events and forgetting producers.
 
 use trunkline_types::limits::{PRODUCERS_FORGOTTEN_MAX, PRODUCERS_LOOKED_AT_MAX};
 use trunkline_types::{NodeId, TopicId};
@@ -10,11 +10,11 @@ use super::super::producers::Producer;
 use super::super::state::State;
 use super::{EntryTime, InFlight, Leader, Proposal, Run};
 
-/// Logs that one entry closes.
+/// Maximum number of logs that one entry closes.
 const CLOSINGS_MAX: usize = 1_024;
 
 impl Leader {
-    /// Once a second: what else there is to propose. Sessions that were silent for too long end here.
+    /// Expires idle sessions and returns the maintenance proposals that are due. Call it once per second.
     pub fn duties(
         &mut self,
         state: &State,
@@ -34,7 +34,7 @@ impl Leader {
         proposals
     }
 
-    /// Stores that the map says are no more.
+    /// Proposes a fence for each replaced store that has none yet.
     fn fences(&mut self, state: &State) -> Vec<Proposal> {
         let due = |(store, version): &(NodeId, u64)| {
             let known = state.fences().get(store).is_some_and(|known| known >= version);
@@ -46,7 +46,7 @@ impl Leader {
         due.into_iter().map(fence).map(|(entry, what)| self.proposal(entry, what)).collect()
     }
 
-    /// A live session of a newer boot shows that the older ones have ended.
+    /// Proposes to end a store's older incarnations once a newer one has a live session.
     fn ended_boots(&mut self, state: &State) -> Vec<Proposal> {
         let newer = |(store, counter): &(NodeId, u32)| {
             let known = state.logs().ended(*store).map_or(1, |(counter, _)| counter);
@@ -62,7 +62,8 @@ impl Leader {
         ended.map(|(entry, what)| self.proposal(entry, what)).collect()
     }
 
-    /// Logs that have come to their end and of which every replica, knowing that, has exactly what is ordered.
+    /// Proposes to close the ended logs for which every replica has seen the end and has exactly the ordered
+    /// records.
     fn closings(&mut self, state: &State) -> Option<Proposal> {
         if self.in_flight.values().any(|what| matches!(what, InFlight::Closing)) {
             return None;
@@ -78,8 +79,8 @@ impl Leader {
         (!logs.is_empty()).then(|| self.proposal(Entry::CloseLogs { logs }, InFlight::Closing))
     }
 
-    /// The index up to which facts may be forgotten: every replica has them on disk; or two datacenters have, and
-    /// more than enough is kept for stores that are away.
+    /// Returns the index up to which events may be dropped. That is allowed if they are durable on every
+    /// replica, or if they are durable in two datacenters and enough newer ones remain for lagging stores.
     fn trimmable(&self, state: &State) -> u64 {
         let index = |store| self.sessions.facts_index(store);
         let all = self.replicas.buckets().map(|bucket| self.replicas.reached_by_all(bucket, index));
@@ -88,6 +89,7 @@ impl Leader {
         all.min(two).max(state.history().index_above(self.fact_runs_kept, two))
     }
 
+    /// Returns the index of an event trim that is due and has not been proposed yet.
     pub(super) fn take_trim(&mut self, state: &State) -> Option<u64> {
         let news = self.trim > self.trim_proposed
             && state.history().oldest().is_some_and(|oldest| oldest <= self.trim);
@@ -97,7 +99,8 @@ impl Leader {
         })
     }
 
-    /// Producers of one topic that were silent for long, and of which no store can have anything that is not decided.
+    /// Proposes to forget expired producers of one topic, if no replica can have unsequenced records from
+    /// them.
     fn forgettings(&mut self, state: &State) -> Option<Proposal> {
         if self.in_flight.values().any(|what| matches!(what, InFlight::Forgetting)) {
             return None;
@@ -106,7 +109,7 @@ impl Leader {
         let (mut looked_at, mut forgotten) = (0, Vec::new());
         let mut topic = None;
         for (key, known) in state.producers().after(self.looked_at).take(PRODUCERS_LOOKED_AT_MAX) {
-            // One topic at a time: the others are looked at next.
+            // An entry covers one topic. The next call continues with the following topic.
             if topic.is_some_and(|topic| topic != key.0) || forgotten.len() == PRODUCERS_FORGOTTEN_MAX {
                 break;
             }
@@ -123,9 +126,9 @@ impl Leader {
         Some(self.proposal(entry, InFlight::Forgetting))
     }
 
-    /// Whether every replica, all of them, has said by now that it knows of the producer's last push, and that what it
-    /// has beyond the ordered records is none of this producer's: a store that was away may have what none of the others
-    /// knows.
+    /// Returns `true` if every replica has seen the producer's last push and has reported no unsequenced
+    /// records from it. All replicas must confirm this, because an offline store may have records that no
+    /// other store has.
     fn all_is_decided(&self, state: &State, topic: TopicId, known: &Producer) -> bool {
         let stores = || self.replicas.of(topic.bucket()).iter().map(|replica| replica.store);
         let knows = |store| self.sessions.facts_index(store).is_some_and(|index| index >= known.last.index);
@@ -134,6 +137,8 @@ impl Leader {
             && stores().all(|store| self.has_none_of(state, store, topic, known))
     }
 
+    /// Returns `true` if all unordered records that `store` has in the topic's bucket are known, and none is
+    /// from `producer`.
     fn has_none_of(&self, state: &State, store: NodeId, topic: TopicId, known: &Producer) -> bool {
         let is_his = |run: &Run| {
             run.topic == topic && run.produced.is_some_and(|produced| produced.producer == known.id)

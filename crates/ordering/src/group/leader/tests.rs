@@ -1,4 +1,4 @@
-//! A leader with a state that takes what it proposes.
+//! Tests of the leader together with a state that applies its proposals.
 
 mod closing;
 mod facts;
@@ -22,7 +22,7 @@ const SHAPE: Shape = Shape { group: 0, groups: 1, buckets: 1 };
 
 const BUCKET: Bucket = Bucket(0);
 
-/// Two stores in each of two datacenters: 1 and 2 here, 3 and 4 there.
+/// Two stores in each of two datacenters: 1 and 2 in the first, 3 and 4 in the second.
 const STORES: [u64; 4] = [1, 2, 3, 4];
 
 fn log(node: u64, counter: u32, ordinal: u32) -> LogName {
@@ -47,7 +47,7 @@ fn booted(store: u64, counter: u32) -> Source {
     Source { store: NodeId(store), boot: Boot { counter, random: 7 } }
 }
 
-/// A leader with the state that its proposals make.
+/// A leader and the state that results from its proposals.
 struct Group {
     state: State,
     leader: Leader,
@@ -90,7 +90,7 @@ impl Group {
         self.leader.assign(&self.state, 1, || None)
     }
 
-    /// Applies what the leader proposes, until it proposes nothing.
+    /// Commits assignments until the leader has no more.
     fn settle(&mut self) {
         while let Some(proposal) = self.assign() {
             self.commit(&proposal);
@@ -123,6 +123,7 @@ impl Group {
     }
 }
 
+/// Returns the (first sequence, record count) of each part of an assignment.
 fn parts(proposal: &Option<Proposal>) -> Vec<(u64, u64)> {
     let Some(Proposal { entry: Entry::Assign(assignment), .. }) = proposal else { return Vec::new() };
     let records = |part: &LogPart| part.runs.iter().map(|run| run.count).sum();

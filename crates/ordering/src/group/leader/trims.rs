@@ -1,5 +1,7 @@
-//! What a leader lets go, once a second: messages beyond what their topic keeps, as far as every datacenter has them;
-//! and what was decided to be no message, once every datacenter knows.
+//! The leader's once-per-second retention decisions.
+//!
+//! It trims messages that exceed their topic's retention, but only those that every datacenter has. It also
+//! announces when the events that discarded records are durable in every datacenter.
 
 use std::collections::BTreeMap;
 
@@ -11,27 +13,29 @@ use super::super::state::State;
 use super::super::topics::Topic;
 use super::{EntryTime, InFlight, Leader, Proposal};
 
-/// Ticks after which what subscriptions have acknowledged must be asked again.
+/// Ticks (seconds) after which a topic's acknowledged position is stale and must be queried again.
 const ACKNOWLEDGED_TICKS_MAX: u64 = 15;
-/// Ticks between two entries that say how far every datacenter knows, while more is decided to be no message.
+/// Minimum ticks between two `durable_everywhere` updates while records are still being discarded.
 const EVERYWHERE_TICKS: u64 = 10;
 
-/// What a leader knows for its trims, beside what stores have said.
+/// The leader's state for retention, apart from the stores' progress reports.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Trims {
     ticks: u64,
-    /// Topics are looked at in turn: from this one on.
+    /// The topic at which the next round-robin check starts.
     next: TopicId,
-    /// Of topics that keep messages until they are acknowledged: the IDs below are, by every subscription, as was said
-    /// at this tick.
+    /// For topics that retain unacknowledged messages: the ID below which every subscription has acknowledged
+    /// all messages, and the tick at which that was reported.
     acknowledged: BTreeMap<TopicId, (u64, u64)>,
-    /// They are asked about in turn: this one was last.
+    /// The last topic whose positions were queried. Topics are queried round-robin.
     asked: TopicId,
+    /// The tick of the last `durable_everywhere` update.
     everywhere_at: u64,
 }
 
 impl Leader {
-    /// Returns the trim that is due at `time`, if any. Call it once a second, after [`Leader::duties`].
+    /// Returns the trim that is due at `time`, if any. Call it once a second, after
+    /// [`Leader::periodic_tasks`].
     pub fn trims(&mut self, state: &State, time: EntryTime) -> Option<Proposal> {
         self.trims.ticks += 1;
         let ticks = self.trims.ticks;
@@ -56,10 +60,11 @@ impl Leader {
             .then(|| self.proposal(Entry::Trim(Trim { time, ..Trim::default() }), InFlight::Trim))
     }
 
-    /// Topics of which something is beyond its age or bytes, and may still be waited for: what all subscriptions have
-    /// acknowledged is to be asked. The next ones, where there are many.
+    /// Returns the topics whose subscription positions the caller must query: they exceed their retention age
+    /// or size, but retain unacknowledged messages. If there are many, successive calls rotate through them.
     ///
-    /// Each with its next ID. No answer holds from there on: somebody may subscribe before that is given.
+    /// Each topic comes with its next message ID. The caller must cap the queried position at that ID,
+    /// because a new subscription may be created before later IDs are assigned.
     pub fn waited_for(&mut self, state: &State, retention_ms: u64) -> Vec<(TopicId, u64)> {
         let waits = |topic: &&Topic| {
             let beyond = topic.older_than(topic.retention.age_ms, retention_ms).max(self.beyond(topic));
@@ -73,8 +78,8 @@ impl Leader {
         next
     }
 
-    /// The IDs below are acknowledged by every subscription of each topic, as every position group has said just now.
-    /// (Of topics that are not named that is not known.)
+    /// Records, for each topic, the ID below which every subscription has acknowledged all messages. The
+    /// values must be fresh and must cover all position groups.
     pub fn acknowledged(&mut self, below: BTreeMap<TopicId, u64>) {
         let now = self.trims.ticks;
         self.trims.acknowledged.extend(below.into_iter().map(|(topic, below)| (topic, (below, now))));
@@ -95,14 +100,14 @@ impl Leader {
             }
         }
         if next == TopicId(0) {
-            // All were looked at: what was said of topics that are gone is of no use.
+            // The round is complete, so drop the reported progress of deleted topics.
             self.sessions.forget_topics(|topic| state.topics().get(topic).is_some());
         }
         self.trims.next = next;
         parts
     }
 
-    /// The messages of a topic below this ID may go.
+    /// Returns the ID below which the topic's messages may be trimmed now.
     fn may_go(&self, topic: &Topic, now_ms: u64) -> u64 {
         let acknowledged = self.trims.acknowledged.get(&topic.id).map(|(below, _)| *below);
         let by_age = topic.aged(now_ms, acknowledged);
@@ -115,8 +120,8 @@ impl Leader {
         below.min(self.replicas.reached_by_every_datacenter(topic.id.bucket(), readable))
     }
 
-    /// What is beyond the bytes that a topic keeps, as every datacenter counts them. Who does not know yet how many these
-    /// are has said nothing of it.
+    /// Returns the ID below which every datacenter reports that messages exceed the topic's retention size.
+    /// Reports that were made under another limit are ignored.
     fn beyond(&self, topic: &Topic) -> u64 {
         if topic.retention.bytes == 0 {
             return 1;
@@ -128,7 +133,8 @@ impl Leader {
         self.replicas.reached_by_every_datacenter(topic.id.bucket(), beyond)
     }
 
-    /// How far every datacenter has the facts on disk, where something waits for that; else 0.
+    /// Returns the index up to which events are durable in every datacenter, if discarded records are waiting
+    /// for it and an update is due. Otherwise returns 0.
     fn known_everywhere(&mut self, state: &State) -> u64 {
         let Some(last) = state.gone().waits_for() else { return 0 };
         let index = |store| self.sessions.facts_index(store);

@@ -42,7 +42,7 @@ fn create(name: &str) -> Entry {
     Entry::CreateTopic { name: name.to_owned(), options: Vec::new(), retention: Retention::default() }
 }
 
-/// A state with topics 1 and 2, and what is needed to go on with it.
+/// A state with topics 1 and 2, and its last applied index.
 struct Group {
     state: State,
     index: u64,
@@ -62,7 +62,7 @@ impl Group {
         self.state.apply(self.index, &decoded)
     }
 
-    /// How many records it has decided.
+    /// Applies an assignment of one part, and returns the number of records sequenced.
     fn assign(&mut self, part: LogPart) -> u64 {
         match self.apply(&assign(vec![part])) {
             Answer::Assigned { records } => records,
@@ -73,7 +73,7 @@ impl Group {
     fn facts(&self, from: u64) -> Vec<Fact> {
         match self.state.facts_since(from) {
             Since::Facts { at, .. } => at.iter().flat_map(|at| at.facts.to_vec()).collect(),
-            Since::Gone { .. } => panic!("gone"),
+            Since::Gone { .. } => panic!("the events were trimmed"),
         }
     }
 
@@ -81,7 +81,7 @@ impl Group {
         self.facts(self.index)
     }
 
-    /// (topic, first ID, count) of what the last entry ordered.
+    /// Returns the (topic, first ID, count) runs that the last entry ordered.
     fn ordered(&self) -> Vec<(u64, u64, u64)> {
         let runs = self.last_facts().into_iter().filter_map(|fact| match fact {
             Fact::Ordered { runs, .. } => Some(runs),
@@ -111,7 +111,7 @@ fn the_first_fact_of_a_log_names_its_number_and_the_next_part_may_use_it() {
     let opened = Fact::LogOpened { number: 1, log: log(1, 1, 1), predecessor: None };
     assert_eq!(group.last_facts()[0], opened);
     assert_eq!(group.assign(numbered(1, 2, &[(1, 1)])), 1);
-    assert_eq!(group.assign(named(log(1, 1, 1), 3, &[(1, 1)])), 1, "by name still");
+    assert_eq!(group.assign(named(log(1, 1, 1), 3, &[(1, 1)])), 1, "the full ID still works");
     assert_eq!(group.state.log_numbers(0), [opened]);
 }
 
@@ -174,7 +174,7 @@ fn a_topic_created_again_is_another_one() {
     assert_eq!(
         group.apply(&Entry::DeleteTopic { topic: TopicId::new(1, Bucket(0)) }),
         Answer::Deleted(false),
-        "a late repetition of the deletion does not hit it"
+        "a late retry does not delete the new topic"
     );
 }
 
@@ -212,11 +212,11 @@ fn a_predecessor_of_which_nothing_is_left_is_opened_so_that_it_can_be_closed() {
     assert_eq!(group.assign(after(log(1, 1, 3), (2, 5, false), 1, &[(1, 1)])), 0);
     let opened: Vec<u32> = group.state.logs().iter().map(|(_, log)| log.name.ordinal.0).collect();
     assert_eq!(opened, [3, 2]);
-    assert_eq!(group.assign(numbered(2, 1, &[(1, 1)])), 0, "not before it has named its own predecessor");
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(2, 1)] }), Answer::Noted(0), "its boot goes on");
+    assert_eq!(group.assign(numbered(2, 1, &[(1, 1)])), 0, "its own predecessor is still unknown");
+    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(2, 1)] }), Answer::Noted(0), "its incarnation is live");
     group.apply(&Entry::EndBoots { node: NodeId(1), counter: 2 });
     assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(2, 1)] }), Answer::Noted(1));
-    assert_eq!(group.assign(numbered(1, 1, &[(1, 1)])), 1, "what it waited for will never come");
+    assert_eq!(group.assign(numbered(1, 1, &[(1, 1)])), 1, "its predecessor is closed");
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn a_predecessor_that_does_not_fit_is_refused() {
 fn a_closed_log_that_is_reported_again_is_refused() {
     let mut group = Group::new();
     group.assign(named(log(1, 1, 1), 1, &[(1, 3)]));
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }), Answer::Noted(0), "its boot goes on");
+    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }), Answer::Noted(0), "its incarnation is live");
     group.apply(&Entry::EndBoots { node: NodeId(1), counter: 2 });
     assert_eq!(group.last_facts(), [Fact::BootsEnded { node: NodeId(1), counter: 2 }]);
     assert_eq!(
@@ -265,10 +265,10 @@ fn a_closed_log_that_is_reported_again_is_refused() {
     assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }), Answer::Noted(1));
     assert_eq!(group.last_facts(), [Fact::LogClosed { number: 1, log: log(1, 1, 1), end: 4 }]);
     assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }), Answer::Noted(0), "once");
-    assert_eq!(group.assign(named(log(1, 1, 1), 1, &[(1, 3)])), 0, "by a store that lags");
+    assert_eq!(group.assign(named(log(1, 1, 1), 1, &[(1, 3)])), 0, "reported by a lagging store");
     assert_eq!(group.assign(numbered(1, 4, &[(1, 3)])), 0);
     assert_eq!(group.assign(named(log(1, 1, 2), 1, &[(1, 3)])), 0);
-    assert_eq!(group.assign(named(log(1, 2, 1), 1, &[(1, 1)])), 1, "its next boot's");
+    assert_eq!(group.assign(named(log(1, 2, 1), 1, &[(1, 1)])), 1, "a log of the next incarnation");
     let number = group.state.logs().number(&log(1, 2, 1));
     assert_eq!(number, Some(2), "numbers are never reused");
     assert_eq!(group.next_id(1), 5);
@@ -289,7 +289,7 @@ fn a_log_is_complete_once_its_successor_has_begun_and_it_is_ordered_to_its_end()
         assert_eq!(
             group.apply(&Entry::CloseLogs { logs: vec![(number, 2)] }),
             Answer::Noted(0),
-            "one is to come"
+            "one record is not ordered yet"
         );
         group.assign(numbered(number, 2, &[(1, 1)]));
         assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(number, 3)] }), Answer::Noted(1));
@@ -353,16 +353,16 @@ fn a_group_owns_every_groups_th_bucket() {
     assert_eq!(Shape { group: 3, groups: 4, buckets: 65_536 }.own_buckets().last(), Some(Bucket(65_535)));
 }
 
-/// What the records of log `which` are: a function of the sequence, as for every log.
+/// Returns the (topic, count) runs of log `which`, which depend only on the sequences.
 fn content(which: u64, from: u64, upto: u64) -> Vec<(u64, u64)> {
     (from..upto).map(|sequence| ((sequence / 2 + which) % 3 + 1, 1)).collect()
 }
 
 proptest! {
-    /// Any leaders' proposals, in any order, repeated, overlapping, some lost; a creation, a deletion and a closing
-    /// in between; a voter restored from a snapshot at any point.
+    /// Applies reordered, repeated, overlapping and lost proposals, mixed with a topic creation, a deletion
+    /// and a log closing. A second voter is restored from a snapshot at a random point.
     #[test]
-    fn any_interleaving_gives_dense_unique_ids_and_the_same_state_everywhere(
+    fn any_interleaving_gives_dense_ids(
         proposals in prop::collection::vec((1u64..4, 1u64..20, 1u64..12, any::<bool>()), 1..60),
         create_at in 0usize..60, delete_at in 0usize..60, end_at in 0usize..60, snapshot_at in 0usize..60,
     ) {
@@ -402,7 +402,7 @@ proptest! {
                 Fact::LogOpened { number, log, .. } => { names.insert(number, log); }
                 Fact::Ordered { number, from, runs, .. } => {
                     let at = ordered.entry(number).or_insert(1);
-                    prop_assert_eq!(*at, from, "a log is decided in its order, each record once");
+                    prop_assert_eq!(*at, from, "records are sequenced once, in log order");
                     for run in runs {
                         let said: Vec<(u64, u64)> = (0..run.count).map(|_| (run.topic.counter(), 1)).collect();
                         prop_assert_eq!(said, content(names[&number].node.0, *at, *at + run.count));

@@ -1,4 +1,4 @@
-//! A catalog as it was found on disk.
+//! Rebuilds the catalog from the rows on disk at startup.
 
 use trunkline_types::{IntervalSet, LogName, NodeId, ProducerId, TopicId};
 
@@ -7,9 +7,14 @@ use crate::group::Predecessor;
 use crate::store::log::{Log, LogNo};
 use crate::store::topic::Topic;
 
-/// What was found on disk, in this order; then [`Catalog::recovered`].
+/// Recovery. Call these methods for the rows on disk in the order in which they are listed, then call
+/// [`Catalog::recovered`].
 impl Catalog {
-    /// Rows come in order of their numbers, none is left out.
+    /// Restores a log and returns its local number. `closed` is its final end if it is closed. All ends are
+    /// exclusive.
+    ///
+    /// Every log must be restored, by this method or [`Catalog::recover_closed`], in the order of the local
+    /// numbers, because each call assigns the next one.
     pub fn recover_log(
         &mut self,
         name: LogName,
@@ -26,18 +31,19 @@ impl Catalog {
         self.add(log)
     }
 
-    /// A log that was closed and complete here.
+    /// Restores a log that is closed and complete in this store.
     pub fn recover_closed(&mut self, name: &LogName) {
         self.closed.insert(name);
         self.take_number();
     }
 
+    /// Restores the Raft index up to which a group's events are durable.
     pub fn recover_group(&mut self, group: u16, facts_index: u64) {
         let group = self.group_mut(group);
         (group.staged, group.settled) = (facts_index, facts_index);
     }
 
-    /// Numbers are of logs that are not closed.
+    /// Restores the group's number for an open log. `log` is `None` if this store does not track the log.
     pub fn recover_number(&mut self, group: u16, number: u32, log: Option<LogNo>) {
         self.group_mut(group).numbers.insert(number, log);
         if let Some(log) = log {
@@ -46,12 +52,13 @@ impl Catalog {
         }
     }
 
+    /// Restores the counter below which the incarnations of `node` have ended.
     pub fn recover_boot(&mut self, group: u16, node: NodeId, counter: u32) {
         self.group_mut(group).boots_ended.insert(node, counter);
         self.end_boots(group, node, counter);
     }
 
-    /// `deleted_at`: where the topic is deleted.
+    /// Restores a topic. `deleted_at` is the event index of its deletion, if it is deleted.
     pub fn recover_topic(&mut self, id: TopicId, name: String, options: Vec<u8>, deleted_at: Option<u64>) {
         let mut topic = Topic::new(name.clone(), options);
         let deleted = deleted_at.is_some();
@@ -62,11 +69,12 @@ impl Catalog {
         self.topics.insert(id, topic);
     }
 
-    /// A topic that is deleted, and of which nothing is left.
+    /// Restores a deleted topic that has been purged completely.
     pub fn recover_gone(&mut self, id: TopicId) {
         self.gone.insert(id);
     }
 
+    /// Restores a topic's first untrimmed ID, and the ID below which its records have been deleted from disk.
     pub fn recover_trim(&mut self, id: TopicId, trimmed: u64, purged: u64) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.trim(trimmed);
@@ -74,21 +82,23 @@ impl Catalog {
         }
     }
 
+    /// Restores the Raft index up to which a group's events are durable in every datacenter.
     pub fn recover_everywhere(&mut self, group: u16, index: u64) {
         self.group_mut(group).everywhere = index;
     }
 
+    /// Restores a topic's next message ID and its first unreadable ID.
     pub fn recover_mark(&mut self, id: TopicId, next: u64, readable: u64) {
         let topic = self.topics.entry(id).or_insert_with(|| Topic::new(String::new(), Vec::new()));
         topic.recover(next, readable);
     }
 
-    /// The sequences of a producer that have IDs.
+    /// Restores the sequence numbers of a producer that have message IDs.
     pub fn recover_producer(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
         self.producers.recover(topic, producer, sequences);
     }
 
-    /// Everything was said: what is to be read further.
+    /// Finishes recovery, and appends the reads and purges that the driver must start.
     pub fn recovered(&mut self, effects: &mut Vec<Effect>) {
         let topics: Vec<TopicId> = self.topics.keys().copied().collect();
         for id in topics {

@@ -1,4 +1,4 @@
-//! Logs that get no more records: named, closed, forgotten, and known to be closed.
+//! Tests of logs that end, are closed and are forgotten.
 
 use super::*;
 use crate::group::Predecessor;
@@ -12,14 +12,14 @@ fn logs_that_get_no_more_records_are_named_until_they_are_closed() {
     store.facts(vec![Fact::BootsEnded { node: NodeId(2), counter: 2 }]).unwrap();
     store.settle();
     let ended = |node, held| LogHeld { log: name(node, 1), held };
-    assert_eq!(store.catalog.held(GROUP).ended, [ended(2, 1)], "nothing of it is here, and that is said");
+    assert_eq!(store.catalog.held(GROUP).ended, [ended(2, 1)], "an empty log is listed too");
     let predecessor = Some(Predecessor { ordinal: 1, end: 3, overtaking: true });
     store.facts(vec![Fact::LogOpened { number: 7, log: name(1, 2), predecessor }]).unwrap();
     assert_eq!(store.catalog.held(GROUP).ended, [ended(1, 3), ended(2, 1)], "its successor has begun");
     store.facts(vec![Fact::LogClosed { number: 5, end: 2 }, Fact::LogClosed { number: 6, end: 4 }]).unwrap();
     let held = store.catalog.held(GROUP);
     assert_eq!((held.ended, held.lacking), (vec![], vec![ended(2, 1)]));
-    assert_eq!(store.catalog.log(log).durable(), 2, "what lies beyond the end is dropped");
+    assert_eq!(store.catalog.log(log).durable(), 2, "records beyond the end are dropped");
 }
 
 #[test]
@@ -27,12 +27,12 @@ fn a_closed_log_is_complete_once_all_of_it_is_on_disk_and_not_when_it_has_come()
     let mut store = Store::new();
     let log = store.accept(name(1, 1), &[topic(1), topic(1)]);
     store.facts(vec![opened(5, name(1, 1)), Fact::LogClosed { number: 5, end: 3 }]).unwrap();
-    assert_eq!((store.catalog.lacking().count(), store.catalog.incomplete()), (0, 1), "nothing to ask for");
+    assert_eq!((store.catalog.lacking().count(), store.catalog.incomplete()), (0, 1), "all records have been received");
     store.written(log, 3);
     assert_eq!(store.catalog.incomplete(), 0);
 }
 
-/// A store with a log of two readable records that has just been closed, and its reports.
+/// Returns a store whose log of two readable records has just been closed, with the log and the reporter.
 fn closed() -> (Store, LogNo, Reports) {
     let mut store = Store::new();
     let log = store.accept(name(1, 1), &[topic(1), topic(1)]);
@@ -54,8 +54,8 @@ fn of_a_closed_log_nothing_stays_in_memory_but_that_it_is_closed() {
     store.catalog.forget(log);
     assert_eq!((store.catalog.find_log(&name(1, 1)), store.catalog.get(log).is_none()), (None, true));
     assert!(store.catalog.is_closed(&name(1, 1)) && !store.catalog.is_closed(&name(1, 2)));
-    assert!(store.catalog.groups_are_quiet(), "its number has gone, too");
-    // What was under way when it was forgotten.
+    assert!(store.catalog.groups_are_quiet(), "the log number is removed too");
+    // Operations that were in flight when the log was forgotten complete harmlessly.
     store.written(log, 3);
     store.catalog.runs_loaded(
         log,
@@ -64,7 +64,7 @@ fn of_a_closed_log_nothing_stays_in_memory_but_that_it_is_closed() {
     );
     store.settle();
     assert_eq!((store.watermark(1), store.catalog.durable(log)), (2, u64::MAX));
-    // Facts that come again, after a session that broke, do not bring it back.
+    // Events that are received again after a broken session do not reopen the log.
     let again = vec![opened(5, name(1, 1)), Fact::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 2)] }];
     store.facts(again).unwrap();
     store.facts(vec![Fact::LogClosed { number: 5, end: 3 }]).unwrap();
@@ -106,7 +106,7 @@ fn a_copy_closes_what_was_closed_meanwhile_and_facts_that_it_knows_may_come_agai
     assert_eq!((store.watermark(1), store.catalog.facts_index(GROUP)), (2, 9));
     assert_eq!(store.catalog.take_complete(), [log]);
     store.catalog.forget(log);
-    // The other bucket's copy was of older facts, so some come again that this one knows.
+    // Another bucket's copy had an older event index, so events that this copy reflects arrive again.
     store.facts = 9;
     let ordered = |number, first| Fact::Ordered { number, from: 1, runs: vec![run(1, first, 1)] };
     store.facts(vec![created(1), opened(5, name(1, 1)), ordered(5, 1), opened(7, name(2, 1))]).unwrap();
@@ -143,7 +143,7 @@ fn a_restart_finds_closed_logs_closed_and_what_came_before_them_ended() {
     assert_eq!((open, lacking, complete, catalog.next_log()), (LogNo(1), LogNo(2), LogNo(3), LogNo(4)));
     let mut effects = Vec::new();
     catalog.recovered(&mut effects);
-    assert!(effects.contains(&Effect::Complete(complete)), "the row that says so did not get to disk");
+    assert!(effects.contains(&Effect::Complete(complete)), "the completion row must be written again");
     let held = |node, ordinal, held| LogHeld { log: name(node, ordinal), held };
     let said = catalog.held(GROUP);
     assert_eq!((said.ended, said.lacking), (vec![held(1, 1, 3)], vec![held(2, 1, 4)]));
@@ -159,7 +159,7 @@ fn a_log_whose_successor_came_first_has_ended_too() {
     };
     store.catalog.open_log(name(2, 2), predecessor(1), &mut Vec::new());
     store.facts(vec![named(5, 2), opened(8, name(2, 1))]).unwrap();
-    assert_eq!(store.catalog.held(GROUP).ended, [], "a successor that no fact names is hearsay");
+    assert_eq!(store.catalog.held(GROUP).ended, [], "a successor counts only once an event has opened it");
     store.facts(vec![named(6, 1), named(7, 3)]).unwrap();
     let ended = |ordinal| LogHeld { log: name(1, ordinal), held: 1 };
     let mut listed = store.catalog.held(GROUP).ended;

@@ -1,4 +1,4 @@
-//! What facts and records make of each other, whichever come first.
+//! Tests of order events and records that arrive in either order.
 
 use super::super::topic::UNREADABLE_RUNS_MAX;
 use super::*;
@@ -25,7 +25,7 @@ fn a_message_is_readable_once_its_record_and_its_id_are_on_disk() {
 fn index_rows_that_come_to_disk_while_they_are_being_read_are_read_again() {
     let mut store = Store::new();
     let count = 2 * UNREADABLE_RUNS_MAX as u64;
-    // Runs that do not continue each other, more than stay in memory.
+    // Creates more non-mergeable runs than stay in memory.
     let runs = (1..=count).flat_map(|id| [run(1, id, 1), run(2, id, 1)]).collect();
     let no = store.accept(name(1, 1), &[topic(1), topic(2)].repeat(index(count)));
     store
@@ -43,7 +43,7 @@ fn index_rows_that_come_to_disk_while_they_are_being_read_are_read_again() {
     store.catalog.written(no, 2 * count + 1, &mut effects);
     let load = Effect::LoadIndex { topic: topic(1), from: 1 };
     assert!(effects.contains(&load));
-    // The read comes before the rows, its answer after them.
+    // The read starts before the rows are durable, and completes afterwards.
     store.catalog.settle(&after, &mut effects);
     effects.clear();
     store.catalog.index_loaded(topic(1), Vec::new(), &mut effects);
@@ -58,7 +58,7 @@ fn facts_may_come_before_the_records_and_again() {
     let ordered = Fact::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 1), run(1, 0, 1), run(1, 2, 1)] };
     store.facts(vec![created(1), opened(5, name(1, 1)), ordered.clone()]).unwrap();
     store.settle();
-    store.facts(vec![ordered]).expect("what is known already is passed over");
+    store.facts(vec![ordered]).expect("repeated events are skipped");
     let log = store.accept(name(1, 1), &[topic(1), topic(1), topic(1)]);
     for (end, watermark) in [(2, 1), (3, 1), (4, 2)] {
         store.written(log, end);
@@ -80,7 +80,7 @@ fn ids_and_logs_are_taken_only_where_they_continue() {
     ] {
         let from = store.catalog.facts_from(GROUP);
         assert_eq!(store.facts(vec![fact]), Err(expected));
-        assert_eq!(store.catalog.facts_from(GROUP), from, "the same facts are wanted again");
+        assert_eq!(store.catalog.facts_from(GROUP), from, "the same events are requested again");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Random histories against a plain model.
+//! Compares the catalog with a simple model over random histories.
 
 use proptest::prelude::*;
 
@@ -24,7 +24,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What a voter knows from reports alone.
+/// A model of the state that a voter builds from reports.
 #[derive(Default)]
 struct Voter {
     held: BTreeMap<LogName, u64>,
@@ -42,19 +42,19 @@ impl Voter {
                     seq += 1;
                 }
             }
-            assert!(seq <= log.held, "a run beyond what is on disk");
+            assert!(seq <= log.held, "a run extends beyond the durable end");
         }
     }
 }
 
 proptest! {
     #[test]
-    fn whatever_comes_first_the_watermark_is_the_longest_prefix_and_reports_say_the_truth(
+    fn watermarks_and_reports_match_model(
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let mut store = Store::new();
         store.facts(vec![created(1), created(2), created(3), opened(1, name(1, 1)), opened(2, name(2, 1))]).unwrap();
-        // What the orderer has decided, and how much of that is settled here.
+        // The records that the group has sequenced, and how many of them this store has published.
         let (mut next_id, mut ordered) = (BTreeMap::new(), BTreeMap::from([(1, 1), (2, 1)]));
         let (mut decided, mut settled): (Vec<(TopicId, u64, u64, u64)>, usize) = (Vec::new(), 0);
         let (mut reports, mut voter) = (Reports::new(GROUP), Voter::default());
@@ -71,7 +71,7 @@ proptest! {
                 },
                 Step::Order { log, count } => {
                     let no = store.catalog.find_log(&name(log, 1)).unwrap();
-                    // Others may hold more than is here: records that come later.
+                    // Only records that this store has accepted are ordered, but they may not be durable yet.
                     let from = ordered[&log];
                     let known = store.records.get(&no).cloned().unwrap_or_default();
                     let of: Vec<TopicId> = (from..from + count).map_while(|seq| known.get(index(seq - 1)).copied()).collect();

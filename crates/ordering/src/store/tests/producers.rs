@@ -1,5 +1,5 @@
-//! What the facts say of producers, as rows and in memory.
-#![allow(clippy::single_range_in_vec_init, reason = "a set of one range is meant")]
+//! Tests of how order events update the producer rows and the in-memory state.
+#![allow(clippy::single_range_in_vec_init, reason = "the sets have a single range")]
 
 use trunkline_types::{IntervalSet, Produced, ProducerId};
 
@@ -9,11 +9,11 @@ fn of(producer: u8, sequence: u64) -> Produced {
     Produced { producer: ProducerId([producer; 16]), sequence }
 }
 
-fn produced(first_id: u64, count: u64, produced: Produced) -> OrderedRun {
-    OrderedRun { produced: Some(produced), ..run(1, first_id, count) }
+fn produced(first_id: u64, count: u64, first: Produced) -> OrderedRun {
+    OrderedRun { produced: Some(first), ..run(1, first_id, count) }
 }
 
-/// Stages the facts of the next index; rows of producers among what is to be written.
+/// Stages the events of the next index, and returns the resulting producer rows.
 fn stage(store: &mut Store, facts: Vec<Fact>) -> Vec<Row> {
     store.facts += 1;
     let (mut rows, at) = (Vec::new(), FactsAt { index: store.facts, order_time_ms: 0, facts });
@@ -53,7 +53,7 @@ fn sequences_are_found_by_their_first_id_and_duplicates_leave_no_row() {
     let again = produced(5, 1, of(1, 1));
     let rows = stage(&mut store, vec![Fact::Ordered { number: 5, from: 6, runs: vec![again] }]);
     assert_eq!(rows, sequences(of(1, 1), 5, 1));
-    assert_eq!(ranges(&store, 1), [1..2, 4..6], "a straggler below is no duplicate");
+    assert_eq!(ranges(&store, 1), [1..2, 4..6], "a late, lower sequence number is not a duplicate");
 }
 
 #[test]

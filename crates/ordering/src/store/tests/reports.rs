@@ -1,4 +1,4 @@
-//! What is told of records that have no ID yet.
+//! Tests of how unordered records are reported.
 
 use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 
@@ -40,7 +40,7 @@ fn a_session_is_told_all_then_changes_bounded_by_what_is_not_ordered() {
     reports.touch(log);
     let more = reports.next(&store.catalog).unwrap();
     assert_eq!((more.first, more.logs[0].from, more.logs[0].held), (false, 11, many + 1));
-    assert_eq!(more.logs[0].runs.len(), REPORT_RUNS_PER_LOG_MAX - 10, "the rest when those are ordered");
+    assert_eq!(more.logs[0].runs.len(), REPORT_RUNS_PER_LOG_MAX - 10, "the rest follows once these are ordered");
     store.facts(vec![created(1), created(2), opened(5, name(1, 1))]).unwrap();
     let runs = (0..50).flat_map(|n| [run(1, n + 1, 1), run(2, n + 1, 1)]).collect();
     store.facts(vec![Fact::Ordered { number: 5, from: 1, runs }]).unwrap();

@@ -1,8 +1,8 @@
-//! What is there no more: for readers at once, on disk page by page, and only if it was committed.
+//! Tests of trims and purges.
 
 use super::*;
 
-/// A store of one log with the records of two topics in turn: 1 to 10 of each, on disk, and ordered.
+/// Returns a store with one log that alternates between two topics. Each has ten durable, ordered messages.
 fn two_topics() -> (Store, LogNo) {
     let mut store = Store::new();
     let created = |counter: u64| Fact::TopicCreated {
@@ -21,7 +21,7 @@ fn two_topics() -> (Store, LogNo) {
     (store, no)
 }
 
-/// Stages facts, settles them; what they want done.
+/// Stages and publishes events, and returns the resulting effects.
 fn told(store: &mut Store, facts: Vec<Fact>) -> Vec<Effect> {
     store.facts(facts).unwrap();
     let mut effects = Vec::new();
@@ -30,7 +30,7 @@ fn told(store: &mut Store, facts: Vec<Fact>) -> Vec<Effect> {
     effects
 }
 
-/// The ordered runs of the log as they are on disk.
+/// Returns the log's ordered runs as they would be read from disk.
 fn orders() -> Vec<(u64, OrderedRun)> {
     (0..20).map(|n| (n + 1, run(n % 2 + 1, n / 2 + 1, 1))).collect()
 }
@@ -39,7 +39,7 @@ fn rows(of: u64) -> Vec<IndexRun> {
     (0..10).map(|n| IndexRun { first: n + 1, log: LogNo(0), seq: n * 2 + of, count: 1 }).collect()
 }
 
-/// A page of the index as it is now.
+/// Starts a purge and returns its first page.
 fn purge(store: &mut Store, topic: TopicId, runs: &[IndexRun], all: bool) -> Option<Purged> {
     let begun = store.catalog.begin_purge(topic)?;
     store.catalog.purge(&begun, runs, all)
@@ -106,7 +106,7 @@ fn a_deleted_topic_leaves_nothing_once_every_datacenter_knows_and_its_stragglers
     let (mut store, no) = two_topics();
     assert_eq!(told(&mut store, vec![Fact::TopicDeleted { topic: topic(1) }]), []);
     let deleted = store.facts;
-    assert_eq!(purge(&mut store, topic(1), &rows(1), true), None, "not every datacenter knows");
+    assert_eq!(purge(&mut store, topic(1), &rows(1), true), None, "the deletion is not durable everywhere");
     assert_eq!(told(&mut store, vec![Fact::Everywhere { index: deleted - 1 }]), [Effect::PurgeVoids(GROUP)]);
     assert_eq!(store.catalog.gone_until(1, &orders(), &BTreeMap::new()), 1);
     let wanted = told(&mut store, vec![Fact::Everywhere { index: deleted }]);
@@ -117,12 +117,12 @@ fn a_deleted_topic_leaves_nothing_once_every_datacenter_knows_and_its_stragglers
     assert_eq!(store.catalog.gone_until(1, &orders(), &BTreeMap::new()), 2);
     let again = Fact::TopicCreated { topic: topic(1), name: "t1".to_owned(), options: Vec::new() };
     store.facts(vec![again]).unwrap();
-    assert!(store.catalog.topic(topic(1)).is_none(), "it does not come back by a fact that is told again");
+    assert!(store.catalog.topic(topic(1)).is_none(), "a repeated event does not recreate the topic");
     store.accept(name(1, 1), &[topic(1)]);
     store.written(no, 22);
     let long = Duration::from_secs(3_600);
     let mut unknown = UnknownTopics::default();
-    assert_eq!(unknown.look(&store.catalog, long), (0, Vec::new()), "it waits for no creation");
+    assert_eq!(unknown.look(&store.catalog, long), (0, Vec::new()), "a deleted topic is not unknown");
 }
 
 #[test]
@@ -135,18 +135,18 @@ fn records_are_gone_only_by_what_was_committed() {
     assert_eq!((gone(&store, 1, &none), gone(&store, 2, &none)), (2, 2));
     told(&mut store, vec![Fact::Trimmed { topic: topic(2), below: 3 }]);
     assert_eq!(gone(&store, 1, &none), 6, "1 to 3 of the one, 1 and 2 of the other");
-    // The same where a merged row stands for what is gone, and where a run is gone in part.
+    // A placeholder run counts as trimmed, and a run may be trimmed in part.
     let merged = [(1, OrderedRun { topic: GONE, first_id: 0, count: 4, produced: None }), (5, run(1, 3, 7))];
     assert_eq!(store.catalog.gone_until(1, &merged, &none), 6);
     assert_eq!(store.catalog.gone_until(3, &merged, &none), 6);
-    assert_eq!(store.catalog.gone_until(3, &merged[1..], &none), 3, "nothing is said of what is missing");
-    // Records that are no message go once every datacenter knows.
+    assert_eq!(store.catalog.gone_until(3, &merged[1..], &none), 3, "a missing run does not count as trimmed");
+    // Discarded records may be deleted once their event is durable in every datacenter.
     let orders = [(1, run(9, 0, 3)), (4, run(1, 1, 1))];
     let voids = BTreeMap::from([(1, Void { count: 3, group: GROUP, index: 2 })]);
     assert_eq!(store.catalog.gone_until(1, &orders, &voids), 1);
     told(&mut store, vec![Fact::Everywhere { index: 2 }]);
     assert_eq!(store.catalog.gone_until(1, &orders, &voids), 5);
-    assert_eq!(store.catalog.gone_until(1, &orders, &none), 5, "and where they have gone already");
+    assert_eq!(store.catalog.gone_until(1, &orders, &none), 5, "records without a marker are already purged");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_follower_passes_over_what_is_gone_and_not_over_what_is_not_ordered_here() {
     store.settle();
     assert_eq!(store.catalog.skip(no, 4), Some(1..4));
     assert_eq!(store.catalog.skip(no, 4), None);
-    assert_eq!(store.catalog.skip(no, 99), Some(4..6), "not beyond what is ordered");
+    assert_eq!(store.catalog.skip(no, 99), Some(4..6), "skipping stops at the ordered end");
     store.written(no, 6);
     assert_eq!(store.catalog.log(no).durable(), 6);
     assert_eq!(store.catalog.topic(topic(1)).map(Topic::watermark), Some(15));
@@ -187,7 +187,7 @@ fn topics_are_told_when_they_change_and_again_in_turn() {
     told.restart(&store.catalog);
     let both = [(topic(1), held(11, 1)), (topic(2), held(11, 2))];
     assert_eq!(told.next(&store.catalog, beyond), both);
-    assert_eq!(told.next(&store.catalog, beyond), both, "should a word have been lost");
+    assert_eq!(told.next(&store.catalog, beyond), both, "topics are repeated in case a report was lost");
     let mut other = ToldTopics::new(GROUP + 1);
     other.restart(&store.catalog);
     assert_eq!(other.next(&store.catalog, beyond), []);

@@ -1,4 +1,4 @@
-//! Where chunks lie: a file for each payload, with its chunks in the order in which they came.
+//! The files that hold chunks: one per payload, with its chunks in arrival order.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use trunkline_ports::StorageError;
 use trunkline_types::checksum;
 
-/// Where a chunk is in its payload's file: what its row says.
+/// A chunk's position in its payload's file, as stored in its row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     offset: u64,
@@ -33,11 +33,11 @@ impl Place {
     }
 }
 
-/// Files that were written to.
+/// The files that were written and not yet fsynced.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
     files: BTreeMap<u64, File>,
-    /// One of them was made for it.
+    /// Whether one of them was newly created, so that the folder needs an fsync too.
     has_new: bool,
 }
 
@@ -51,13 +51,15 @@ impl Files {
         Self { folder: database.join("chunks") }
     }
 
-    /// Makes the folder where there is none. Its parent is synced in any case: a start before may have died in between.
+    /// Creates the folder if necessary. Its parent is always fsynced, because an earlier start may have
+    /// crashed before doing so.
     pub(super) fn open(&self) -> std::io::Result<()> {
         fs::create_dir_all(&self.folder)?;
         File::open(self.folder.join(".."))?.sync_all()
     }
 
-    /// On disk once `written` is [synced](Files::sync).
+    /// Appends a chunk to its payload's file. It is durable once `unsynced` has been passed to
+    /// [`Self::sync`].
     pub(super) fn append(
         &self,
         payload: u64,
@@ -83,11 +85,11 @@ impl Files {
         if written.has_new { File::open(&self.folder)?.sync_all() } else { Ok(()) }
     }
 
-    /// The chunk that a row speaks of, into this room.
+    /// Reads the chunk that the location `row` points to into `buffer`, and verifies its checksum.
     pub(super) fn read(&self, payload: u64, row: &[u8], mut room: BytesMut) -> Result<Bytes, StorageError> {
         let path = self.path(payload);
         let corrupt = |why: &str| StorageError::Corrupt(format!("{}: {why}", path.display()));
-        let place = Place::decode(row).ok_or_else(|| corrupt("a row does not say where its chunk is"))?;
+        let place = Place::decode(row).ok_or_else(|| corrupt("a chunk's location row is invalid"))?;
         room.resize(place.length as usize, 0);
         match File::open(&path).and_then(|file| file.read_exact_at(&mut room, place.offset)) {
             Ok(()) if checksum(&room) == place.checksum => Ok(room.freeze()),
@@ -106,7 +108,7 @@ impl Files {
         }
     }
 
-    /// Payloads that have a file.
+    /// Returns the IDs of the payloads that have a file.
     pub(super) fn payloads(&self) -> std::io::Result<Vec<u64>> {
         let number = |entry: fs::DirEntry| u64::from_str_radix(entry.file_name().to_str()?, 16).ok();
         fs::read_dir(&self.folder)?.filter_map(|entry| entry.map(number).transpose()).collect()

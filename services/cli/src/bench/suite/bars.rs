@@ -1,4 +1,4 @@
-//! What each figure must be.
+//! The metrics that the suite reports, and the target of each.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,22 @@ use self::Bar::{AtLeast, AtMost, Within};
 use super::case::Outcome;
 use crate::output::round;
 
-/// Bounds that a figure keeps, both included.
+/// Inclusive bounds that a metric must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bar {
     AtMost(f64),
     AtLeast(f64),
     Within(f64, f64),
-    /// Told for orientation.
+    /// The metric is informational.
     None,
 }
 
-/// MB/s of what must not disturb a load: five times the load's own. What does not happen disturbs nobody.
+/// Minimum MB/s of a background load, which is five times the foreground load. Without it, a stalled
+/// background load would pass the interference targets.
 const BESIDE: Bar = AtLeast(5.0);
 
 impl Bar {
-    /// By how much `value` misses it.
+    /// Returns by how much `value` misses the target, or `None` if it meets it.
     fn missed_by(self, value: f64) -> Option<f64> {
         let by = match self {
             Self::AtMost(most) => value - most,
@@ -30,7 +31,7 @@ impl Bar {
             Self::Within(least, most) => (least - value).max(value - most),
             Self::None => return None,
         };
-        // What is not a number meets no bar.
+        // NaN misses every target.
         (by > 0.0 || by.is_nan()).then(|| round(by))
     }
 
@@ -50,9 +51,9 @@ pub(super) struct Row {
     pub(super) case: &'static str,
     pub(super) figure: &'static str,
     pub(super) unit: &'static str,
-    /// Absent where the case failed or did not say.
+    /// `None` if the case failed or did not measure it.
     pub(super) value: Option<f64>,
-    /// Empty where there is none.
+    /// The formatted target. Empty if there is none.
     pub(super) bar: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) missed_by: Option<f64>,
@@ -60,13 +61,13 @@ pub(super) struct Row {
 
 type Outcomes = BTreeMap<String, Outcome>;
 
-/// Where a figure comes from.
+/// How a metric is computed from the outcomes.
 enum Source {
     /// A value of the case itself.
     Own(&'static str),
-    /// Its distance from the same value of another case.
+    /// The absolute difference from the same value of another case: (case, value name).
     From(&'static str, &'static str),
-    /// Its ratio to the same value of another case.
+    /// The ratio to the same value of another case: (case, value name).
     Of(&'static str, &'static str),
 }
 
@@ -80,7 +81,7 @@ impl Source {
         }
     }
 
-    /// The case that it is compared with.
+    /// Returns the case that this one is compared with.
     fn other(&self) -> Option<&'static str> {
         match self {
             Self::Own(_) => None,
@@ -214,7 +215,8 @@ const FIGURES: &[Figure] = &[
     own("planet-unpopped", "CPU / message", "µs", "cpu_us_per_message", Bar::None),
 ];
 
-/// The figures of all cases that were run, in the order of the list. One that lacks its other case is left out.
+/// Returns the rows of all cases that were run, in list order. A comparison is omitted if its other case was
+/// not run.
 pub(super) fn rows(outcomes: &Outcomes) -> Vec<Row> {
     let was_run = |figure: &&Figure| {
         let cases = [Some(figure.case), figure.source.other()];

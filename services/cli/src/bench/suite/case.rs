@@ -1,4 +1,4 @@
-//! One case from its start to its outcome.
+//! Runs one case of the suite and computes its outcome.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,27 +24,27 @@ use crate::bench::subscribers::Subscribers;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// After its start a cluster is left alone for so long before it counts as idle.
+/// How long a new cluster settles before its idle usage is measured.
 const QUIET: Duration = Duration::from_secs(10);
 const STRAGGLERS: Duration = Duration::from_secs(120);
-/// Each payload is on disk so often.
+/// Number of copies of each payload on disk.
 pub(super) const REPLICAS: f64 = 6.0;
 
-/// What came of a case.
+/// The results of one case.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Outcome {
-    /// RFC 3339.
+    /// The start time, in RFC 3339.
     pub(super) date: String,
     pub(super) commit: String,
     pub(super) cores: usize,
     pub(super) seconds: f64,
-    /// By name; what the bars are held against.
+    /// The measured values by name, which are compared with the targets.
     pub(super) values: BTreeMap<String, f64>,
-    /// Why it is no success.
+    /// The reason why the case failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
-    /// All that the bench has said.
+    /// The full JSON report of the run.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub(super) bench: Value,
 }
@@ -71,7 +71,7 @@ impl Outcome {
         self.bench = serde_json::to_value(report.line(self.cores)).map_err(std::io::Error::from)?;
         let mut complaints = report.complaints();
         if report.replicated_rate.is_none() {
-            complaints.push("not every store says that it has everything on disk".to_owned());
+            complaints.push("not every store reported that it has all messages on disk".to_owned());
         }
         self.error = (!complaints.is_empty()).then(|| complaints.join("; "));
         Ok(())
@@ -82,7 +82,8 @@ impl Outcome {
     }
 }
 
-/// Runs it, for `trial` instead of its own time where that is said. Nothing of it is left on disk.
+/// Runs `case` on a fresh cluster, and deletes its data if the run completes. `trial` overrides the case's
+/// duration.
 pub(super) async fn run(
     case: &Case,
     site: &Site,
@@ -155,9 +156,9 @@ fn caches(work: Work) -> Caches {
             (Subscribers::Polling { every, .. }, Some(rate)) => {
                 let bytes_per_second = rate * shape.sizes.mean() as u64;
                 Caches::Planned {
-                    // Production keeps ten minutes: here it is what subscribers come late for, and half as much again.
+                    // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
                     recent_bytes: bytes_per_second * every.as_secs() * 3 / 2,
-                    // Six stores take turns at one thread, which is so at work for a third of the time.
+                    // Six stores share one flush thread, and this rate keeps it busy a third of the time.
                     flushed_per_second: bytes_per_second.max(1 << 20) * 6 * 3,
                 }
             }
@@ -196,7 +197,7 @@ pub(super) fn load_of(shape: Shape, site: &Site, duration: Duration) -> Load {
     }
 }
 
-/// Stops these nodes at the begin of `when`, and starts them again at its end.
+/// Stops `nodes` at `when.start` and restarts them at `when.end`.
 async fn away(
     network: &Network,
     site: &Site,
@@ -216,7 +217,7 @@ async fn away(
     Ok(())
 }
 
-/// All nodes of a datacenter.
+/// Returns the names of all nodes of a datacenter.
 async fn nodes(network: &Network, site: &Site, datacenter: &str) -> Result<Vec<String>, Failure> {
     let answer = admin::call_first(network, &site.admin, admin_service::STATUS, &StatusRequest {}).await?;
     let there =
@@ -245,8 +246,8 @@ async fn idle(
     Ok(())
 }
 
-/// What the bars are held against. A division by nothing leaves its value out.
-#[allow(clippy::cast_precision_loss, reason = "figures for people")]
+/// Derives the named values from a report, omitting those that are not finite.
+#[allow(clippy::cast_precision_loss, reason = "informational value")]
 fn values(report: &Report, size: usize) -> impl Iterator<Item = (String, f64)> {
     let pairs = || report.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0);
     let figures = &report.surroundings.figures;
@@ -334,7 +335,7 @@ mod tests {
         ] {
             assert!((values[name] - expected).abs() < 1e-9, "{name}: {}", values[name]);
         }
-        assert!(!values.contains_key("cpu_us_per_message"), "the cluster does not say");
+        assert!(!values.contains_key("cpu_us_per_message"), "the cluster does not report CPU time");
         report.acked = 0;
         assert!(!super::values(&report, 10_000).any(|(name, _)| name == "wan_per_payload"));
     }

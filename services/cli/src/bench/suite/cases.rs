@@ -1,4 +1,4 @@
-//! The fixed list of runs.
+//! The fixed list of benchmark cases.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use trunkline_client::api::AckLevel;
 use crate::bench::payload::Sizes;
 use crate::bench::subscribers::Subscribers;
 
-/// One run, on a cluster of its own.
+/// One benchmark run on its own cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Case {
     pub(super) name: &'static str,
-    /// For people.
+    /// The description in the results table.
     pub(super) what: &'static str,
-    /// As `trunkline dev --wan` takes it.
+    /// The value of `trunkline dev --wan`.
     pub(super) wan: &'static str,
     pub(super) duration: Duration,
     pub(super) work: Work,
 }
 
 impl Case {
-    /// The same with so many pushes a second, where it has a rate.
+    /// Returns the case with `rate` pushes per second. Closed-loop cases are unchanged.
     pub(super) fn at(self, rate: u64) -> Self {
         let at = |shape: Shape| Shape { rate: shape.rate.map(|_| rate), ..shape };
         let work = match self.work {
@@ -35,32 +35,33 @@ impl Case {
     }
 }
 
-/// What a case does.
+/// The scenario that a case runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Work {
     Load(Shape),
-    /// Under load a store is stopped after a third of the time, and started after two thirds.
+    /// Stops the named store under load after a third of the duration, and restarts it after two thirds.
     Restart(Shape, &'static str),
-    /// For the second half of the time all nodes of a datacenter are stopped.
+    /// Stops all nodes of the named datacenter for the second half of the duration.
     Outage(Shape, &'static str),
     Idle,
-    /// Filled until each store has so many bytes of payload, stopped and started, then killed and started.
+    /// Fills each store with `bytes` of payload, then measures a restart after a clean stop and after a kill.
     Start {
         bytes: u64,
     },
-    /// With small caches, filled until each store has so many bytes of payload; then the load alone, and once more
-    /// beside readers that replay all of it.
+    /// Fills each store with `bytes` of payload, using small caches. Then runs the load twice: alone, and
+    /// while readers replay the old messages.
     Replay {
         bytes: u64,
         fresh: Shape,
     },
-    /// The load alone, and once more beside four payloads of 100 MB at a time.
+    /// Runs the load twice: alone, and alongside four concurrent pushes of 100 MB.
     Large(Shape),
 }
 
+/// The traffic pattern of a case.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
-    /// Without it, a closed loop.
+    /// Pushes per second. `None` selects a closed loop.
     pub(super) rate: Option<u64>,
     pub(super) sizes: Sizes,
     pub(super) level: AckLevel,
@@ -68,7 +69,7 @@ pub(super) struct Shape {
     pub(super) subscribers: Subscribers,
 }
 
-/// The peak of the requirements: 5,000 topics × 10,000 messages a day, × 1.25.
+/// The required peak load: 5,000 topics × 10,000 messages per day × 1.25.
 const PEAK: Shape = Shape {
     rate: Some(723),
     sizes: Sizes::All(5_000),
@@ -76,25 +77,26 @@ const PEAK: Shape = Shape {
     topics: 4,
     subscribers: Subscribers::Prompt(1),
 };
-/// What leaves a small machine time to spare: there a message costs what it costs, and waits for nobody.
+/// A load that does not saturate a small machine, so latencies include no queueing.
 const LIGHT: Shape = Shape { rate: Some(200), ..PEAK };
-/// The same as it is planned for, with 7,230 messages popped a second: nine at a time.
+/// The peak load with the planned topics and subscriptions: 7,230 messages popped per second, about nine per
+/// pop.
 const PLANNED: Shape = Shape {
     sizes: Sizes::Around(5_000),
     topics: 5_000,
     subscribers: Subscribers::Polling { count: 10_000, topics_each: 5, every: MINUTE },
     ..PEAK
 };
-/// How often subscribers pop each of their topics, where there are many: three messages at a time, on average.
+/// The polling interval of the scaled load. A pop returns three messages on average.
 pub(super) const POLLED_EVERY: Duration = Duration::from_secs(20);
-/// The same for a small machine: as many messages and subscriptions for each topic.
+/// The planned load scaled to a small machine, with the same messages and subscriptions per topic.
 const SCALED: Shape = Shape {
     rate: Some(100),
     topics: 690,
     subscribers: Subscribers::Polling { count: 1_380, topics_each: 5, every: POLLED_EVERY },
     ..PLANNED
 };
-/// Nobody pops: what Raft carries is the order alone.
+/// A load without subscribers, so that Raft traffic consists of ordering only.
 const ORDER: Shape = Shape {
     rate: Some(3_000),
     sizes: Sizes::All(1_000),
@@ -205,7 +207,7 @@ pub(super) const CASES: &[Case] = &[
     },
 ];
 
-/// What the service is planned for.
+/// The cases that run the full planned load.
 pub(super) const PLANET: &[Case] = &[
     load(
         "planet-real",
@@ -227,7 +229,7 @@ pub(super) const PLANET: &[Case] = &[
         "the same pushes without a subscription, real distances",
         "real",
         MINUTE,
-        // Its cluster is set up as if there were some: the difference is what pops cost.
+        // Configure the cluster as if it had subscribers, so that the difference is the cost of pops.
         Shape { subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: MINUTE }, ..PLANNED },
     ),
 ];
@@ -236,7 +238,7 @@ pub(super) fn all() -> impl Iterator<Item = &'static Case> {
     CASES.iter().chain(PLANET)
 }
 
-/// What a full store was filled with.
+/// The load that fills the stores.
 pub(super) const FILL: Shape = Shape { rate: None, subscribers: Subscribers::Prompt(0), ..PEAK };
 
 #[cfg(test)]

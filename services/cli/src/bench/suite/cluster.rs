@@ -1,4 +1,4 @@
-//! A `trunkline dev` of its own: the program that runs the bench, in another process.
+//! Runs `trunkline dev` as a child process, using the current executable.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -16,15 +16,16 @@ use crate::input;
 
 const START_MAX: Duration = Duration::from_secs(60);
 const STOP_MAX: Duration = Duration::from_secs(30);
-/// How its welcome begins.
+/// The prefix of the line that `trunkline dev` prints when it is ready.
 const READY: &str = "Trunkline runs";
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
-/// From one datacenter's ports to the next one's, and where clients and operators are.
+/// The port layout of `trunkline dev`: the distance between datacenters, and the offsets of the client and
+/// admin ports.
 const STEP: u16 = 100;
 const CLIENTS: u16 = 1;
 const ADMIN: u16 = 20;
 
-/// Where clusters stand, one after another.
+/// The addresses and data directory that successive benchmark clusters use.
 #[derive(Clone, Debug)]
 pub(super) struct Site {
     base_port: u16,
@@ -36,7 +37,7 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn new(base_port: u16, data: &Path) -> Result<Self, Failure> {
         if base_port.checked_add(STEP * 3).is_none() {
-            return Err(Failure::Usage(format!("--base-port {base_port}: there is no room above it")));
+            return Err(Failure::Usage(format!("--base-port {base_port}: too high; the next 300 ports must also be valid")));
         }
         let address = |place: usize, port: u16| {
             format!("127.0.0.1:{}", base_port + STEP * u16::try_from(place).unwrap_or_default() + port)
@@ -46,7 +47,7 @@ impl Site {
         let endpoints =
             endpoints.collect::<Vec<_>>().join(",").parse().expect("three addresses are endpoints");
         let admin = (0..DATACENTERS.len()).map(|place| address(place, ADMIN)).collect();
-        // A folder of its own, since it is removed with all that is in it.
+        // Use a subdirectory, because it is deleted with all its contents.
         Ok(Self { base_port, data: data.join("bench-cluster"), endpoints, admin })
     }
 
@@ -58,7 +59,8 @@ impl Site {
         &self.data
     }
 
-    /// What all nodes have in tables and payload files. Write-ahead logs come and go.
+    /// Returns the size of all table and blob files. Write-ahead logs are excluded because they are
+    /// transient.
     pub(super) fn stored_bytes(&self) -> io::Result<u64> {
         stored_bytes(&self.data)
     }
@@ -68,17 +70,17 @@ impl Site {
     }
 }
 
-/// For our allocator, and for RocksDB's.
+/// Environment variables that enable huge pages for mimalloc and for glibc, which RocksDB uses.
 const HUGE_PAGES: [(&str, &str); 2] =
     [("MIMALLOC_ALLOW_THP", "2"), ("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")];
 
-/// What its stores keep in memory.
+/// The cache configuration of the stores.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Caches {
     Usual,
-    /// As if its data were far larger than memory.
+    /// Small caches, which simulate data that is far larger than memory.
     Small,
-    /// Set up for a known load, see docs/planet.md.
+    /// Caches sized for a known load. See docs/planet.md.
     Planned {
         recent_bytes: u64,
         flushed_per_second: u64,
@@ -88,14 +90,14 @@ pub(super) enum Caches {
 /// A running cluster. Killed when dropped.
 pub(super) struct Cluster {
     child: Child,
-    /// Kept, for without a reader what it says next would be an error there.
+    /// Keeps the pipe open, so that later writes by the child do not fail.
     output: mpsc::Receiver<io::Result<Vec<u8>>>,
-    /// From its start until it said that it was ready.
+    /// The time from spawning the process until it reported readiness.
     pub(super) ready_after: Duration,
 }
 
 impl Cluster {
-    /// Starts it on what is at the site, and waits until every node is ready.
+    /// Starts a cluster on the site's existing data, and waits until every node is ready.
     pub(super) async fn start(site: &Site, wan: &str, caches: Caches) -> Result<Self, Failure> {
         fs::create_dir_all(&site.data)?;
         let log = File::options().create(true).append(true).open(site.log())?;
@@ -131,8 +133,8 @@ impl Cluster {
                 }
             }
             let log = fs::read_to_string(site.log()).unwrap_or_default();
-            let last = log.lines().next_back().unwrap_or("it has said nothing");
-            Err(Failure::Failed(format!("trunkline dev has ended early: {last}")))
+            let last = log.lines().next_back().unwrap_or("its log is empty");
+            Err(Failure::Failed(format!("trunkline dev exited early: {last}")))
         };
         let late =
             |_| Err(Failure::Failed(format!("trunkline dev is not ready after {} s", START_MAX.as_secs())));
@@ -140,7 +142,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Ctrl-C, and its end.
+    /// Sends SIGINT and waits for a successful exit.
     pub(super) async fn stop(mut self) -> Result<(), Failure> {
         let told = Command::new("sh").arg("-c").arg(format!("kill -INT {}", self.child.id())).status()?;
         let mut ticks = interval(Duration::from_millis(20));
@@ -154,11 +156,11 @@ impl Cluster {
         };
         match timeout(STOP_MAX, ended).await {
             Ok(Ok(status)) if status.success() && told.success() => Ok(()),
-            _ => Err(Failure::Failed("trunkline dev has not ended with success".to_owned())),
+            _ => Err(Failure::Failed("trunkline dev did not exit cleanly".to_owned())),
         }
     }
 
-    /// `kill -9`.
+    /// Kills the process with SIGKILL.
     pub(super) fn kill(mut self) -> Result<(), Failure> {
         self.child.kill()?;
         self.child.wait()?;
@@ -168,7 +170,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

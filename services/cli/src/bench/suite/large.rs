@@ -1,4 +1,4 @@
-//! Small messages beside the largest payloads there may be.
+//! The `large` case: measures how payloads of the maximum size affect small messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,13 +16,13 @@ use crate::bench::load::{self, Interrupted, Load};
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Payloads that are under way at a time, all of them pushed in the first datacenter.
+/// Number of concurrent large pushes, all to the first datacenter.
 const AT_ONCE: usize = 4;
 const TOPIC: &str = "bench-large";
-/// After a failure; the client has retried by then.
+/// Delay after a failed push. The client has already retried by then.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// `small`: the load that is measured without and with large payloads.
+/// Runs the load `small` without and then with concurrent large pushes.
 pub(super) async fn run(
     outcome: &mut Outcome,
     small: &Load,
@@ -36,7 +36,7 @@ pub(super) async fn run(
     let seconds = begun.elapsed().as_secs_f64();
     drop::<Vec<TaskGuard>>(payloads);
     outcome.take(&beside, small.sizes)?;
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     for (name, value) in [
         ("large_mb_per_s", pushed.load(Ordering::Relaxed) as f64 / 1e6 / seconds),
         ("push_p99_alone_ms", alone.push.p99_ms),
@@ -53,7 +53,7 @@ fn payloads(context: &Context, small: &Load, pushed: &Arc<AtomicU64>) -> Result<
     let all = context.client(&small.connection)?;
     let first = all.datacenters().into_iter().next().unwrap_or_default();
     let client = all.only(&first)?;
-    // Payloads are not compressed anywhere.
+    // A constant payload is fine, because payloads are never compressed.
     let payload = Bytes::from(vec![7; usize::try_from(PAYLOAD_BYTES_MAX).unwrap_or(0)]);
     let pushes = (0..AT_ONCE).map(|_| {
         let pushing = push(client.clone(), payload.clone(), pushed.clone());
@@ -62,7 +62,7 @@ fn payloads(context: &Context, small: &Load, pushed: &Arc<AtomicU64>) -> Result<
     Ok(pushes.collect())
 }
 
-/// One after the other, each until all datacenters have it.
+/// Pushes `payload` in a loop, waiting each time until all datacenters have it.
 async fn push(client: Client, payload: Bytes, pushed: Arc<AtomicU64>) {
     loop {
         let outcome =

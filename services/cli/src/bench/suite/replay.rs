@@ -1,4 +1,5 @@
-//! Fresh messages beside replays of old ones, which are far more than the caches have room for.
+//! The `replay` case: measures how replays of old messages, which far exceed the caches, affect fresh
+//! messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,15 +16,15 @@ use crate::bench::load::{self, Interrupted, Load};
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// What is replayed, in all of which a replay takes its turns.
+/// Number of topics with old messages. Each replay cycles through all of them.
 pub(super) const TOPICS: u32 = 64;
 pub(super) const FILL_MAX: Duration = Duration::from_secs(900);
-/// In each datacenter.
+/// Number of concurrent replays in each datacenter.
 const REPLAYS: usize = 2;
-/// After a failure; the client has retried by then.
+/// Delay after a failed read. The client has already retried by then.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// `fill`: what is old; `fresh`: the load that is measured without and with replays.
+/// Writes `bytes` of old messages with the load `fill`, then runs the load `fresh` without and with replays.
 pub(super) async fn run(
     outcome: &mut Outcome,
     bytes: u64,
@@ -43,7 +44,7 @@ pub(super) async fn run(
     let seconds = begun.elapsed().as_secs_f64();
     drop::<Vec<TaskGuard>>(replays);
     outcome.take(&beside, fresh.sizes)?;
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     for (name, value) in [
         ("filled_gb", filled.acked as f64 * size as f64 / 1e9),
         ("replayed_mb_per_s", read.load(Ordering::Relaxed) as f64 / 1e6 / seconds),
@@ -58,7 +59,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// The topics that are there.
+/// Returns the names of up to `TOPICS` existing topics.
 pub(super) async fn old(client: &Client) -> Result<Arc<Vec<String>>, Failure> {
     let request = ListTopicsRequest { page_size: TOPICS, ..ListTopicsRequest::default() };
     let listed = client.list_topics(&request).await?;
@@ -77,7 +78,7 @@ fn replays(
         for number in 0..REPLAYS {
             let (client, old, read) = (all.only(&datacenter)?, old.clone(), read.clone());
             let replay = async move {
-                // Not all at the same place.
+                // Start each replay at a different topic.
                 for topic in old.iter().cycle().skip(number * old.len() / REPLAYS) {
                     replay(&client, topic, &read).await;
                 }

@@ -1,4 +1,4 @@
-//! Full stores: what a payload takes on their disks, and how soon they are ready again.
+//! The `start` case: measures the disk usage and restart time of filled stores.
 
 use super::case::{Outcome, REPLICAS, unless};
 use super::cluster::{Caches, Cluster, Site};
@@ -6,7 +6,8 @@ use crate::bench::load::{self, Interrupted, Load};
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// Fills a cluster that runs, stops it and starts it, kills it and starts it. Two stores in each datacenter: each has all.
+/// Fills the running cluster, then times a restart after a clean stop and after a kill. Each of the six
+/// stores holds all the data.
 pub(super) async fn run(
     outcome: &mut Outcome,
     cluster: Cluster,
@@ -17,7 +18,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let report = load::run(fill, context, interrupted).await?;
     outcome.take(&report, fill.sizes)?;
-    #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     let filled = report.acked as f64 * fill.sizes.mean() as f64;
     outcome.put("filled_gb", filled / 1e9);
     cluster.stop().await?;
@@ -27,8 +28,9 @@ pub(super) async fn run(
     let cluster = unless(interrupted, Cluster::start(site, wan, Caches::Usual)).await??;
     outcome.put("ready_after_kill_s", cluster.ready_after.as_secs_f64());
     cluster.stop().await?;
-    // Not before: what was in a write-ahead log alone has come into tables and payload files as the store was opened.
-    #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+    // Measure only now, because reopening the stores has flushed their write-ahead logs into table and blob
+    // files.
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     let stored = site.stored_bytes()? as f64;
     if filled > 0.0 {
         outcome.put("disk_per_payload", stored / (filled * REPLICAS));

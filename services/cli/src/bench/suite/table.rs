@@ -1,4 +1,4 @@
-//! The figures as Markdown, and their place in the README.
+//! Renders the results as a Markdown table and inserts it into a page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,14 +8,14 @@ use super::case::Outcome;
 use super::cases::all;
 
 const END: &str = "<!-- … to here -->\n";
-/// Between which lines the README has these figures,
+/// The marker lines around the suite's table in the README.
 pub(super) const MEASURED: [&str; 2] = ["<!-- `make bench` writes from here … -->\n", END];
-/// docs/planet.md those of `planet`,
+/// The marker lines around the full-load table in docs/planet.md.
 pub(super) const PLANET: [&str; 2] = ["<!-- `make planet` writes from here … -->\n", END];
-/// and docs/capacity.md those of `verify`.
+/// The marker lines around the `verify-plan` table in docs/capacity.md.
 pub(super) const VERIFIED: [&str; 2] = ["<!-- `make verify-plan` writes from here … -->\n", END];
 
-/// A caption with machine, date and commit, and one line per figure.
+/// Returns a caption with the machine, date and commit, followed by one line per row.
 pub(super) fn table(outcomes: &BTreeMap<String, Outcome>, rows: &[Row]) -> String {
     let mut text = caption(outcomes);
     text.push_str("| what | figure | measured | bar | |\n|---|---|---|---|---|\n");
@@ -53,7 +53,7 @@ fn caption(outcomes: &BTreeMap<String, Outcome>) -> String {
     let f = if disk.is_empty() { String::new() } else { format!("; f = {least:.2}–{most:.2} ms") };
     let sum = |name: &str| {
         let said = outcomes.values().filter_map(|outcome| outcome.values.get(name));
-        // Not `sum`: of nothing, that is minus zero.
+        // `Iterator::sum` would return negative zero for an empty iterator.
         said.fold(0.0, |sum, value| sum + value)
     };
     let (lost, twice) = (sum("lost"), sum("duplicated"));
@@ -70,7 +70,7 @@ fn caption(outcomes: &BTreeMap<String, Outcome>) -> String {
     )
 }
 
-/// As many digits as say something.
+/// Formats `value` with fewer decimals the larger it is.
 fn number(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 || size == 0.0 => format!("{value:.0}"),
@@ -80,7 +80,7 @@ fn number(value: f64) -> String {
     }
 }
 
-/// `text` with what stands between the markers replaced; `None` where it has none.
+/// Returns `text` with the part between the markers replaced by `table`, or `None` if a marker is missing.
 pub(super) fn put(text: &str, [begin, end]: &[&str; 2], table: &str) -> Option<String> {
     let (before, rest) = text.split_once(begin)?;
     let (_, after) = rest.split_once(end)?;

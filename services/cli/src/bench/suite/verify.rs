@@ -1,7 +1,8 @@
-//! `trunkline bench verify-plan`: the plan's load, made as small as this machine needs it, and what came of it beside what
-//! the plan says of that load.
+//! `trunkline bench verify-plan`: runs the capacity plan's load, scaled to this machine, and compares the
+//! measurements with the plan's predictions.
 //!
-//! The load is that of `planet`. `trunkline_capacity` chooses its size, predicts and compares; here it is run and measured.
+//! The load has the same pattern as `bench planet`. `trunkline_capacity` scales it, predicts and compares;
+//! this module runs and measures it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,14 +30,14 @@ use crate::failure::Failure;
 
 pub(in crate::bench) const EXAMPLES: &str = "Examples:
   trunkline bench verify-plan                                      # twelve minutes
-  trunkline bench verify-plan --duration 5s                        # a trial: too short for disks and their forecast
+  trunkline bench verify-plan --duration 5s                        # a trial; too short to measure disk growth
   trunkline bench verify-plan --page docs/capacity.md              # `make verify-plan`";
 
-/// Old messages that one read asks for.
+/// Number of old messages per read.
 const OLD_AT_ONCE: u32 = 5;
 const DAY_SECONDS: f64 = 86_400.0;
 
-/// What `trunkline bench verify-plan` takes.
+/// The arguments of `trunkline bench verify-plan`.
 #[derive(Clone, Debug, clap::Args)]
 pub(in crate::bench) struct Args {
     /// How long to push; disks are measured in the second half
@@ -49,12 +50,13 @@ pub(in crate::bench) struct Args {
     page: Option<PathBuf>,
 }
 
-/// What the cluster did while messages were pushed.
+/// The cluster's resource usage during the push phase.
 #[derive(Debug, Default)]
 struct Watched {
     figures: Figures,
-    /// Bytes a second by which its disks filled in the second half, and as stores had foreseen it.
+    /// Measured disk growth in the second half of the run, in bytes per second.
     growth: Option<f64>,
+    /// Disk growth as forecast by the nodes, in bytes per second.
     growth_foreseen: Option<f64>,
 }
 
@@ -116,8 +118,10 @@ fn seen(outcome: &Outcome, Watched { figures, growth, growth_foreseen }: &Watche
     }
 }
 
-/// For as long as messages are pushed. Halfway the write-ahead logs are as long as they get, and the first messages have left
-/// the stores' memory: from then on disks count, and some of all reads are of those messages.
+/// Measures the cluster during the push phase.
+///
+/// Disk growth is measured, and old messages are read, only in the second half. By then the write-ahead logs
+/// have reached their full size and the first messages have left the caches.
 async fn watch(
     sample: &Sample,
     duration: Duration,
@@ -135,13 +139,14 @@ async fn watch(
     }
     sleep_until(end).await;
     let grown = site.stored_bytes()?.saturating_sub(stored);
-    #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
+    #[allow(clippy::cast_precision_loss, reason = "informational value")]
     let growth = grown as f64 / halfway.elapsed().as_secs_f64();
     let figures = Figures::between(begun, Figures::read(network, &site.admin).await);
     Ok(Watched { figures, growth: Some(growth), growth_foreseen: foreseen(&status) })
 }
 
-/// All nodes of `dev` share a disk, and each speaks of all of it.
+/// Returns the nodes' mean forecast of disk growth in bytes per second. All nodes of `trunkline dev` share
+/// one disk, and each forecast covers all of it.
 #[allow(clippy::cast_precision_loss, reason = "few nodes")]
 fn foreseen(status: &StatusResponse) -> Option<f64> {
     let figures = status.nodes.iter().filter_map(|node| node.status.as_ref()).map(|status| &status.figures);
@@ -150,10 +155,10 @@ fn foreseen(status: &StatusResponse) -> Option<f64> {
     (!said.is_empty()).then(|| said.iter().sum::<f64>() / said.len() as f64 / DAY_SECONDS)
 }
 
-/// The first messages of some topics, over and over, in one datacenter after the other.
+/// Repeatedly reads the first messages of some topics, cycling through the datacenters.
 async fn read_old(sample: &Sample, client: &Client) -> Result<(), Failure> {
     let Ok(every) = Duration::try_from_secs_f64(f64::from(OLD_AT_ONCE) / sample.old_reads) else {
-        return Ok(()); // There are none in the plan.
+        return Ok(()); // The plan has no reads of old messages.
     };
     let topics = replay::old(client).await?;
     let readers: Result<Vec<Client>, _> = client.datacenters().iter().map(|name| client.only(name)).collect();
@@ -162,7 +167,7 @@ async fn read_old(sample: &Sample, client: &Client) -> Result<(), Failure> {
     for (topic, reader) in topics.iter().cycle().zip(readers.iter().cycle()) {
         ticks.tick().await;
         if let Err(why) = reader.read(topic, 1, OLD_AT_ONCE, Duration::ZERO).await {
-            tracing::debug!(%why, "an old message was not read");
+            tracing::debug!(%why, "cannot read old messages");
         }
     }
     Ok(())

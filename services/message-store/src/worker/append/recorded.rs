@@ -1,4 +1,4 @@
-//! The spans of pushes that somebody records.
+//! The tracing spans of traced pushes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,19 +15,19 @@ struct Waiting {
     until: Duration,
 }
 
-/// Those whose last answer is yet to come; empty while traces are off.
+/// The spans of pushes that still wait for their final result. Empty while tracing is off.
 #[derive(Debug, Default)]
 pub(super) struct Recorded {
     waiting: BTreeMap<Push, Waiting>,
 }
 
 impl Recorded {
-    /// The push waits for its level until `until` at most.
+    /// Keeps `span` open until the push reaches `level` or `deadline` passes.
     pub(super) fn begin(&mut self, push: Push, span: Span, level: Level, until: Duration) {
         self.waiting.insert(push, Waiting { span, level, until });
     }
 
-    /// Each answer is an event of the push's span, and the last one its end.
+    /// Adds a result to the push's span as an event. The final result ends the span.
     pub(super) fn answered(&mut self, answer: &Answer<Push>) {
         let (push, level, event) = match answer {
             Answer::Stored { push, .. } => (push, Level::Stored, "stored"),
@@ -42,7 +42,7 @@ impl Recorded {
         }
     }
 
-    /// Nobody listens any more for those whose time is over, or whose stream is gone.
+    /// Ends the spans of pushes that have timed out or whose stream has closed.
     pub(super) fn expire(&mut self, now: Duration, gone: impl Fn(&Push) -> bool) {
         self.waiting.retain(|push, waiting| waiting.until > now && !gone(push));
     }

@@ -1,4 +1,4 @@
-//! What is asked for: from whom a log is taken that does not come by itself.
+//! Chooses a source for a log that no store sends unrequested, and requests the log from it.
 
 use trunkline_ordering::store::{Ask, Candidate, LogNo};
 use trunkline_types::NodeId;
@@ -6,8 +6,8 @@ use trunkline_wire::internal::Want;
 
 use crate::worker::Worker;
 
-/// What is asked for.
 impl Worker {
+    /// Describes `node` as a possible source of `log`. Returns `None` if it is not a peer.
     pub(super) fn candidate(&self, node: NodeId, log: LogNo) -> Option<Candidate> {
         let peer = self.layout.peer(node)?;
         let known = self.catalog.log(log);
@@ -20,6 +20,7 @@ impl Worker {
         })
     }
 
+    /// Advances the pull of a log, or ends it if no source is ahead.
     pub(super) fn step_pull(&mut self, log: LogNo) {
         let candidates: Vec<Candidate> =
             self.following.holders.keys().filter_map(|&node| self.candidate(node, log)).collect();
@@ -42,7 +43,8 @@ impl Worker {
         }
     }
 
-    /// An origin has a stream to this store (again): where it sends unasked, nobody else need be asked.
+    /// Stops pulling the logs of a reconnected origin from other sources, for buckets where the origin sends
+    /// them to this relay unrequested.
     pub(super) fn origin_is_back(&mut self, node: NodeId) {
         let down: Vec<NodeId> = self.following.down.iter().copied().collect();
         let now = self.now();
@@ -57,9 +59,10 @@ impl Worker {
         }
     }
 
-    pub(super) fn ask(&mut self, log: LogNo, ask: Option<Ask>) {
+    /// Queues a request to start or stop sending `log`.
+    pub(super) fn ask(&mut self, log: LogNo, action: Option<Ask>) {
         let known = self.catalog.log(log);
-        let (node, stop) = match ask {
+        let (node, stop) = match action {
             Some(Ask::Want(node)) => (node, false),
             Some(Ask::Stop(node)) => (node, true),
             None => return,
@@ -74,6 +77,7 @@ impl Worker {
         !self.following.relay || self.following.pulls.keys().any(|&log| self.lacks(log))
     }
 
+    /// Returns whether a connected source has more of `log` than this store.
     pub(super) fn lacks(&self, log: LogNo) -> bool {
         let known = self.catalog.log(log);
         self.following.holders.keys().any(|&node| known.at(node) > known.accepted())

@@ -1,28 +1,28 @@
-//! A group whose facts do not continue the index here: they will not the next moment either, so it is tried again ever
-//! later, and told each time it is.
+//! Backoff for an ordering group whose events do not continue this store's index. An immediate retry would
+//! fail in the same way, so the delay doubles with each failure.
 
 use std::time::Duration;
 
 const FIRST: Duration = Duration::from_secs(1);
 const MAX: Duration = Duration::from_secs(300);
 
-/// One group's.
+/// The backoff state of one ordering group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Standstill {
-    /// Begins again at this time; until then its facts are not taken.
+    /// When to retry. The group's events are ignored until then.
     until: Option<Duration>,
     pause: Duration,
 }
 
 impl Standstill {
-    /// Facts that did not continue the index have come; how long it is until others are taken.
+    /// Starts a pause after inconsistent events, and returns its length.
     pub(super) fn begins(&mut self, now: Duration) -> Duration {
         self.pause = (2 * self.pause).clamp(FIRST, MAX);
         self.until = Some(now + self.pause);
         self.pause
     }
 
-    /// Facts have continued the index.
+    /// Resets the backoff after events were applied successfully.
     pub(super) fn is_over(&mut self) {
         *self = Self::default();
     }
@@ -31,7 +31,7 @@ impl Standstill {
         self.until.is_some()
     }
 
-    /// True once it is time for a new session.
+    /// Ends the pause if it has elapsed. Returns `true` once, when it is time for a new session.
     pub(super) fn is_due(&mut self, now: Duration) -> bool {
         self.until.take_if(|until| *until <= now).is_some()
     }

@@ -1,4 +1,4 @@
-//! A queue in which topics take turns.
+//! A queue of reads that is fair across topics.
 
 use std::collections::{BTreeMap, VecDeque};
 

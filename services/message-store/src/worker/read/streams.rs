@@ -1,4 +1,4 @@
-//! Reads streams: one per pop server, on which all its reads are asked and answered.
+//! The worker's side of `Reads` streams. Each pop server multiplexes all its reads over one stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,35 +19,38 @@ use super::{Worker, bounds};
 use crate::handle::{ReadAnswer, ReadReady};
 use crate::outlet::Outlet;
 
-/// After which a read may come again that found too many others waiting.
+/// The retry delay suggested to a read that was rejected because too many reads are queued.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// Reads go to the disk only while less than this is under way: the rest of the window is for answers from memory.
+/// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
+/// reads from memory.
 const FROM_DISK_BYTES_MAX: u64 = READS_UNDER_WAY_BYTES_MAX / 2;
 
-/// One read of a stream.
+/// A read that has no result yet.
 #[derive(Debug)]
 pub(super) struct Asked {
     pub(super) tag: u64,
     pub(super) request: ReadRequest,
-    /// Answered by this, and nothing else.
+    /// The error to return instead of a result.
     refused: Option<Status>,
-    /// Of the call that it is for, while that is recorded.
+    /// The read's tracing span, if its call is traced.
     span: Option<Span>,
 }
 
 #[derive(Debug)]
 struct ReadStream {
     outlet: Outlet<Vec<ReadReady>>,
-    /// Reads that can be answered.
+    /// Reads that are ready to be looked up.
     ready: ReadQueue,
-    /// Those of them that need the disk and wait for their turn there, so that they hold up nobody else.
+    /// Ready reads that are waiting for a disk permit. They are queued separately so that they do not block
+    /// reads from memory.
     behind: ReadQueue,
     turns: Turns,
     /// The topic and the message ID of each waiting read, by tag.
     waits: BTreeMap<u64, (TopicId, u64)>,
-    /// Of answers: given, and arrived there.
+    /// The total counted bytes of the results sent.
     given_bytes: u64,
+    /// The total counted bytes that the pop server has confirmed.
     taken_bytes: u64,
 }
 
@@ -62,7 +65,7 @@ impl ReadStream {
             && self.outlet.has_room()
     }
 
-    /// A read that waits for its turn may go to the disk.
+    /// Returns whether a read in the disk queue can start.
     fn has_turn(&self) -> bool {
         !self.behind.is_empty() && self.turns.is_free() && self.under_way_bytes() < FROM_DISK_BYTES_MAX
     }
@@ -73,7 +76,7 @@ impl ReadStream {
     }
 }
 
-/// Everyone who reads here.
+/// All `Reads` streams and their waiting reads.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
     streams: BTreeMap<u64, ReadStream>,
@@ -81,7 +84,7 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    /// The number of reads that can be answered and are still queued.
+    /// Returns the number of reads that are ready and still queued.
     fn queued(&self) -> usize {
         self.streams.values().map(|stream| stream.ready.len() + stream.behind.len()).sum()
     }
@@ -94,7 +97,7 @@ impl Readers {
         }
     }
 
-    /// When a waiting read is next told that what it waits for does not come.
+    /// Returns when the next waiting read times out on a message that is ordered but not readable.
     pub(in crate::worker) fn due(&self) -> Option<Instant> {
         self.waiting.due()
     }
@@ -139,6 +142,7 @@ impl Worker {
         }
     }
 
+    /// Validates a new read, and queues it as ready or waiting.
     fn read_asked(&mut self, number: u64, ReadAsked { tag, read, wait, traceparent }: ReadAsked) {
         let mut request = read.unwrap_or_default();
         let (_, bytes) = bounds(&request);
@@ -157,7 +161,7 @@ impl Worker {
         } else if let Err(refused) = self.check_readable(&request) {
             Some(refused)
         } else if is_full {
-            Some(status::overloaded("too many reads wait", RETRY_AFTER))
+            Some(status::overloaded("too many reads are waiting", RETRY_AFTER))
         } else {
             None
         };
@@ -174,7 +178,8 @@ impl Worker {
         }
     }
 
-    /// Rejects a read that another store must answer, because the order here has diverged or its index is being copied.
+    /// Rejects a read that another store must serve, because the order here has diverged or its index is
+    /// being copied.
     fn check_readable(&self, request: &ReadRequest) -> Result<(), Status> {
         let topic = TopicId(request.topic_id);
         self.diverged.check(topic.bucket())?;
@@ -183,13 +188,14 @@ impl Worker {
         {
             return Err(status::unavailable(
                 reason::UNREACHABLE,
-                "this store has been away and copies its index",
+                "this store is copying its index after falling behind; use another replica",
             ));
         }
         Ok(())
     }
 
-    /// Ends the waiting reads of a group that takes no facts for now, so that the pop server asks another store.
+    /// Ends the waiting reads of a group that currently applies no events, so that the pop server uses
+    /// another store.
     pub(crate) fn release_readers(&mut self, group: u16) {
         let mut released =
             self.readers.waiting.all_where(|topic| self.catalog.group_of(topic.bucket()) == group);
@@ -199,27 +205,27 @@ impl Worker {
         self.readers.are_ready(released);
     }
 
-    /// A topic's watermark has moved.
+    /// Wakes the reads that a topic's new watermark satisfies.
     pub(in crate::worker) fn readable(&mut self, topic: TopicId) {
         let Some(watermark) = self.catalog.topic(topic).map(Topic::watermark) else { return };
         let readable = self.readers.waiting.readable(topic, watermark);
         self.readers.are_ready(readable);
     }
 
-    /// More of a topic is ordered, which may be readable here or not.
+    /// Starts the timeout of reads whose message is now ordered but not yet readable here.
     pub(in crate::worker) fn indexed(&mut self, topic: TopicId) {
         if let Some(known) = self.catalog.topic(topic).filter(|known| known.watermark() + 1 < known.next()) {
             self.readers.waiting.indexed(topic, &(known.watermark() + 1..known.next()));
         }
     }
 
-    /// Reads that have waited long enough for what is ordered and does not come.
+    /// Releases the reads whose message has been ordered but unreadable for too long.
     pub(in crate::worker) fn answer_late_reads(&mut self, now: Instant) {
         let late = self.readers.waiting.late(now);
         self.readers.are_ready(late);
     }
 
-    /// Streams that are gone, and waiting reads of topics that are: once a second.
+    /// Removes closed streams, and releases the waiting reads of deleted topics. Called once a second.
     pub(in crate::worker) fn sweep_readers(&mut self) {
         let Readers { streams, waiting } = &mut self.readers;
         streams.retain(|_, stream| !stream.outlet.is_closed());
@@ -229,8 +235,8 @@ impl Worker {
         self.readers.are_ready(over);
     }
 
-    /// What can be answered, where there is room for it: at once, for the facts that make messages readable come at a distance
-    /// from one another, and so need no tick of their own.
+    /// Sends the results of ready reads on all streams that have capacity. This does not wait for a tick,
+    /// because the order events that make messages readable are already batched.
     pub(in crate::worker) fn fill_readers(&mut self) {
         let due = self.readers.streams.iter().filter(|(_, stream)| stream.may_answer());
         let due: Vec<u64> = due.map(|(&number, _)| number).collect();
@@ -269,7 +275,7 @@ impl Worker {
         true
     }
 
-    /// Gives the read back that needs the disk, where it can have no turn there.
+    /// Looks up a read. Returns it as the error if it needs the disk and no permit is available.
     fn answer_asked(&self, asked: Asked, turns: Option<&Turns>) -> Result<ReadReady, Asked> {
         let Asked { tag, request, refused, span } = asked;
         let answer = refused.map_or_else(|| Ok(self.answer_read(&request)), Err);
@@ -278,7 +284,7 @@ impl Worker {
                 (found.records.iter().map(|record| record.body.len() as u64).sum(), None)
             }
             Ok(ReadAnswer::Cold { .. }) => match turns.and_then(Turns::take) {
-                // So much may come from the disk.
+                // Count the maximum size, because the actual size is not known yet.
                 Some(turn) => (request.max_bytes, Some(turn)),
                 None => return Err(Asked { tag, request, refused: None, span }),
             },

@@ -1,4 +1,4 @@
-//! Turns at the disk: so many reads of one stream are there at a time.
+//! Limits the number of concurrent disk reads per stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 use trunkline_types::limits::READS_AT_DISK_MAX;
 
-/// The turns of one stream. Cheap to clone.
+/// The disk read permits of one stream. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Turns {
     taken: Arc<AtomicUsize>,
-    /// Wakes the worker when one is given back.
+    /// Wakes the worker when a permit is released.
     wake: Arc<Notify>,
 }
 
-/// Given back when it is dropped.
+/// Permission for one disk read. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Turn(Turns);
 
@@ -27,7 +27,8 @@ impl Turns {
         self.taken.load(Ordering::SeqCst) < READS_AT_DISK_MAX
     }
 
-    /// For the worker alone, which so never takes more than there are.
+    /// Takes a permit if one is free. The check and the increment are not atomic, so only the worker may call
+    /// this.
     pub(super) fn take(&self) -> Option<Turn> {
         self.is_free().then(|| {
             self.taken.fetch_add(1, Ordering::SeqCst);

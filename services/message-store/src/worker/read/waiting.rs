@@ -16,18 +16,19 @@ type Key = (TopicId, u64, u64, u64);
 #[derive(Debug)]
 struct Waiter {
     asked: Asked,
-    /// What it asks for is ordered and not readable here: at this time it is told so, and asks elsewhere.
+    /// Set if the awaited message is ordered but not readable here. At this time the read returns empty, so
+    /// that the pop server tries another store.
     late_at: Option<Instant>,
     _slot: Reservation,
 }
 
-/// All of them, by topic.
+/// All waiting reads, ordered by topic and awaited ID.
 #[derive(Debug)]
 pub(super) struct Waiting {
     waiters: BTreeMap<Key, Waiter>,
     slots: Budget,
-    /// When waiters of a topic are late, in order of time: at most one entry for each that came within the last
-    /// `READ_THROUGH_AFTER`, or was told of more within it.
+    /// The deadlines of late reads with their topics, earliest first. Only reads that arrived, or whose
+    /// message was ordered, within the last `READ_THROUGH_AFTER` have an entry.
     late: VecDeque<(Instant, TopicId)>,
 }
 
@@ -43,12 +44,12 @@ fn keys(topic: TopicId, ids: RangeInclusive<u64>) -> RangeInclusive<Key> {
 }
 
 impl Waiting {
-    /// Reserves room for one more waiting read, or returns `None` if `topic` has used up its share.
+    /// Reserves a slot for one more waiting read, or returns `None` if `topic` has used up its share.
     pub(super) fn reserve(&self, topic: TopicId) -> Option<Reservation> {
         self.slots.try_reserve(topic.0, 1)
     }
 
-    /// `indexed`: what it asks for is ordered already.
+    /// Adds a waiting read. `indexed` is true if its message is already ordered.
     pub(super) fn add(
         &mut self,
         topic: TopicId,
@@ -68,12 +69,12 @@ impl Waiting {
         taken.map(|((_, _, stream, _), waiter)| (stream, waiter.asked)).collect()
     }
 
-    /// Those that ask for an ID up to the watermark.
+    /// Removes and returns the reads that wait for an ID up to `watermark`.
     pub(super) fn readable(&mut self, topic: TopicId, watermark: u64) -> Vec<(u64, Asked)> {
         self.take(keys(topic, 0..=watermark), |_| true)
     }
 
-    /// Those of which no more is to be expected.
+    /// Removes and returns all reads of the topics that match `predicate`.
     pub(super) fn all_where(&mut self, over: impl Fn(TopicId) -> bool) -> Vec<(u64, Asked)> {
         let taken = self.waiters.extract_if(.., |&(topic, ..), _| over(topic));
         taken.map(|((_, _, stream, _), waiter)| (stream, waiter.asked)).collect()
@@ -83,12 +84,12 @@ impl Waiting {
         self.waiters.remove(&(topic, from, stream, tag));
     }
 
-    /// Forgets those of streams that are gone.
+    /// Drops the reads of closed streams.
     pub(super) fn retain_streams(&mut self, is_there: impl Fn(u64) -> bool) {
         self.waiters.retain(|&(_, _, stream, _), _| is_there(stream));
     }
 
-    /// `ids` of a topic are ordered and not readable here: who waits for one of them waits a while longer.
+    /// Starts the timeout of the reads that wait for `ids`, which are ordered but not readable here.
     pub(super) fn indexed(&mut self, topic: TopicId, ids: &Range<u64>) {
         let late_at = Instant::now() + READ_THROUGH_AFTER;
         let mut any = false;
@@ -103,12 +104,12 @@ impl Waiting {
         }
     }
 
-    /// When the next waiter is late.
+    /// Returns the earliest timeout.
     pub(super) fn due(&self) -> Option<Instant> {
         self.late.front().map(|&(at, _)| at)
     }
 
-    /// Those that have waited long enough for what is ordered and does not come.
+    /// Removes and returns the reads whose timeout has passed.
     pub(super) fn late(&mut self, now: Instant) -> Vec<(u64, Asked)> {
         let mut late = Vec::new();
         while let Some((_, topic)) = self.late.pop_front_if(|(at, _)| *at <= now) {

@@ -1,21 +1,22 @@
-//! What a follower is still to hear of: logs that it is not sent, and may lack records of.
+//! Announcements tell a follower the durable end of logs that it is not being sent and may be behind on.
 
 use std::collections::BTreeSet;
 
 use trunkline_ordering::store::LogNo;
 
-/// Of one follower.
+/// The logs to announce to one follower.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     logs: BTreeSet<LogNo>,
-    /// They go with the next message.
+    /// The announcements go out with the next message.
     due: bool,
-    /// It has heard that it knows of everything that was here when it came. Until then it is no relay.
+    /// The follower has been notified that the initial announcements are complete. It cannot act as relay
+    /// before that.
     complete: bool,
 }
 
 impl Announcements {
-    /// All that is here was added: the follower hears of it at once, and that it was all.
+    /// Schedules the initial announcements, and the notice that they are complete, for the next message.
     pub(super) fn begin(&mut self) {
         self.due = true;
     }
@@ -36,12 +37,12 @@ impl Announcements {
         self.due
     }
 
-    /// What has gathered goes now.
+    /// Schedules the accumulated announcements for the next message.
     pub(super) fn tick(&mut self) {
         self.due |= !self.logs.is_empty();
     }
 
-    /// The next ones, and whether these are the last of all that there was when the follower came.
+    /// Returns up to `max` logs that are due, and whether they complete the initial announcements.
     pub(super) fn take(&mut self, most: usize) -> (Vec<LogNo>, bool) {
         if !self.due {
             return (Vec::new(), false);
@@ -77,8 +78,8 @@ mod tests {
         assert_eq!(three.take(2), (vec![LogNo(4)], false));
     }
 
-    /// Stores of two datacenters once lacked all messages of a third: a timer was due between the follower's last word
-    /// and the answer to it, and took back that there was something to say.
+    /// Regression test. A tick between the follower's last cursor and the response once cleared `due`, which
+    /// left the stores of two datacenters without any messages from the third.
     #[test]
     fn a_tick_in_between_does_not_keep_the_end_from_a_follower_that_lacks_nothing() {
         let mut none = of([]);

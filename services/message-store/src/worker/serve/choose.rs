@@ -1,4 +1,4 @@
-//! Which follower is sent which log, and which it only hears of.
+//! Decides which logs are sent to each follower, and which are only announced.
 
 use trunkline_ordering::store::LogNo;
 use trunkline_types::NodeId;
@@ -7,9 +7,9 @@ use trunkline_wire::internal::DatacenterEnd;
 use super::{FRESH_RECORDS_MAX, Follower, Serve};
 use crate::worker::Worker;
 
-/// Which records go where.
 impl Worker {
-    /// Whether a follower is sent this log without asking, or has asked for it.
+    /// Returns whether `log` is sent to this follower. A sibling gets every log except those it is writing, a
+    /// remote relay gets this store's own logs, and any replica gets the logs that it requests.
     pub(super) fn sends(&self, node: NodeId, follower: &Follower, log: LogNo) -> bool {
         let name = self.catalog.log(log).name;
         if !self.layout.shares(node, name.bucket) {
@@ -26,11 +26,12 @@ impl Worker {
             && self.layout.relay(name.bucket, follower.datacenter, &follower.lost) == Some(node)
     }
 
-    /// Queues a log for a follower if it is to be sent more of it.
+    /// Queues a log for a follower if there are records to send.
     pub(super) fn offer(&mut self, node: NodeId, log: LogNo) {
         let Some(follower) = self.followers.get(&node).filter(|follower| follower.ready) else { return };
         let known = self.catalog.log(log);
-        // What it has told this boot of it counts, and what it asks for; not what is remembered of earlier boots.
+        // Use only what the follower has reported or requested on this stream, not the progress remembered
+        // from earlier incarnations.
         let serve = follower.logs.get(&log).copied().unwrap_or_default();
         let next = serve.next;
         if serve.queued || serve.passes_over || next >= known.accepted() || !self.sends(node, follower, log) {
@@ -38,7 +39,8 @@ impl Worker {
         }
         let superseded = known.name.node == self.me() && !self.is_current(log, known.name.bucket);
         let fresh = !superseded && known.accepted() - next <= FRESH_RECORDS_MAX;
-        // Readers of a datacenter ask its relay first, and the leader counts datacenters.
+        // A sibling's copy of remote records is not urgent, because readers try the relay first and the
+        // leader counts datacenters, not stores.
         let urgent = !follower.near || self.layout.is_near(known.name.node);
         let Some(follower) = self.followers.get_mut(&node) else { return };
         follower.logs.insert(log, Serve { queued: true, ..serve });
@@ -57,7 +59,7 @@ impl Worker {
         }
     }
 
-    /// Logs that got records since the last flush.
+    /// Offers the logs that have received records since the last flush to all followers.
     pub(in crate::worker) fn offer_grown(&mut self) {
         if self.grown.is_empty() {
             return;
@@ -70,7 +72,7 @@ impl Worker {
         }
     }
 
-    /// Announces logs to a follower that is not sent them and lacks of them.
+    /// Announces the matching logs to a follower that may be behind on them.
     pub(super) fn announce_where(&mut self, node: NodeId, which: impl Fn(&Self, LogNo) -> bool) {
         let logs: Vec<LogNo> = self.catalog.all_open_logs().filter(|&log| which(self, log)).collect();
         for log in logs {
@@ -103,7 +105,8 @@ impl Worker {
         }
     }
 
-    /// More of a log is on disk here: followers of other datacenters hear of it where nobody sends it to them.
+    /// Acknowledges a log's new durable end, and announces it to remote followers that may have no other
+    /// source.
     pub(in crate::worker) fn durable_moved(&mut self, log: LogNo) {
         self.acknowledge(log);
         let known = self.catalog.log(log);
@@ -128,7 +131,7 @@ impl Worker {
         })
     }
 
-    /// A relay that does not acknowledge: its siblings hear what it was sent.
+    /// Schedules pending announcements. If a relay has stalled, announces its in-flight logs to its siblings.
     pub(in crate::worker) fn serve_tick(&mut self) {
         self.drop_gone_followers();
         let now = self.now();
@@ -143,7 +146,8 @@ impl Worker {
         }
     }
 
-    /// What is known of other datacenters' disks, for an acknowledgement on its way to the log's origin.
+    /// Returns the log's durable ends in third datacenters, for an acknowledgement on its way to the log's
+    /// origin.
     pub(in crate::worker) fn elsewhere(&self, log: LogNo, holder: NodeId) -> Vec<DatacenterEnd> {
         let there = self.layout.peer(holder).map(|peer| peer.datacenter);
         let others = self.catalog.log(log).elsewhere();

@@ -1,4 +1,4 @@
-//! Messages to followers: fresh records first, then a bounded share of catch-up.
+//! Builds the messages to followers: new records first, then a bounded share of catch-up.
 
 use std::time::Duration;
 
@@ -10,18 +10,17 @@ use super::Follower;
 use crate::convert;
 use crate::worker::Worker;
 
-/// Records of one message, in bytes; a single larger record goes alone.
+/// The target size of the records in one message. A single larger record is sent alone.
 const FRAME_BYTES: usize = 512 << 10;
-/// Records of one log within a message, so that logs take turns.
+/// The target size of one log's records before the next log gets a turn.
 const TURN_BYTES: usize = 128 << 10;
-/// Sent to one follower and not on disk there: beyond it, nothing more is sent.
+/// Sending new records pauses while a follower has this many unacknowledged bytes.
 const UNDER_WAY_BYTES_MAX: usize = 16 << 20;
-/// Announcements of one message.
+/// The maximum number of announcements per message.
 const ENDS_MAX: usize = 1_000;
 
-/// Messages to followers.
 impl Worker {
-    /// Something for one of them waits for a tick.
+    /// Returns whether records for a follower are waiting for a tick.
     pub(in crate::worker) fn serving_wants_tick(&self) -> bool {
         let waits = |follower: &Follower| !follower.fresh.is_empty() && !follower.urgent;
         self.followers.values().any(|follower| waits(follower) && !follower.outlet.is_closed())
@@ -35,7 +34,7 @@ impl Worker {
         }
     }
 
-    /// Sends one message if there is something to send and room for it.
+    /// Sends one message if one is due and the stream has capacity. Returns whether it did.
     fn fill_follower(&mut self, node: NodeId, now: Duration) -> bool {
         let Some(follower) = self.followers.get(&node) else { return false };
         let may_go = follower.urgent || self.pace.is_open_for_all(now, follower.sent_at);
@@ -53,7 +52,7 @@ impl Worker {
         while bytes < FRAME_BYTES && self.put_behind(node, &mut frame, &mut bytes) {}
         if let Some(follower) = self.followers.get_mut(&node) {
             frame.skips = std::mem::take(&mut follower.skips);
-            // The rest goes on at once: it has its company.
+            // This batch has already lingered, so send the rest immediately.
             follower.urgent = !follower.fresh.is_empty();
         }
         if frame.records.is_empty() && frame.ends.is_empty() && frame.skips.is_empty() && !frame.announced {
@@ -81,6 +80,7 @@ impl Worker {
         frame.announced = completes;
     }
 
+    /// Adds records of the next log in the fresh queue. Returns whether to continue.
     fn put_fresh(&mut self, node: NodeId, frame: &mut FollowResponse, bytes: &mut usize) -> bool {
         let Some(follower) = self.followers.get_mut(&node) else { return false };
         if follower.under_way_bytes >= UNDER_WAY_BYTES_MAX {
@@ -90,7 +90,7 @@ impl Worker {
         let Some(next) = follower.next_of(log) else { return true };
         let records = self.recent_records(log, next);
         if records.is_empty() {
-            // No more in memory: read from disk, as catch-up.
+            // The records have left the cache, so read them from disk as catch-up.
             if let Some(follower) = self.followers.get_mut(&node) {
                 follower.behind.push_back(log);
             }
@@ -100,6 +100,8 @@ impl Worker {
         true
     }
 
+    /// Adds records of the next log in the catch-up queue, or starts reading them from disk. Returns whether
+    /// to continue.
     fn put_behind(&mut self, node: NodeId, frame: &mut FollowResponse, bytes: &mut usize) -> bool {
         let Some(follower) = self.followers.get_mut(&node) else { return false };
         if follower.catch_up_bytes >= self.options.catch_up_bytes || follower.loading.is_some() {
@@ -108,7 +110,7 @@ impl Worker {
         if let Some((log, from, records)) = follower.loaded.take() {
             match follower.next_of(log) {
                 Some(next) if next == from => *bytes += self.put_records(node, frame, log, records, true),
-                // It has asked for something else meanwhile.
+                // The follower has requested another position in the meantime.
                 Some(_) => follower.behind.push_back(log),
                 None => {}
             }
@@ -132,7 +134,7 @@ impl Worker {
         true
     }
 
-    /// Records from `next` on that are in memory, one turn of them.
+    /// Returns about [`TURN_BYTES`] of cached records, starting at `next`.
     fn recent_records(&self, log: LogNo, next: u64) -> Vec<Record> {
         let accepted = self.catalog.log(log).accepted();
         let (mut records, mut bytes) = (Vec::new(), 0);
@@ -160,7 +162,8 @@ impl Worker {
         (serve.next, serve.queued) = (end, false);
         let bytes: usize = records.iter().map(|record| record.body.len() + 64).sum();
         let known = self.catalog.log(log);
-        // A record that waits for its payload there, perhaps for minutes, is nothing that others wait behind.
+        // Lane 1 records do not count against the window, because the follower may wait minutes for their
+        // payloads.
         if known.name.lane != Lane::LARGE {
             follower.sent(log, end, bytes, catch_up, now);
         }
@@ -174,8 +177,8 @@ impl Worker {
         bytes
     }
 
-    /// Records [from, to) of a log are gone: the follower hears so in the place of them, and nothing more of the log until
-    /// it asks.
+    /// Sends a skip for the trimmed records `from..to`, and pauses the log until the follower requests the
+    /// rest.
     pub(in crate::worker) fn say_gone(&mut self, node: NodeId, stream: u64, log: LogNo, from: u64, to: u64) {
         let known = self.catalog.log(log);
         let skip = LogSkip {
@@ -185,13 +188,14 @@ impl Worker {
             to,
         };
         let Some(follower) = self.followers.get_mut(&node).filter(|f| f.stream == stream) else { return };
-        // What was read before it is sent before it; then this is found again.
+        // Earlier records must be sent first. The trimmed range is then detected again.
         let Some(serve) = follower.logs.get_mut(&log).filter(|serve| serve.next == from) else { return };
         (serve.next, serve.passes_over) = (to, true);
         follower.skips.push(skip);
     }
 
-    /// Records read from disk for a follower's catch-up. None: unreadable here, it will turn to another holder.
+    /// Handles records that were read from disk for a follower's catch-up. `records` is empty if the first
+    /// one is unreadable.
     pub(in crate::worker) fn records_loaded(
         &mut self,
         node: NodeId,
@@ -203,7 +207,7 @@ impl Worker {
         let Some(follower) = self.followers.get_mut(&node).filter(|f| f.stream == stream) else { return };
         follower.loading = None;
         if records.is_empty() {
-            // Unless it is gone, the follower will turn to another holder.
+            // Unless the record is trimmed, the follower will switch to another source.
             follower.unqueue(log);
         } else {
             follower.loaded = Some((log, from, records));

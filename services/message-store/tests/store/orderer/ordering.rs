@@ -1,4 +1,4 @@
-//! What gets an ID and when, which boots have ended, and which logs are closed.
+//! The fake orderer's decisions: assigning IDs, ending incarnations and closing logs.
 
 use trunkline_types::{ClusterMap, LogName, NodeId};
 use trunkline_wire::convert::from_produced;
@@ -12,7 +12,7 @@ impl Group {
     pub(super) fn tell(&mut self, facts: Vec<fact::What>) {
         let facts = facts.into_iter().map(|what| Fact { what: Some(what) }).collect();
         let index = self.facts.len() as u64 + 1;
-        // A second from each entry to the next.
+        // The commit time advances one second per entry.
         self.facts.push(FactsAt { index, facts, order_time_ms: index * 1_000 });
     }
 
@@ -47,7 +47,7 @@ impl Group {
         !closable.is_empty()
     }
 
-    /// Orders what can be of the logs named, and of those that come after them.
+    /// Orders as much as possible of the given logs and their successors.
     pub(super) fn order(&mut self, map: &ClusterMap, mut named: Vec<LogName>) {
         while let Some(name) = named.pop() {
             let ready = self.logs.get(&name).and_then(|log| {
@@ -119,7 +119,7 @@ impl State {
     }
 }
 
-/// Up to where stores in two datacenters have a log on disk.
+/// Returns the end up to which a log is durable on enough stores and datacenters to be ordered.
 fn evidence(map: &ClusterMap, log: &Log) -> u64 {
     let mut ends: Vec<u64> =
         map.datacenters

@@ -1,4 +1,4 @@
-//! What stores say in their sessions, and the facts that they are told.
+//! The fake orderer's sessions: receives reports from stores and sends them order events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Orderer {
             hello.groups.iter().map(|g| (GroupId::from_u32(g.group).unwrap().number, g.facts_from)).collect();
         self.with(|state| {
             state.sessions += 1;
-            // Of a new session everything is said again.
+            // A new session reports everything again.
             state.topics_held.retain(|(said_by, _), _| *said_by != store);
             for group in next.keys() {
                 state.groups.entry(*group).or_default().end_boots(store, boot.counter);
@@ -88,7 +88,7 @@ impl Orderer {
         Ok(())
     }
 
-    /// What numbers stand for, where the fact that said so is below the store's first.
+    /// Sends the log numbers that were assigned by events before the store's first requested one.
     async fn tell_numbers(
         &self,
         group: u16,

@@ -78,10 +78,10 @@ fn what_cannot_work_is_refused_in_the_words_of_the_file() {
             .starts_with("listen.message-id: 0.0.0.0:7104 is not loopback")
     );
     let insecure = elsewhere.replace("[node]", "[node]\ninsecure = true");
-    assert!(refused(&insecure, &[Role::MessageId]).starts_with("advertise.message-id: must be said"));
+    assert!(refused(&insecure, &[Role::MessageId]).starts_with("advertise.message-id: must be set"));
     assert_eq!(refused(&insecure, &[]), "no role is named");
     assert_eq!(refused(&insecure, &[Role::Pop, Role::Pop]), "pop is named twice");
-    assert_eq!(refused("", &[Role::Pop]), "node.datacenter: must be said");
+    assert_eq!(refused("", &[Role::Pop]), "node.datacenter: must be set");
     assert_eq!(refused("[node]\ndatacenter = \"x\"", &[Role::Pop]), "cluster.seeds: at least one is needed");
 }
 
@@ -131,7 +131,7 @@ fn datacenters_of_one_machine_are_reached_where_their_maps_say() {
     }
 }
 
-/// What a node of compose is told beside its file, as in `nyc.yml`.
+/// Returns the configuration of a Compose node, with the overrides that `nyc.yml` applies.
 fn compose(role: Role) -> Config {
     let file = format!("../../deploy/compose/config/{role}.toml");
     let set = ["node.datacenter=nyc".to_owned(), format!("advertise.{role}=nyc-{role}-1:1")];
@@ -163,7 +163,7 @@ fn every_node_of_the_maps_of_compose_is_started_and_listens_where_the_map_says()
     }
 }
 
-/// A process as the comment of an example starts it: its roles, and where it listens.
+/// Parses a `trunkline serve` command from an example file. Returns its roles and listen addresses.
 fn started(command: &str) -> (Vec<Role>, Vec<String>) {
     let mut words = command.split_whitespace().peekable();
     let mut set = Vec::new();
@@ -182,7 +182,7 @@ fn started(command: &str) -> (Vec<Role>, Vec<String>) {
     (roles, listeners)
 }
 
-/// The commands of a document: lines with `trunkline serve`, without marks of comment.
+/// Returns the `trunkline serve` lines of a document, without comment markers.
 fn commands(text: &str) -> impl Iterator<Item = &str> {
     text.lines()
         .map(|line| line.trim_start_matches(['#', ' ']))

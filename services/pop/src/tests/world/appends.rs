@@ -1,4 +1,4 @@
-//! Stores take what pop servers push: dead letters, with their payloads.
+//! The fake stores' handlers for dead letters: Append and Upload.
 
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::{TopicId, checksum};
@@ -11,7 +11,7 @@ use trunkline_wire::{Status, status};
 use super::Truth;
 
 impl Truth {
-    /// As stores take a large payload, before its record.
+    /// Serves an upload of a large payload, which precedes its record.
     pub(super) async fn upload(
         self,
         mut requests: Receiver<UploadRequest>,
@@ -37,7 +37,8 @@ impl Truth {
         Ok(())
     }
 
-    /// Takes records, in the order in which they come, and answers when they are "ordered".
+    /// Serves an Append stream. Orders each record immediately, unless it is a duplicate or a fault is
+    /// injected.
     pub(super) async fn append(
         &self,
         mut requests: Receiver<AppendRequest>,
@@ -48,7 +49,7 @@ impl Truth {
             for append in request.records {
                 let topic = TopicId(append.record.as_ref().unwrap().topic_id);
                 let what = if self.with(|data| data.refuses_appends) {
-                    let full = status::disk_full("no room");
+                    let full = status::disk_full("the disk is full");
                     appended::What::Refused(status::to_message(&full))
                 } else if self.with(|data| data.deleted.contains(&topic)) {
                     appended::What::Refused(status::to_message(&status::not_found("the topic was deleted")))
@@ -72,7 +73,7 @@ impl Truth {
                         records.push(record);
                         let id = records.len() as u64;
                         if let Some(upload) = append.upload.checked_sub(1) {
-                            let upload = usize::try_from(upload).expect("one of them");
+                            let upload = usize::try_from(upload).expect("the upload ID fits in usize");
                             data.payloads.insert((topic, id), data.uploads[upload].clone());
                         }
                         Some(id)

@@ -1,4 +1,5 @@
-//! What clients ask of pop servers.
+//! Client calls to the pop servers. `at` is the datacenter. The default topic is "t" and the default consumer
+//! is "c".
 
 use std::time::Duration;
 
@@ -39,7 +40,8 @@ impl World {
         Ok(response.subscription.unwrap())
     }
 
-    /// With a client id; `wait_ms` may be as long as the deadline, 10 s.
+    /// Pops as consumer "c" with client ID `client`. The call's deadline is 10 s, which also limits
+    /// `wait_ms`.
     pub(in crate::tests) async fn pop(
         &self,
         at: &str,
@@ -51,7 +53,7 @@ impl World {
         self.pop_as("c", at, client, previous, most, wait_ms).await
     }
 
-    /// The same of another consumer.
+    /// Like [`Self::pop`], for the given consumer.
     pub(in crate::tests) async fn pop_as(
         &self,
         consumer: &str,
@@ -86,7 +88,7 @@ impl World {
         Ok((response.subscription.unwrap(), response.status.unwrap()))
     }
 
-    /// Opens Consume with as much credit.
+    /// Opens a Consume stream with a credit of `credit_messages` messages and 1 MiB.
     pub(in crate::tests) async fn consume(
         &self,
         at: &str,
@@ -120,6 +122,7 @@ impl World {
         Ok(response.subscription.unwrap())
     }
 
+    /// Updates the ack deadline.
     pub(in crate::tests) async fn update(
         &self,
         at: &str,
@@ -129,7 +132,7 @@ impl World {
         self.update_to(at, v1::SubscriptionOptions { ack_deadline, ..Default::default() }).await
     }
 
-    /// Those that are set.
+    /// Updates the options that are set in `options`.
     pub(in crate::tests) async fn update_to(
         &self,
         at: &str,

@@ -1,4 +1,4 @@
-//! Stores give what they have, and fail as they are told.
+//! The fake stores' read handlers, with fault injection.
 
 use tokio::time::Instant;
 use trunkline_ports::{Host, Receiver, Responder, Router};
@@ -65,7 +65,7 @@ impl Truth {
         self.with(|data| *data.reads.entry(store.to_owned()).or_default() += 1);
     }
 
-    /// The stream on which pop servers read, as stores serve it.
+    /// Serves a Reads stream like a real store.
     async fn reads(
         self,
         host: Host,
@@ -78,7 +78,7 @@ impl Truth {
         let welcome = ReadsResponse { hello: Some(host.envelope()), answers: Vec::new() };
         let _ = responses.send(&welcome).await;
         let mut changed = self.changed.subscribe();
-        // With the time at which what they ask for was ordered.
+        // Each pending read, with the time at which its message was first seen to be ordered.
         let mut waiting: Vec<(Option<Instant>, ReadAsked)> = Vec::new();
         let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL / 5);
         loop {
@@ -106,7 +106,7 @@ impl Truth {
                 }
                 !is_answered
             });
-            // An empty one is a heartbeat.
+            // An empty response is a heartbeat.
             if responses.send(&ReadsResponse { hello: None, answers }).await.is_err() {
                 return Ok(());
             }
@@ -121,7 +121,7 @@ impl Truth {
         }
     }
 
-    /// As stores give a large payload: by message, a chunk for each that was asked for.
+    /// Serves a large payload by message ID, one chunk per unit of credit.
     async fn payload(
         self,
         store: String,
@@ -141,16 +141,16 @@ impl Truth {
             return Err(status::not_found("not here"));
         }
         let payload =
-            payload.ok_or_else(|| status::failed_precondition(status::reason::NOT_LARGE, "a small one"))?;
+            payload.ok_or_else(|| status::failed_precondition(status::reason::NOT_LARGE, "the message is not large"))?;
         let what = chunked(&payload);
         let _ = responses.send(&ReadPayloadResponse { payload: Some(what), chunk: Default::default() }).await;
         let mut credit = first.credit;
         for (chunk, given) in payload.chunks(CHUNK).skip(first.first_chunk as usize).zip(0..) {
             if given >= gives {
-                return Err(Status::unavailable("it fails"));
+                return Err(Status::unavailable("injected failure"));
             }
             while credit == 0 {
-                credit += requests.next().await?.expect("it is wanted").credit;
+                credit += requests.next().await?.expect("the reader sends more credit").credit;
             }
             credit -= 1;
             let mut chunk = chunk.to_vec();
@@ -160,6 +160,7 @@ impl Truth {
         Ok(())
     }
 
+    /// Returns the router of one fake store.
     pub(super) fn store(&self, host: &Host) -> Router {
         let uploads = self.clone();
         let (reads, ends, finds, appends, times) =

@@ -1,4 +1,4 @@
-//! What becomes of topics and of their replicas.
+//! Test controls for topics, messages and store faults.
 
 use trunkline_types::checksum;
 use trunkline_wire::Message as _;
@@ -7,17 +7,17 @@ use trunkline_wire::internal::{MetadataChange, Record, RecordBody};
 use super::{World, chunked};
 
 impl World {
-    /// No store takes a record.
+    /// Sets whether all stores reject appends.
     pub(in crate::tests) fn refuse_appends(&self, refuses: bool) {
         self.truth.with(|data| data.refuses_appends = refuses);
     }
 
-    /// Topics have as many producers as they may have.
+    /// Makes all topics reject appends that have a producer ID, as if they had reached the producer limit.
     pub(in crate::tests) fn refuse_producers(&self) {
         self.truth.with(|data| data.has_all_producers = true);
     }
 
-    /// What a topic's messages carry.
+    /// Returns the decoded record bodies of a topic.
     pub(in crate::tests) fn bodies(&self, topic: &str) -> Vec<RecordBody> {
         self.records(topic).into_iter().map(|record| RecordBody::decode(record.body).unwrap()).collect()
     }
@@ -26,17 +26,18 @@ impl World {
         self.truth.with(|data| data.records.get(data.ids.get(topic)?).cloned()).unwrap_or_default()
     }
 
-    /// More messages in a topic, which it creates: "1", "2", …
+    /// Appends `count` messages, and creates the topic if necessary. Each payload is the message's ID in
+    /// decimal.
     pub(in crate::tests) fn push(&self, topic: &str, count: u64) {
         self.push_keys(topic, &vec![""; usize::try_from(count).unwrap()]);
     }
 
-    /// The same with keys.
+    /// Like [`Self::push`], with one message per key.
     pub(in crate::tests) fn push_keys(&self, topic: &str, keys: &[&str]) {
         self.push_dated(topic, keys, 1_000);
     }
 
-    /// The same with a push time.
+    /// Like [`Self::push_keys`], with the given push time.
     pub(in crate::tests) fn push_dated(&self, topic: &str, keys: &[&str], push_time_ms: u64) {
         let (id, _) = self.truth.create(&self.map, topic);
         self.truth.with(|data| {
@@ -64,12 +65,12 @@ impl World {
         self.truth.changed.send_modify(|version| *version += 1);
     }
 
-    /// Order time goes on.
+    /// Advances the commit time by `ms`.
     pub(in crate::tests) fn pass(&self, ms: u64) {
         self.truth.with(|data| data.order_time_ms += ms);
     }
 
-    /// One message with a payload in chunks.
+    /// Appends one message with a chunked payload.
     pub(in crate::tests) fn push_large(&self, topic: &str, payload: &[u8]) {
         let (id, _) = self.truth.create(&self.map, topic);
         self.truth.with(|data| {
@@ -82,12 +83,12 @@ impl World {
         self.truth.changed.send_modify(|version| *version += 1);
     }
 
-    /// Of the large message with this ID.
+    /// Returns the payload of large message `id`.
     pub(in crate::tests) fn payload(&self, topic: &str, id: u64) -> Vec<u8> {
         self.truth.with(|data| data.payloads[&(data.ids[topic], id)].clone())
     }
 
-    /// The store fails after so many chunks of each stream.
+    /// Makes `store` fail every payload stream after `chunks` chunks.
     pub(in crate::tests) fn gives(&self, store: &str, chunks: u32) {
         self.truth.with(|data| data.gives.insert(store.to_owned(), chunks));
     }
@@ -101,7 +102,7 @@ impl World {
         self.truth.changed.send_modify(|version| *version += 1);
     }
 
-    /// Everything below this ID is gone.
+    /// Expires all messages below `earliest`.
     pub(in crate::tests) fn trim(&self, topic: &str, earliest: u64) {
         self.truth.with(|data| {
             let id = data.ids[topic];
@@ -118,7 +119,7 @@ impl World {
         self.truth.with(|data| data.declared_lost = Some(id));
     }
 
-    /// The store knows what is committed and can give nothing above `watermark`.
+    /// Makes `store` lag: it knows all ordered IDs, but serves none above `watermark`.
     pub(in crate::tests) fn hold_back(&self, store: &str, watermark: u64) {
         self.truth.with(|data| data.behind.insert(store.to_owned(), watermark));
     }

@@ -1,4 +1,4 @@
-//! Message-id nodes find topics and create them.
+//! Fake message-id nodes, which look up and create topics.
 
 use trunkline_ports::{Host, Router};
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName};
@@ -8,6 +8,7 @@ use trunkline_wire::v1;
 use super::Truth;
 
 impl Truth {
+    /// Creates the topic unless it exists. Returns its ID and whether it is new.
     pub(super) fn create(&self, map: &ClusterMap, name: &str) -> (TopicId, bool) {
         self.with(|data| {
             let counter = data.records.len() as u64 + 1;
@@ -19,6 +20,7 @@ impl Truth {
         })
     }
 
+    /// Returns the router of one fake voter.
     pub(super) fn voter(&self, host: &Host) -> Router {
         let (finds, creates, map) = (self.clone(), self.clone(), host.map());
         for group in (0..map.ordering_groups).map(GroupId::ordering) {

@@ -1,5 +1,6 @@
-//! What must never happen, and what takes too long, done to the calls of a real probe: the right alert fires in a real
-//! Prometheus. How soon the probe itself sees it, and that it accuses nobody else, stands in `services/probe/src/tests/faults.rs`.
+//! Injects faults into the calls of a real probe, and checks that the matching alert fires in a real
+//! Prometheus. `services/probe/src/tests/faults.rs` tests how soon the probe detects each fault, and that it
+//! reports no others.
 
 use std::fs;
 use std::time::Duration;
@@ -10,18 +11,18 @@ use trunkline_integration::prometheus::hastened;
 use trunkline_integration::{Dev, Meddler, Prometheus, Trouble, eventually, ports, skip};
 
 const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
-/// On a machine with two busy cores.
+/// Sized for a machine with two busy cores.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 type Labels = &'static [(&'static str, &'static str)];
 
-/// What lasts, one after the other.
+/// Faults that last until they are cleared, each with its alert and labels.
 const LASTING: [(Trouble, &str, Labels); 3] = [
     (Trouble::SlowLink, "TrunklineMessagesLate", &[("from", "nyc"), ("to", "sea")]),
     (Trouble::SlowStore, "TrunklineOperationsFail", &[("at", "nyc"), ("operation", "push_local")]),
     (Trouble::Refuses, "TrunklineOperationsFail", &[("at", "nyc"), ("operation", "push_local")]),
 ];
-/// What happens to one message, with what it is called.
+/// Faults that affect one message, each with its `kind` label.
 const ONCE: [(Trouble, &str); 5] = [
     (Trouble::Loses, "lost"),
     (Trouble::Doubles, "doubled"),
@@ -30,7 +31,7 @@ const ONCE: [(Trouble, &str); 5] = [
     (Trouble::GoesBack, "went_back"),
 ];
 
-/// A probe of its own process beside the cluster, and its admin address.
+/// Starts a probe in its own process. Returns the process and its admin address.
 fn probe(dev: &Dev, meddler: &Meddler) -> (Child, String) {
     let port = ports::free(2);
     let admin = format!("127.0.0.1:{}", port + 1);
@@ -59,7 +60,7 @@ async fn is_over(prometheus: &Prometheus, alert: &str, labels: &[(&str, &str)]) 
     eventually(PATIENCE, &what, async || (!prometheus.fires(alert, labels)).then_some(())).await;
 }
 
-/// Of each half second four fifths.
+/// Suspends the probe for 400 ms out of every 500 ms.
 async fn starve(probe: &Child) {
     let mut ticks = interval(Duration::from_millis(100));
     loop {
@@ -72,7 +73,7 @@ async fn starve(probe: &Child) {
     }
 }
 
-/// The rules are those of deploy/alerts, but everything in them takes a sixtieth of the time.
+/// Uses the rules in deploy/alerts with all durations divided by 60.
 #[tokio::test]
 async fn each_fault_raises_its_own_alert() {
     let mut dev = Dev::start("none").await;
@@ -93,7 +94,7 @@ async fn each_fault_raises_its_own_alert() {
 
     ONCE.iter().for_each(|(trouble, _)| meddler.begin(*trouble));
     for (_, kind) in ONCE {
-        // All at once, and each alert is soon over.
+        // These alerts fire together and resolve quickly, so check their history.
         let has_fired = async || prometheus.has_fired(broken, &[("kind", kind)]).then_some(());
         eventually(PATIENCE, &format!("{broken} of {kind}"), has_fired).await;
     }

@@ -1,4 +1,4 @@
-//! What people look at while a cluster runs: each panel of deploy/dashboards shows something, and so does the page of a probe.
+//! Checks that every panel in deploy/dashboards has data, and that the probe's page renders.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,12 +10,12 @@ use trunkline_integration::{Dev, Prometheus, eventually, skip};
 
 const ROOT: &str = "../..";
 const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
-/// On a machine with two busy cores.
+/// Sized for a machine with two busy cores.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// It shows trouble, and there is none.
+/// This panel shows failures, so it is empty in a healthy cluster.
 const RIGHTLY_EMPTY: &str = "Failures by reason, per second";
 
-/// Every panel's title and expression.
+/// Returns the title and the expression of every panel query.
 fn queries(dashboard: &str) -> Vec<(String, String)> {
     let path = Path::new(ROOT).join("deploy/dashboards").join(dashboard);
     let text = fs::read_to_string(path).expect(dashboard);
@@ -36,7 +36,7 @@ async fn no_panel_is_empty() {
     if let Some(prometheus) = Prometheus::start(&[dev.admin(0)], RULES).await {
         for (title, expression) in ["slo.json", "system.json"].into_iter().flat_map(queries) {
             if title == RIGHTLY_EMPTY {
-                // That it is refused would show all the same.
+                // The query must still be valid.
                 prometheus.query(&expression);
                 continue;
             }
@@ -51,9 +51,9 @@ async fn no_panel_is_empty() {
     dev.stop().await;
 }
 
-/// Set by `make picture`: where the picture is to be, once all is well.
+/// The variable in which `make picture` passes the path of the screenshot.
 const PICTURE: &str = "TRUNKLINE_PICTURE";
-/// A blank page of that size has a tenth.
+/// Minimum size of the screenshot. A blank page is a tenth of this.
 const BYTES_MIN: u64 = 30_000;
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Two hosts, what lies between them, and what one answers the other.
+//! Test harness: a client host, a server host with a test service, and the pipes between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,13 +17,13 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{BootstrapRequest as Frame, BootstrapResponse as Answer};
 use trunkline_wire::method::{Streaming, Unary};
 
-/// Works for as long as it is told and answers with as much as it is told.
+/// Sleeps for the requested time, then returns a response of the requested size.
 pub(crate) const WORK: Unary<Frame, Answer> = Unary::new("/test.Service/Work");
-/// Answers nothing to what it reads, a frame at a time; `slowly`, see [`Server::set_pace`].
+/// Reads frames without responding, and sleeps for [`ServerState::read_delay`] after each.
 pub(crate) const SINK: Streaming<Frame, Answer> = Streaming::new("/test.Service/Sink");
-/// Sends frames of as many bytes as it is told, numbered from where it is told.
+/// Sends consecutively numbered frames. The request gives the first number, the size and the interval.
 pub(crate) const SOURCE: Streaming<Frame, Answer> = Streaming::new("/test.Service/Source");
-/// Says one thing and waits.
+/// Sends one frame, then waits for the client to close the stream.
 pub(crate) const SILENT: Streaming<Frame, Answer> = Streaming::new("/test.Service/Silent");
 
 pub(crate) const CLIENT: &str = "client";
@@ -34,7 +34,7 @@ pub(crate) fn millis(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// What a call asks for.
+/// The parameters of one [`WORK`] call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Task {
     pub(crate) id: u64,
@@ -53,7 +53,7 @@ impl Task {
         Frame { map: bytes.freeze() }
     }
 
-    /// What it is answered with.
+    /// Returns the expected response to call `id`.
     pub(crate) fn answer(id: u64, answer_bytes: usize) -> Answer {
         let mut bytes = BytesMut::new();
         bytes.put_u64(id);
@@ -62,33 +62,34 @@ impl Task {
     }
 }
 
+/// Encodes `numbers` as a frame.
 pub(crate) fn numbers(numbers: &[u64]) -> Frame {
     let mut bytes = BytesMut::new();
     numbers.iter().for_each(|number| bytes.put_u64(*number));
     Frame { map: bytes.freeze() }
 }
 
-/// What a server has seen.
+/// The calls and bytes that the server has observed, and its read delay.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
-    /// Calls by id, how often each.
+    /// How often each call ID has started.
     pub(crate) began: BTreeMap<u64, u32>,
     pub(crate) under_way: BTreeSet<u64>,
-    /// When handlers were dropped before they had ended.
+    /// The times at which unfinished handlers were dropped, by call ID.
     pub(crate) dropped: BTreeMap<u64, Instant>,
     pub(crate) streams: usize,
-    /// Bytes that streams read, and sent.
+    /// Bytes that the stream handlers have read. `sent` counts the bytes that they have sent.
     pub(crate) read: u64,
     pub(crate) sent: u64,
-    /// How long [`SINK`] takes over a frame.
+    /// Time that [`SINK`] spends on each frame.
     pub(crate) pace: Duration,
 }
 
-/// The server's side of everything; it outlives the server's starts.
+/// The test service. Its state survives server restarts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Service(Arc<Mutex<Seen>>);
 
-/// Notes that a handler ends, however it does.
+/// Records the end of a handler, whether it finishes or is dropped.
 struct Handling {
     service: Service,
     id: u64,
@@ -172,7 +173,8 @@ impl Service {
                             sleep(millis(pace)).await;
                         }
                     };
-                    // As every stream between nodes: silence of the other side ends it.
+                    // Like every stream between nodes, this one ends when the peer exceeds the failure
+                    // timeout.
                     let hears = async {
                         while let Ok(heard) = timeout(SILENCE_MAX, requests.next()).await {
                             if heard?.is_none() {
@@ -195,7 +197,7 @@ impl Service {
                     let mut bytes: Bytes = ask.map;
                     let mut handling = service.handling(bytes.get_u64());
                     responses.send(&Answer::default()).await.map_err(|_| Status::cancelled("gone"))?;
-                    // Until the caller has nothing more to say.
+                    // Wait until the client closes its side.
                     while requests.next().await?.is_some() {}
                     handling.done = true;
                     Ok(())
@@ -204,14 +206,14 @@ impl Service {
     }
 }
 
-/// One start of the server.
+/// One incarnation of the server.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) process: SimulatedProcess,
     pub(crate) listener: Listener,
 }
 
-/// Two hosts, `client` and `server`.
+/// The hosts `client` and `server`, connected by simulated pipes.
 #[derive(Clone, Debug)]
 pub(crate) struct Bed {
     pub(crate) world: World,
@@ -223,7 +225,7 @@ pub(crate) struct Bed {
 }
 
 impl Bed {
-    /// The seed says how far they are from each other, and by how much that varies.
+    /// Creates the hosts. The seed determines the delay and the jitter between them.
     pub(crate) fn new(world: &World) -> Self {
         let pipes = Pipes::new(&world.random);
         let random = world.random.fork("ways");
@@ -261,13 +263,13 @@ impl Bed {
         self.network.call(&Peer::new(ADDRESS, class), WORK, &task.frame(), until).await
     }
 
-    /// One call that must be answered: a connection is there after it.
+    /// Establishes the connection of `class` by making one successful call.
     pub(crate) async fn connect(&self, class: Class) {
         let task = Task { id: 0, work_ms: 0, request_bytes: 0, answer_bytes: 0 };
         self.work_as(class, task, millis(5_000)).await.expect("all is well");
     }
 
-    /// Opens [`SOURCE`]; heartbeats go out for as long as the guard lives.
+    /// Opens a [`SOURCE`] stream, and sends heartbeats until the returned guard is dropped.
     pub(crate) async fn source(
         &self,
         from: u64,
@@ -292,7 +294,7 @@ impl Bed {
         self.client.process().spawn("heartbeats", beating).abort_on_drop()
     }
 
-    /// The last lines of the history: a sentence about this seed, and a hash of every byte that was delivered.
+    /// Appends `summary` and a hash of all delivered bytes to the history.
     pub(crate) fn sum_up(&self, sentence: std::fmt::Arguments<'_>) {
         let (bytes, hash) = self.pipes.delivered();
         let scenario = std::thread::current().name().unwrap_or_default().to_owned();

@@ -1,5 +1,5 @@
-//! Calls while the way and the server go wrong in every manner: answered, or over at their deadline; and after it all is
-//! well again soon.
+//! Under every kind of network and server fault, a call ends by its deadline. Calls succeed again soon after
+//! the fault.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,12 @@ use trunkline_wire::{Code, Status};
 
 use super::bed::{Bed, CLIENT, SERVER, Server, Task, millis};
 
-/// From the moment when nothing is wrong any more to calls that succeed: the dead connection is noticed; and an attempt
-/// to dial that began too early has sent its first packet again, or the pause after it is over.
+/// Maximum time from the end of a fault until calls succeed. It covers detecting the dead connection, plus a
+/// retransmission or the backoff of a connection attempt that started too early.
 const RECOVERS: Duration = SILENCE_MAX.saturating_add(Duration::from_millis(500));
 const CALLERS: u64 = 3;
 const ROUNDS: u64 = 6;
-/// A timer's own grain.
+/// Tolerance for the timer resolution.
 const GRAIN: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Copy, Debug)]
@@ -43,16 +43,16 @@ const FAULTS: [Fault; 7] = [
     Fault::Killed,
 ];
 
-/// What became of the calls.
+/// The outcomes of all calls.
 #[derive(Debug, Default)]
 struct Told {
     next: u64,
     answered: u64,
     late: u64,
     unreachable: u64,
-    /// Certainly not stored.
+    /// IDs of the calls whose error guarantees that nothing was stored.
     refused: Vec<u64>,
-    /// Calls that failed, by when they began.
+    /// Failed calls, by start time.
     failed: BTreeMap<Instant, (u64, Status)>,
 }
 
@@ -107,7 +107,7 @@ async fn caller(bed: Bed, name: u64, told: Shared) {
     }
 }
 
-/// One fault, and its end.
+/// Injects `fault`, repairs it after `duration`, and returns the running server.
 async fn goes_wrong(bed: &Bed, server: Server, fault: Fault, lasts: Duration) -> Server {
     bed.world.tell(format_args!("{fault:?} for {} ms", lasts.as_millis()));
     let pipes = &bed.pipes;
@@ -169,7 +169,7 @@ async fn calls_under_faults(world: World) {
         sleep(RECOVERS + millis(4_000)).await;
         let told = lock(&told);
         let failed = told.failed.range(well_at..).next();
-        assert!(failed.is_none(), "long after {fault:?}, when all was well: {failed:?}");
+        assert!(failed.is_none(), "a call failed after the recovery period of {fault:?}: {failed:?}");
         let last = told.failed.keys().next_back();
         let after = last.map_or(Duration::ZERO, |last| last.saturating_duration_since(well_at - RECOVERS));
         world.tell(format_args!("the last call to fail began {} ms after {fault:?}", after.as_millis()));
@@ -180,9 +180,9 @@ async fn calls_under_faults(world: World) {
     let told = lock(&told);
     let seen = bed.service.seen();
     for id in &told.refused {
-        assert!(!seen.began.contains_key(id), "call {id} was certainly not stored, and was seen");
+        assert!(!seen.began.contains_key(id), "call {id} was reported as not stored, but reached the server");
     }
-    assert!(seen.began.values().all(|times| *times == 1 || seen.began[&0] == *times), "a call came twice");
+    assert!(seen.began.values().all(|times| *times == 1 || seen.began[&0] == *times), "a call ran twice");
     assert!(told.answered > 100, "{} answers", told.answered);
     bed.sum_up(format_args!(
         "calls: {} answered, {} late, {} unreachable, {} certainly not stored, slowest recovery {} ms",

@@ -1,4 +1,4 @@
-//! A call that its caller takes back ends at the server as well; also where the caller cannot say so any more.
+//! A cancelled call also ends on the server, even if the client vanishes without sending the cancellation.
 
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::{CallOptions, Class, Peer};
@@ -7,11 +7,11 @@ use trunkline_types::limits::{LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TI
 
 use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SILENT, Task, millis, numbers};
 
-/// Far more than anyone waits for.
+/// Longer than any caller waits.
 const FOR_EVER_MS: u64 = 50_000;
 const CALLS: u64 = 30;
 
-/// Begins call `id`, or a stream, and gives it up after `after`.
+/// Starts call `id`, as a stream if `streaming` is set, and cancels it after `after` milliseconds.
 async fn gives_up(bed: Bed, id: u64, streams: bool, after: u64) {
     let task = Task { id, work_ms: FOR_EVER_MS, request_bytes: 100, answer_bytes: 0 };
     if streams {
@@ -42,14 +42,14 @@ async fn calls_taken_back(world: World) {
     sleep(bed.round_trip + millis(20)).await;
     let (began, streams) = {
         let seen = bed.service.seen();
-        assert!(seen.under_way.is_empty(), "still under way: {:?}", seen.under_way);
+        assert!(seen.under_way.is_empty(), "still in flight: {:?}", seen.under_way);
         let calls: Vec<&u64> = seen.began.keys().filter(|id| **id > 0 && *id % 2 == 0).collect();
-        assert!(calls.iter().all(|id| seen.dropped.contains_key(id)), "{calls:?} were taken back, {seen:?}");
+        assert!(calls.iter().all(|id| seen.dropped.contains_key(id)), "{calls:?} were cancelled, {seen:?}");
         (seen.began.len(), seen.streams)
     };
     assert_eq!(streams, 0);
-    assert!(began > 5, "{began} calls came so far as to be taken back");
-    assert_eq!(bed.pipes.connections(CLIENT, SERVER), 1, "calls that are taken back cost no connection");
+    assert!(began > 5, "{began} calls reached the server before they were cancelled");
+    assert_eq!(bed.pipes.connections(CLIENT, SERVER), 1, "cancelling a call must not close the connection");
     bed.connect(Class::Calls).await;
     let took = nobody_says_so(&bed).await;
     bed.sum_up(format_args!(
@@ -57,7 +57,7 @@ async fn calls_taken_back(world: World) {
     ));
 }
 
-/// The caller is without power, in the middle of calls and of dialing.
+/// Powers off the client during its calls. Returns the milliseconds until the server has dropped them.
 async fn nobody_says_so(bed: &Bed) -> u128 {
     let mut calls = Vec::new();
     for id in 1_001..1_006 {
@@ -70,10 +70,10 @@ async fn nobody_says_so(bed: &Bed) -> u128 {
     bed.pipes.vanish(CLIENT);
     bed.client.crash();
     let began = Instant::now();
-    // A ping each interval: the last answer may have come just before.
+    // The listener pings once per interval, and the last response may have only just arrived.
     let most = LISTENER_KEEPALIVE_INTERVAL * 2 + LISTENER_KEEPALIVE_TIMEOUT;
     while !bed.service.seen().under_way.is_empty() {
-        assert!(began.elapsed() <= most, "still under way: {:?}", bed.service.seen().under_way);
+        assert!(began.elapsed() <= most, "still in flight: {:?}", bed.service.seen().under_way);
         sleep(millis(100)).await;
     }
     drop(calls);

@@ -1,4 +1,4 @@
-//! Each class has a connection of its own: what fills or breaks one leaves the others alone.
+//! Each traffic class has its own connection, so congestion in one class does not affect the others.
 
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{CallOptions, Class, Peer};
@@ -10,7 +10,7 @@ use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SINK, Task, millis};
 
 const CLASSES: [Class; 4] = [Class::Calls, Class::Consensus, Class::Follow, Class::Records];
 
-/// Calls of every class but `not`, each in a round trip.
+/// Asserts that calls of every class except `busy` complete in about one round trip.
 async fn prompt(bed: &Bed, not: Class, first: u64, round_trip: std::time::Duration) {
     for call in 0..10 {
         for (number, class) in CLASSES.into_iter().enumerate().filter(|(_, class)| *class != not) {
@@ -41,7 +41,7 @@ async fn one_of_four(world: World) {
     }
     assert_eq!(bed.pipes.connections(CLIENT, SERVER), CLASSES.len(), "a connection for each");
 
-    // More than the link carries, and a reader that does not keep up either.
+    // Send more than the link can carry, to a reader that is also too slow.
     bed.service.seen().pace = millis(100);
     let opened = bed.network.open(&Peer::new(ADDRESS, busy), SINK, CallOptions::default()).await;
     let (sender, _receiver) = opened.expect("all is well");

@@ -1,4 +1,4 @@
-//! A server that drains finishes what it has, and leaves nobody in doubt about the rest.
+//! A draining server finishes its calls in flight, and rejects all others with a definite "not stored" error.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -37,7 +37,7 @@ async fn caller(bed: Bed, name: u64, told: Arc<Mutex<Told>>) {
                 assert_eq!(status.code(), Code::Unavailable, "{status:?}");
                 assert!(
                     is_not_stored(&status),
-                    "a server that drains, and a way on which nothing is lost: call {id}, seen {}: {status:?}",
+                    "a drain over a lossless link left an unknown outcome: call {id}, seen {}: {status:?}",
                     bed.service.seen().began.contains_key(&id)
                 );
                 lock().refused.push(id);
@@ -76,7 +76,7 @@ async fn drains(world: World) {
     let told = told.lock().unwrap_or_else(PoisonError::into_inner);
     let seen = bed.service.seen();
     for id in &told.refused {
-        assert!(!seen.began.contains_key(id), "call {id} was certainly not stored, and was seen");
+        assert!(!seen.began.contains_key(id), "call {id} was reported as not stored, but reached the server");
     }
     assert!(told.answered.len() > 50, "{} answers", told.answered.len());
     bed.sum_up(format_args!(

@@ -1,4 +1,4 @@
-//! Callers that vanish without a word, at any moment: a listener gets rid of all of them.
+//! A listener closes the half-open connections of clients that vanish, at whatever point they do so.
 
 use tokio::time::{Instant, sleep};
 use trunkline_ports::{CallOptions, Class, Network, Peer};
@@ -11,7 +11,7 @@ use super::bed::{ADDRESS, Bed, SERVER, WORK, millis};
 
 const CALLERS: usize = 12;
 
-/// A caller of its own host, that vanishes `after` it began.
+/// Starts a call from a new host, which vanishes after `after` milliseconds.
 async fn comes_and_vanishes(bed: &Bed, name: String, after: u64) {
     let process = bed.world.network.process(&name, &"elsewhere".into());
     let network = Network::new(GrpcTransport::over(process.process(), bed.pipes.dialer(&name)));
@@ -40,7 +40,7 @@ async fn callers_vanish(world: World) {
         comes_and_vanishes(&bed, name.clone(), world.random.below(60)).await;
         names.push(name);
     }
-    // One that lives, and never says a word.
+    // This client stays alive but never sends a byte.
     let mute = bed.pipes.dialer("mute").dial(ADDRESS).await.expect("the server listens");
     let most = LISTENER_KEEPALIVE_INTERVAL * 2 + LISTENER_KEEPALIVE_TIMEOUT;
     sleep(most).await;

@@ -1,5 +1,5 @@
-//! A push server, a pop server, two stores and their voters, all over the real transport: what was acknowledged comes,
-//! once and in order, although connections stall, are forgotten half-way and end.
+//! Runs a push server, a pop server, two stores and their voters over the real transport. Acknowledged
+//! messages are delivered once and in order, although connections stall, become half-open and close.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,10 +20,10 @@ const CLIENT: &str = "somebody";
 const STORES: [&str; 2] = ["nyc-message-store-1", "nyc-message-store-2"];
 const OTHERS: [&str; 4] = ["nyc-push-1", "nyc-pop-1", "nyc-message-id-1", "nyc-subscription-position-1"];
 const CALLS_MAX: usize = 1_000;
-/// Everything acknowledged is ordered and popped so soon after the last fault.
+/// Time after the last fault within which all acknowledged messages must be ordered and popped.
 const SETTLES: Duration = Duration::from_secs(20);
 
-/// Puts the real transport over pipes in the place of the simulated network.
+/// Replaces the simulated network with the real transport over pipes.
 #[derive(Debug)]
 struct OverPipes {
     pipes: Pipes,
@@ -32,12 +32,12 @@ struct OverPipes {
 }
 
 impl Parts for OverPipes {
-    fn host(&self, mut host: Host) -> Host {
-        let name = host.identity.name.clone();
-        let transport = GrpcTransport::over(host.process.clone(), self.pipes.dialer(&name));
-        host.network = Network::new(transport);
-        self.hosts.lock().unwrap_or_else(PoisonError::into_inner).insert(name, host.clone());
-        host
+    fn host(&self, mut ctx: Host) -> Host {
+        let name = ctx.identity.name.clone();
+        let transport = GrpcTransport::over(ctx.process.clone(), self.pipes.dialer(&name));
+        ctx.network = Network::new(transport);
+        self.hosts.lock().unwrap_or_else(PoisonError::into_inner).insert(name, ctx.clone());
+        ctx
     }
 
     fn router(&self, of: &Identity, router: Router) -> Router {
@@ -54,7 +54,7 @@ impl Parts for OverPipes {
     }
 }
 
-/// One thing goes wrong between two of them, or with a store, and is over.
+/// Injects one fault, either between a store and another node or in the store itself, and repairs it.
 async fn goes_wrong(world: &World, pipes: &Pipes, cluster: &mut Cluster) {
     let store = *world.random.pick(&STORES).expect("two");
     let others: Vec<&str> = STORES.into_iter().chain(OTHERS).filter(|name| *name != store).collect();

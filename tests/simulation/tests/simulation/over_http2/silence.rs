@@ -1,4 +1,4 @@
-//! A stream whose peer cannot be heard ends, though nobody says a word on it; and is resumed where it was.
+//! A stream to an unresponsive peer ends even if it is idle, and the client resumes it at its cursor.
 
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::process::TaskGuard;
@@ -14,7 +14,7 @@ use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SILENT, Task, millis, numbers};
 const FRAME_BYTES: usize = 500;
 const PACE_MS: u64 = 40;
 
-/// Opens the source from `from` on; again and again until it can be reached.
+/// Opens the source stream at frame `from`, retrying until it succeeds.
 async fn open(bed: &Bed, from: u64) -> (TaskGuard, Receiver<Answer>) {
     loop {
         let opened = timeout(CONNECT_TIMEOUT, bed.source(from, FRAME_BYTES as u64, PACE_MS)).await;
@@ -25,7 +25,8 @@ async fn open(bed: &Bed, from: u64) -> (TaskGuard, Receiver<Answer>) {
     }
 }
 
-/// Reads until `until`, opening the stream again where it ends or is silent; the number of the last frame.
+/// Reads until `until`, and reopens the stream whenever it fails or times out. Returns the number of the last
+/// frame.
 async fn follow(bed: &Bed, mut last: u64, until: Instant, reopened: &mut u32) -> u64 {
     let mut stream = open(bed, last + 1).await;
     while Instant::now() < until {
@@ -47,15 +48,16 @@ async fn follow(bed: &Bed, mut last: u64, until: Instant, reopened: &mut u32) ->
     last
 }
 
-/// A stream on which nobody speaks: what ends it is the connection's own keepalive.
+/// Cuts the link under an idle stream. Returns the milliseconds until the connection's keepalive ends the
+/// stream.
 async fn hears_of_a_cut(bed: &Bed) -> u128 {
     let peer = Peer::new(ADDRESS, Class::Records);
     let (sender, mut receiver) =
         bed.network.open(&peer, SILENT, CallOptions::default()).await.expect("all is well");
     sender.send(&numbers(&[1])).await.expect("all is well");
-    receiver.next().await.expect("all is well").expect("the first word");
+    receiver.next().await.expect("all is well").expect("the first frame");
     let kept = timeout(millis(20_000), receiver.next()).await;
-    assert!(kept.is_err(), "a stream may be silent for as long as it likes: {kept:?}");
+    assert!(kept.is_err(), "an idle stream must stay open: {kept:?}");
     match bed.world.random.below(4) {
         0 => bed.pipes.stall(SERVER, CLIENT),
         1 => {
@@ -69,9 +71,9 @@ async fn hears_of_a_cut(bed: &Bed) -> u128 {
     let most = SILENCE_MAX + bed.round_trip + millis(10);
     let ended =
         timeout(most, receiver.next()).await.unwrap_or_else(|_| panic!("open after {most:?} of silence"));
-    let status = ended.expect_err("it cannot have gone well");
+    let status = ended.expect_err("the stream fails");
     assert_eq!(reason_of(&status).as_deref(), Some(reason::UNREACHABLE), "{status:?}");
-    timeout(millis(10), sender.closed()).await.expect("the sender learns it");
+    timeout(millis(10), sender.closed()).await.expect("the sender is closed too");
     let took = began.elapsed().as_millis();
     bed.pipes.heal(SERVER, CLIENT);
     bed.pipes.heal(CLIENT, SERVER);
@@ -84,7 +86,7 @@ async fn silence(world: World) {
     let took = hears_of_a_cut(&bed).await;
     let (mut last, mut reopened) = (0, 0);
     for _ in 0..4 {
-        // A cut somewhere in the middle, and enough time after it.
+        // Cut the link in the middle of the stream, and leave enough time to recover.
         let lasts = millis(100 + world.random.below(6_000));
         let way = *world.random.pick(&[(CLIENT, SERVER), (SERVER, CLIENT)]).expect("two");
         let pipes = bed.pipes.clone();
@@ -107,7 +109,7 @@ async fn silence(world: World) {
         let _cutting = cutting.abort_on_drop();
         let recovered = Instant::now() + millis(1_000) + lasts + SILENCE_MAX + CONNECT_TIMEOUT + REDIAL_MAX;
         let so_far = follow(&bed, last, recovered + millis(500), &mut reopened).await;
-        // It flows again: as much as comes in time, and a little less for what was under way.
+        // Frames flow again. The margin allows for frames that are still in flight.
         let then = follow(&bed, so_far, Instant::now() + millis(2_000), &mut reopened).await;
         assert!(then >= so_far + 2_000 / PACE_MS / 2, "from {so_far} to {then} in two seconds after a cut");
         last = then;

@@ -1,4 +1,4 @@
-//! Clients that never read, against a real pop server.
+//! Runs clients that never read against a real pop server.
 
 use std::sync::Arc;
 

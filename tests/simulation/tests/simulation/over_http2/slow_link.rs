@@ -1,4 +1,5 @@
-//! A way that is narrow and busy is not dead: large frames get through it, and calls beside them.
+//! A saturated low-bandwidth link is not mistaken for a dead one. It carries large frames and concurrent
+//! small calls.
 
 use tokio::time::Instant;
 use trunkline_ports::Class;
@@ -7,7 +8,7 @@ use trunkline_simulation::{Simulation, World};
 
 use super::bed::{Bed, CLIENT, SERVER, Task, millis};
 
-/// Below it, a ping waits behind a full send buffer for longer than a dead connection may be silent.
+/// Below this rate, a ping waits behind a full send buffer for longer than the keepalive timeout.
 const BYTES_PER_SECOND_MIN: u64 = 250_000;
 
 async fn a_slow_link(world: World) {
@@ -43,7 +44,7 @@ async fn a_slow_link(world: World) {
     let took = began.elapsed();
     assert_eq!(answer.expect("large, and in time"), Task::answer(1, answer_bytes));
     assert!(took >= takes, "faster than the link");
-    assert_eq!(bed.pipes.connections(CLIENT, SERVER), 1, "it was taken for dead");
+    assert_eq!(bed.pipes.connections(CLIENT, SERVER), 1, "the connection was mistaken for dead");
     bed.sum_up(format_args!(
         "slow link: {frame} bytes at {rate}/s in {} ms, {beside} calls beside them",
         took.as_millis()

@@ -1,4 +1,5 @@
-//! A reader that is slow bounds its writer: what is under way fits the windows of HTTP/2 and the queues of a stream.
+//! A slow reader applies backpressure to its writer: the bytes in flight fit into the HTTP/2 windows and the
+//! stream's queues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,17 +14,17 @@ use trunkline_wire::internal::BootstrapRequest as Frame;
 
 use super::bed::{ADDRESS, Bed, CLIENT, SERVER, SINK, Task, millis};
 
-/// What is encoded at once, and a frame on either side of each queue.
+/// Bytes that are encoded in one batch. `FRAMES_AROUND` allows for one frame on each side of each queue.
 const ENCODED_BYTES: u64 = 64 * 1024;
 const FRAMES_AROUND: u64 = 8;
 
-/// What may be under way in one direction of one stream.
+/// Returns the maximum number of bytes in flight in one direction of one stream.
 fn bound(frame_bytes: u64) -> u64 {
     let queued = (STREAM_QUEUE_MAX as u64 + FRAMES_AROUND) * frame_bytes;
     u64::from(STREAM_WINDOW_BYTES) + queued + ENCODED_BYTES + SEND_BUFFER_BYTES as u64
 }
 
-/// Calls on the same connection, while its stream stands still.
+/// Asserts that calls succeed on a connection whose stream is blocked.
 async fn calls_go_on(bed: &Bed, class: Class, id: u64) {
     for call in 0..5 {
         let task = Task { id: id + call, work_ms: 5, request_bytes: 1_000, answer_bytes: 1_000 };
@@ -32,12 +33,13 @@ async fn calls_go_on(bed: &Bed, class: Class, id: u64) {
         let took = began.elapsed();
         assert!(
             took <= bed.round_trip * 3 + millis(100),
-            "a call took {took:?} beside a stream that stands still"
+            "a call took {took:?} beside a blocked stream"
         );
     }
 }
 
-/// What the writer has written beyond what the reader has read; it must come to a stop below the bound.
+/// Waits until the writer blocks, and asserts that it stays within [`bound`]. Returns the peak number of
+/// bytes in flight.
 async fn stands_still(what: &str, frame_bytes: u64, sent: impl Fn() -> u64, read: impl Fn() -> u64) -> u64 {
     let (mut before, mut quiet) = (u64::MAX, 0);
     let mut most = 0;
@@ -45,17 +47,17 @@ async fn stands_still(what: &str, frame_bytes: u64, sent: impl Fn() -> u64, read
         sleep(millis(100)).await;
         let under_way = sent().saturating_sub(read());
         most = most.max(under_way);
-        assert!(under_way <= bound(frame_bytes), "{what}: {under_way} bytes are under way");
+        assert!(under_way <= bound(frame_bytes), "{what}: {under_way} bytes are in flight");
         quiet = if sent() == before { quiet + 1 } else { 0 };
         before = sent();
         if quiet >= 20 {
             return most;
         }
     }
-    panic!("{what} never stands still");
+    panic!("{what} never blocks");
 }
 
-/// The server's handler does not read.
+/// Writes to a server handler that does not read. Returns the peak number of bytes in flight.
 async fn to_a_slow_handler(bed: &Bed, frame_bytes: u64) -> u64 {
     bed.service.seen().pace = Duration::from_secs(100_000);
     let peer = Peer::new(ADDRESS, Class::Calls);
@@ -76,7 +78,8 @@ async fn to_a_slow_handler(bed: &Bed, frame_bytes: u64) -> u64 {
     most
 }
 
-/// The client does not read; then it reads all, and nothing is missing.
+/// Blocks the server by not reading, then checks that no frame is missing. Returns the peak number of bytes
+/// in flight.
 async fn to_a_slow_caller(bed: &Bed, frame_bytes: u64) -> u64 {
     let (_heartbeats, mut receiver) = bed.source(1, frame_bytes, 0).await.expect("all is well");
     let sent = || bed.service.seen().sent;
@@ -108,7 +111,7 @@ async fn a_slow_reader(world: World) {
     }
     assert_eq!(bed.pipes.connections(CLIENT, SERVER), 2, "one for each class, and none was lost");
     bed.sum_up(format_args!(
-        "slow reader: frames of {frame_bytes}, at most {there} and {back} bytes under way"
+        "slow reader: frames of {frame_bytes}, at most {there} and {back} bytes in flight"
     ));
     drop(server);
 }

@@ -1,4 +1,4 @@
-//! Logs that get no more records, and when they are closed.
+//! Tests of when ended logs are closed.
 
 use super::*;
 
@@ -6,13 +6,13 @@ use super::*;
 fn the_boots_before_a_live_session_have_ended() {
     let mut group = Group::new();
     group.first(1, 1, vec![]);
-    assert_eq!(group.duties(), [], "a first boot ends nothing");
+    assert_eq!(group.duties(), [], "a first incarnation ends nothing");
     group.leader.report(&group.state, booted(1, 3), Report { session: 1, first: true, logs: vec![] });
     assert_eq!(group.duties(), [Entry::EndBoots { node: NodeId(1), counter: 3 }]);
     assert_eq!(group.duties(), []);
 }
 
-/// A log of three records, all ordered, that gets no more; and the index of the fact that says so.
+/// Returns a group with an ended log of three ordered records, and the index of the event that ended it.
 fn ended(by_successor: bool) -> (Group, u64) {
     let mut group = Group::new();
     let o = log(1, 1, 1);
@@ -36,25 +36,25 @@ fn ended(by_successor: bool) -> (Group, u64) {
 fn a_log_is_closed_when_every_replica_knows_its_end_and_has_exactly_what_is_ordered() {
     type Step = fn(&mut Group, u64, LogName);
     let cases: [(&str, bool, Step); 10] = [
-        ("all say so", true, |_, _, _| {}),
+        ("all replicas confirm", true, |_, _, _| {}),
         ("one lags", false, |group, index, o| group.held(4, index, &[(o, 3)])),
-        ("one has nothing of it", false, |group, index, o| group.held(4, index, &[(o, 1)])),
+        ("one has no records", false, |group, index, o| group.held(4, index, &[(o, 1)])),
         ("one has more", false, |group, index, o| group.held(4, index, &[(o, 5)])),
-        ("one did not know the end when it spoke", false, |group, index, o| {
+        ("one reported before it saw the end", false, |group, index, o| {
             group.held(4, index - 1, &[(o, 4)])
         }),
-        ("one does not name it: silence is not held", false, |group, index, _| group.held(4, index, &[])),
-        ("one lacks its end, whatever else it says", false, |group, index, o| {
+        ("one omits the log from its report", false, |group, index, _| group.held(4, index, &[])),
+        ("one also lists the log as incomplete", false, |group, index, o| {
             group.lacks(4, index, &[(o, 4)], &[o])
         }),
-        ("one lacks the end of another log", true, |group, index, o| {
+        ("one lists another log as incomplete", true, |group, index, o| {
             group.lacks(4, index, &[(o, 4)], &[log(9, 1, 1)])
         }),
-        ("one has gone", false, |group, _, _| {
+        ("one has disconnected", false, |group, _, _| {
             group.first(4, 1, vec![]);
             group.leader.gone(source(4), 1);
         }),
-        ("one was silent", false, |group, index, o| {
+        ("one has timed out", false, |group, index, o| {
             for _ in 0..SILENT_TICKS_MAX {
                 group.leader.sessions.tick();
             }
@@ -127,5 +127,5 @@ fn what_stores_lack_of_closed_logs_is_known_for_as_long_as_they_say_so() {
     for _ in 0..=SILENT_TICKS_MAX {
         group.leader.sessions.tick();
     }
-    assert_eq!(group.leader.lacking(), 0, "silence says nothing");
+    assert_eq!(group.leader.lacking(), 0, "expired reports do not count");
 }

@@ -1,4 +1,4 @@
-//! Facts are forgotten once stores have them.
+//! Tests of dropping events from the history once stores have them.
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn facts_are_trimmed_once_stores_of_two_datacenters_have_them() {
     group.held(2, last, &[]);
     assert_eq!(group.duties(), [], "one datacenter");
     group.held(3, 5, &[]);
-    assert_eq!(trims(group.duties()), [1], "all but what is kept for stores that are away");
+    assert_eq!(trims(group.duties()), [1], "the reserve for lagging stores is kept");
     assert_eq!(group.duties(), []);
     group.held(3, last, &[]);
     group.held(4, last - 1, &[]);
@@ -38,7 +38,7 @@ fn a_trim_whose_proposal_was_lost_is_proposed_again() {
     (1..=4).for_each(|store| group.held(store, 1, &[]));
     let lost = group.leader.duties(&group.state, 1, || None);
     assert_eq!(lost.len(), 1, "{lost:?}");
-    assert_eq!(group.duties(), [], "it is under way");
+    assert_eq!(group.duties(), [], "the trim is in flight");
     group.leader.completed(&group.state, lost[0].id, false);
     assert_eq!(group.duties(), [lost[0].entry.clone()]);
 }

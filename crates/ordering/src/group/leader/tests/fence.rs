@@ -1,22 +1,23 @@
-//! A store whose disk is gone: its report lives on in the leader's memory, and in what was proposed by it.
+//! Tests of fencing a store whose disk is lost, while its reports and the proposals based on them still
+//! exist.
 
 use super::*;
 
-/// The replicas of [`Group::new`], store 3 no more since version 2 of the map.
+/// Returns the replicas of [`Group::new`], with store 3 being replaced since map version 2.
 fn without_three() -> Replicas {
     let replica = |store| Replica { store: NodeId(store), datacenter: usize::from(store > 2) };
     let replicas = Replicas::new(2, BTreeMap::from([(BUCKET, STORES.map(replica).to_vec())]));
     replicas.without([(NodeId(3), 2)])
 }
 
-/// The same with store 5 in its place.
+/// Returns the replicas after store 5 has replaced store 3.
 fn with_five() -> Replicas {
     let replica = |store| Replica { store: NodeId(store), datacenter: usize::from(store > 2) };
     let replicas = Replicas::new(2, BTreeMap::from([(BUCKET, [1, 2, 5, 4].map(replica).to_vec())]));
     replicas.without([(NodeId(3), 2)])
 }
 
-/// Store 1 has three records, and store 3 of the other datacenter has said that it has them, too.
+/// Returns a group in which stores 1 and 3, in different datacenters, have reported the same three records.
 fn reported() -> Group {
     let mut group = Group::new();
     for store in [1, 3] {
@@ -35,22 +36,22 @@ fn a_report_of_a_store_that_is_no_more_orders_nothing() {
     assert_eq!(group.leader.digest(&group.state, source(3), 2, 0), Verdict::Ignored);
     assert_eq!(group.leader.held(source(3), HeldVector::default()), Verdict::Ignored);
     group.first(4, 1, vec![says(log(1, 1, 1), 1, 3, &[(1, 2)])]);
-    assert_eq!(parts(&group.assign()), [(1, 2)], "what its sibling has");
+    assert_eq!(parts(&group.assign()), [(1, 2)], "only the sibling's records count");
 }
 
 #[test]
 fn a_proposal_in_flight_that_counts_a_destroyed_disk_is_refused_and_what_others_hold_is_proposed_again() {
     let mut group = reported();
-    let in_flight = group.assign().expect("two datacenters have said so");
+    let in_flight = group.assign().expect("two datacenters have reported");
     group.leader.set_replicas(without_three());
     let fences = group.duties();
     assert_eq!(fences, [Entry::Fence { store: NodeId(3), map_version: 2 }]);
     group.commit(&in_flight);
-    assert_eq!(group.ordered(log(1, 1, 1)), 1, "it came behind the fence");
+    assert_eq!(group.ordered(log(1, 1, 1)), 1, "it was applied after the fence");
     group.first(4, 1, vec![says(log(1, 1, 1), 1, 3, &[(1, 2)])]);
     let again = group.leader.assign(&group.state, 2, || None);
     assert_eq!(parts(&again), [(1, 2)]);
-    group.commit(&again.expect("above"));
+    group.commit(&again.expect("checked above"));
     assert_eq!(group.ordered(log(1, 1, 1)), 3);
 }
 
@@ -63,7 +64,7 @@ fn what_was_refused_for_an_old_map_is_tried_at_once_under_the_new_one() {
     group.settle();
     assert_eq!((group.ordered(log(1, 1, 1)), group.assign()), (1, None), "it waits");
     group.leader.set_replicas(without_three());
-    let proposal = group.leader.assign(&group.state, 2, || None).expect("news");
+    let proposal = group.leader.assign(&group.state, 2, || None).expect("the new map allows a retry");
     group.commit(&proposal);
     assert_eq!(group.ordered(log(1, 1, 1)), 4);
 }
@@ -74,7 +75,7 @@ fn a_fence_is_proposed_until_it_is_there_and_by_whoever_leads() {
     group.leader.set_replicas(without_three());
     let lost = group.leader.duties(&group.state, 2, || None);
     assert_eq!(lost.len(), 1);
-    assert_eq!(group.leader.duties(&group.state, 2, || None), [], "it is under way");
+    assert_eq!(group.leader.duties(&group.state, 2, || None), [], "the fence is in flight");
     group.leader.completed(&group.state, lost[0].id, false);
     assert_eq!(group.duties(), [Entry::Fence { store: NodeId(3), map_version: 2 }]);
     assert_eq!(group.duties(), []);
@@ -99,11 +100,11 @@ fn a_destroyed_stores_log_is_closed_once_its_replacement_too_has_said_how_much_i
     for store in [1, 2, 4] {
         say(&mut group, store, 3);
     }
-    assert!(!closes(&mut group), "its place is not taken yet");
+    assert!(!closes(&mut group), "the replacement has not joined");
     group.leader.set_replicas(with_five());
-    assert!(!closes(&mut group), "who has taken it has said nothing");
+    assert!(!closes(&mut group), "the replacement has not reported");
     say(&mut group, 5, 2);
-    assert!(!closes(&mut group), "and lacks something");
+    assert!(!closes(&mut group), "the replacement lacks a record");
     say(&mut group, 5, 3);
     assert!(closes(&mut group));
     assert!(group.state.logs().is_closed(&own));

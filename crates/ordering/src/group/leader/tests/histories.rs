@@ -1,15 +1,16 @@
-//! Random histories of two logs that four stores hold to some extent.
+//! Random histories of four stores that replicate two logs.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// What the record of a log is: a function of the sequence, as for every log.
+/// Returns the (topic, count) runs of a log's records, which depend only on their sequences.
 fn content(log: usize, from: u64, upto: u64) -> Vec<(u64, u64)> {
     (from..upto).map(|sequence| ((sequence + log as u64) / 3 % 2 + 1, 1)).collect()
 }
 
-/// One step of a history: a store comes to hold more and says so, says everything anew, or a proposal ends.
+/// One step of a history: a store reports or sends a digest, a proposal completes, or a new leader is
+/// elected.
 #[derive(Clone, Debug)]
 enum Step {
     Hold { store: usize, log: usize, more: u64 },
@@ -32,7 +33,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Four stores, and two logs that they hold to some extent.
+/// Four stores, and their durable ends for two logs.
 struct History {
     group: Group,
     held: [[u64; 2]; 4],
@@ -98,7 +99,7 @@ impl History {
         self.check();
     }
 
-    /// I2: nothing is ordered that two datacenters do not hold.
+    /// I2: only records that are durable in two datacenters are ordered.
     fn check(&self) {
         for (log, name) in Self::logs().into_iter().enumerate() {
             let here = self.held[0][log].max(self.held[1][log]);
@@ -109,9 +110,10 @@ impl History {
 }
 
 proptest! {
-    /// I4: whatever was lost, reordered or forgotten meanwhile, all that two datacenters hold is ordered in the end.
+    /// I4: all records that are durable in two datacenters are eventually ordered, despite lost and reordered
+    /// proposals.
     #[test]
-    fn all_that_two_datacenters_hold_is_ordered_in_the_end(steps in prop::collection::vec(step(), 1..120)) {
+    fn durable_records_are_eventually_ordered(steps in prop::collection::vec(step(), 1..120)) {
         let mut group = Group::new();
         group.create("two");
         let mut history =

@@ -1,4 +1,4 @@
-//! What a leader says of producers, and when it lets one be forgotten.
+//! Tests of how the leader encodes producers, and when it forgets them.
 
 use trunkline_types::limits::PRODUCER_KEPT_MIN;
 use trunkline_types::{Produced, ProducerId};
@@ -18,7 +18,7 @@ fn tells(log: LogName, from: u64, runs: &[Run]) -> LogReport {
     LogReport { log, predecessor: None, from, held, runs: runs.to_vec() }
 }
 
-/// How the runs of the first part are said.
+/// Returns the run kinds of the assignment's first part.
 fn kinds(proposal: &Option<Proposal>) -> Vec<Kind> {
     let Some(Proposal { entry: Entry::Assign(assignment), .. }) = proposal else { return Vec::new() };
     assignment.logs[0].runs.iter().map(|run| run.kind).collect()
@@ -41,7 +41,7 @@ fn a_producer_is_said_by_its_id_then_by_its_number_and_what_goes_on_in_short() {
         group.then(store, 1, vec![tells(log, 4, &[of(10, 1), of(3, 1)])]);
     }
     let second = group.assign();
-    assert_eq!(kinds(&second), [Kind::AsBefore, produced(id, 3)], "what was proposed, if it is committed");
+    assert_eq!(kinds(&second), [Kind::AsBefore, produced(id, 3)], "it continues the proposal in flight");
     group.commit(&first.unwrap());
     group.commit(&second.unwrap());
     for store in [1, 3] {
@@ -84,13 +84,13 @@ fn what_was_lost_is_said_again_in_full() {
     assert_eq!(kinds(&Some(second.clone())), [Kind::AsBefore]);
     group.leader.completed(&group.state, lost.id, false);
     group.apply(&second.entry);
-    assert_eq!(group.ordered(log), 1, "it goes on from what is not there");
+    assert_eq!(group.ordered(log), 1, "it continues a lost proposal");
     group.settle();
     group.apply(&second.entry);
     assert_eq!((group.ordered(log), group.state.topics().get(TOPIC).unwrap().next_id), (5, 5));
 }
 
-/// All four stores have reported everything, and know of everything.
+/// Returns a group with an expired producer, in which all four stores are up to date.
 fn quiet() -> Group {
     let mut group = Group::new();
     let log = log(1, 1, 1);
@@ -108,7 +108,7 @@ fn quiet() -> Group {
 }
 
 impl Group {
-    /// A store's word of the second: where its index is, and that it has told of all that it holds.
+    /// Sends a store's once-per-second progress report and a matching digest.
     fn hear_all(&mut self, store: u64, held: u64) {
         self.held(store, self.index, &[]);
         let said = digest([(log(1, 1, 1), held)]);
@@ -132,16 +132,16 @@ fn a_silent_producer_is_forgotten_once_every_store_has_said_that_nothing_of_it_i
 fn nobody_is_forgotten_while_a_store_may_have_more_of_it() {
     type Change = fn(&mut Group);
     let cases: [(&str, Change); 5] = [
-        ("a store is away", |group| group.leader.gone(source(4), 1)),
-        ("its facts are not so far", |group| group.held(4, 1, &[])),
-        ("it has begun anew, and has not told everything", |group| {
+        ("a store has disconnected", |group| group.leader.gone(source(4), 1)),
+        ("its event index is behind", |group| group.held(4, 1, &[])),
+        ("its new session has no digest yet", |group| {
             group.first(4, 2, vec![]);
             group.held(4, group.index, &[]);
         }),
         ("it alone has a straggler", |group| {
             group.then(4, 1, vec![tells(log(4, 1, 1), 1, &[of(1, 1)])]);
         }),
-        ("it has more than it could say what it is", |group| {
+        ("it has records without reported runs", |group| {
             group.then(4, 1, vec![LogReport { held: 9, ..tells(log(4, 1, 1), 1, &[run(1, 1)]) }]);
         }),
     ];
@@ -153,7 +153,7 @@ fn nobody_is_forgotten_while_a_store_may_have_more_of_it() {
     }
     let mut group = quiet();
     group.then(4, 1, vec![tells(log(4, 1, 1), 1, &[run(1, 1)])]);
-    assert!(group.forgets(), "what it alone has is of nobody");
+    assert!(group.forgets(), "its unordered record has no producer");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What is proposed of what two datacenters hold, and proposed again when it was lost.
+//! Tests of proposing assignments and retrying lost ones.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn nothing_is_proposed_from_the_reports_of_one_datacenter() {
     assert_eq!(group.assign(), None);
     group.first(3, 1, vec![says(log(1, 1, 1), 1, 3, &[(1, 2)])]);
     let proposal = group.assign();
-    assert_eq!(parts(&proposal), [(1, 2)], "what the second datacenter has");
+    assert_eq!(parts(&proposal), [(1, 2)], "limited by the second datacenter");
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn after_a_lost_proposal_those_behind_it_are_refused_and_all_is_proposed_again()
     group.then(3, 1, vec![says(o, 3, 5, &[(1, 2)])]);
     let behind = group.assign().unwrap();
     group.commit(&behind);
-    assert_eq!(group.ordered(o), 1, "it began beyond what is ordered");
+    assert_eq!(group.ordered(o), 1, "it would leave a gap");
     let again = group.assign();
     assert_eq!(parts(&again), [(1, 4)]);
     group.leader.completed(&group.state, lost.id, false);
@@ -59,8 +59,8 @@ fn a_leader_elected_again_has_forgotten_what_it_proposed() {
     group.first(3, 1, report());
     let lost = group.assign().unwrap();
     group.leader = Leader::new(Group::new().leader.replicas);
-    assert_eq!(group.then(1, 1, report()), Verdict::Restart, "nor does it know the sessions");
-    assert_eq!(group.then(1, 1, report()), Verdict::Ignored, "asked once");
+    assert_eq!(group.then(1, 1, report()), Verdict::Restart, "a new leader has no sessions");
+    assert_eq!(group.then(1, 1, report()), Verdict::Ignored, "a restart is requested once");
     group.first(1, 2, report());
     assert_eq!(group.assign(), None);
     group.first(3, 2, report());
@@ -94,7 +94,7 @@ fn a_log_waits_for_its_predecessor_and_is_opened_meanwhile() {
     group.first(3, 1, vec![later()]);
     group.settle();
     assert_eq!(group.ordered(second), 1);
-    assert!(group.state.logs().named(&first).is_some(), "opened, to be closed if nothing of it is left");
+    assert!(group.state.logs().named(&first).is_some(), "opened so that it can be closed if its records are lost");
     group.then(1, 1, vec![says(first, 1, 3, &[(1, 2)])]);
     group.then(3, 1, vec![says(first, 1, 3, &[(1, 2)])]);
     group.settle();

@@ -1,4 +1,4 @@
-//! Which reports count, and when a store must say all again.
+//! Tests of which reports count, and when a store must restart its session.
 
 use super::*;
 
@@ -11,14 +11,14 @@ fn only_the_newest_report_of_a_live_session_counts() {
             assert_eq!(group.then(3, 1, vec![says(log(1, 1, 1), 1, 1, &[])]), Verdict::Taken)
         }),
         ("a new session without the log", |group| assert_eq!(group.first(3, 2, vec![]), Verdict::Taken)),
-        ("a newer boot", |group| {
+        ("a newer incarnation", |group| {
             let report = Report { session: 1, first: true, logs: vec![] };
             assert_eq!(group.leader.report(&group.state, booted(3, 2), report), Verdict::Taken);
             let old = vec![says(log(1, 1, 1), 1, 3, &[(1, 2)])];
-            assert_eq!(group.then(3, 9, old), Verdict::Ignored, "of the boot before");
+            assert_eq!(group.then(3, 9, old), Verdict::Ignored, "from the previous incarnation");
         }),
-        ("its voter says that it is gone", |group| group.leader.gone(source(3), 1)),
-        ("it was silent", |group| {
+        ("it has disconnected from its voter", |group| group.leader.gone(source(3), 1)),
+        ("it has timed out", |group| {
             for _ in 0..=SILENT_TICKS_MAX {
                 group.leader.duties(&group.state, 1, || None);
             }
@@ -71,12 +71,12 @@ fn a_record_that_no_report_has_told_of_is_asked_for_again() {
     for store in [1, 3] {
         group.first(store, 1, vec![says(o, 3, 5, &[(1, 2)])]);
     }
-    assert_eq!(group.assign(), None, "1 and 2 are held, but what are they?");
+    assert_eq!(group.assign(), None, "records 1 and 2 are durable but have no runs");
     let digest = digest([(o, 5)]);
     assert_eq!(
         group.leader.digest(&group.state, source(1), 1, digest),
         Verdict::Taken,
-        "it may be on its way"
+        "the report may be in flight"
     );
     assert_eq!(group.leader.digest(&group.state, source(1), 1, digest), Verdict::Restart);
     group.first(1, 2, vec![says(o, 1, 5, &[(1, 4)])]);

@@ -1,4 +1,4 @@
-//! What a leader lets go, and what the state makes of it.
+//! Tests of the trims that the leader proposes and the state applies.
 
 use super::*;
 use crate::group::{Fact, HeldTopic, Kind, TrimPart};
@@ -7,7 +7,7 @@ use trunkline_types::limits::POSITIONS_ASKED_MAX;
 const HOUR: u64 = 3_600_000;
 const START: u64 = 500_000 * HOUR;
 
-/// IDs of the topic that were given at hours 0, 1, 2, …: ten each.
+/// Returns a group with a topic that got ten IDs at each of the hours 0, 1, 2 and so on.
 fn group_keeping(retention: Retention, hours: u64) -> (Group, TopicId) {
     let mut group = Group::new();
     group.create_keeping("kept", retention);
@@ -43,7 +43,7 @@ fn says_topic(group: &mut Group, store: u64, topic: TopicId, readable: u64, beyo
     assert_eq!(group.leader.held(source(store), held), Verdict::Taken);
 }
 
-/// Commits what the leader lets go now: below which ID.
+/// Commits the trim that is due, if any, and returns the topic's new earliest ID.
 fn trimmed(group: &mut Group, now_ms: u64) -> Option<u64> {
     let proposal = group.leader.trims(&group.state, EntryTime::at(now_ms))?;
     group.commit(&proposal);
@@ -53,7 +53,7 @@ fn trimmed(group: &mut Group, now_ms: u64) -> Option<u64> {
 #[test]
 fn messages_go_by_order_time_as_far_as_every_datacenter_has_them() {
     let kept = Retention { age_ms: 5 * HOUR, ..Retention::default() };
-    // (what stores 1 to 4 can read below; hours since the first; gone below)
+    // (case, readable ends of stores 1 to 4, hours since the first message, expected trim point)
     type Said = [Option<u64>; 4];
     let all: Said = [Some(91), Some(91), Some(91), Some(91)];
     let cases: [(&str, Said, u64, Option<u64>); 8] = [
@@ -63,8 +63,8 @@ fn messages_go_by_order_time_as_far_as_every_datacenter_has_them() {
         ("all of it, long after", all, 99, Some(91)),
         ("one store of each datacenter will do", [Some(91), None, None, Some(91)], 7, Some(31)),
         ("a datacenter has less", [Some(91), Some(91), Some(20), Some(15)], 7, Some(20)),
-        ("a datacenter is silent", [Some(91), Some(91), None, None], 99, None),
-        ("nobody has said anything", [None; 4], 99, None),
+        ("a datacenter has not reported", [Some(91), Some(91), None, None], 99, None),
+        ("no store has reported", [None; 4], 99, None),
     ];
     for (name, said, hours, expected) in cases {
         let (mut group, topic) = group_keeping(kept, 9);
@@ -125,7 +125,7 @@ fn what_was_counted_under_other_limits_says_nothing_of_these() {
     let configured = group.state.topics().get(topic).unwrap().configured;
     let retention = Retention { bytes: 1 << 30, ..kept };
     group.apply(&Entry::ConfigureTopic { topic, configured, options: vec![1], retention });
-    assert_eq!(trimmed(&mut group, START + 9 * HOUR), None, "no store knows yet that it keeps more");
+    assert_eq!(trimmed(&mut group, START + 9 * HOUR), None, "no store has reported under the new limit");
     STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 91, 5));
     assert_eq!(trimmed(&mut group, START + 9 * HOUR), Some(5));
 }
@@ -155,7 +155,7 @@ fn where_many_topics_wait_for_acknowledgements_they_are_asked_about_in_turn() {
     let (one, two) = (asked(&mut group), asked(&mut group));
     assert_eq!((one.len(), one[0]), (POSITIONS_ASKED_MAX, first));
     assert_eq!((two.len(), two[9].counter(), two[10]), (POSITIONS_ASKED_MAX, last, first));
-    // What was said of the first ones still counts when the others are asked about.
+    // The positions of the first topics stay valid while the others are queried.
     group.leader.acknowledged([(first, 5)].into());
     group.leader.acknowledged([(two[0], 5)].into());
     STORES.iter().for_each(|&store| says_topic(&mut group, store, first, 11, 1));
@@ -168,8 +168,8 @@ fn what_is_not_acknowledged_is_kept_until_its_bound() {
     let (mut group, topic) = group_keeping(kept, 9);
     STORES.iter().for_each(|&store| says_topic(&mut group, store, topic, 91, 1));
     let now = START + 8 * HOUR;
-    assert_eq!(trimmed(&mut group, now), Some(31), "what has been acknowledged is not known");
-    assert_eq!(group.leader.waited_for(&group.state, now), [(topic, 91)], "no answer holds of later IDs");
+    assert_eq!(trimmed(&mut group, now), Some(31), "the positions are unknown");
+    assert_eq!(group.leader.waited_for(&group.state, now), [(topic, 91)], "a position is valid only below the next ID");
     group.leader.acknowledged([(topic, 45)].into());
     assert_eq!(trimmed(&mut group, now), Some(45));
     group.leader.acknowledged([(topic, 91)].into());
@@ -179,7 +179,7 @@ fn what_is_not_acknowledged_is_kept_until_its_bound() {
     for _ in 0..20 {
         assert_eq!(group.leader.trims(&group.state, EntryTime::at(now)), None);
     }
-    assert_eq!(trimmed(&mut group, now + HOUR), None, "an old answer counts no more");
+    assert_eq!(trimmed(&mut group, now + HOUR), None, "a stale position is ignored");
 }
 
 #[test]
@@ -191,12 +191,12 @@ fn a_trim_is_refused_where_the_state_does_not_bear_it_out() {
     let (then, later) = (START + 7 * HOUR, START + 99 * HOUR);
     let other = TopicId::new(3, BUCKET);
     for (name, part, now_ms, taken) in [
-        ("as old as that", part(41), then, true),
+        ("old enough", part(41), then, true),
         ("younger", part(42), then, false),
-        ("younger by the order time that is known, though it comes with an earlier one", part(91), 1, false),
-        ("beyond what is ordered", part(92), later, false),
+        ("too young, with a stale entry time", part(91), 1, false),
+        ("beyond the assigned IDs", part(92), later, false),
         ("proposed under other options", TrimPart { configured: configured + 1, ..part(31) }, then, false),
-        ("of no topic", TrimPart { topic: other, ..part(31) }, then, false),
+        ("unknown topic", TrimPart { topic: other, ..part(31) }, then, false),
     ] {
         let mut state = group.state.clone();
         let trim = crate::group::Trim { time: EntryTime::at(now_ms), everywhere: 0, topics: vec![part] };
@@ -220,7 +220,7 @@ fn a_topic_is_configured_from_the_options_that_were_seen() {
     };
     let answer = |options: u8, taken| Answer::Configured { id: topic, options: vec![options], taken };
     assert_eq!(group.apply(&configure(seen, 1)), answer(1, true));
-    assert_eq!(group.apply(&configure(seen, 2)), answer(1, false), "somebody was faster");
+    assert_eq!(group.apply(&configure(seen, 2)), answer(1, false), "another update came first");
     let seen = group.index - 1;
     assert_eq!(group.apply(&configure(seen, 1)), answer(1, true), "the same again");
     assert_eq!(group.apply(&configure(seen, 3)), answer(3, true));
@@ -231,7 +231,7 @@ fn a_topic_is_configured_from_the_options_that_were_seen() {
 #[test]
 fn what_is_no_message_goes_once_every_datacenter_knows() {
     let (mut group, topic) = group_keeping(Retention::default(), 1);
-    assert_eq!(group.leader.trims(&group.state, EntryTime::at(START)), None, "everything is a message");
+    assert_eq!(group.leader.trims(&group.state, EntryTime::at(START)), None, "nothing has been discarded");
     group.apply(&Entry::DeleteTopic { topic });
     let deleted = group.index;
     let everywhere = |group: &mut Group| match group.leader.trims(&group.state, EntryTime::at(START))?.entry {
@@ -242,10 +242,10 @@ fn what_is_no_message_goes_once_every_datacenter_knows() {
         group.held(store, index, &[]);
     }
     let known = group.leader.trims(&group.state, EntryTime::at(START));
-    assert_eq!(known, None, "one datacenter does not know, and it is early to say how far it does");
+    assert_eq!(known, None, "one datacenter lags, and no partial update is due");
     group.held(4, deleted + 3, &[]);
     assert_eq!(everywhere(&mut group), Some(deleted));
-    assert_eq!(group.leader.trims(&group.state, EntryTime::at(START)), None, "it is under way");
+    assert_eq!(group.leader.trims(&group.state, EntryTime::at(START)), None, "the update is in flight");
     group.apply(&Entry::Trim(crate::group::Trim { everywhere: deleted, ..crate::group::Trim::default() }));
     assert_eq!((group.state.gone().everywhere(), group.state.gone().waits_for()), (deleted, None));
     // A straggler of the deleted topic.

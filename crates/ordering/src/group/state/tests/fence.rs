@@ -1,4 +1,4 @@
-//! A store that is no more.
+//! Tests of fences in the group's state.
 
 use trunkline_types::FEWER_DATACENTERS;
 
@@ -26,17 +26,17 @@ fn what_was_proposed_under_a_map_before_the_fence_is_refused_when_it_is_applied(
     ] {
         assert_eq!(group.apply(&under(4, vec![part])), Answer::Assigned { records: 0 }, "{name}");
         let applied = group.state.applied();
-        assert_eq!(State { applied, ..before.clone() }, group.state, "{name}: nothing of it is left");
+        assert_eq!(State { applied, ..before.clone() }, group.state, "{name}: the state is unchanged");
     }
     let trim = Assignment { map_version: 4, time: None, facts_trim: group.index, logs: Vec::new() };
     group.apply(&Entry::Assign(trim));
-    assert_eq!(group.state.history(), before.history(), "the store may have been one that had them");
+    assert_eq!(group.state.history(), before.history(), "the event trim may rely on the fenced store");
     let part = || vec![numbered(1, 3, &[(1, 1)])];
-    assert_eq!(group.apply(&under(5, part())), Answer::Assigned { records: 1 }, "others may hold it");
+    assert_eq!(group.apply(&under(5, part())), Answer::Assigned { records: 1 }, "other replicas may have the record");
     assert_eq!(group.ordered(), [(1, 3, 1)]);
 }
 
-/// Stores hear from which version on a group counts more datacenters, each time that it does.
+/// Each expansion fence produces an event that carries its map version.
 #[test]
 fn what_was_proposed_when_fewer_datacenters_were_enough_is_refused() {
     let mut group = Group::new();
@@ -58,7 +58,7 @@ fn a_fence_ends_all_boots_of_its_store_and_is_told_once() {
     let mut group = Group::new();
     group.assign(named(log(1, 3, 1), 1, &[(1, 2)]));
     group.apply(&Entry::EndBoots { node: NodeId(1), counter: 3 });
-    assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), None, "this boot was the newest");
+    assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), None, "this incarnation is the newest");
     group.apply(&fence(1, 5));
     assert_eq!(group.last_facts(), [Fact::BootsEnded { node: NodeId(1), counter: u32::MAX }]);
     assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), Some(group.index));

@@ -1,5 +1,6 @@
-//! I6: of all records of one (topic, producer, sequence) the first that is decided gets an ID, and no other.
-#![allow(clippy::single_range_in_vec_init, reason = "a set of one range is meant")]
+//! Tests of I6: of all records with the same (topic, producer, sequence), only the first to be sequenced gets
+//! an ID.
+#![allow(clippy::single_range_in_vec_init, reason = "the sets have a single range")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,7 @@ fn of(node: u64, from: u64, runs: &[PartRun]) -> LogPart {
 }
 
 impl Group {
-    /// (first ID, count, first sequence or 0) of what the last entry decided.
+    /// Returns the (first ID, count, first producer sequence or 0) runs that the last entry sequenced.
     fn decided(&self) -> Vec<(u64, u64, u64)> {
         let runs = self.last_facts().into_iter().filter_map(|fact| match fact {
             Fact::Ordered { runs, .. } => Some(runs),
@@ -47,7 +48,7 @@ impl Group {
         runs.flatten().map(|run| (run.first_id, run.count, sequence(&run))).collect()
     }
 
-    /// The first topic's messages are kept for so long.
+    /// Sets the first topic's retention age.
     fn keeps_for(&mut self, age_ms: u64) {
         let topic = TopicId::new(1, Bucket(0));
         let configured = self.state.topics().get(topic).unwrap().configured;
@@ -64,7 +65,7 @@ impl Group {
 #[test]
 fn a_repetition_through_another_log_gets_no_id_and_a_straggler_with_a_lower_sequence_does() {
     let mut group = Group::new();
-    // (log, from, run; what it comes to: first ID, count, first sequence)
+    // (log, from, run, expected (first ID, count, first sequence) runs)
     type Row = (u64, u64, PartRun, &'static [(u64, u64, u64)]);
     let rows: [Row; 8] = [
         (1, 1, produced(1, 7, 2, 1), &[(1, 1, 2)]),
@@ -77,7 +78,7 @@ fn a_repetition_through_another_log_gets_no_id_and_a_straggler_with_a_lower_sequ
         (2, 5, produced(1, 7, 2, 9), &[(0, 2, 2), (7, 5, 4), (0, 2, 9)]),
     ];
     for (log, from, run, expected) in rows {
-        assert_eq!(group.assign(of(log, from, &[run])), run.count, "each is decided");
+        assert_eq!(group.assign(of(log, from, &[run])), run.count, "every record is sequenced");
         assert_eq!(group.decided(), expected, "{run:?}");
     }
     let known = group.state.producers().get(TopicId::new(1, Bucket(0)), 1).unwrap();
@@ -107,12 +108,12 @@ fn a_repeated_proposal_decides_only_what_is_new_of_it() {
 #[test]
 fn what_is_as_before_is_as_the_logs_record_before_it_also_where_some_of_it_is_decided() {
     let mut group = Group::new();
-    assert_eq!(group.assign(of(1, 1, &[as_before(1)])), 0, "there is none before");
+    assert_eq!(group.assign(of(1, 1, &[as_before(1)])), 0, "there is no previous record");
     group.assign(of(1, 1, &[produced(1, 7, 1, 2)]));
     assert_eq!((group.assign(of(1, 3, &[as_before(2)])), group.decided()), (2, vec![(3, 2, 3)]));
     assert_eq!((group.assign(of(1, 3, &[as_before(5)])), group.decided()), (3, vec![(5, 3, 5)]));
     assert_eq!(group.assign(of(1, 9, &[as_before(1)])), 0, "8 is missing");
-    // All of the first is decided: what the second is, it says itself.
+    // The first run is skipped entirely, and the second has an explicit topic.
     assert_eq!(group.assign(of(1, 3, &[as_before(5), plain(2, 1), as_before(2)])), 3);
     assert_eq!(group.ordered(), [(2, 1, 3)]);
     group.state = State::restore(SHAPE, &group.state.snapshot()).unwrap();
@@ -143,8 +144,8 @@ fn a_number_stands_for_its_producer_until_that_is_forgotten() {
     assert_eq!(group.last_facts(), [Fact::ProducersForgotten { topic, producers: vec![id(7)] }]);
     assert_eq!(group.apply(&forget), Answer::Noted(0), "once");
     assert_eq!(group.assign(of(1, 4, &[numbered_run(1, 3, 1)])), 0);
-    assert_eq!(group.assign(of(1, 4, &[as_before(1)])), 1, "what the log's records are is not forgotten");
-    assert_eq!(group.state.producers().number(topic, &id(7)), Some(2), "and numbers are never given again");
+    assert_eq!(group.assign(of(1, 4, &[as_before(1)])), 1, "the log still knows its last record");
+    assert_eq!(group.state.producers().number(topic, &id(7)), Some(2), "numbers are never reused");
 }
 
 #[test]
@@ -156,7 +157,7 @@ fn a_producer_that_has_pushed_since_is_not_forgotten() {
     group.keeps_for(1_000);
     group.time(u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap());
     group.assign(of(2, 1, &[produced(1, 7, 1, 1)]));
-    assert_eq!(group.decided(), [(0, 1, 1)], "be it a duplicate");
+    assert_eq!(group.decided(), [(0, 1, 1)], "a duplicate counts as a push");
     assert_eq!(group.apply(&forget), Answer::Noted(0));
 }
 
@@ -190,17 +191,19 @@ fn sequences_that_nobody_can_have_counted_to_are_refused() {
 #[test]
 fn an_entry_of_which_too_much_comes_stops_and_the_rest_is_for_the_next() {
     let mut group = Group::new();
-    // Every other sequence is known: each record is a run of its own. That its log is opened takes the room of one.
+    // Every second sequence number is a duplicate, so each record is its own run. Opening the log uses up one
+    // run.
     let many = ENTRY_FACT_RUNS_MAX as u64 - 1;
     let odd: Vec<PartRun> = (0..=many).map(|nth| produced(1, 7, 2 * nth + 1, 1)).collect();
     assert_eq!(group.assign(of(1, 1, &odd)), many);
     let all = produced(1, 7, 1, 2 * many);
-    assert_eq!(group.assign(of(2, 1, &[all])), many, "as many as there is room for");
+    assert_eq!(group.assign(of(2, 1, &[all])), many, "limited by the runs per entry");
     assert_eq!(group.assign(of(2, 1, &[all])), many);
     assert_eq!(group.next_id(1), 2 * many + 1);
 }
 
-/// What a log's record is: of three producers, in one of two topics, with retries in other logs and places.
+/// Returns a log's record at `position`. Records come from three producers and two topics, with duplicates
+/// across logs.
 fn content(which: u64, place: u64) -> Run {
     let topic = TopicId::new(place % 5 / 4 + 1, Bucket(0));
     let producer = u8::try_from((place / 4 + which) % 3).unwrap();
@@ -209,7 +212,8 @@ fn content(which: u64, place: u64) -> Run {
     Run::of(topic, (!place.is_multiple_of(7)).then_some(produced))
 }
 
-/// The records [from, upto) of a log as a part says them, by numbers where they are known.
+/// Returns the runs for a log's records `from..upto`. With `compact`, uses producer numbers and continuations
+/// where possible.
 fn said(state: &State, which: u64, from: u64, upto: u64, in_short: bool) -> Vec<PartRun> {
     let mut runs: Vec<Run> = Vec::new();
     for place in from..upto {
@@ -235,9 +239,10 @@ fn said(state: &State, which: u64, from: u64, upto: u64, in_short: bool) -> Vec<
 }
 
 proptest! {
-    /// Proposals of any leaders, repeated, overlapping, some lost, in any order; a voter restored from a snapshot.
+    /// Applies reordered, repeated, overlapping and lost proposals. A second voter is restored from a
+    /// snapshot.
     #[test]
-    fn exactly_one_of_each_name_gets_an_id_the_first_that_is_decided(
+    fn only_first_occurrence_gets_an_id(
         proposals in prop::collection::vec((1u64..4, 1u64..25, 1u64..14, any::<bool>()), 1..80), snapshot_at in 0usize..60,
     ) {
         let mut group = Group::new();
