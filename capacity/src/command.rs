@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Subcommand, ValueEnum};
 
 use crate::emit::{self, Platform};
-use crate::failure::Failure;
+use crate::failure::PlanError;
 use crate::inputs::{self, Inputs};
 use crate::measured::{self, Measured};
 use crate::plan::Plan;
@@ -90,13 +90,13 @@ struct Measure {
 ///
 /// # Errors
 /// See [`PlanError`].
-pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), Failure> {
+pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), PlanError> {
     if let Some(Command::Measure(measure)) = &args.command {
         return measure.run(out);
     }
-    let (file, text) = text(args.inputs.as_deref(), inputs::DEFAULT)?;
+    let (file, text) = read_or_default(args.inputs.as_deref(), inputs::DEFAULT)?;
     let inputs = Inputs::read(&file, &text, &args.what_if)?;
-    let (file, text) = self::text(args.measured.as_deref(), measured::DEFAULT)?;
+    let (file, text) = read_or_default(args.measured.as_deref(), measured::DEFAULT)?;
     let measured = Measured::read(&file, &text)?;
     let plan = Plan::new(&inputs, &measured, args.years, args.seed);
     if let Some(directory) = &args.output {
@@ -115,31 +115,32 @@ pub fn run(args: &Args, out: &mut dyn Write) -> Result<(), Failure> {
 }
 
 impl Measure {
-    fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let (file, figures) = text(Some(&self.figures), ("", ""))?;
-        let constants = measured::from_figures(&file, &figures, self.machine.as_deref())?;
+    fn run(&self, out: &mut dyn Write) -> Result<(), PlanError> {
+        let (file, results) = read_or_default(Some(&self.figures), ("", ""))?;
+        let constants = measured::from_results(&file, &results, self.machine.as_deref())?;
         write(&self.measured, &constants)?;
         Ok(writeln!(out, "{} is written from {file}", self.measured.display())?)
     }
 }
 
 /// Returns the name and contents of `file`, or `default` if no file is given.
-fn text(file: Option<&Path>, default: (&str, &str)) -> Result<(String, String), Failure> {
+fn read_or_default(file: Option<&Path>, default: (&str, &str)) -> Result<(String, String), PlanError> {
     let Some(file) = file else { return Ok((default.0.to_owned(), default.1.to_owned())) };
     let name = file.display().to_string();
     match fs::read_to_string(file) {
         Ok(text) => Ok((name, text)),
-        Err(error) => Err(Failure::Input(format!("{name}: {error}, expected a file that can be read"))),
+        Err(error) => Err(PlanError::Input(format!("{name}: {error}, expected a file that can be read"))),
     }
 }
 
-fn write_all(directory: &Path, plan: &Plan) -> Result<(), Failure> {
-    let failed = |error: &dyn std::fmt::Display| Failure::Failed(format!("{}: {error}", directory.display()));
+fn write_all(directory: &Path, plan: &Plan) -> Result<(), PlanError> {
+    let failed =
+        |error: &dyn std::fmt::Display| PlanError::Failed(format!("{}: {error}", directory.display()));
     fs::create_dir_all(directory).map_err(|error| failed(&error))?;
     let json = serde_json::to_string_pretty(plan).map_err(|error| failed(&error))?;
     let [machines, price] = report::charts::draw(plan).map_err(|error| failed(&error))?;
     for (name, text) in [
-        ("plan.md", report::markdown::whole(plan)),
+        ("plan.md", report::markdown::render(plan)),
         ("plan.json", format!("{json}\n")),
         (report::charts::MACHINES, machines),
         (report::charts::PRICE, price),
@@ -149,6 +150,6 @@ fn write_all(directory: &Path, plan: &Plan) -> Result<(), Failure> {
     Ok(())
 }
 
-fn write(file: &Path, text: &str) -> Result<(), Failure> {
-    fs::write(file, text).map_err(|error| Failure::Failed(format!("{}: {error}", file.display())))
+fn write(file: &Path, text: &str) -> Result<(), PlanError> {
+    fs::write(file, text).map_err(|error| PlanError::Failed(format!("{}: {error}", file.display())))
 }

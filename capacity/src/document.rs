@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use toml::{Table, Value};
 
-use crate::failure::Failure;
+use crate::failure::PlanError;
 use crate::term::Term;
 use crate::unit::Unit;
 
@@ -16,17 +16,17 @@ pub(crate) struct Document {
     values: BTreeMap<String, Value>,
     /// Keys that `--what-if` has overridden.
     changed: BTreeSet<String>,
-    known: Vec<String>,
-    complaint: Option<String>,
+    expected_keys: Vec<String>,
+    first_error: Option<String>,
 }
 
 impl Document {
-    pub(crate) fn parse(file: &str, text: &str) -> Result<Self, Failure> {
+    pub(crate) fn parse(file: &str, text: &str) -> Result<Self, PlanError> {
         let table: Table = text.parse().map_err(|error: toml::de::Error| {
             let before = error.span().map_or("", |span| text.get(..span.start).unwrap_or_default());
             let line = before.matches('\n').count() + 1;
             let message = error.message().replace('\n', ", ");
-            Failure::Input(format!("{file}: line {line} is not TOML: {message}"))
+            PlanError::Input(format!("{file}: line {line} is not TOML: {message}"))
         })?;
         let mut values = BTreeMap::new();
         flatten("", table, &mut values);
@@ -34,16 +34,18 @@ impl Document {
             file: file.to_owned(),
             values,
             changed: BTreeSet::new(),
-            known: Vec::new(),
-            complaint: None,
+            expected_keys: Vec::new(),
+            first_error: None,
         })
     }
 
     /// Applies a `KEY=VALUE` override. The key may be a unique suffix: `size` selects `load.message-size`.
-    pub(crate) fn change(&mut self, change: &str) -> Result<(), Failure> {
-        let refused = |told: String| Err(Failure::Input(format!("--what-if: {told}")));
+    pub(crate) fn apply_override(&mut self, change: &str) -> Result<(), PlanError> {
+        let reject = |message: String| Err(PlanError::Input(format!("--what-if: {message}")));
         let Some((wanted, value)) = change.split_once('=') else {
-            return refused(format!("{change:?} is not an override, expected KEY=VALUE such as retention=365d"));
+            return reject(format!(
+                "{change:?} is not an override, expected KEY=VALUE such as retention=365d"
+            ));
         };
         let wanted = wanted.trim();
         let ending = |separator: &str| {
@@ -53,13 +55,13 @@ impl Document {
         let whole = self.values.contains_key(wanted).then(|| wanted.to_owned());
         let found = [whole.into_iter().collect(), ending("."), ending("-")];
         match found.into_iter().find(|keys| !keys.is_empty()).unwrap_or_default().as_slice() {
-            [] => refused(format!("{wanted:?} is not a key, expected one of {}", self.file)),
+            [] => reject(format!("{wanted:?} is not a key, expected one of {}", self.file)),
             [key] => {
                 self.values.insert(key.clone(), Value::String(value.trim().to_owned()));
                 self.changed.insert(key.clone());
                 Ok(())
             }
-            several => refused(format!("{wanted:?} is ambiguous, expected one of {}", several.join(", "))),
+            several => reject(format!("{wanted:?} is ambiguous, expected one of {}", several.join(", "))),
         }
     }
 
@@ -74,8 +76,8 @@ impl Document {
         let value = self.take(key, unit.expected(), |value| match value {
             Value::String(text) => unit.parse(text),
             #[allow(clippy::cast_precision_loss, reason = "numbers of a plan are far below 2^53")]
-            Value::Integer(number) if is_plain(unit) => unit.admit(*number as f64),
-            Value::Float(number) if is_plain(unit) => unit.admit(*number),
+            Value::Integer(number) if is_unitless(unit) => unit.validate(*number as f64),
+            Value::Float(number) if is_unitless(unit) => unit.validate(*number),
             _ => None,
         });
         // `finish` will report the error, so any placeholder works.
@@ -104,13 +106,13 @@ impl Document {
     }
 
     fn take<T>(&mut self, key: &str, expected: &str, read: impl Fn(&Value) -> Option<T>) -> Option<T> {
-        self.known.push(key.to_owned());
+        self.expected_keys.push(key.to_owned());
         let given = self.values.remove(key);
         let value = given.as_ref().and_then(read);
         if value.is_none() {
-            let is = given.map_or("missing".to_owned(), |given| given.to_string().replace('\n', " "));
+            let actual = given.map_or("missing".to_owned(), |given| given.to_string().replace('\n', " "));
             let from = if self.changed.contains(key) { "--what-if" } else { &self.file };
-            self.complaint.get_or_insert(format!("{from}: {key} is {is}, expected {expected}"));
+            self.first_error.get_or_insert(format!("{from}: {key} is {actual}, expected {expected}"));
         }
         value
     }
@@ -120,30 +122,30 @@ impl Document {
     /// # Errors
     /// Fails on an unknown key or, if there is none, on the first invalid or missing value. Unknown keys come
     /// first because a missing key is often a misspelled one.
-    pub(crate) fn finish(self) -> Result<(), Failure> {
-        let complaint = match self.values.keys().next() {
+    pub(crate) fn finish(self) -> Result<(), PlanError> {
+        let error = match self.values.keys().next() {
             Some(unknown) => Some(self.unknown(unknown)),
-            None => self.complaint,
+            None => self.first_error,
         };
-        complaint.map_or(Ok(()), |complaint| Err(Failure::Input(complaint)))
+        error.map_or(Ok(()), |error| Err(PlanError::Input(error)))
     }
 
     fn unknown(&self, key: &str) -> String {
         let (section, _) = key.rsplit_once('.').unwrap_or(("", key));
-        let split = self.known.iter().filter_map(|known| known.rsplit_once('.'));
-        let beside: Vec<_> =
+        let split = self.expected_keys.iter().filter_map(|known| known.rsplit_once('.'));
+        let siblings: Vec<_> =
             split.clone().filter(|(known, _)| *known == section).map(|(_, key)| key).collect();
         let sections: BTreeSet<_> = split.map(|(known, _)| known).collect();
-        let expected = if beside.is_empty() {
+        let expected = if siblings.is_empty() {
             format!("one of the sections {}", sections.into_iter().collect::<Vec<_>>().join(", "))
         } else {
-            format!("one of {}", beside.join(", "))
+            format!("one of {}", siblings.join(", "))
         };
         format!("{}: {key} is unknown, expected {expected}", self.file)
     }
 }
 
-const fn is_plain(unit: Unit) -> bool {
+const fn is_unitless(unit: Unit) -> bool {
     matches!(unit, Unit::Count | Unit::Factor)
 }
 

@@ -34,10 +34,10 @@ struct Service {
 }
 
 /// The only service that runs as a Deployment, because its nodes need no stable names.
-const NAMELESS: &str = "push";
+const DEPLOYMENT_SERVICE: &str = "push";
 const GIB: f64 = 1_073_741_824.0;
 /// A store's memory without its cache. nodes.yml gives 6 GiB to a store with the default cache of 0.5 GiB.
-const BESIDE_CACHE_GIB: f64 = 5.5;
+const STORE_BASE_MEMORY_GIB: f64 = 5.5;
 /// A voter's volume holds one day of Raft entries. Snapshots replace older ones.
 const LOG_SECONDS: f64 = 86_400.0;
 /// The minimum volume size, because write-ahead logs and snapshots need space at any load. A test compares it
@@ -50,8 +50,8 @@ fn services(inputs: &Inputs, fleet: &Fleet) -> [Service; 5] {
     let gib = |bytes: f64| (bytes / GIB).ceil();
     // Assume that one service does all the work and that one of its machines is down.
     let cores = |replicas: f64| (fleet.cores / (replicas - 1.0).max(1.0)).ceil();
-    let front = |name, port, memory_gib, volume| {
-        let replicas = fleet.fronts;
+    let frontend = |name, port, memory_gib, volume| {
+        let replicas = fleet.frontends;
         Service { name, port, replicas, cores: cores(replicas), memory_gib, volume, cache_gib: None }
     };
     let log = |bytes_per_second: f64| Some(("ssd", gib(bytes_per_second * LOG_SECONDS).max(LOG_GIB_MIN)));
@@ -62,15 +62,15 @@ fn services(inputs: &Inputs, fleet: &Fleet) -> [Service; 5] {
         port: 7106,
         replicas: fleet.stores,
         cores: cores(fleet.stores),
-        memory_gib: gib(fleet.memory).max((BESIDE_CACHE_GIB + cache_gib).ceil()),
+        memory_gib: gib(fleet.memory).max((STORE_BASE_MEMORY_GIB + cache_gib).ceil()),
         volume: Some((fleet.medium, gib(fleet.stored / inputs.trunkline.full.value))),
         cache_gib: Some(cache_gib),
     };
     [
-        front("push", 7102, 1.0, None),
-        front("pop", 7103, 2.0, None),
-        front("message-id", 7104, 3.0, log(ordering)),
-        front("subscription-position", 7105, 3.0, log(positions)),
+        frontend("push", 7102, 1.0, None),
+        frontend("pop", 7103, 2.0, None),
+        frontend("message-id", 7104, 3.0, log(ordering)),
+        frontend("subscription-position", 7105, 3.0, log(positions)),
         store,
     ]
 }
@@ -93,7 +93,7 @@ patches:
 ",
     );
     for Service { name, replicas, cores, memory_gib, volume, cache_gib, .. } in services {
-        let kind = if *name == NAMELESS { "Deployment" } else { "StatefulSet" };
+        let kind = if *name == DEPLOYMENT_SERVICE { "Deployment" } else { "StatefulSet" };
         let _ = write!(yaml, "  - target: {{ kind: {kind}, name: {name} }}\n    patch: |\n");
         let mut patch = |op: &str, path: &str, value: &str| {
             let _ = writeln!(yaml, "      - {{ op: {op}, path: /spec/{path}, value: {value} }}");

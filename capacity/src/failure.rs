@@ -4,7 +4,7 @@ use std::io;
 
 /// An error of the `plan` command.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum PlanError {
     /// An argument or an input file is invalid. The one-line message gives the location and the expected
     /// value.
     #[error("{0}")]
@@ -17,7 +17,7 @@ pub enum Failure {
     Output(#[from] io::Error),
 }
 
-impl Failure {
+impl PlanError {
     /// Returns the process exit code: 2 for invalid input, 0 for a closed pipe, and 1 otherwise.
     pub fn code(&self) -> u8 {
         match self {

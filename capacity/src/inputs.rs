@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::document::Document;
-use crate::failure::Failure;
+use crate::failure::PlanError;
 use crate::term::Term;
 use crate::unit::Unit;
 use crate::wan::Wan;
@@ -99,18 +99,18 @@ pub(crate) struct Trunkline {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Failures {
-    pub(crate) machine: Absence,
-    pub(crate) disk: Absence,
-    pub(crate) datacenter: Absence,
-    pub(crate) cut: Absence,
-    pub(crate) destroyed: Absence,
+    pub(crate) machine: FailureRate,
+    pub(crate) disk: FailureRate,
+    pub(crate) datacenter: FailureRate,
+    pub(crate) cut: FailureRate,
+    pub(crate) destroyed: FailureRate,
 }
 
 /// The frequency and the duration of one kind of failure.
 #[derive(Clone, Debug)]
-pub(crate) struct Absence {
-    pub(crate) often: Term,
-    pub(crate) away: Term,
+pub(crate) struct FailureRate {
+    pub(crate) frequency: Term,
+    pub(crate) duration: Term,
 }
 
 impl Inputs {
@@ -118,10 +118,10 @@ impl Inputs {
     ///
     /// # Errors
     /// Returns [`PlanError::Input`] with the file, the key and the expected value.
-    pub fn read(file: &str, text: &str, changes: &[String]) -> Result<Self, Failure> {
+    pub fn read(file: &str, text: &str, changes: &[String]) -> Result<Self, PlanError> {
         let mut document = Document::parse(file, text)?;
         for change in changes {
-            document.change(change)?;
+            document.apply_override(change)?;
         }
         let inputs = Self::take(&mut document);
         document.finish()?;
@@ -146,11 +146,11 @@ impl Inputs {
     }
 
     /// Returns a copy with the topics and consumers multiplied by `factor`.
-    pub(crate) fn scaled(&self, times: f64) -> Self {
+    pub(crate) fn scaled(&self, factor: f64) -> Self {
         let mut scaled = self.clone();
         let load = &mut scaled.load;
-        load.topics = Term::new("topics", load.topics.value * times, Unit::Count);
-        load.consumers = Term::new("consumers", load.consumers.value * times, Unit::Count);
+        load.topics = Term::new("topics", load.topics.value * factor, Unit::Count);
+        load.consumers = Term::new("consumers", load.consumers.value * factor, Unit::Count);
         scaled
     }
 }
@@ -264,8 +264,11 @@ impl Trunkline {
 impl Failures {
     fn take(document: &mut Document) -> Self {
         let mut both = |kind: &str, name: &str| {
-            let often = document.named(&format!("failures.{kind}"), name, Unit::PerYear);
-            Absence { often, away: document.quantity(&format!("failures.{kind}-away"), Unit::Time) }
+            let frequency = document.named(&format!("failures.{kind}"), name, Unit::PerYear);
+            FailureRate {
+                frequency,
+                duration: document.quantity(&format!("failures.{kind}-away"), Unit::Time),
+            }
         };
         Self {
             machine: both("machine", "machine failures"),

@@ -33,10 +33,10 @@ mod wan;
 mod year;
 
 pub use command::{Args, EXAMPLES, run};
-pub use failure::Failure;
+pub use failure::PlanError;
 pub use inputs::{DEFAULT as DEFAULT_INPUTS, Inputs};
 pub use measured::Measured;
-pub use plan::{Plan, Point, Size};
-pub use sample::{Sample, Seen};
-pub use sheet::{Line, Section, Sheet};
-pub use year::{Estimate, Loss, Row, Year};
+pub use plan::{ClusterSize, GrowthPoint, Plan};
+pub use sample::{SampleLoad, SampleResults};
+pub use sheet::{Line, Section, Worksheet};
+pub use year::{Estimate, FailureSimulation, LossEstimate, OutageEstimate};

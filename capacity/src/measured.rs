@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use crate::document::Document;
-use crate::failure::Failure;
+use crate::failure::PlanError;
 use crate::term::Term;
 use crate::unit::Unit;
 
@@ -38,7 +38,7 @@ struct Constant {
     what: &'static str,
     unit: Unit,
     cases: &'static [&'static str],
-    of: fn(&[&Value]) -> Option<f64>,
+    compute: fn(&[&Value]) -> Option<f64>,
 }
 
 /// Returns an entry of the first case's `values`.
@@ -56,14 +56,14 @@ const CONSTANTS: [Constant; 14] = [
         what: "processor time of the whole cluster for a message that nobody pops",
         unit: Unit::Time,
         cases: &["light-unpopped"],
-        of: |cases| Some(value(cases, "cpu_us_per_message")? * 1e-6),
+        compute: |cases| Some(value(cases, "cpu_us_per_message")? * 1e-6),
     },
     Constant {
         name: "cpu-per-pop",
         what: "what each delivery adds to it",
         unit: Unit::Time,
         cases: &["light", "light-unpopped"],
-        of: |cases| {
+        compute: |cases| {
             let added = value(cases, "cpu_us_per_message")? - value(&cases[1..], "cpu_us_per_message")?;
             Some(added * 1e-6 * bench(cases, "acked")? / bench(cases, "popped")?)
         },
@@ -73,84 +73,84 @@ const CONSTANTS: [Constant; 14] = [
         what: "of the whole cluster under load: more than any one process of it needs, but for caches",
         unit: Unit::Bytes,
         cases: &["local-real"],
-        of: |cases| bench(cases, "resident_bytes"),
+        compute: |cases| bench(cases, "resident_bytes"),
     },
     Constant {
         name: "fsync",
         what: "an append of 5 kB and its fsync, the median",
         unit: Unit::Time,
         cases: &["local-real"],
-        of: |cases| Some(value(cases, "disk_append_fsync_p50_ms")? * 1e-3),
+        compute: |cases| Some(value(cases, "disk_append_fsync_p50_ms")? * 1e-3),
     },
     Constant {
         name: "push-time",
         what: "99 % of LOCAL pushes take at most so long",
         unit: Unit::Time,
         cases: &["local-real"],
-        of: |cases| Some(value(cases, "push_p99_ms")? * 1e-3),
+        compute: |cases| Some(value(cases, "push_p99_ms")? * 1e-3),
     },
     Constant {
         name: "pop-time",
         what: "99 % of pops take at most so long",
         unit: Unit::Time,
         cases: &["local-real"],
-        of: |cases| Some(value(cases, "pop_p99_ms")? * 1e-3),
+        compute: |cases| Some(value(cases, "pop_p99_ms")? * 1e-3),
     },
     Constant {
         name: "visible-time",
         what: "99 % of messages can be popped in the farthest datacenter after at most so long, at real distances",
         unit: Unit::Time,
         cases: &["local-real"],
-        of: |cases| Some(value(cases, "visible_p99_ms")? * 1e-3),
+        compute: |cases| Some(value(cases, "visible_p99_ms")? * 1e-3),
     },
     Constant {
         name: "ordered-time",
         what: "99 % of ORDERED pushes take at most so long, where each round trip is 150 ms",
         unit: Unit::Time,
         cases: &["ordered-150ms"],
-        of: |cases| Some(value(cases, "push_p99_ms")? * 1e-3),
+        compute: |cases| Some(value(cases, "push_p99_ms")? * 1e-3),
     },
     Constant {
         name: "push-rate",
         what: "messages of 5 kB a second, on disk on all six replicas, as fast as it goes",
         unit: Unit::PerSecond,
         cases: &["unthrottled"],
-        of: |cases| value(cases, "replicated_rate"),
+        compute: |cases| value(cases, "replicated_rate"),
     },
     Constant {
         name: "pops-per-core",
         what: "messages popped a second, for each core, while as many are pushed as it bears",
         unit: Unit::PerSecond,
         cases: &["unthrottled-popped"],
-        of: |cases| Some(value(cases, "popped_rate")? / cases.first()?.get("cores")?.as_f64()?),
+        compute: |cases| Some(value(cases, "popped_rate")? / cases.first()?.get("cores")?.as_f64()?),
     },
     Constant {
         name: "raft-per-message",
         what: "bytes of ordering entries for a message, with 5,000 topics",
         unit: Unit::Bytes,
         cases: &["raft-5000-topics"],
-        of: |cases| value(cases, "raft_per_message"),
+        compute: |cases| value(cases, "raft_per_message"),
     },
     Constant {
         name: "positions-per-pop",
         what: "bytes of position entries for a message popped, with ten subscriptions of each topic",
         unit: Unit::Bytes,
         cases: &["subscriptions"],
-        of: |cases| value(cases, "positions_per_pop"),
+        compute: |cases| value(cases, "positions_per_pop"),
     },
     Constant {
         name: "wan-per-payload",
         what: "bytes between three datacenters, in all, for a byte of payload",
         unit: Unit::Factor,
         cases: &["local-real"],
-        of: |cases| value(cases, "wan_per_payload"),
+        compute: |cases| value(cases, "wan_per_payload"),
     },
     Constant {
         name: "disk-per-payload",
         what: "bytes in tables and payload files of a store, for a byte of payload",
         unit: Unit::Factor,
         cases: &["start"],
-        of: |cases| value(cases, "disk_per_payload"),
+        compute: |cases| value(cases, "disk_per_payload"),
     },
 ];
 
@@ -159,14 +159,15 @@ impl Measured {
     ///
     /// # Errors
     /// Returns [`PlanError::Input`] with the file, the key and the expected value.
-    pub fn read(file: &str, text: &str) -> Result<Self, Failure> {
+    pub fn read(file: &str, text: &str) -> Result<Self, PlanError> {
         let mut document = Document::parse(file, text)?;
         let mut constant = |name: &str| {
-            let known = CONSTANTS.iter().find(|constant| constant.name == name).expect("it is in the list");
+            let definition =
+                CONSTANTS.iter().find(|constant| constant.name == name).expect("it is in the list");
             for key in ["what", "date", "machine", "run"] {
                 document.text(&format!("{name}.{key}"));
             }
-            document.named(&format!("{name}.value"), &name.replace('-', " "), known.unit)
+            document.named(&format!("{name}.value"), &name.replace('-', " "), definition.unit)
         };
         let measured = Self {
             cpu_per_push: constant("cpu-per-push"),
@@ -194,24 +195,26 @@ impl Measured {
 ///
 /// # Errors
 /// Fails if the results are not JSON, or lack a required case or value.
-pub(crate) fn from_figures(file: &str, figures: &str, machine: Option<&str>) -> Result<String, Failure> {
-    let refused = |told: String| Failure::Input(format!("{file}: {told}"));
-    let figures: Value = serde_json::from_str(figures)
-        .map_err(|error| refused(format!("is not what `make bench` writes: {error}")))?;
+pub(crate) fn from_results(file: &str, results: &str, machine: Option<&str>) -> Result<String, PlanError> {
+    let invalid = |message: String| PlanError::Input(format!("{file}: {message}"));
+    let results: Value = serde_json::from_str(results)
+        .map_err(|error| invalid(format!("is not what `make bench` writes: {error}")))?;
     let mut text = String::from(
         "# Written by `make measure` from docs/figures.json. Three datacenters shared one machine, whose processor was full but in light runs.\n",
     );
-    for Constant { name, what, unit, cases, of } in CONSTANTS {
+    for Constant { name, what, unit, cases, compute: of } in CONSTANTS {
         let missing = || {
             let cases = cases.join(",");
-            refused(format!("the results have no value for {name}, expected a run of `make bench CASES={cases}`"))
+            invalid(format!(
+                "the results have no value for {name}, expected a run of `make bench CASES={cases}`"
+            ))
         };
-        let kept = |case: &&str| figures.get("cases")?.get(case);
-        let runs = cases.iter().map(kept).collect::<Option<Vec<_>>>().ok_or_else(missing)?;
-        let value = of(&runs).and_then(|value| unit.admit(value)).ok_or_else(missing)?;
+        let find_case = |case: &&str| results.get("cases")?.get(case);
+        let runs = cases.iter().map(find_case).collect::<Option<Vec<_>>>().ok_or_else(missing)?;
+        let value = of(&runs).and_then(|value| unit.validate(value)).ok_or_else(missing)?;
         let (case, run) = (cases[0], runs[0]);
-        let said = |key: &str| run.get(key).and_then(Value::as_str).unwrap_or("unknown");
-        let (date, commit) = (said("date").split('T').next().unwrap_or_default(), said("commit"));
+        let field = |key: &str| run.get(key).and_then(Value::as_str).unwrap_or("unknown");
+        let (date, commit) = (field("date").split('T').next().unwrap_or_default(), field("commit"));
         let cores = run.get("cores").and_then(Value::as_u64).unwrap_or_default();
         let machine = machine.map_or_else(|| format!("{cores} cores"), str::to_owned);
         let run = format!("{case} at {}", commit.get(..12).unwrap_or(commit));

@@ -4,52 +4,52 @@ use serde::Serialize;
 
 use crate::inputs::Inputs;
 use crate::measured::Measured;
-use crate::sheet::{SCALES, Sheet};
+use crate::sheet::{SCALES, Worksheet};
 use crate::term::Term;
 use crate::trunkline::Fleet;
 use crate::unit::Unit;
-use crate::year::Year;
+use crate::year::FailureSimulation;
 use crate::{reference, trunkline, year};
 
 /// The complete capacity plan for one set of inputs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Plan {
     /// The calculation for Google's reference solution.
-    pub reference: Sheet,
+    pub reference: Worksheet,
     /// The calculation for Trunkline.
-    pub trunkline: Sheet,
+    pub trunkline: Worksheet,
     /// The size of both designs at loads from one topic to ten million.
-    pub growth: Vec<Point>,
+    pub growth: Vec<GrowthPoint>,
     /// The failure simulation. `None` if even one year has too many failures to simulate.
-    pub year: Option<Year>,
+    pub year: Option<FailureSimulation>,
     #[serde(skip)]
     pub(crate) fleet: Fleet,
 }
 
 /// The size of both designs at one load.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Point {
+pub struct GrowthPoint {
     /// The number of topics.
     pub topics: f64,
     /// The average number of messages pushed per second.
     pub pushed: f64,
     /// The size of the reference design.
-    pub reference: Size,
+    pub reference: ClusterSize,
     /// The size of Trunkline.
-    pub trunkline: Size,
+    pub trunkline: ClusterSize,
 }
 
 /// The machine count and the price of a design.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Size {
+pub struct ClusterSize {
     /// The number of machines in all datacenters.
     pub machines: f64,
     /// The price in US dollars per month.
     pub price: f64,
 }
 
-impl Size {
-    fn of(sheet: &Sheet) -> Self {
+impl ClusterSize {
+    fn of(sheet: &Worksheet) -> Self {
         let value = |name| sheet.get(name).map_or(f64::NAN, |line| line.value);
         Self { machines: value("machines"), price: value("price") }
     }
@@ -62,36 +62,37 @@ const DECADES: u8 = 7;
 impl Plan {
     /// Computes the plan and simulates up to `years` years of failures. The same `seed` gives the same plan.
     pub fn new(inputs: &Inputs, measured: &Measured, years: u32, seed: u64) -> Self {
-        let mut reference = reference::answer(inputs);
-        let (mut trunkline, fleet) = trunkline::answer(inputs, measured);
-        let tenfold = Point::at(inputs, measured, 10.0);
+        let mut reference = reference::compute(inputs);
+        let (mut trunkline, fleet) = trunkline::compute(inputs, measured);
+        let tenfold = GrowthPoint::at(inputs, measured, 10.0);
         scale(&mut reference, tenfold.reference);
         scale(&mut trunkline, tenfold.trunkline);
         let growth = (0..=DECADES * STEPS_PER_DECADE).map(|step| {
             let topics = 10_f64.powf(f64::from(step) / f64::from(STEPS_PER_DECADE)).round();
-            Point::at(inputs, measured, topics / inputs.load.topics.value)
+            GrowthPoint::at(inputs, measured, topics / inputs.load.topics.value)
         });
         let year = year::simulate(inputs, &fleet, years, seed);
         Self { reference, trunkline, growth: growth.collect(), year, fleet }
     }
 }
 
-impl Point {
-    fn at(inputs: &Inputs, measured: &Measured, times: f64) -> Self {
-        let inputs = inputs.scaled(times);
+impl GrowthPoint {
+    fn at(inputs: &Inputs, measured: &Measured, factor: f64) -> Self {
+        let inputs = inputs.scaled(factor);
         let topics = inputs.load.topics.value;
         Self {
             topics,
             pushed: topics * inputs.load.messages_per_topic.value,
-            reference: Size::of(&reference::answer(&inputs)),
-            trunkline: Size::of(&trunkline::answer(&inputs, measured).0),
+            reference: ClusterSize::of(&reference::compute(&inputs)),
+            trunkline: ClusterSize::of(&trunkline::compute(&inputs, measured).0),
         }
     }
 }
 
-fn scale(sheet: &mut Sheet, size: Size) {
-    sheet.ask(SCALES);
-    let said = |value, unit| Term::said(value, unit, "the same with ten times the topics and consumers");
-    sheet.line("machines at 10 × the load", Unit::Count, said(size.machines, Unit::Count));
-    sheet.line("price at 10 × the load", Unit::PerMonth, said(size.price, Unit::PerMonth));
+fn scale(sheet: &mut Worksheet, size: ClusterSize) {
+    sheet.select_section(SCALES);
+    let described =
+        |value, unit| Term::described(value, unit, "the same with ten times the topics and consumers");
+    sheet.line("machines at 10 × the load", Unit::Count, described(size.machines, Unit::Count));
+    sheet.line("price at 10 × the load", Unit::PerMonth, described(size.price, Unit::PerMonth));
 }

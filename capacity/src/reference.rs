@@ -5,20 +5,20 @@
 
 use crate::demand::{Demand, demand};
 use crate::inputs::Inputs;
-use crate::sheet::{BETTER, FEASIBLE, Sheet};
+use crate::sheet::{BETTER, FEASIBLE, Worksheet};
 use crate::term::Term;
 use crate::unit::Unit;
 
 /// One step of a call: its number of sequential WAN round trips, disk seeks and calls within a datacenter.
 struct Step {
-    what: &'static str,
+    description: &'static str,
     wan: f64,
     seeks: f64,
     calls: f64,
 }
 
-const fn step(what: &'static str, wan: f64, seeks: f64, calls: f64) -> Step {
-    Step { what, wan, seeks, calls }
+const fn step(description: &'static str, wan: f64, seeks: f64, calls: f64) -> Step {
+    Step { description, wan, seeks, calls }
 }
 
 const PUSH: [Step; 5] = [
@@ -46,50 +46,51 @@ impl Step {
 }
 
 /// Computes the worksheet of the reference solution.
-pub(crate) fn answer(inputs: &Inputs) -> Sheet {
-    let mut sheet = Sheet::new();
+pub(crate) fn compute(inputs: &Inputs) -> Worksheet {
+    let mut sheet = Worksheet::new();
     let demand = demand(inputs, &mut sheet);
     // Round up to one significant digit of bits per second.
-    let traffic = |rate: &Term| (rate * &inputs.load.message_size).up_to_one_digit(0.125);
+    let traffic = |rate: &Term| (rate * &inputs.load.message_size).ceil_to_one_digit(0.125);
     let push = sheet.line("push traffic, in and out", Unit::BitsPerSecond, traffic(&demand.pushed_peak));
     sheet.note("how they round is our reconstruction");
     let pop = sheet.line("pop traffic", Unit::BitsPerSecond, traffic(&demand.popped_peak));
     latency(inputs, &mut sheet);
-    sheet.ask(FEASIBLE);
+    sheet.select_section(FEASIBLE);
     media(inputs, &demand, &mut sheet);
     machines(inputs, &demand, [push, pop], &mut sheet);
     sheet
 }
 
 /// Writes the number of machines needed to store all messages on each medium.
-fn media(inputs: &Inputs, demand: &Demand, sheet: &mut Sheet) {
-    for (name, room) in
+fn media(inputs: &Inputs, demand: &Demand, sheet: &mut Worksheet) {
+    for (name, capacity) in
         [("in RAM", &inputs.hdd.memory), ("on SSD", &inputs.ssd.disk), ("on HDD", &inputs.hdd.disk)]
     {
-        let machines = (&demand.kept / room).up() * &inputs.datacenters.copies * &inputs.datacenters.count;
+        let machines =
+            (&demand.retained / capacity).ceil() * &inputs.datacenters.copies * &inputs.datacenters.count;
         sheet.line(&format!("machines to keep it {name}"), Unit::Count, machines);
     }
 }
 
-fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Sheet) {
+fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Worksheet) {
     let datacenters = &inputs.datacenters;
     let mut all = Vec::new();
     for (name, traffic) in ["push", "pop"].into_iter().zip(traffic) {
-        let servers = (traffic / &inputs.hdd.network).up() + Term::number(1.0);
+        let servers = (traffic / &inputs.hdd.network).ceil() + Term::number(1.0);
         all.push(sheet.line(name, Unit::Count, servers));
         sheet.note("what the traffic needs, and one that may fail");
     }
     for name in ["message ID", "subscription position"] {
         all.push(sheet.line(name, Unit::Count, inputs.reference.voters.clone()));
     }
-    let stores = (&demand.kept / &inputs.hdd.disk).up() * &datacenters.copies;
+    let stores = (&demand.retained / &inputs.hdd.disk).ceil() * &datacenters.copies;
     let stores = sheet.line("message store", Unit::Count, stores);
     let reads = &demand.popped / (&stores * &datacenters.count);
     sheet.at_most("random reads of a disk", Unit::PerSecond, reads, &inputs.hdd.random_reads);
     sheet.note("not in the answer: each pop is a seek, on average over the day");
     let sum = all.into_iter().reduce(|sum, next| sum + next).unwrap_or_else(|| Term::number(0.0));
     let sum = sheet.line("machines of a datacenter", Unit::Count, sum + &stores);
-    let machines = (sum * &datacenters.count * &inputs.reference.spare).up();
+    let machines = (sum * &datacenters.count * &inputs.reference.spare).ceil();
     let machines = sheet.line("machines", Unit::Count, machines);
     let others = &datacenters.count - Term::number(1.0);
     let wan = wan_price(inputs, &demand.pushed * &inputs.load.message_size * others, sheet);
@@ -98,28 +99,28 @@ fn machines(inputs: &Inputs, demand: &Demand, traffic: [Term; 2], sheet: &mut Sh
 }
 
 /// Writes and returns the monthly price of `bytes_per_second` of WAN traffic.
-pub(crate) fn wan_price(inputs: &Inputs, bytes_per_second: Term, sheet: &mut Sheet) -> Term {
+pub(crate) fn wan_price(inputs: &Inputs, bytes_per_second: Term, sheet: &mut Worksheet) -> Term {
     let month = Term::new("month", 30.0 * 86_400.0, Unit::Time);
     let price = bytes_per_second * month * &inputs.datacenters.link_price;
     sheet.step("price of WAN traffic", Unit::PerMonth, price)
 }
 
-fn latency(inputs: &Inputs, sheet: &mut Sheet) {
-    sheet.ask(BETTER);
+fn latency(inputs: &Inputs, sheet: &mut Worksheet) {
+    sheet.select_section(BETTER);
     let seek = Term::new("seek", 1.0 / inputs.hdd.random_reads.value, Unit::Time);
     for (table, wan) in &inputs.wans {
         let trip = Term::new("round trip", wan.slowest(), Unit::Time);
         let each = [&trip, &seek, &inputs.reference.local_call];
         for (name, steps) in [("push", &PUSH), ("pop", &POP)] {
-            let is_theirs = *table == "exercise";
-            for step in steps.iter().filter(|_| is_theirs) {
-                sheet.step(step.what, Unit::Time, step.time(each));
+            let is_exercise = *table == "exercise";
+            for step in steps.iter().filter(|_| is_exercise) {
+                sheet.step(step.description, Unit::Time, step.time(each));
             }
             let sum = |of: fn(&Step) -> f64| steps.iter().map(of).sum();
             let all = step(name, sum(|step| step.wan), sum(|step| step.seeks), sum(|step| step.calls));
             let name = format!("{name}, {table} round trips");
             sheet.at_most(&name, Unit::Time, all.time(each), &inputs.objectives.latency);
-            sheet.note(if is_theirs {
+            sheet.note(if is_exercise {
                 "the total is theirs, the split into steps is our reconstruction"
             } else {
                 "the same steps"

@@ -8,9 +8,9 @@ pub(crate) mod charts;
 pub(crate) mod markdown;
 pub(crate) mod terminal;
 
-use crate::plan::{Plan, Point, STEPS_PER_DECADE};
-use crate::sheet::{Line, Sheet};
-use crate::unit::{Unit, digits};
+use crate::plan::{GrowthPoint, Plan, STEPS_PER_DECADE};
+use crate::sheet::{Line, Worksheet};
+use crate::unit::{Unit, format_number};
 use crate::year::HITS_MIN;
 
 /// A table's headings and rows.
@@ -18,11 +18,11 @@ type Table<const N: usize> = ([&'static str; N], Vec<[String; N]>);
 
 /// Pairs the lines of both models by name, under each question. A line that only one model has stays before
 /// the next shared line.
-fn beside(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
+fn side_by_side(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
     let mut questions = Vec::new();
     for (ours, theirs) in plan.trunkline.sections.iter().zip(&plan.reference.sections) {
         let shown =
-            |sheet: &Sheet, name: &str| sheet.get(name).map_or(String::new(), |line| line.shown.clone());
+            |sheet: &Worksheet, name: &str| sheet.get(name).map_or(String::new(), |line| line.shown.clone());
         let row = |line: &Line| {
             let name = &line.name;
             [name.clone(), shown(&plan.reference, name), shown(&plan.trunkline, name)]
@@ -43,14 +43,14 @@ fn beside(plan: &Plan) -> Vec<(&'static str, Vec<[String; 3]>)> {
 
 /// Returns the growth table, with one row per factor of ten.
 fn growth(plan: &Plan) -> Table<6> {
-    let row = |point: &Point| {
+    let row = |point: &GrowthPoint| {
         [
-            digits(point.topics),
+            format_number(point.topics),
             Unit::PerSecond.show(point.pushed),
-            digits(point.reference.machines),
-            digits(point.trunkline.machines),
-            digits(point.reference.price),
-            digits(point.trunkline.price),
+            format_number(point.reference.machines),
+            format_number(point.trunkline.machines),
+            format_number(point.reference.price),
+            format_number(point.trunkline.price),
         ]
     };
     let headings =
@@ -65,22 +65,22 @@ fn year(plan: &Plan) -> (Table<2>, String) {
         return ((headings, Vec::new()), "There are too many failures in a year to simulate one.".to_owned());
     };
     let rows = year.rows.iter().map(|row| [row.what.to_owned(), row.outside.show()]).collect();
-    let told = format!(
+    let caption = format!(
         "Means of {} simulated years (seed {}), with 95 % confidence intervals where at least {HITS_MIN} years had any.",
-        digits(f64::from(year.years)),
+        format_number(f64::from(year.years)),
         year.seed,
     );
-    ((headings, rows), told)
+    ((headings, rows), caption)
 }
 
 /// Returns the table of simulated message losses with the loss budget, and its caption.
 fn losses(plan: &Plan) -> Option<(Table<3>, String)> {
     let year = plan.year.as_ref()?;
-    let budget = format!("≤ {}", digits(year.loss_budget));
+    let budget = format!("≤ {}", format_number(year.loss_budget));
     let rows = year.losses.iter().map(|loss| [loss.what.to_owned(), loss.lost.show(), budget.clone()]);
-    let told = format!(
+    let caption = format!(
         "Means of as many years as it takes to lose {} datacenters, likewise.",
-        digits(f64::from(year.destroyed)),
+        format_number(f64::from(year.destroyed)),
     );
-    Some(((["a year of failures", "messages lost", "budget"], rows.collect()), told))
+    Some(((["a year of failures", "messages lost", "budget"], rows.collect()), caption))
 }

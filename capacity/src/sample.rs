@@ -6,24 +6,24 @@
 use std::fmt::Write as _;
 
 use self::Target::{AtMost, Within};
-use crate::failure::Failure;
+use crate::failure::PlanError;
 use crate::inputs::{self, Inputs};
 use crate::measured::{self, Measured};
-use crate::sheet::Sheet;
+use crate::sheet::Worksheet;
 use crate::term::Term;
 use crate::trunkline;
-use crate::unit::{Unit, digits};
+use crate::unit::{Unit, format_number};
 
 /// The fraction of the machine's CPU that the cluster should use, which leaves the rest to the load
 /// generator.
-const BUSY: f64 = 0.5;
+const CPU_FRACTION: f64 = 0.5;
 const BYTES: Target = Within(0.2);
 const PROCESSOR: Target = Within(0.3);
 
 /// A workload that fits one machine. It has the plan's message size, and the plan's message rate and
 /// subscribers per topic.
 #[derive(Clone, Debug)]
-pub struct Sample {
+pub struct SampleLoad {
     /// Messages pushed per second.
     pub rate: u32,
     /// The number of topics.
@@ -39,12 +39,12 @@ pub struct Sample {
     /// This load as a fraction of the plan's peak.
     share: f64,
     datacenters: f64,
-    plan: Sheet,
+    plan: Worksheet,
 }
 
 /// The measurements from running a [`SampleLoad`]. A value of `None` is reported as not measured.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct SampleResults {
     /// The date of the run.
     pub day: String,
     /// The Git commit that was measured.
@@ -62,7 +62,7 @@ pub struct Seen {
     /// The growth of all stores' data in bytes per second.
     pub growth: Option<f64>,
     /// The stores' own forecast of `growth`, taken halfway through the run.
-    pub growth_foreseen: Option<f64>,
+    pub growth_forecast: Option<f64>,
     /// The 99th percentile of the push latency in seconds.
     pub push_time: Option<f64>,
     /// The 99th percentile of the pop latency in seconds.
@@ -80,9 +80,9 @@ enum Target {
 }
 
 struct Row {
-    what: &'static str,
+    label: &'static str,
     /// The names of the plan's lines that give the prediction.
-    by: String,
+    source: String,
     unit: Unit,
     predicted: Option<f64>,
     measured: Option<f64>,
@@ -90,17 +90,17 @@ struct Row {
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts of what fits one machine")]
-fn whole(count: f64) -> u32 {
+fn round_count(count: f64) -> u32 {
     count.round().max(1.0) as u32
 }
 
-impl Sample {
+impl SampleLoad {
     /// Scales the workload of `inputs.toml` to a machine with `cores` cores that runs all datacenters and the
     /// load generator.
     ///
     /// # Errors
     /// Returns [`PlanError::Input`] if a built-in file is invalid.
-    pub fn fitting(cores: usize) -> Result<Self, Failure> {
+    pub fn for_cores(cores: usize) -> Result<Self, PlanError> {
         let inputs = Inputs::read(inputs::DEFAULT.0, inputs::DEFAULT.1, &[])?;
         let measured = Measured::read(measured::DEFAULT.0, measured::DEFAULT.1)?;
         Ok(Self::new(&inputs, &measured, cores))
@@ -109,21 +109,21 @@ impl Sample {
     #[allow(clippy::cast_precision_loss, reason = "no machine has 2^52 cores")]
     fn new(inputs: &Inputs, measured: &Measured, cores: usize) -> Self {
         let load = &inputs.load;
-        let (topics_each, of_topic) =
+        let (topics_each, topic_rate) =
             (load.topics_per_consumer.value, load.messages_per_topic.value * load.peak.value);
-        let subscribers_a_topic = load.consumers.value / load.topics.value;
-        let pops = subscribers_a_topic * topics_each;
+        let subscribers_per_topic = load.consumers.value / load.topics.value;
+        let pops = subscribers_per_topic * topics_each;
         let message_time = measured.cpu_per_push.value + pops * measured.cpu_per_pop.value;
-        let peak = of_topic * load.topics.value;
-        let rate = whole((cores as f64 * BUSY / message_time).min(peak));
-        let topics = whole(f64::from(rate) / of_topic);
-        let subscribers = whole(f64::from(topics) * subscribers_a_topic);
+        let peak = topic_rate * load.topics.value;
+        let rate = round_count((cores as f64 * CPU_FRACTION / message_time).min(peak));
+        let topics = round_count(f64::from(rate) / topic_rate);
+        let subscribers = round_count(f64::from(topics) * subscribers_per_topic);
         Self {
             rate,
             topics,
             subscribers,
-            topics_each: whole(topics_each),
-            message_bytes: whole(load.message_size.value),
+            topics_each: round_count(topics_each),
+            message_bytes: round_count(load.message_size.value),
             old_reads: f64::from(rate) * pops * (1.0 - load.recent_reads.value),
             share: f64::from(rate) / peak,
             datacenters: inputs.datacenters.count.value,
@@ -132,9 +132,9 @@ impl Sample {
     }
 
     /// Returns a one-line description of the load.
-    pub fn told(&self) -> String {
+    pub fn describe(&self) -> String {
         let Self { rate, topics, subscribers, topics_each, message_bytes, share, .. } = self;
-        let count = |count: &u32| digits(f64::from(*count));
+        let count = |count: &u32| format_number(f64::from(*count));
         format!(
             "{} messages of {} a second, {} of the plan's peak: {} topics, {} subscribers of {topics_each} topics each",
             count(rate),
@@ -146,15 +146,15 @@ impl Sample {
     }
 
     /// Returns a Markdown table that compares the plan's predictions with `results`.
-    pub fn table(&self, seen: &Seen) -> String {
-        let Seen { day, commit, cores, seconds, .. } = seen;
+    pub fn table(&self, results: &SampleResults) -> String {
+        let SampleResults { day, commit, cores, seconds, .. } = results;
         let mut text = format!(
             "{day}, commit {commit}, {cores} cores for cluster and load together, for {}: {}.\n\n\
              | what | by which lines of the plan | predicted | measured | off by | target | |\n|---|---|---|---|---|---|---|\n",
             Unit::Time.show(*seconds),
-            self.told(),
+            self.describe(),
         );
-        for row in self.rows(seen) {
+        for row in self.rows(results) {
             let _ = writeln!(text, "| {} |", row.cells().join(" | "));
         }
         text
@@ -163,52 +163,59 @@ impl Sample {
     /// Returns the label and the sum of the named lines, multiplied by `times`.
     fn line(&self, names: &[&str], times: f64) -> (String, Option<f64>) {
         let values: Option<Vec<f64>> = names.iter().map(|name| Some(self.plan.get(name)?.value)).collect();
-        let by = names.join(" + ");
-        let by = if times > 1.0 { format!("{by} × {}", digits(times)) } else { by };
-        (by, values.map(|values| values.iter().sum::<f64>() * times))
+        let source = names.join(" + ");
+        let source = if times > 1.0 { format!("{source} × {}", format_number(times)) } else { source };
+        (source, values.map(|values| values.iter().sum::<f64>() * times))
     }
 
-    fn rows(&self, seen: &Seen) -> [Row; 8] {
-        let a_second = |all: Option<f64>| Some(all? / seen.seconds);
-        let row = |what, (by, predicted), unit, measured: Option<f64>, target| {
+    fn rows(&self, results: &SampleResults) -> [Row; 8] {
+        let per_second = |all: Option<f64>| Some(all? / results.seconds);
+        let row = |label, (source, predicted), unit, measured: Option<f64>, target| {
             // A short trial may measure zero, which counts as not measured.
             let measured = measured.filter(|value| *value > 0.0);
-            Row { what, by, unit, predicted, measured, target }
+            Row { label, source, unit, predicted, measured, target }
         };
         let line = |name: &str| self.line(&[name], 1.0);
-        let foreseen = ("what stores said halfway, in `trunkline status`".to_owned(), seen.growth_foreseen);
+        let forecast =
+            ("what stores said halfway, in `trunkline status`".to_owned(), results.growth_forecast);
         let entries = ["ordering entries in bytes", "position entries in bytes"];
         [
             row(
                 "cores",
                 line("cores in use everywhere"),
                 Unit::Factor,
-                a_second(seen.cpu_seconds),
+                per_second(results.cpu_seconds),
                 PROCESSOR,
             ),
             row(
                 "between datacenters",
                 line("traffic between datacenters"),
                 Unit::BitsPerSecond,
-                a_second(seen.wan_bytes),
+                per_second(results.wan_bytes),
                 BYTES,
             ),
             row(
                 "growth of all disks",
                 self.line(&["storage of a datacenter"], self.datacenters),
                 Unit::BytesPerSecond,
-                seen.growth,
+                results.growth,
                 BYTES,
             ),
-            row("the same, foreseen", foreseen, Unit::BytesPerSecond, seen.growth, BYTES),
-            row("Raft", self.line(&entries, 1.0), Unit::BytesPerSecond, a_second(seen.raft_bytes), AtMost),
-            row("99 % of pushes", line("push, measured round trips"), Unit::Time, seen.push_time, AtMost),
-            row("99 % of pops", line("pop, measured round trips"), Unit::Time, seen.pop_time, AtMost),
+            row("the same, foreseen", forecast, Unit::BytesPerSecond, results.growth, BYTES),
+            row(
+                "Raft",
+                self.line(&entries, 1.0),
+                Unit::BytesPerSecond,
+                per_second(results.raft_bytes),
+                AtMost,
+            ),
+            row("99 % of pushes", line("push, measured round trips"), Unit::Time, results.push_time, AtMost),
+            row("99 % of pops", line("pop, measured round trips"), Unit::Time, results.pop_time, AtMost),
             row(
                 "99 % visible everywhere",
                 line("visible everywhere, measured round trips"),
                 Unit::Time,
-                seen.visible_time,
+                results.visible_time,
                 AtMost,
             ),
         ]
@@ -217,7 +224,7 @@ impl Sample {
 
 /// Computes the plan for this load. The retention is one second, so the stored bytes equal the growth per
 /// second.
-fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: [u32; 2]) -> Sheet {
+fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: [u32; 2]) -> Worksheet {
     let mut inputs = inputs.clone();
     let load = &mut inputs.load;
     let (rate, topics) = (f64::from(rate), f64::from(topics));
@@ -228,7 +235,7 @@ fn plan(inputs: &Inputs, measured: &Measured, rate: u32, [topics, subscribers]: 
     load.retention = Term::new("retention", 1.0, Unit::Time);
     // The test machine has the disk that was measured, not an HDD.
     inputs.hdd = inputs.ssd.clone();
-    trunkline::answer(&inputs, measured).0
+    trunkline::compute(&inputs, measured).0
 }
 
 impl Row {
@@ -245,8 +252,8 @@ impl Row {
             AtMost => error >= 0.0,
         });
         [
-            self.what.to_owned(),
-            self.by,
+            self.label.to_owned(),
+            self.source,
             shown(self.predicted),
             shown(self.measured),
             // Adding 0.0 turns -0 into +0.
@@ -268,35 +275,35 @@ impl Row {
 mod tests {
     use super::*;
 
-    fn sample(cores: usize) -> Sample {
+    fn sample(cores: usize) -> SampleLoad {
         let inputs = Inputs::read(inputs::DEFAULT.0, inputs::DEFAULT.1, &[]).expect("inputs");
         let measured = include_str!("../tests/measured.toml");
-        Sample::new(&inputs, &Measured::read("measured.toml", measured).expect("constants"), cores)
+        SampleLoad::new(&inputs, &Measured::read("measured.toml", measured).expect("constants"), cores)
     }
 
     #[test]
-    fn a_sample_has_the_shape_of_the_plan_and_is_no_larger() {
+    fn sample_keeps_plan_proportions() {
         for cores in [1, 2, 3, 4, 16, 64] {
-            let Sample { rate, topics, subscribers, topics_each, message_bytes, old_reads, .. } =
+            let SampleLoad { rate, topics, subscribers, topics_each, message_bytes, old_reads, .. } =
                 sample(cores);
             assert_eq!((topics_each, message_bytes), (5, 5_000));
             assert_eq!(subscribers * topics_each, topics * 10, "each topic has as many subscribers");
-            let of_topic = f64::from(rate) / f64::from(topics) * 86_400.0 / 1.25;
-            assert!((9_900.0..10_100.0).contains(&of_topic), "{of_topic} messages a day");
+            let topic_rate = f64::from(rate) / f64::from(topics) * 86_400.0 / 1.25;
+            assert!((9_900.0..10_100.0).contains(&topic_rate), "{topic_rate} messages a day");
             assert!((old_reads / f64::from(rate) - 0.5).abs() < 1e-9, "5 % of ten pops");
             assert!(topics <= 5_000 && rate <= 723);
         }
         // Half of two cores, at 2.36 ms for a message and ten times 0.786 ms for its pops.
         assert_eq!(
-            sample(2).told(),
+            sample(2).describe(),
             "98 messages of 5 kB a second, 13.5 % of the plan's peak: 677 topics, 1,354 subscribers of 5 topics each"
         );
     }
 
     /// The predictions: 98 /s × 10.2 ms; × 5 kB × 2.12; × 5 kB × 1.1 × 6 copies; × (10.1 + 10 × 100) B.
     #[test]
-    fn what_was_seen_stands_beside_what_the_plan_says() {
-        let seen = Seen {
+    fn table_compares_predictions_with_results() {
+        let results = SampleResults {
             day: "2026-12-18".to_owned(),
             commit: "0123".to_owned(),
             cores: 2,
@@ -305,12 +312,12 @@ mod tests {
             wan_bytes: Some(103.88e6),
             raft_bytes: Some(1e6),
             growth: Some(3e6),
-            growth_foreseen: Some(2e6),
+            growth_forecast: Some(2e6),
             push_time: Some(0.1),
             pop_time: Some(0.02),
             visible_time: None,
         };
-        let table = sample(2).table(&seen);
+        let table = sample(2).table(&results);
         let rows: Vec<&str> = table.lines().skip(4).collect();
         assert_eq!(
             rows,

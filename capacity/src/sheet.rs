@@ -7,7 +7,7 @@ use crate::unit::Unit;
 
 /// The calculation of one model, grouped by the questions of Google's design method (NALSD).
 #[derive(Clone, Debug, Serialize)]
-pub struct Sheet {
+pub struct Worksheet {
     /// One section per question, in the method's order.
     pub sections: Vec<Section>,
     /// The index of the section that receives new lines.
@@ -65,7 +65,7 @@ impl Line {
     }
 }
 
-impl Sheet {
+impl Worksheet {
     pub(crate) fn new() -> Self {
         let sections = QUESTIONS.map(|question| Section { question, lines: Vec::new() });
         Self { sections: sections.into(), current: 0 }
@@ -73,7 +73,7 @@ impl Sheet {
 
     /// Directs the following lines to the section of `question`. Models compute in dependency order, which
     /// differs from the order of the sections.
-    pub(crate) fn ask(&mut self, question: &str) {
+    pub(crate) fn select_section(&mut self, question: &str) {
         let at = self.sections.iter().position(|section| section.question == question);
         self.current = at.expect("there are no questions but these");
     }

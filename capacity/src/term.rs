@@ -6,7 +6,7 @@
 use std::borrow::Borrow;
 use std::ops::{Add, Div, Mul, Sub};
 
-use crate::unit::{Unit, digits};
+use crate::unit::{Unit, format_number};
 
 /// A value with its formula, written once with names and once with the values substituted.
 #[derive(Clone, Debug)]
@@ -33,39 +33,39 @@ impl Term {
 
     /// Returns a numeric literal.
     pub(crate) fn number(value: f64) -> Self {
-        Self::new(&digits(value), value, Unit::Factor)
+        Self::new(&format_number(value), value, Unit::Factor)
     }
 
     /// Returns a value whose derivation is described in words instead of a formula.
-    pub(crate) fn said(value: f64, unit: Unit, words: &str) -> Self {
+    pub(crate) fn described(value: f64, unit: Unit, words: &str) -> Self {
         Self::new(words, value, unit)
     }
 
     /// Rounds up to an integer.
-    pub(crate) fn up(self) -> Self {
+    pub(crate) fn ceil(self) -> Self {
         // Do not round up a value that exceeds an integer only by floating-point error.
         let value = (self.value * (1.0 - 1e-12)).ceil();
-        self.within("⌈", "⌉", value)
+        self.enclose("⌈", "⌉", value)
     }
 
     /// Rounds up to one significant digit, counted in `unit`: 28.9 becomes 30.
-    pub(crate) fn up_to_one_digit(self, unit: f64) -> Self {
+    pub(crate) fn ceil_to_one_digit(self, unit: f64) -> Self {
         let step = unit * 10_f64.powf((self.value / unit).log10().floor());
         let value = (self.value / step * (1.0 - 1e-12)).ceil() * step;
-        self.within("up to one digit (", ")", value)
+        self.enclose("up to one digit (", ")", value)
     }
 
-    pub(crate) fn most(self, other: Self) -> Self {
+    pub(crate) fn max(self, other: Self) -> Self {
         let value = self.value.max(other.value);
-        self.either("most of", other, value)
+        self.binary_function("most of", other, value)
     }
 
-    pub(crate) fn least(self, other: Self) -> Self {
+    pub(crate) fn min(self, other: Self) -> Self {
         let value = self.value.min(other.value);
-        self.either("least of", other, value)
+        self.binary_function("least of", other, value)
     }
 
-    fn within(self, before: &str, after: &str, value: f64) -> Self {
+    fn enclose(self, before: &str, after: &str, value: f64) -> Self {
         Self {
             value,
             formula: format!("{before}{}{after}", self.formula),
@@ -74,7 +74,7 @@ impl Term {
         }
     }
 
-    fn either(self, which: &str, other: Self, value: f64) -> Self {
+    fn binary_function(self, which: &str, other: Self, value: f64) -> Self {
         Self {
             value,
             formula: format!("{which} ({}; {})", self.formula, other.formula),
@@ -85,11 +85,11 @@ impl Term {
 
     /// Combines two terms with the operator `sign`. `required` has the lowest precedence at which each side
     /// needs no parentheses.
-    fn join(&self, sign: &str, other: &Self, value: f64, binding: Binding, least: [Binding; 2]) -> Self {
-        let side = |term: &Self, text: &str, least| {
-            if term.binding < least { format!("({text})") } else { text.to_owned() }
+    fn join(&self, sign: &str, other: &Self, value: f64, binding: Binding, required: [Binding; 2]) -> Self {
+        let side = |term: &Self, text: &str, required| {
+            if term.binding < required { format!("({text})") } else { text.to_owned() }
         };
-        let [left, right] = least;
+        let [left, right] = required;
         let both = |ours: &str, others: &str| {
             format!("{} {sign} {}", side(self, ours, left), side(other, others, right))
         };
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_formula_has_the_parentheses_that_it_needs() {
+    fn formula_has_minimal_parentheses() {
         let [a, b, c] =
             [("a", 6.0), ("b", 2.0), ("c", 1.0)].map(|(name, value)| Term::new(name, value, Unit::Factor));
         for (term, value, formula, figures) in [
@@ -143,8 +143,8 @@ mod tests {
             (&a / (&b * &c), 3.0, "a ÷ (b × c)", "6 ÷ (2 × 1)"),
             (&a / &b * &c, 3.0, "a ÷ b × c", "6 ÷ 2 × 1"),
             (&a - (&b - &c), 5.0, "a − (b − c)", "6 − (2 − 1)"),
-            ((&c / &b).up() * &a, 6.0, "⌈c ÷ b⌉ × a", "⌈1 ÷ 2⌉ × 6"),
-            (a.clone().most(&b * &c), 6.0, "most of (a; b × c)", "most of (6; 2 × 1)"),
+            ((&c / &b).ceil() * &a, 6.0, "⌈c ÷ b⌉ × a", "⌈1 ÷ 2⌉ × 6"),
+            (a.clone().max(&b * &c), 6.0, "most of (a; b × c)", "most of (6; 2 × 1)"),
         ] {
             assert!((term.value - value).abs() < 1e-9, "{formula}: {}", term.value);
             assert_eq!((term.formula.as_str(), term.figures.as_str()), (formula, figures));
@@ -152,9 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn rounding_up_ignores_the_last_bits() {
-        assert_eq!(Term::number(0.1 * 3.0 * 10.0).up().value, 3.0);
-        assert_eq!(Term::number(28.9).up_to_one_digit(1.0).value, 30.0);
-        assert_eq!(Term::number(289.0).up_to_one_digit(1.0).value, 300.0);
+    fn ceil_ignores_floating_point_error() {
+        assert_eq!(Term::number(0.1 * 3.0 * 10.0).ceil().value, 3.0);
+        assert_eq!(Term::number(28.9).ceil_to_one_digit(1.0).value, 30.0);
+        assert_eq!(Term::number(289.0).ceil_to_one_digit(1.0).value, 300.0);
     }
 }

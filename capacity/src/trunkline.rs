@@ -5,7 +5,7 @@
 //! - `latency` computes the latency budget of each operation and ack level.
 //! - `resilience` computes the remaining capacity, the message loss and the repair time after a failure.
 
-mod fronts;
+mod frontends;
 mod latency;
 mod resilience;
 mod stores;
@@ -14,7 +14,7 @@ use crate::demand::{Demand, demand};
 use crate::inputs::Inputs;
 use crate::measured::Measured;
 use crate::reference::wan_price;
-use crate::sheet::{FEASIBLE, Sheet};
+use crate::sheet::{FEASIBLE, Worksheet};
 use crate::term::Term;
 use crate::unit::Unit;
 
@@ -23,7 +23,7 @@ use crate::unit::Unit;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fleet {
     pub(crate) stores: f64,
-    pub(crate) fronts: f64,
+    pub(crate) frontends: f64,
     /// The stores' disk type, `hdd` or `ssd`.
     pub(crate) medium: &'static str,
     /// The bytes on the disk of one store.
@@ -49,32 +49,32 @@ pub(crate) struct Fleet {
 }
 
 /// Computes the worksheet and the deployment of Trunkline's design.
-pub(crate) fn answer(inputs: &Inputs, measured: &Measured) -> (Sheet, Fleet) {
-    let mut sheet = Sheet::new();
+pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet) {
+    let mut sheet = Worksheet::new();
     let demand = demand(inputs, &mut sheet);
     let traffic = traffic(inputs, measured, &demand, &mut sheet);
-    sheet.ask(FEASIBLE);
-    let stores = stores::answer(inputs, measured, &demand, &mut sheet);
-    let fronts = fronts::answer(inputs, measured, &demand, &mut sheet);
-    let machines = sheet.line("machines of a datacenter", Unit::Count, &fronts.count + &stores.count);
+    sheet.select_section(FEASIBLE);
+    let stores = stores::compute(inputs, measured, &demand, &mut sheet);
+    let frontends = frontends::compute(inputs, measured, &demand, &mut sheet);
+    let machines = sheet.line("machines of a datacenter", Unit::Count, &frontends.count + &stores.count);
     sheet.line("machines", Unit::Count, machines * &inputs.datacenters.count);
     let wan = wan_price(inputs, traffic, &mut sheet);
-    let fronts_price = &fronts.count * &inputs.datacenters.count * &inputs.ssd.price;
+    let fronts_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
     sheet.line("price", Unit::PerMonth, &stores.price + fronts_price + wan);
-    latency::answer(inputs, measured, &stores, &mut sheet);
-    let (losses, repair) = resilience::answer(inputs, measured, &demand, &stores, &fronts, &mut sheet);
+    latency::compute(inputs, measured, &stores, &mut sheet);
+    let (losses, repair) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
     let fleet = Fleet {
         stores: stores.count.value,
-        fronts: fronts.count.value,
+        frontends: frontends.count.value,
         medium: stores.machine.name,
         stored: repair.stored.value,
         memory: stores.memory.value,
         cache: stores.cache.value,
-        cores: fronts.cores.value,
-        entries: fronts.entries,
+        cores: frontends.cores.value,
+        entries: frontends.entries,
         refill: repair.refill.value,
         pushed: demand.pushed_peak.value,
-        commit: stores.cycle.value,
+        commit: stores.commit_interval.value,
         lag: losses.lag.value,
         loss_budget: losses.budget.value,
     };
@@ -82,7 +82,7 @@ pub(crate) fn answer(inputs: &Inputs, measured: &Measured) -> (Sheet, Fleet) {
 }
 
 /// Writes the traffic lines. Returns the average total WAN traffic in bytes per second.
-fn traffic(inputs: &Inputs, measured: &Measured, demand: &Demand, sheet: &mut Sheet) -> Term {
+fn traffic(inputs: &Inputs, measured: &Measured, demand: &Demand, sheet: &mut Worksheet) -> Term {
     let (load, datacenters) = (&inputs.load, &inputs.datacenters);
     let push = &demand.pushed_peak * &load.message_size;
     sheet.line("push traffic, in and out", Unit::BitsPerSecond, push);

@@ -73,7 +73,7 @@ const TARIFF: &Scale = &[("USD/GB", 1e-9), ("USD/TB", 1e-12)];
 
 impl Unit {
     /// Returns the accepted suffixes and their scale factors.
-    const fn names(self) -> &'static Scale {
+    const fn suffixes(self) -> &'static Scale {
         match self {
             Count | Factor => &[("", 1.0)],
             Share => &[("%", 0.01)],
@@ -111,12 +111,12 @@ impl Unit {
         let end = text.find(|letter| !is_of_number(letter)).unwrap_or(text.len());
         let (number, name) = text.split_at(end);
         let number: f64 = number.replace([',', '_'], "").parse().ok()?;
-        let (_, scale) = self.names().iter().find(|(known, _)| *known == name.trim())?;
-        self.admit(number * scale)
+        let (_, scale) = self.suffixes().iter().find(|(known, _)| *known == name.trim())?;
+        self.validate(number * scale)
     }
 
     /// Returns `number` if it is in the valid range of this unit.
-    pub(crate) fn admit(self, number: f64) -> Option<f64> {
+    pub(crate) fn validate(self, number: f64) -> Option<f64> {
         // The limit keeps products of a few values finite.
         const MAX: f64 = 1e18;
         let is_possible = match self {
@@ -136,21 +136,21 @@ impl Unit {
         let decimal = |value: f64, unit: &str| {
             let (prefix, scale) =
                 DECIMAL.into_iter().find(|(_, scale)| value.abs() >= *scale).unwrap_or(("", 1.0));
-            format!("{} {prefix}{unit}", digits(value / scale))
+            format!("{} {prefix}{unit}", format_number(value / scale))
         };
         match self {
-            Count | Factor => digits(value),
-            Share => format!("{} %", digits(value * 100.0)),
+            Count | Factor => format_number(value),
+            Share => format!("{} %", format_number(value * 100.0)),
             Time => show_time(value),
             Bytes => decimal(value, "B"),
             BytesPerSecond => decimal(value, "B/s"),
             BytesPerDay => decimal(value * DAY, "B/day"),
             BitsPerSecond => decimal(value * 8.0, "b/s"),
-            PerSecond => format!("{} /s", digits(value)),
-            PerDay => format!("{} /day", digits(value * DAY)),
-            PerYear => format!("{} /year", digits(value * YEAR)),
-            PerMonth => format!("{} USD/month", digits(value)),
-            PerByte => format!("{} USD/GB", digits(value * 1e9)),
+            PerSecond => format!("{} /s", format_number(value)),
+            PerDay => format!("{} /day", format_number(value * DAY)),
+            PerYear => format!("{} /year", format_number(value * YEAR)),
+            PerMonth => format!("{} USD/month", format_number(value)),
+            PerByte => format!("{} USD/GB", format_number(value * 1e9)),
         }
     }
 }
@@ -164,13 +164,13 @@ fn show_time(seconds: f64) -> String {
         (1.0, 1.0, "s"),
         (1e-3, 1e-3, "ms"),
     ];
-    let step = STEPS.into_iter().find(|(least, _, _)| seconds >= *least);
+    let step = STEPS.into_iter().find(|(min, _, _)| seconds >= *min);
     let (_, scale, unit) = step.unwrap_or((0.0, 1e-6, "µs"));
-    format!("{} {unit}", digits(seconds / scale))
+    format!("{} {unit}", format_number(seconds / scale))
 }
 
 /// Formats `value` with at least three significant digits, thousands separators and no trailing zeros.
-pub(crate) fn digits(value: f64) -> String {
+pub(crate) fn format_number(value: f64) -> String {
     const STEPS: [f64; 7] = [100.0, 10.0, 1.0, 0.1, 0.01, 0.001, 0.000_1];
     let decimals =
         if value == 0.0 { 0 } else { STEPS.iter().take_while(|step| value.abs() < **step).count() };
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_is_shown_again() {
+    fn parse_and_show_round_trip() {
         for (unit, text) in [
             (Count, "5,000"),
             (Factor, "1.25"),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_another_unit_or_out_of_bounds_is_refused() {
+    fn parse_rejects_invalid_values() {
         for (unit, text) in [
             (Time, "5 kB"),
             (Time, "5"),
@@ -240,7 +240,7 @@ mod tests {
         ] {
             assert_eq!(unit.parse(text), None, "{unit:?} {text}");
         }
-        assert_eq!(Factor.admit(f64::NAN), None);
+        assert_eq!(Factor.validate(f64::NAN), None);
         assert_eq!(PerYear.parse("0 /year"), Some(0.0));
     }
 
@@ -254,7 +254,7 @@ mod tests {
             (99.99, "100"),
             (-1_234.5, "-1,234"),
         ] {
-            assert_eq!(digits(value), shown);
+            assert_eq!(format_number(value), shown);
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 /// The WAN delay in seconds that is included in `visible-time` of `measured.toml`, at the real round trips.
-pub(crate) const OF_VISIBLE_TIME: f64 = 0.105;
+pub(crate) const WAN_IN_VISIBLE_TIME: f64 = 0.105;
 /// The WAN delay in seconds that is included in `ordered-time`, at round trips of 150 ms.
-pub(crate) const OF_ORDERED_TIME: f64 = 0.3;
+pub(crate) const WAN_IN_ORDERED_TIME: f64 = 0.3;
 
 /// The round-trip times in seconds between datacenters, by index.
 #[derive(Clone, Debug)]
@@ -16,18 +16,18 @@ pub(crate) struct Wan {
 
 /// The sequential WAN delays of ordering a message, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Order {
+pub(crate) struct OrderingDelay {
     /// Time until the leader learns that the message is durable in two datacenters.
-    pub(crate) evidence: f64,
+    pub(crate) replication: f64,
     /// Time until a majority has the Raft entry.
     pub(crate) commit: f64,
     /// Time until the waiting datacenter learns of the commit.
-    pub(crate) tell: f64,
+    pub(crate) notify: f64,
 }
 
-impl Order {
+impl OrderingDelay {
     fn total(&self) -> f64 {
-        self.evidence + self.commit + self.tell
+        self.replication + self.commit + self.notify
     }
 
     fn slower(self, other: Self) -> Self {
@@ -61,13 +61,13 @@ impl Wan {
 
     /// Returns the datacenters with the fastest commit, where `trunkline-placement` puts the leaders.
     fn leaders(&self) -> Vec<usize> {
-        let least = self.all().map(|leader| self.commit(leader)).fold(f64::INFINITY, f64::min);
-        self.all().filter(|leader| self.commit(*leader) <= least).collect()
+        let fastest = self.all().map(|leader| self.commit(leader)).fold(f64::INFINITY, f64::min);
+        self.all().filter(|leader| self.commit(*leader) <= fastest).collect()
     }
 
     /// Returns the time until `leader` learns of a second durable copy. A remote message proves it by
     /// arriving. A local message needs a round trip to the nearest other datacenter.
-    fn evidence(&self, origin: usize, leader: usize) -> f64 {
+    fn replication(&self, origin: usize, leader: usize) -> f64 {
         if origin == leader {
             let others = self.all().filter(|to| *to != origin).map(|to| self.trip(origin, to));
             others.fold(f64::INFINITY, f64::min)
@@ -76,24 +76,25 @@ impl Wan {
         }
     }
 
-    fn slowest_order(&self, tell: impl Fn(usize, usize) -> f64) -> Order {
-        let mut slowest = Order::default();
+    fn slowest_order(&self, notify: impl Fn(usize, usize) -> f64) -> OrderingDelay {
+        let mut slowest = OrderingDelay::default();
         for leader in self.leaders() {
             for origin in self.all() {
-                let (evidence, commit) = (self.evidence(origin, leader), self.commit(leader));
-                slowest = slowest.slower(Order { evidence, commit, tell: tell(origin, leader) });
+                let (replication, commit) = (self.replication(origin, leader), self.commit(leader));
+                slowest =
+                    slowest.slower(OrderingDelay { replication, commit, notify: notify(origin, leader) });
             }
         }
         slowest
     }
 
     /// Returns the delays of an ORDERED push for the worst origin and leader.
-    pub(crate) fn ordered(&self) -> Order {
+    pub(crate) fn ordered(&self) -> OrderingDelay {
         self.slowest_order(|origin, leader| self.trip(leader, origin) / 2.0)
     }
 
     /// Returns the worst-case delays until every datacenter can read a message.
-    pub(crate) fn visible(&self) -> Order {
+    pub(crate) fn visible(&self) -> OrderingDelay {
         self.slowest_order(|_, leader| self.all().map(|to| self.trip(leader, to) / 2.0).fold(0.0, f64::max))
     }
 
@@ -123,14 +124,14 @@ mod tests {
 
     /// Section 10 of the design: 2 r for ORDERED, 2.5 r until all can read; 85 to 105 ms at the measured round trips.
     #[test]
-    fn budgets_are_those_of_the_design() {
+    fn budgets_match_design() {
         let flat = wan([150.0; 3]);
-        assert_eq!(flat.ordered().total(), OF_ORDERED_TIME * 1e3);
+        assert_eq!(flat.ordered().total(), WAN_IN_ORDERED_TIME * 1e3);
         assert_eq!(flat.visible().total(), 375.0);
         assert_eq!(flat.acquire(), (150.0, 150.0));
         let real = wan([33.0, 70.0, 72.0]);
         assert_eq!(real.leaders(), [0, 1]);
-        assert_eq!(real.visible().total(), OF_VISIBLE_TIME * 1e3);
+        assert_eq!(real.visible().total(), WAN_IN_VISIBLE_TIME * 1e3);
         assert_eq!(real.ordered().total(), 105.0);
     }
 }

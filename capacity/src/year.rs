@@ -18,8 +18,8 @@ use serde::Serialize;
 
 use crate::inputs::Inputs;
 use crate::trunkline::Fleet;
-use crate::unit::digits;
-use failures::{Odds, YEAR};
+use crate::unit::format_number;
+use failures::{FailureRates, YEAR};
 
 /// Limit on the total number of simulated failures. Fewer years are simulated if necessary, to bound the run
 /// time.
@@ -28,20 +28,20 @@ const FAILURES_MAX: f64 = 2e6;
 pub(crate) const HITS_MIN: usize = 30;
 
 /// Number of datacenter losses to sample per simulated year, up to `DESTROYED_MAX` in total.
-const DESTROYED_A_YEAR: u32 = 1_000;
+const DESTROYED_PER_YEAR: u32 = 1_000;
 const DESTROYED_MAX: u32 = 1_000_000;
 
 /// The results of the failure simulation, as yearly averages.
 #[derive(Clone, Debug, Serialize)]
-pub struct Year {
+pub struct FailureSimulation {
     /// The random seed.
     pub seed: u64,
     /// The number of years that were simulated.
     pub years: u32,
     /// The outage time of each operation.
-    pub rows: Vec<Row>,
+    pub rows: Vec<OutageEstimate>,
     /// The message loss at each ack level.
-    pub losses: Vec<Loss>,
+    pub losses: Vec<LossEstimate>,
     /// The number of datacenter losses that were sampled to estimate `losses`.
     pub destroyed: u32,
     /// The number of messages that may be lost per year.
@@ -50,7 +50,7 @@ pub struct Year {
 
 /// The simulated outage time of one operation.
 #[derive(Clone, Debug, Serialize)]
-pub struct Row {
+pub struct OutageEstimate {
     /// The operation, such as "push ORDERED".
     pub what: &'static str,
     /// The minutes per year in which the operation violates its SLO.
@@ -59,7 +59,7 @@ pub struct Row {
 
 /// The simulated message loss if all messages are pushed at one ack level.
 #[derive(Clone, Debug, Serialize)]
-pub struct Loss {
+pub struct LossEstimate {
     /// The ack level, such as "push LOCAL".
     pub what: &'static str,
     /// The messages lost per year.
@@ -92,44 +92,45 @@ impl Estimate {
 
     /// Adds an independent outage that covers the fraction `share` of the year, without counting the overlap
     /// twice.
-    fn or_for(self, share: f64) -> Self {
+    fn with_outage(self, share: f64) -> Self {
         let mean = self.mean + (YEAR / 60.0 - self.mean) * share;
         Self { mean, margin: self.margin.map(|margin| margin * (1.0 - share)) }
     }
 
     pub(crate) fn show(&self) -> String {
         match self.margin {
-            Some(margin) => format!("{} ± {}", digits(self.mean), digits(margin)),
-            None => digits(self.mean),
+            Some(margin) => format!("{} ± {}", format_number(self.mean), format_number(margin)),
+            None => format_number(self.mean),
         }
     }
 }
 
 /// Simulates `years` years, or fewer if they have too many failures. Returns `None` if even one year has too
 /// many.
-pub(crate) fn simulate(inputs: &Inputs, fleet: &Fleet, years: u32, seed: u64) -> Option<Year> {
-    let odds = Odds::new(inputs, fleet);
-    let affordable = FAILURES_MAX / odds.failures_a_year().max(1.0);
+pub(crate) fn simulate(inputs: &Inputs, fleet: &Fleet, years: u32, seed: u64) -> Option<FailureSimulation> {
+    let rates = FailureRates::new(inputs, fleet);
+    let affordable = FAILURES_MAX / rates.failures_per_year().max(1.0);
     let years = (1..=years).take_while(|year| f64::from(*year) <= affordable).last()?;
     let mut random = StdRng::seed_from_u64(seed);
-    let service = outages::Service::new(inputs, fleet);
-    let outside: Vec<_> = (0..years).map(|_| service.minutes_outside(&odds.draw(&mut random))).collect();
+    let service = outages::AvailabilityModel::new(inputs, fleet);
+    let outside: Vec<_> =
+        (0..years).map(|_| service.minutes_outside(&rates.sample_year(&mut random))).collect();
     let estimate = |needs: usize| Estimate::of(outside.iter().map(move |year| year[needs]), f64::from(years));
     let rows = [
-        ("push", estimate(outages::ITSELF)),
-        ("push ORDERED", estimate(outages::MAJORITY)),
-        ("push EVERYWHERE", estimate(outages::ALL).or_for(failures::destroyed(inputs))),
-        ("pop", estimate(outages::ITSELF)),
-        ("visible everywhere", estimate(outages::MAJORITY)),
+        ("push", estimate(outages::NEEDS_LOCAL)),
+        ("push ORDERED", estimate(outages::NEEDS_MAJORITY)),
+        ("push EVERYWHERE", estimate(outages::NEEDS_ALL).with_outage(failures::destroyed_fraction(inputs))),
+        ("pop", estimate(outages::NEEDS_LOCAL)),
+        ("visible everywhere", estimate(outages::NEEDS_MAJORITY)),
     ];
-    let destroyed = years.saturating_mul(DESTROYED_A_YEAR).min(DESTROYED_MAX);
-    let lost = losses::Exposure::new(inputs, fleet).in_a_year(destroyed, &mut random);
+    let destroyed = years.saturating_mul(DESTROYED_PER_YEAR).min(DESTROYED_MAX);
+    let lost = losses::LossModel::new(inputs, fleet).yearly_loss(destroyed, &mut random);
     let losses = losses::LEVELS.into_iter().zip(lost);
-    Some(Year {
+    Some(FailureSimulation {
         seed,
         years,
-        rows: rows.map(|(what, outside)| Row { what, outside }).into(),
-        losses: losses.map(|(what, lost)| Loss { what, lost }).collect(),
+        rows: rows.map(|(what, outside)| OutageEstimate { what, outside }).into(),
+        losses: losses.map(|(what, lost)| LossEstimate { what, lost }).collect(),
         destroyed,
         loss_budget: fleet.loss_budget * YEAR,
     })
@@ -140,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interval_needs_years_that_had_any() {
+    fn margin_needs_enough_nonzero_samples() {
         let of = |hit: usize| Estimate::of((0..1_000).map(|year| if year < hit { 20.0 } else { 0.0 }), 1e3);
         assert_eq!(of(0).show(), "0");
         assert_eq!(of(29).show(), "0.58");
@@ -149,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_anyway_does_not_count_twice() {
+    fn overlapping_outages_count_once() {
         let half = Estimate { mean: YEAR / 120.0, margin: Some(8.0) };
-        assert_eq!(half.or_for(0.5), Estimate { mean: YEAR / 80.0, margin: Some(4.0) });
+        assert_eq!(half.with_outage(0.5), Estimate { mean: YEAR / 80.0, margin: Some(4.0) });
     }
 }

@@ -56,7 +56,7 @@ fn methods(descriptors: &FileDescriptorSet, package: &str) -> Result<String, Box
                 code,
                 "/// Methods of `{package}.{}`.\npub mod {} {{",
                 service.name(),
-                snake(service.name())
+                snake_case(service.name())
             )?;
             for method in &service.method {
                 let kind = if method.client_streaming() || method.server_streaming() {
@@ -68,9 +68,9 @@ fn methods(descriptors: &FileDescriptorSet, package: &str) -> Result<String, Box
                     code,
                     "    pub const {}: crate::method::{kind}<super::{}, super::{}> =\n        \
                      crate::method::{kind}::new(\"/{package}.{}/{}\");",
-                    snake(method.name()).to_uppercase(),
-                    last(method.input_type()),
-                    last(method.output_type()),
+                    snake_case(method.name()).to_uppercase(),
+                    unqualified(method.input_type()),
+                    unqualified(method.output_type()),
                     service.name(),
                     method.name(),
                 )?;
@@ -81,11 +81,11 @@ fn methods(descriptors: &FileDescriptorSet, package: &str) -> Result<String, Box
     Ok(code)
 }
 
-fn last(name: &str) -> &str {
+fn unqualified(name: &str) -> &str {
     name.rsplit('.').next().unwrap_or(name)
 }
 
-fn snake(camel: &str) -> String {
+fn snake_case(camel: &str) -> String {
     let mut snake = String::new();
     for (index, c) in camel.char_indices() {
         if c.is_ascii_uppercase() && index > 0 {

@@ -15,9 +15,9 @@ use trunkline_transport::GrpcTransport;
 pub fn client() -> anyhow::Result<Client> {
     let endpoints = match std::env::var("TRUNKLINE_ENDPOINTS") {
         Ok(endpoints) => endpoints.parse().context("TRUNKLINE_ENDPOINTS")?,
-        Err(_) => Endpoints::of_dev(),
+        Err(_) => Endpoints::dev(),
     };
-    let process = OsProcess::new(|why| panic!("{why}")).process();
+    let process = OsProcess::new(|reason| panic!("{reason}")).process();
     let network = Network::new(GrpcTransport::new(process.clone(), "example".into(), None));
     Ok(Client::new(network, process, &endpoints, Options::default()))
 }
@@ -26,7 +26,11 @@ pub fn client() -> anyhow::Result<Client> {
 ///
 /// # Errors
 /// Fails if the payload cannot be fetched.
-pub async fn whole(client: &Client, topic: &str, delivery: &Delivery) -> Result<Message, Status> {
+pub async fn message_with_payload(
+    client: &Client,
+    topic: &str,
+    delivery: &Delivery,
+) -> Result<Message, Status> {
     let mut message = delivery.message().clone();
     if delivery.received().large.is_some() {
         message.payload = client.fetch(topic, delivery.id()).all().await?;

@@ -10,8 +10,8 @@ fn main() {
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         println!("cargo::rerun-if-changed={log}");
     }
-    let said = std::env::var("TRUNKLINE_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = said.or_else(|| git(&["rev-parse", "HEAD"])).unwrap_or_else(|| "unknown".to_owned());
+    let from_env = std::env::var("TRUNKLINE_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let commit = from_env.or_else(|| git(&["rev-parse", "HEAD"])).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=TRUNKLINE_BUILT_COMMIT={commit}");
     let is_dev = std::env::var("PROFILE").is_ok_and(|profile| profile == "debug");
     println!("cargo::rustc-env=TRUNKLINE_BUILD_NOTE={}", if is_dev { " dev build" } else { "" });

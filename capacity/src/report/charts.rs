@@ -5,15 +5,15 @@ use std::error::Error;
 
 use plotters::prelude::*;
 
-use crate::plan::{Plan, Point, Size};
-use crate::unit::digits;
+use crate::plan::{ClusterSize, GrowthPoint, Plan};
+use crate::unit::format_number;
 
 pub(crate) const MACHINES: &str = "machines.svg";
 pub(crate) const PRICE: &str = "price.svg";
 
 const SIZE: (u32, u32) = (860, 480);
-const THEIRS: RGBColor = RGBColor(176, 96, 16);
-const OURS: RGBColor = RGBColor(16, 96, 160);
+const REFERENCE_COLOR: RGBColor = RGBColor(176, 96, 16);
+const TRUNKLINE_COLOR: RGBColor = RGBColor(16, 96, 160);
 
 /// Returns the SVG contents of [`MACHINES`] and [`PRICE`].
 pub(crate) fn draw(plan: &Plan) -> Result<[String; 2], Box<dyn Error>> {
@@ -27,17 +27,19 @@ fn chart(
     plan: &Plan,
     title: &str,
     load: &str,
-    x: fn(&Point) -> f64,
-    y: fn(&Size) -> f64,
+    x: fn(&GrowthPoint) -> f64,
+    y: fn(&ClusterSize) -> f64,
 ) -> Result<String, Box<dyn Error>> {
-    let [theirs, ours] =
-        [|point: &Point| point.reference, |point: &Point| point.trunkline].map(|size: fn(&Point) -> Size| {
-            plan.growth.iter().map(|at| (x(at), y(&size(at)))).collect::<Vec<_>>()
-        });
-    let all = || theirs.iter().chain(&ours);
+    let [reference, trunkline] =
+        [|point: &GrowthPoint| point.reference, |point: &GrowthPoint| point.trunkline].map(
+            |size: fn(&GrowthPoint) -> ClusterSize| {
+                plan.growth.iter().map(|at| (x(at), y(&size(at)))).collect::<Vec<_>>()
+            },
+        );
+    let all = || reference.iter().chain(&trunkline);
     let range = |of: fn(&(f64, f64)) -> f64| {
-        let least = all().map(of).fold(f64::INFINITY, f64::min);
-        least..all().map(of).fold(least * 10.0, f64::max)
+        let min = all().map(of).fold(f64::INFINITY, f64::min);
+        min..all().map(of).fold(min * 10.0, f64::max)
     };
     let mut svg = String::new();
     {
@@ -53,13 +55,14 @@ fn chart(
         chart
             .configure_mesh()
             .x_desc(load)
-            .x_label_formatter(&|value| digits(*value))
-            .y_label_formatter(&|value| digits(*value))
+            .x_label_formatter(&|value| format_number(*value))
+            .y_label_formatter(&|value| format_number(*value))
             .light_line_style(WHITE)
             .draw()?;
-        for (name, color, points) in
-            [("reference", THEIRS, theirs.clone()), ("trunkline", OURS, ours.clone())]
-        {
+        for (name, color, points) in [
+            ("reference", REFERENCE_COLOR, reference.clone()),
+            ("trunkline", TRUNKLINE_COLOR, trunkline.clone()),
+        ] {
             chart
                 .draw_series(LineSeries::new(points, color.stroke_width(2)))?
                 .label(name)

@@ -2,22 +2,22 @@
 
 use super::charts;
 use crate::plan::Plan;
-use crate::sheet::{Line, Sheet};
+use crate::sheet::{Line, Worksheet};
 
-pub(crate) fn whole(plan: &Plan) -> String {
+pub(crate) fn render(plan: &Plan) -> String {
     let mut text = String::from(
         "# Capacity plan\n\nWritten by `trunkline plan --output`. How to read it: docs/capacity.md.\n\n## Side by side\n",
     );
-    for (question, rows) in super::beside(plan) {
+    for (question, rows) in super::side_by_side(plan) {
         text += &format!("\n{question}\n\n{}", table(["", "reference", "trunkline"], rows));
     }
     let (headings, growth) = super::growth(plan);
     text += &format!("\n## As the load grows\n\n{}", table(headings, growth));
     text += &format!("\n![Machines]({})\n\n![Price]({})\n", charts::MACHINES, charts::PRICE);
-    let ((headings, rows), told) = super::year(plan);
-    text += &format!("\n## A year of failures\n\n{}\n{told}\n", table(headings, rows));
-    if let Some(((headings, rows), told)) = super::losses(plan) {
-        text += &format!("\n{}\n{told}\n", table(headings, rows));
+    let ((headings, rows), caption) = super::year(plan);
+    text += &format!("\n## A year of failures\n\n{}\n{caption}\n", table(headings, rows));
+    if let Some(((headings, rows), caption)) = super::losses(plan) {
+        text += &format!("\n{}\n{caption}\n", table(headings, rows));
     }
     for (name, sheet) in [("The reference answer", &plan.reference), ("Trunkline", &plan.trunkline)] {
         text += &format!("\n## {name}, line by line\n{}", formulas(sheet));
@@ -25,7 +25,7 @@ pub(crate) fn whole(plan: &Plan) -> String {
     text
 }
 
-fn formulas(sheet: &Sheet) -> String {
+fn formulas(sheet: &Worksheet) -> String {
     let row = |line: &Line| {
         let figures = if line.is_plain() { String::new() } else { line.figures.clone() };
         [line.name.clone(), line.shown.clone(), line.formula.clone(), figures, line.note.clone()]

@@ -4,12 +4,12 @@ use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 
 use crate::plan::Plan;
-use crate::sheet::Sheet;
+use crate::sheet::Worksheet;
 
 /// Renders both models side by side, the growth table and the failure simulation.
 pub(crate) fn both(plan: &Plan) -> String {
     let mut rows = Vec::new();
-    for (question, lines) in super::beside(plan) {
+    for (question, lines) in super::side_by_side(plan) {
         rows.push([question.to_owned(), String::new(), String::new()]);
         rows.extend(lines.into_iter().map(|[name, theirs, ours]| [format!("  {name}"), theirs, ours]));
     }
@@ -26,39 +26,39 @@ pub(crate) fn both(plan: &Plan) -> String {
 }
 
 pub(crate) fn year(plan: &Plan) -> String {
-    let ((headings, rows), told) = super::year(plan);
-    let mut text = format!("{}{told}\n", table(headings, rows, true));
-    if let Some(((headings, rows), told)) = super::losses(plan) {
-        text += &format!("\n{}{told}\n", table(headings, rows, true));
+    let ((headings, rows), caption) = super::year(plan);
+    let mut text = format!("{}{caption}\n", table(headings, rows, true));
+    if let Some(((headings, rows), caption)) = super::losses(plan) {
+        text += &format!("\n{}{caption}\n", table(headings, rows, true));
     }
     text
 }
 
-const NAMES: &str = "A name in a formula is another line, or a key of capacity/inputs.toml or capacity/measured.toml, with spaces.
+const FORMULA_LEGEND: &str = "A name in a formula is another line, or a key of capacity/inputs.toml or capacity/measured.toml, with spaces.
 What else there is, and why each line is so: docs/capacity.md
 ";
 
 /// Renders one model with the formula and the note of each line.
-pub(crate) fn formulas(sheet: &Sheet) -> String {
+pub(crate) fn formulas(sheet: &Worksheet) -> String {
     let mut text = String::new();
     let width = sheet.lines().map(|line| line.name.chars().count()).max().unwrap_or_default();
     let shown = sheet.lines().map(|line| line.shown.chars().count()).max().unwrap_or_default();
     for section in sheet.sections.iter().filter(|section| !section.lines.is_empty()) {
         text += &format!("{}\n", section.question);
         for line in &section.lines {
-            let how = [line.formula.as_str(), &line.figures].join(" = ");
-            let how = if line.is_plain() { &line.formula } else { &how };
-            text += &format!("  {:width$}  {:shown$}  {how}\n", line.name, line.shown);
+            let derivation = [line.formula.as_str(), &line.figures].join(" = ");
+            let derivation = if line.is_plain() { &line.formula } else { &derivation };
+            text += &format!("  {:width$}  {:shown$}  {derivation}\n", line.name, line.shown);
             if !line.note.is_empty() {
                 text += &format!("  {:width$}  {:shown$}  ({})\n", "", "", line.note);
             }
         }
     }
-    text + "\n" + NAMES
+    text + "\n" + FORMULA_LEGEND
 }
 
 /// Renders a table. If `align_right` is set, all columns except the first are right-aligned.
-fn table<const N: usize>(headings: [&str; N], rows: Vec<[String; N]>, right: bool) -> String {
+fn table<const N: usize>(headings: [&str; N], rows: Vec<[String; N]>, align_right: bool) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING).set_header(headings.map(str::to_uppercase));
     for row in rows {
@@ -66,7 +66,7 @@ fn table<const N: usize>(headings: [&str; N], rows: Vec<[String; N]>, right: boo
     }
     for (number, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
-        if right && number > 0 {
+        if align_right && number > 0 {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }

@@ -1,11 +1,11 @@
 //! Computes the remaining capacity, the message loss and the repair time after a failure.
 
-use super::fronts::Fronts;
+use super::frontends::Frontends;
 use super::stores::Stores;
 use crate::demand::Demand;
 use crate::inputs::Inputs;
 use crate::measured::Measured;
-use crate::sheet::{RESILIENT, Sheet};
+use crate::sheet::{RESILIENT, Worksheet};
 use crate::term::Term;
 use crate::unit::Unit;
 
@@ -23,22 +23,28 @@ pub(super) struct Repair {
     pub(super) refill: Term,
 }
 
-pub(super) fn answer(
+pub(super) fn compute(
     inputs: &Inputs,
     measured: &Measured,
     demand: &Demand,
     stores: &Stores<'_>,
-    fronts: &Fronts,
-    sheet: &mut Sheet,
+    frontends: &Frontends,
+    sheet: &mut Worksheet,
 ) -> (Losses, Repair) {
-    sheet.ask(RESILIENT);
-    left(inputs, demand, stores, fronts, sheet);
-    let losses = lost(inputs, demand, stores, sheet);
-    (losses, repaired(inputs, measured, demand, stores, sheet))
+    sheet.select_section(RESILIENT);
+    remaining_capacity(inputs, demand, stores, frontends, sheet);
+    let losses = message_loss(inputs, demand, stores, sheet);
+    (losses, repair(inputs, measured, demand, stores, sheet))
 }
 
 /// Checks the capacity at peak load after losing a datacenter (N+1) and one more machine (N+2).
-fn left(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, fronts: &Fronts, sheet: &mut Sheet) {
+fn remaining_capacity(
+    inputs: &Inputs,
+    demand: &Demand,
+    stores: &Stores<'_>,
+    frontends: &Frontends,
+    sheet: &mut Worksheet,
+) {
     let (design, datacenters) = (&inputs.trunkline, &inputs.datacenters.count);
     let one = Term::number(1.0);
     let others = datacenters - &one;
@@ -47,7 +53,7 @@ fn left(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, fronts: &Fronts, 
     let majority = Term::number((datacenters.value * design.voters.value / 2.0).floor() + 1.0);
     sheet.at_least("voters, a datacenter and a machine are gone", Unit::Count, votes, &majority);
     sheet.note("of each group; the bound is a majority");
-    let used = &fronts.cores / ((&fronts.count - &one) * &inputs.ssd.cores);
+    let used = &frontends.cores / ((&frontends.count - &one) * &inputs.ssd.cores);
     sheet.at_most("cores of a front in use, both are gone", Unit::Share, used, &design.busy);
     let reads = &stores.reads / &stores.machine.random_reads;
     sheet.at_most("disk time for reads, both are gone", Unit::Share, reads, &design.reads);
@@ -55,46 +61,48 @@ fn left(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, fronts: &Fronts, 
 }
 
 /// Computes the message loss from single failures. A test compares it with the simulation in `year::losses`.
-fn lost(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &mut Sheet) -> Losses {
+fn message_loss(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &mut Worksheet) -> Losses {
     let failures = &inputs.failures;
     let budget = sheet.line("loss budget", Unit::PerDay, &demand.pushed * &inputs.objectives.loss);
-    let way = inputs.wans.iter().map(|(_, wan)| wan.slowest() / 2.0).fold(0.0, f64::max);
-    let lag = Term::new("slowest way", way, Unit::Time) + &inputs.trunkline.tick + &stores.cycle;
+    let one_way = inputs.wans.iter().map(|(_, wan)| wan.slowest() / 2.0).fold(0.0, f64::max);
+    let lag =
+        Term::new("slowest way", one_way, Unit::Time) + &inputs.trunkline.tick + &stores.commit_interval;
     let lag = sheet.step("until another datacenter has a push", Unit::Time, lag);
     let here = &demand.pushed_peak / &inputs.datacenters.count;
     let at_once = sheet.line("lost with all disks of a datacenter", Unit::Factor, &here * &lag);
     sheet.note("messages, at LOCAL; at ORDERED none, and with a single machine none");
-    let waiting = sheet.line("the same if it was cut off before", Unit::Factor, here * &failures.cut.away);
+    let waiting =
+        sheet.line("the same if it was cut off before", Unit::Factor, here * &failures.cut.duration);
     sheet.note("messages that waited on its disks for the WAN to come back");
     // On average, the disks are destroyed halfway through a partition.
-    let cut_off = &failures.cut.often * &failures.cut.away * waiting / Term::number(2.0);
-    let local = &inputs.datacenters.count * &failures.destroyed.often * (at_once + cut_off);
+    let cut_off = &failures.cut.frequency * &failures.cut.duration * waiting / Term::number(2.0);
+    let local = &inputs.datacenters.count * &failures.destroyed.frequency * (at_once + cut_off);
     let local = sheet.at_most("lost at LOCAL", Unit::PerYear, local, &budget);
     sheet.note("messages, if all are pushed so, and always as many as at the peak");
-    let often = &failures.machine.often + &failures.disk.often + &failures.datacenter.often;
+    let frequency = &failures.machine.frequency + &failures.disk.frequency + &failures.datacenter.frequency;
     // A crash loses the group commit in flight and, on average, half of the next one.
-    let none = &demand.pushed_peak * Term::number(1.5) * &stores.cycle * often + local;
+    let none = &demand.pushed_peak * Term::number(1.5) * &stores.commit_interval * frequency + local;
     sheet.at_most("lost at NONE", Unit::PerYear, none, &budget);
     sheet.note("and what was in the memory of a store");
     Losses { budget, lag }
 }
 
-fn repaired(
+fn repair(
     inputs: &Inputs,
     measured: &Measured,
     demand: &Demand,
     stores: &Stores<'_>,
-    sheet: &mut Sheet,
+    sheet: &mut Worksheet,
 ) -> Repair {
-    let stored = sheet.line("data of a store", Unit::Bytes, &stores.kept / &stores.count);
-    let speed = &stores.intake * &inputs.trunkline.repair;
+    let stored = sheet.line("data of a store", Unit::Bytes, &stores.stored / &stores.count);
+    let speed = &stores.write_rate * &inputs.trunkline.repair;
     let speed = sheet.step("speed of refilling a store", Unit::BytesPerSecond, speed);
     let refill = sheet.line("time to refill a store", Unit::Time, &stored / &speed);
     sheet.note("after its disk is lost");
     let traffic = speed * &stores.count / &inputs.datacenters.copies;
     sheet.at_most("traffic to refill a datacenter", Unit::BitsPerSecond, traffic, &inputs.datacenters.link);
     sheet.note("in the same time: one copy comes over the WAN, the others from beside");
-    let missed = &demand.pushed_peak * &inputs.failures.datacenter.away;
+    let missed = &demand.pushed_peak * &inputs.failures.datacenter.duration;
     let missed = sheet.step("messages that a datacenter missed", Unit::Factor, missed);
     sheet.note("when it was away and its disks survived");
     // Assume that production is no faster than the benchmark machine.

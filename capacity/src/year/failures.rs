@@ -3,17 +3,17 @@
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::inputs::{Absence, Inputs};
+use crate::inputs::{FailureRate, Inputs};
 use crate::trunkline::Fleet;
 
 pub(super) const YEAR: f64 = 365.0 * 86_400.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FailureKind {
     /// A store goes down and returns with its disk.
     Store,
     /// A frontend machine goes down and returns with its disk.
-    Front,
+    Frontend,
     /// A store's disk is destroyed.
     Disk,
     /// A datacenter goes down and comes back with its disks.
@@ -25,52 +25,52 @@ pub(super) enum Kind {
 /// One failure. `from` and `until` are seconds since the start of the year.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Failure {
-    pub(super) kind: Kind,
+    pub(super) kind: FailureKind,
     pub(super) datacenter: usize,
     pub(super) from: f64,
     pub(super) until: f64,
 }
 
 /// The cluster-wide yearly frequency and the duration of each kind of failure.
-pub(super) struct Odds {
-    kinds: [(Kind, f64, f64); 5],
+pub(super) struct FailureRates {
+    kinds: [(FailureKind, f64, f64); 5],
     datacenters: usize,
 }
 
-impl Odds {
+impl FailureRates {
     pub(super) fn new(inputs: &Inputs, fleet: &Fleet) -> Self {
         let failures = &inputs.failures;
         let datacenters = inputs.datacenters.count.value;
-        let of = |kind, each: f64, absence: &Absence| {
-            (kind, each * datacenters * absence.often.value * YEAR, absence.away.value)
+        let of = |kind, each: f64, rate: &FailureRate| {
+            (kind, each * datacenters * rate.frequency.value * YEAR, rate.duration.value)
         };
-        let (disk, disk_a_year, disk_away) = of(Kind::Disk, fleet.stores, &failures.disk);
+        let (disk, disk_per_year, disk_duration) = of(FailureKind::Disk, fleet.stores, &failures.disk);
         let kinds = [
-            of(Kind::Store, fleet.stores, &failures.machine),
-            of(Kind::Front, fleet.fronts, &failures.machine),
-            (disk, disk_a_year, disk_away + fleet.refill),
-            of(Kind::Datacenter, 1.0, &failures.datacenter),
-            of(Kind::Cut, 1.0, &failures.cut),
+            of(FailureKind::Store, fleet.stores, &failures.machine),
+            of(FailureKind::Frontend, fleet.frontends, &failures.machine),
+            (disk, disk_per_year, disk_duration + fleet.refill),
+            of(FailureKind::Datacenter, 1.0, &failures.datacenter),
+            of(FailureKind::Cut, 1.0, &failures.cut),
         ];
         Self { kinds, datacenters: inputs.datacenters.names.len() }
     }
 
-    pub(super) fn failures_a_year(&self) -> f64 {
-        self.kinds.iter().map(|(_, often, _)| often).sum()
+    pub(super) fn failures_per_year(&self) -> f64 {
+        self.kinds.iter().map(|(_, frequency, _)| frequency).sum()
     }
 
     /// Returns the failures of one year, sorted by start time. Each kind is a Poisson process.
-    pub(super) fn draw(&self, random: &mut StdRng) -> Vec<Failure> {
+    pub(super) fn sample_year(&self, random: &mut StdRng) -> Vec<Failure> {
         let mut failures = Vec::new();
-        for &(kind, often, away) in self.kinds.iter().filter(|(_, often, _)| *often > 0.0) {
+        for &(kind, frequency, duration) in self.kinds.iter().filter(|(_, frequency, _)| *frequency > 0.0) {
             let mut from = 0.0;
             loop {
-                from -= (1.0 - random.random::<f64>()).ln() / often * YEAR;
+                from -= (1.0 - random.random::<f64>()).ln() / frequency * YEAR;
                 if from >= YEAR {
                     break;
                 }
                 let datacenter = random.random_range(0..self.datacenters);
-                failures.push(Failure { kind, datacenter, from, until: from + away });
+                failures.push(Failure { kind, datacenter, from, until: from + duration });
             }
         }
         failures.sort_by(|a, b| a.from.total_cmp(&b.from));
@@ -80,7 +80,7 @@ impl Odds {
 
 /// Returns the fraction of time in which some datacenter is destroyed with all its disks. This is computed
 /// because it is too rare to sample.
-pub(super) fn destroyed(inputs: &Inputs) -> f64 {
-    let Absence { often, away } = &inputs.failures.destroyed;
-    1.0 - (-inputs.datacenters.count.value * often.value * away.value).exp()
+pub(super) fn destroyed_fraction(inputs: &Inputs) -> f64 {
+    let FailureRate { frequency, duration } = &inputs.failures.destroyed;
+    1.0 - (-inputs.datacenters.count.value * frequency.value * duration.value).exp()
 }

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 
 use super::Estimate;
 use super::failures::YEAR;
-use crate::inputs::{Absence, Inputs};
+use crate::inputs::{FailureRate, Inputs};
 use crate::trunkline::Fleet;
 
 /// The ack levels, from weakest to strongest.
@@ -22,28 +22,28 @@ const RESTARTS: u32 = 10_000;
 type Lost = [f64; 4];
 
 /// The parameters that determine message loss. Times are in seconds, and rates are per second.
-pub(super) struct Exposure {
+pub(super) struct LossModel {
     datacenters: usize,
     pushed: f64,
     /// The push rate of one datacenter.
-    here: f64,
+    local_pushed: f64,
     /// The number of retained messages.
-    kept: f64,
+    retained: f64,
     /// For store restarts and for datacenter restarts: the cluster-wide frequency, and the affected fraction
     /// of pushes.
     restarts: [(f64, f64); 2],
     commit: f64,
     /// The time until a push has reached another datacenter.
     lag: f64,
-    cut: Absence,
-    down: Absence,
+    cut: FailureRate,
+    down: FailureRate,
     /// The rate at which one datacenter is destroyed.
-    destroyed: Absence,
+    destroyed: FailureRate,
 }
 
 /// The state of the cluster when a datacenter is destroyed. Times are in seconds before that moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Moment {
+struct ClusterState {
     /// How long the datacenter had been partitioned.
     cut: f64,
     /// How long all surviving datacenters had been down or partitioned. `None` if there are no survivors.
@@ -52,19 +52,19 @@ struct Moment {
     other_gone: Option<f64>,
 }
 
-impl Exposure {
+impl LossModel {
     pub(super) fn new(inputs: &Inputs, fleet: &Fleet) -> Self {
         let (failures, datacenters) = (&inputs.failures, inputs.datacenters.count.value);
         let stores = datacenters * fleet.stores;
-        let of_store = failures.machine.often.value + failures.disk.often.value;
+        let of_store = failures.machine.frequency.value + failures.disk.frequency.value;
         Self {
             datacenters: inputs.datacenters.names.len(),
             pushed: fleet.pushed,
-            here: fleet.pushed / datacenters,
-            kept: fleet.pushed * inputs.load.retention.value,
+            local_pushed: fleet.pushed / datacenters,
+            retained: fleet.pushed * inputs.load.retention.value,
             restarts: [
                 (stores * of_store, 1.0 / stores),
-                (datacenters * failures.datacenter.often.value, 1.0 / datacenters),
+                (datacenters * failures.datacenter.frequency.value, 1.0 / datacenters),
             ],
             commit: fleet.commit,
             lag: fleet.lag,
@@ -75,36 +75,36 @@ impl Exposure {
     }
 
     /// Estimates the yearly loss per ack level by sampling `destroyed` datacenter losses.
-    pub(super) fn in_a_year(&self, destroyed: u32, random: &mut StdRng) -> [Estimate; 4] {
-        let mut all = [Sum::default(); 4];
-        for (often, share) in self.restarts {
+    pub(super) fn yearly_loss(&self, destroyed: u32, random: &mut StdRng) -> [Estimate; 4] {
+        let mut all = [LossSum::default(); 4];
+        for (frequency, share) in self.restarts {
             // A restart loses the group commit in flight and the pushes that arrived since it started.
             let lost = |_, random: &mut StdRng| {
                 let seconds = self.commit * (1.0 + random.random::<f64>());
                 [self.pushed * share * seconds, 0.0, 0.0, 0.0]
             };
-            add(&mut all, often, RESTARTS, random, lost);
+            add(&mut all, frequency, RESTARTS, random, lost);
         }
         let mut back = vec![0.0; self.datacenters];
-        let often = self.pushed / self.here * self.destroyed.often.value;
-        add(&mut all, often, destroyed, random, |now, random| {
+        let frequency = self.pushed / self.local_pushed * self.destroyed.frequency.value;
+        add(&mut all, frequency, destroyed, random, |now, random| {
             let which = random.random_range(0..self.datacenters);
             let moment = self.moment(which, now, &back, random);
-            back[which] = now + self.destroyed.away.value;
+            back[which] = now + self.destroyed.duration.value;
             self.lost(moment)
         });
         all.map(|sum| sum.estimate())
     }
 
     /// Samples the cluster's state at `now`. `back` has the time at which each destroyed datacenter returns.
-    fn moment(&self, destroyed: usize, now: f64, back: &[f64], random: &mut StdRng) -> Moment {
-        let mut moment = Moment { cut: since(&self.cut, random), ..Moment::default() };
+    fn moment(&self, destroyed: usize, now: f64, back: &[f64], random: &mut StdRng) -> ClusterState {
+        let mut moment = ClusterState { cut: sample_elapsed(&self.cut, random), ..ClusterState::default() };
         for (_, back) in back.iter().enumerate().filter(|(other, _)| *other != destroyed) {
             if *back > now {
-                let gone = now - (back - self.destroyed.away.value);
+                let gone = now - (back - self.destroyed.duration.value);
                 moment.other_gone = Some(moment.other_gone.map_or(gone, |last| last.min(gone)));
             } else {
-                let behind = since(&self.cut, random).max(since(&self.down, random));
+                let behind = sample_elapsed(&self.cut, random).max(sample_elapsed(&self.down, random));
                 // The survivor that was reachable most recently has the most messages.
                 moment.behind = Some(moment.behind.map_or(behind, |least| least.min(behind)));
             }
@@ -112,9 +112,9 @@ impl Exposure {
         moment
     }
 
-    fn lost(&self, moment: Moment) -> Lost {
-        let Some(behind) = moment.behind else { return [self.kept; 4] };
-        let local = self.here * (self.lag + behind.max(moment.cut));
+    fn lost(&self, moment: ClusterState) -> Lost {
+        let Some(behind) = moment.behind else { return [self.retained; 4] };
+        let local = self.local_pushed * (self.lag + behind.max(moment.cut));
         // An ordered message is in two datacenters. It is lost only if both are destroyed before a third
         // receives it.
         let ordered = moment.other_gone.map_or(0.0, |gone| self.pushed * (behind - gone).max(0.0));
@@ -123,21 +123,21 @@ impl Exposure {
 }
 
 /// Samples how long a failure of this kind has lasted at a random moment. This is nearly always zero.
-fn since(absence: &Absence, random: &mut StdRng) -> f64 {
-    let share = (absence.often.value * absence.away.value).min(1.0);
-    let place = random.random::<f64>();
-    if place < share { place / share * absence.away.value } else { 0.0 }
+fn sample_elapsed(rate: &FailureRate, random: &mut StdRng) -> f64 {
+    let share = (rate.frequency.value * rate.duration.value).min(1.0);
+    let sample = random.random::<f64>();
+    if sample < share { sample / share * rate.duration.value } else { 0.0 }
 }
 
 /// Accumulates the yearly message loss of one ack level.
 #[derive(Clone, Copy, Default)]
-struct Sum {
+struct LossSum {
     mean: f64,
     variance: f64,
     hits: usize,
 }
 
-impl Sum {
+impl LossSum {
     fn estimate(self) -> Estimate {
         Estimate::new(self.mean, self.variance.sqrt(), self.hits)
     }
@@ -146,18 +146,18 @@ impl Sum {
 /// Samples `draws` failures of one kind and adds their yearly loss to `all`. `lost` receives the time of each
 /// failure.
 fn add(
-    all: &mut [Sum; 4],
-    often: f64,
+    all: &mut [LossSum; 4],
+    frequency: f64,
     draws: u32,
     random: &mut StdRng,
     mut lost: impl FnMut(f64, &mut StdRng) -> Lost,
 ) {
-    if often <= 0.0 {
+    if frequency <= 0.0 {
         return;
     }
     let (mut now, mut sums) = (0.0, [(0.0, 0.0, 0); 4]);
     for _ in 0..draws {
-        now -= (1.0 - random.random::<f64>()).ln() / often;
+        now -= (1.0 - random.random::<f64>()).ln() / frequency;
         for ((sum, squares, hits), lost) in sums.iter_mut().zip(lost(now, random)) {
             *sum += lost;
             *squares += lost * lost;
@@ -179,14 +179,14 @@ mod tests {
     use crate::inputs;
 
     /// Ten messages a second in each of three datacenters, and 1,000 in all that is kept.
-    fn exposure() -> Exposure {
+    fn model() -> LossModel {
         let inputs = Inputs::read(inputs::DEFAULT.0, inputs::DEFAULT.1, &[]).expect("inputs");
         let failures = inputs.failures;
-        Exposure {
+        LossModel {
             datacenters: 3,
             pushed: 30.0,
-            here: 10.0,
-            kept: 1_000.0,
+            local_pushed: 10.0,
+            retained: 1_000.0,
             restarts: [(0.0, 1.0); 2],
             commit: 0.1,
             lag: 0.5,
@@ -197,9 +197,9 @@ mod tests {
     }
 
     #[test]
-    fn lost_is_what_nobody_else_had() {
-        let moment = |cut, behind, other_gone| exposure().lost(Moment { cut, behind, other_gone });
-        for (what, lost, expected) in [
+    fn only_unreplicated_messages_are_lost() {
+        let moment = |cut, behind, other_gone| model().lost(ClusterState { cut, behind, other_gone });
+        for (case, lost, expected) in [
             ("what was on its way", moment(0.0, Some(0.0), None), [5.0, 5.0, 0.0, 0.0]),
             ("it was cut off", moment(60.0, Some(0.0), None), [605.0, 605.0, 0.0, 0.0]),
             ("the others were", moment(0.0, Some(20.0), None), [205.0, 205.0, 0.0, 0.0]),
@@ -207,17 +207,24 @@ mod tests {
             ("the last was away before", moment(0.0, Some(60.0), Some(20.0)), [605.0, 605.0, 1_200.0, 0.0]),
             ("all are gone", moment(0.0, None, Some(9.0)), [1_000.0; 4]),
         ] {
-            assert_eq!(lost, expected, "{what}");
+            assert_eq!(lost, expected, "{case}");
         }
     }
 
     #[test]
-    fn who_was_destroyed_is_missing_until_it_is_back() {
-        let (exposure, mut random) = (exposure(), rand::SeedableRng::seed_from_u64(1));
-        let away = exposure.destroyed.away.value;
-        let mut moment = |now| exposure.moment(0, now, &[0.0, away, away + 5.0], &mut random);
-        assert_eq!(moment(8.0), Moment { other_gone: Some(3.0), ..Moment::default() }, "none is left");
-        assert_eq!(moment(away + 1.0), Moment { behind: Some(0.0), other_gone: Some(away - 4.0), cut: 0.0 });
-        assert_eq!(moment(away + 6.0), Moment { behind: Some(0.0), ..Moment::default() });
+    fn destroyed_datacenter_is_missing_until_rebuilt() {
+        let (model, mut random) = (model(), rand::SeedableRng::seed_from_u64(1));
+        let away = model.destroyed.duration.value;
+        let mut moment = |now| model.moment(0, now, &[0.0, away, away + 5.0], &mut random);
+        assert_eq!(
+            moment(8.0),
+            ClusterState { other_gone: Some(3.0), ..ClusterState::default() },
+            "none is left"
+        );
+        assert_eq!(
+            moment(away + 1.0),
+            ClusterState { behind: Some(0.0), other_gone: Some(away - 4.0), cut: 0.0 }
+        );
+        assert_eq!(moment(away + 6.0), ClusterState { behind: Some(0.0), ..ClusterState::default() });
     }
 }

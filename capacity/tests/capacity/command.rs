@@ -4,16 +4,16 @@ use std::fs;
 use std::path::Path;
 
 use clap::Parser as _;
-use trunkline_capacity::{Args, Failure, run};
+use trunkline_capacity::{Args, PlanError, run};
 
 #[derive(clap::Parser)]
-struct Words {
+struct Cli {
     #[command(flatten)]
     args: Args,
 }
 
-fn plan(words: &str) -> Result<String, Failure> {
-    let words = Words::parse_from(std::iter::once("plan").chain(words.split_whitespace()));
+fn plan(words: &str) -> Result<String, PlanError> {
+    let words = Cli::parse_from(std::iter::once("plan").chain(words.split_whitespace()));
     let mut out = Vec::new();
     run(&words.args, &mut out).map(|()| String::from_utf8(out).expect("text"))
 }
@@ -23,7 +23,7 @@ fn root() -> &'static Path {
 }
 
 #[test]
-fn both_models_stand_side_by_side() {
+fn default_output_shows_both_models() {
     let text = plan("--years 1").expect("a plan");
     let machines = text.lines().find(|line| line.trim_start().starts_with("machines  ")).expect("a line");
     let counts: Vec<_> = machines.split_whitespace().collect();
@@ -32,20 +32,20 @@ fn both_models_stand_side_by_side() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_plan_and_another_one_does_not() {
+fn seed_determines_plan() {
     let with = |seed| plan(&format!("--years 50 --seed {seed}")).expect("a plan");
     assert_eq!(with(7), with(7));
     assert_ne!(with(7).replace("seed 7", ""), with(8).replace("seed 8", ""));
 }
 
 #[test]
-fn a_load_with_more_failures_than_can_be_simulated_still_has_a_plan() {
+fn huge_load_skips_failure_simulation() {
     let text = plan("--what-if topics=900000000,consumers=900000000").expect("a plan");
     assert!(text.contains("too many failures"), "{text}");
 }
 
 #[test]
-fn everything_is_written_on_request() {
+fn output_flag_writes_all_files() {
     let directory = tempfile::tempdir().expect("a directory");
     let output = directory.path().join("plan");
     plan(&format!("--years 50 --output {}", output.display())).expect("a plan");
@@ -60,14 +60,14 @@ fn everything_is_written_on_request() {
 }
 
 #[test]
-fn what_the_bench_has_kept_becomes_constants() {
+fn measure_derives_constants() {
     let directory = tempfile::tempdir().expect("a directory");
     let measured = directory.path().join("measured.toml");
-    let figures = root().join("capacity/tests/figures.json");
-    let words = |figures: &Path| {
-        format!("measure --figures {} --measured {} --machine laptop", figures.display(), measured.display())
+    let results = root().join("capacity/tests/figures.json");
+    let words = |results: &Path| {
+        format!("measure --figures {} --measured {} --machine laptop", results.display(), measured.display())
     };
-    plan(&words(&figures)).expect("written");
+    plan(&words(&results)).expect("written");
     let constants: toml::Table = fs::read_to_string(&measured).expect("read").parse().expect("TOML");
     for (name, value) in [
         ("cpu-per-pop", "\"200 µs\""),
@@ -98,9 +98,11 @@ fn every_line_is_explained() {
         let text = plan(&format!("--years 1 --model {model}")).expect("a plan");
         let names = text.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
         for name in names.filter(|name| !name.is_empty()) {
-            let name = ["measured", "exercise", "hdd", "ssd"].iter().fold(name.to_owned(), |name, one| {
-                name.replace(&format!(", {one} round trips"), "").replace(&format!(" on {one}"), " on …")
-            });
+            let name =
+                ["measured", "exercise", "hdd", "ssd"].iter().fold(name.to_owned(), |name, variant| {
+                    name.replace(&format!(", {variant} round trips"), "")
+                        .replace(&format!(" on {variant}"), " on …")
+                });
             assert!(page.contains(&format!("| {name} |")), "docs/capacity.md does not explain {name:?}");
         }
     }
@@ -108,7 +110,7 @@ fn every_line_is_explained() {
 
 /// Checks the sample output in the docs, which goes stale when the service is measured again.
 #[test]
-fn the_examples_of_pages_are_what_is_printed() {
+fn doc_examples_match_output() {
     for (page, command, words) in [
         ("docs/capacity.md", "$ trunkline plan --model reference", "--years 1 --model reference"),
         ("README.md", "$ make plan ", "--years 1"),

@@ -9,7 +9,7 @@ use clap::Parser as _;
 use trunkline_capacity::{Args, run};
 
 #[derive(clap::Parser)]
-struct Words {
+struct Cli {
     #[command(flatten)]
     args: Args,
 }
@@ -17,9 +17,9 @@ struct Words {
 /// Returns the output of `--emit`. It uses fixed constants, so that new measurements do not break the tests.
 fn planned(platform: &str) -> String {
     let measured = "tests/measured.toml";
-    let words = ["plan", "--years", "1", "--measured", measured, "--emit", platform];
+    let args = ["plan", "--years", "1", "--measured", measured, "--emit", platform];
     let mut out = Vec::new();
-    run(&Words::parse_from(words).args, &mut out).expect("a plan");
+    run(&Cli::parse_from(args).args, &mut out).expect("a plan");
     String::from_utf8(out).expect("text")
 }
 
@@ -56,7 +56,7 @@ const MEMORY: &str = "template/spec/containers/0/resources/limits/memory";
 const DISK: &str = "volumeClaimTemplates/0/spec/resources/requests/storage";
 
 #[test]
-fn a_component_patches_the_workloads_that_are_there() {
+fn component_patches_existing_workloads() {
     let component = planned("kubernetes");
     assert_eq!(component.matches("- target: ").count(), WORKLOADS.len());
     for workload in WORKLOADS {
@@ -69,21 +69,21 @@ fn a_component_patches_the_workloads_that_are_there() {
 }
 
 #[test]
-fn nodes_have_the_memory_and_room_that_deploy_gives_them() {
+fn resources_match_deploy() {
     let (component, nodes) = (planned("kubernetes"), read("compose/nodes.yml"));
     for workload in WORKLOADS.into_iter().filter(|workload| *workload != STORE) {
         let memory = patched(&component, workload, MEMORY);
         assert!(memory.is_some(), "{component}");
         assert_eq!(memory, after(&nodes, &format!("  {}:", workload[1]), "mem_limit: "), "{workload:?}");
     }
-    let least = after(&read("kubernetes/base/message-id.yaml"), "  volumeClaimTemplates:", "storage: ");
-    assert_eq!(patched(&component, WORKLOADS[2], DISK), least, "its entries alone need less");
+    let minimum = after(&read("kubernetes/base/message-id.yaml"), "  volumeClaimTemplates:", "storage: ");
+    assert_eq!(patched(&component, WORKLOADS[2], DISK), minimum, "its entries alone need less");
 }
 
 /// The cache is 1.39 GB of filters plus the default 0.5 GiB, so a store needs 2 GiB more than nodes.yml gives
 /// it.
 #[test]
-fn the_cache_of_a_planned_store_has_room_for_its_filters() {
+fn store_cache_fits_filters() {
     let (component, nodes) = (planned("kubernetes"), read("compose/nodes.yml"));
     assert!(component.contains("args/-, value: storage.block-cache=2GiB }"), "{component}");
     assert_eq!(patched(&component, STORE, MEMORY), Some(8));
@@ -107,7 +107,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Follows the instructions at the top of the generated component.
 #[test]
-fn kustomize_takes_the_component_into_a_datacenter() {
+fn kustomize_accepts_component() {
     let directory = tempfile::tempdir().expect("a directory");
     let kubernetes = directory.path().join("kubernetes");
     copy(&deploy().join("kubernetes"), &kubernetes);
@@ -123,8 +123,8 @@ fn kustomize_takes_the_component_into_a_datacenter() {
         Err(error) if error.kind() == ErrorKind::NotFound => return, // Where it is not installed.
         rendered => rendered.expect("it runs"),
     };
-    let told = String::from_utf8_lossy(&rendered.stderr);
-    assert!(rendered.status.success(), "{told}");
+    let stderr = String::from_utf8_lossy(&rendered.stderr);
+    assert!(rendered.status.success(), "{stderr}");
     let text = String::from_utf8(rendered.stdout).expect("text");
     let store = text.split("\n---\n").find(|part| {
         part.contains("\nkind: StatefulSet\n") && part.contains("\n  name: nyc-message-store\n")
@@ -141,7 +141,7 @@ fn kustomize_takes_the_component_into_a_datacenter() {
 
 /// The file in deploy/compose has fewer nodes, and some of them are only in its larger profile.
 #[test]
-fn a_planned_datacenter_has_all_that_the_one_in_deploy_has() {
+fn compose_output_contains_deployed_file() {
     let (planned, deployed) = (planned("compose"), read("compose/nyc.yml"));
     let mut lines = planned.lines();
     for line in deployed.lines().filter(|line| !line.starts_with('#') && !line.contains("profiles: ")) {

@@ -6,17 +6,17 @@ use trunkline_types::limits;
 const TEXT: &str = DEFAULT_INPUTS.1;
 
 #[track_caller]
-fn assert_refused(text: &str, changes: &[&str], told: &str) {
+fn assert_rejected(text: &str, changes: &[&str], expected: &str) {
     let changes: Vec<_> = changes.iter().map(|change| (*change).to_owned()).collect();
-    let failure = Inputs::read("ours.toml", text, &changes).expect_err(told);
+    let failure = Inputs::read("ours.toml", text, &changes).expect_err(expected);
     assert_eq!((failure.code(), failure.to_string().lines().count()), (2, 1), "{failure}");
-    assert_eq!(failure.to_string(), told);
+    assert_eq!(failure.to_string(), expected);
 }
 
 #[test]
-fn a_bad_file_is_refused_with_its_key_and_what_is_expected() {
+fn file_error_names_key_and_expectation() {
     let time = "expected a time with its unit, such as \"100 days\" or \"33 ms\"";
-    for (old, new, told) in [
+    for (old, new, expected) in [
         ("retention = \"100 days\"\n", "", format!("load.retention is missing, {time}")),
         ("\"100 days\"", "\"-100 days\"", format!("load.retention is \"-100 days\", {time}")),
         ("\"100 days\"", "\"100 kB\"", format!("load.retention is \"100 kB\", {time}")),
@@ -49,20 +49,20 @@ fn a_bad_file_is_refused_with_its_key_and_what_is_expected() {
         ),
     ] {
         assert!(TEXT.contains(old), "{old}");
-        assert_refused(&TEXT.replacen(old, new, 1), &[], &format!("ours.toml: {told}"));
+        assert_rejected(&TEXT.replacen(old, new, 1), &[], &format!("ours.toml: {expected}"));
     }
 }
 
 #[test]
-fn what_is_no_toml_is_refused_with_its_line() {
+fn syntax_error_names_line() {
     let failure = Inputs::read("ours.toml", "[load]\ntopics = = 3", &[]).expect_err("no TOML");
     assert!(failure.to_string().starts_with("ours.toml: line 2 is not TOML: "), "{failure}");
     assert_eq!(failure.to_string().lines().count(), 1);
 }
 
 #[test]
-fn a_bad_change_is_refused_as_one() {
-    for (change, told) in [
+fn invalid_override_is_rejected() {
+    for (change, expected) in [
         ("retention", "\"retention\" is not an override, expected KEY=VALUE such as retention=365d"),
         ("sizes=5kB", "\"sizes\" is not a key, expected one of ours.toml"),
         (
@@ -72,12 +72,12 @@ fn a_bad_change_is_refused_as_one() {
         ("size=5kb", "load.message-size is \"5kb\", expected a size with its unit, such as \"5 kB\""),
         ("copies=0", "datacenters.copies is \"0\", expected a whole number above 0, such as 3"),
     ] {
-        assert_refused(TEXT, &[change], &format!("--what-if: {told}"));
+        assert_rejected(TEXT, &[change], &format!("--what-if: {expected}"));
     }
 }
 
 #[test]
-fn a_key_may_be_named_by_its_end() {
+fn override_accepts_key_suffix() {
     for change in [
         "retention=365d",
         "size=20kB",
@@ -91,11 +91,11 @@ fn a_key_may_be_named_by_its_end() {
 }
 
 #[test]
-fn large_payloads_are_planned_with_the_limits_of_the_service() {
+fn chunk_inputs_match_service_limits() {
     let inputs: toml::Table = TEXT.parse().expect("TOML");
     let of = |key: &str| inputs["trunkline"][key].to_string();
     assert_eq!(of("chunk"), format!("\"{} KiB\"", limits::PAYLOAD_CHUNK_BYTES / 1_024));
     assert_eq!(of("chunks-uploaded"), limits::UPLOAD_CHUNKS_AHEAD.to_string());
     // Of what a store may ask for, one payload takes no more than half.
-    assert_eq!(of("chunks-fetched"), (limits::PAYLOAD_CHUNKS_ASKED_MAX / 2).to_string());
+    assert_eq!(of("chunks-fetched"), (limits::PAYLOAD_CHUNKS_IN_FLIGHT_MAX / 2).to_string());
 }

@@ -1,7 +1,7 @@
 //! Checks the numbers that the models compute.
 
 use proptest::prelude::*;
-use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Measured, Plan, Sheet};
+use trunkline_capacity::{DEFAULT_INPUTS, Inputs, Measured, Plan, Worksheet};
 
 /// Fixed constants, so that new measurements do not break the tests.
 const MEASURED: &str = include_str!("../measured.toml");
@@ -12,7 +12,7 @@ fn plan(changes: &[String]) -> Plan {
     Plan::new(&inputs, &measured, 1, 1)
 }
 
-fn shown<'a>(sheet: &'a Sheet, name: &str) -> &'a str {
+fn shown<'a>(sheet: &'a Worksheet, name: &str) -> &'a str {
     &sheet.get(name).unwrap_or_else(|| panic!("there is no line {name}")).shown
 }
 
@@ -48,7 +48,7 @@ fn the_reference_answer_is_reproduced() {
 }
 
 #[test]
-fn the_steps_of_the_reference_add_up_to_its_totals() {
+fn reference_steps_sum_to_totals() {
     let plan = plan(&[]);
     for (call, total) in [("push: ", 0.36), ("pop: ", 0.5)] {
         let steps: f64 =
@@ -58,7 +58,7 @@ fn the_steps_of_the_reference_add_up_to_its_totals() {
 }
 
 #[test]
-fn what_the_reference_does_not_check_is_checked() {
+fn trunkline_model_checks_additional_limits() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("recent messages, in memory", "1.74 GB"),
@@ -77,27 +77,27 @@ fn what_the_reference_does_not_check_is_checked() {
     for line in plan.trunkline.lines().filter(|line| !line.name.starts_with("the largest message")) {
         assert_ne!(line.holds, Some(false), "{}: {}", line.name, line.shown);
     }
-    let machines = |sheet: &Sheet| sheet.get("machines").expect("a line").value;
+    let machines = |sheet: &Worksheet| sheet.get("machines").expect("a line").value;
     assert!(machines(&plan.trunkline) < machines(&plan.reference));
 }
 
 /// Cross-checks the simulated message loss against the formulas.
 #[test]
-fn as_much_is_lost_in_simulated_years_as_formulas_say() {
+fn simulated_loss_matches_formulas() {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, &[]).expect("inputs");
     let measured = Measured::read("measured.toml", MEASURED).expect("constants");
     let plan = Plan::new(&inputs, &measured, 300, 1);
     let year = plan.year.expect("a year");
-    let lost = |what: &str| year.losses.iter().find(|loss| loss.what == what).expect(what).lost;
-    for (what, formula) in [("push NONE", "lost at NONE"), ("push LOCAL", "lost at LOCAL")] {
+    let lost = |level: &str| year.losses.iter().find(|loss| loss.what == level).expect(level).lost;
+    for (level, formula) in [("push NONE", "lost at NONE"), ("push LOCAL", "lost at LOCAL")] {
         let expected = plan.trunkline.get(formula).expect("a line").value * 365.0 * 86_400.0;
-        let found = lost(what);
+        let found = lost(level);
         let margin = found.margin.expect("it happens often enough");
-        assert!((found.mean - expected).abs() <= 1.5 * margin, "{what}: {found:?}, and not {expected}");
-        assert!(margin < expected / 2.0, "{what}: {found:?} says little");
+        assert!((found.mean - expected).abs() <= 1.5 * margin, "{level}: {found:?}, and not {expected}");
+        assert!(margin < expected / 2.0, "{level}: {found:?} says little");
     }
-    for what in ["push ORDERED", "push EVERYWHERE"] {
-        assert_eq!(lost(what).mean, 0.0, "{what}: only where two datacenters are lost at once");
+    for level in ["push ORDERED", "push EVERYWHERE"] {
+        assert_eq!(lost(level).mean, 0.0, "{level}: only where two datacenters are lost at once");
     }
     assert!((year.loss_budget - 1_825_000.0).abs() < 1.0);
 }
@@ -105,7 +105,7 @@ fn as_much_is_lost_in_simulated_years_as_formulas_say() {
 /// Each latency is a measurement at these round trips or slower ones, plus 44.3 ms for two commits on an HDD
 /// instead of an SSD.
 #[test]
-fn the_plan_is_not_faster_than_what_was_measured() {
+fn planned_latency_covers_measurements() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("push, measured round trips", "99.3 ms ≤ 500 ms"),
@@ -121,7 +121,7 @@ fn the_plan_is_not_faster_than_what_was_measured() {
 /// The upload takes 96 rounds of 4 chunks, replication takes 48 rounds of 8, and each disk write takes 1.33
 /// s.
 #[test]
-fn the_largest_messages_take_longer_than_others() {
+fn largest_message_exceeds_freshness_target() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("upload of the largest message", "5.63 s"),
@@ -133,7 +133,7 @@ fn the_largest_messages_take_longer_than_others() {
 }
 
 #[test]
-fn a_formula_says_what_was_computed() {
+fn formula_matches_computation() {
     let plan = plan(&[]);
     let line = plan.reference.get("machines to keep it in RAM").expect("a line");
     assert_eq!(line.formula, "⌈storage for the retention ÷ memory⌉ × copies × datacenters");
@@ -144,8 +144,8 @@ fn a_formula_says_what_was_computed() {
 fn names(formula: &str) -> impl Iterator<Item = &str> {
     let parts = formula.split(['×', '÷', '+', '−', '(', ')', '⌈', '⌉', ';']).map(str::trim);
     let is_name = |part: &&str| {
-        let is_said = ["", "most of", "least of", "up to one digit"].contains(part);
-        !is_said && part.replace(',', "").parse::<f64>().is_err()
+        let is_operator = ["", "most of", "least of", "up to one digit"].contains(part);
+        !is_operator && part.replace(',', "").parse::<f64>().is_err()
     };
     parts.filter(is_name)
 }
@@ -159,15 +159,15 @@ fn keys(text: &str) -> Vec<String> {
 
 /// Checks that every name in a formula is another line, an input key, or explained in docs/capacity.md.
 #[test]
-fn every_name_in_a_formula_is_a_line_a_key_or_explained() {
+fn formula_names_are_defined() {
     let (page, plan) = (include_str!("../../../docs/capacity.md"), plan(&[]));
     let keys = [DEFAULT_INPUTS.1, MEASURED].map(keys).concat();
     for sheet in [&plan.reference, &plan.trunkline] {
         for line in sheet.lines() {
             for name in names(&line.formula) {
-                let is_told = page.contains(&format!("| {name} |"));
+                let is_documented = page.contains(&format!("| {name} |"));
                 let is_known = sheet.get(name).is_some() || keys.iter().any(|key| key == name);
-                assert!(is_known || is_told, "{}: what is {name:?} in {:?}?", line.name, line.formula);
+                assert!(is_known || is_documented, "{}: what is {name:?} in {:?}?", line.name, line.formula);
             }
         }
     }

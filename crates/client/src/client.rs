@@ -5,26 +5,26 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::{CallOptions, Class, Network, Peer, Process};
+use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
 use trunkline_wire::method::Unary;
 use trunkline_wire::status::{reason, reason_of, unavailable};
 use trunkline_wire::{Code, Message, Status};
 
 use crate::endpoints::{Endpoint, Endpoints};
-use crate::nearness::Nearness;
 use crate::options::Options;
 use crate::ping;
 use crate::producer::Producer;
-use crate::retry::{Budget, Kind, Verdict, verdict};
+use crate::ranking::EndpointRanking;
+use crate::retry::{RetryBudget, RetryDecision, RetrySafety, retry_decision};
 
 /// The first step of the exponential retry backoff. The delay is jittered between half of the step and the
 /// full step.
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The time that an idempotent attempt may take, in addition to its long-poll wait, before the client tries
 /// another endpoint. Applies only if there is another endpoint.
-const PATIENCE: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client of one Trunkline cluster. It sends each call to the nearest healthy datacenter, and retries or
 /// fails over when that is safe.
@@ -34,13 +34,13 @@ const PATIENCE: Duration = Duration::from_secs(3);
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
     /// The index of the endpoint to which this client is pinned. A pinned client never fails over.
-    only: Option<usize>,
+    pinned_endpoint: Option<usize>,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
     /// The traceparent sent with every call. See [`Client::traced`].
     trace: Option<Arc<str>>,
     /// Whether messages without a producer ID are assigned one.
-    pub(crate) names: bool,
+    pub(crate) assigns_producer_ids: bool,
 }
 
 /// The state that all clones of a [`Client`] share.
@@ -57,8 +57,8 @@ pub(crate) struct Inner {
 
 #[derive(Debug)]
 struct State {
-    nearness: Nearness,
-    budget: Budget,
+    ranking: EndpointRanking,
+    budget: RetryBudget,
     /// The endpoint that served the last call that could have gone to any of them.
     serving: Option<usize>,
     failovers: u64,
@@ -66,17 +66,17 @@ struct State {
 
 /// The error returned by [`Client::only`] if the client has no endpoint for the datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there is no endpoint of datacenter {name:?}; there are {known}")]
+#[error("there is no endpoint of datacenter {name:?}; there are {available}")]
 pub struct UnknownDatacenter {
     name: String,
-    known: String,
+    available: String,
 }
 
 /// The traffic class, retry safety and time limits of one call.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Needs {
-    pub(crate) class: Class,
-    pub(crate) kind: Kind,
+pub(crate) struct CallParams {
+    pub(crate) class: TrafficClass,
+    pub(crate) kind: RetrySafety,
     pub(crate) deadline: Instant,
     /// The long-poll wait that the request asks of the server.
     pub(crate) wait: Duration,
@@ -86,18 +86,24 @@ impl Client {
     /// Creates a client and spawns a background task that measures the latency of each endpoint.
     pub fn new(network: Network, process: Process, endpoints: &Endpoints, options: Options) -> Self {
         let endpoints: Vec<Endpoint> = endpoints.iter().cloned().collect();
-        let (told, measured) = watch::channel(endpoints.len() == 1);
+        let (measured_tx, measured) = watch::channel(endpoints.len() == 1);
         let state = State {
-            nearness: Nearness::new(endpoints.len()),
-            budget: Budget::new(Instant::now()),
+            ranking: EndpointRanking::new(endpoints.len()),
+            budget: RetryBudget::new(Instant::now()),
             serving: None,
             failovers: 0,
         };
         let state = Mutex::new(state);
         let inner =
             Arc::new(Inner { network, process: process.clone(), options, endpoints, state, measured });
-        process.spawn("nearness", ping::run(Arc::downgrade(&inner), told));
-        Self { inner, only: None, producer: Arc::default(), trace: None, names: options.producers }
+        process.spawn("nearness", ping::run(Arc::downgrade(&inner), measured_tx));
+        Self {
+            inner,
+            pinned_endpoint: None,
+            producer: Arc::default(),
+            trace: None,
+            assigns_producer_ids: options.producers,
+        }
     }
 
     /// Returns a client that is pinned to one datacenter. Its calls fail instead of failing over.
@@ -105,13 +111,19 @@ impl Client {
     /// # Errors
     /// Returns [`UnknownDatacenter`] if the client has no endpoint for `datacenter`.
     pub fn only(&self, datacenter: &str) -> Result<Self, UnknownDatacenter> {
-        let place = self.inner.endpoints.iter().position(|endpoint| endpoint.datacenter == datacenter);
-        let Some(place) = place else {
-            let known: Vec<_> = self.datacenters();
-            return Err(UnknownDatacenter { name: datacenter.to_owned(), known: known.join(", ") });
+        let index = self.inner.endpoints.iter().position(|endpoint| endpoint.datacenter == datacenter);
+        let Some(index) = index else {
+            let available: Vec<_> = self.datacenters();
+            return Err(UnknownDatacenter { name: datacenter.to_owned(), available: available.join(", ") });
         };
         let (inner, trace) = (self.inner.clone(), self.trace.clone());
-        Ok(Self { inner, only: Some(place), producer: Arc::default(), trace, names: self.names })
+        Ok(Self {
+            inner,
+            pinned_endpoint: Some(index),
+            producer: Arc::default(),
+            trace,
+            assigns_producer_ids: self.assigns_producer_ids,
+        })
     }
 
     /// Returns a client that sends the given [W3C traceparent](https://www.w3.org/TR/trace-context/) with its
@@ -125,8 +137,8 @@ impl Client {
     /// Returns a client that does not assign producer IDs to messages, and therefore does not retry a push
     /// whose outcome is unknown. See [`Options::producers`].
     #[must_use]
-    pub fn unnamed(&self) -> Self {
-        Self { names: false, ..self.clone() }
+    pub fn without_producer_ids(&self) -> Self {
+        Self { assigns_producer_ids: false, ..self.clone() }
     }
 
     /// Returns the transport options for a call. A `deadline` of `None` is for streams, which may stay open
@@ -143,7 +155,7 @@ impl Client {
     /// Returns how often a unary call was served by a different datacenter than the previous one. Always 0 for a client
     /// that is bound to one datacenter.
     pub fn failovers(&self) -> u64 {
-        if self.alternatives() { self.inner.state().failovers } else { 0 }
+        if self.can_fail_over() { self.inner.state().failovers } else { 0 }
     }
 
     /// Returns the deadline for a call that starts now and long-polls for `wait`.
@@ -153,9 +165,9 @@ impl Client {
 
     /// Returns the index of the best endpoint among those with the fewest attempts in `tried`. Waits for the
     /// first latency measurement, at most until `deadline`.
-    pub(crate) async fn endpoint(&self, tried: &[u32], deadline: Instant) -> usize {
-        if let Some(only) = self.only {
-            return only;
+    pub(crate) async fn select_endpoint(&self, attempts: &[u32], deadline: Instant) -> usize {
+        if let Some(pinned) = self.pinned_endpoint {
+            return pinned;
         }
         let mut measured = self.inner.measured.clone();
         tokio::select! {
@@ -163,8 +175,8 @@ impl Client {
             _ = measured.wait_for(|&measured| measured) => {}
             () = sleep_until(deadline) => {}
         }
-        let order = self.inner.state().nearness.order(Instant::now());
-        let best = order.into_iter().min_by_key(|&endpoint| tried[endpoint]);
+        let order = self.inner.state().ranking.order(Instant::now());
+        let best = order.into_iter().min_by_key(|&endpoint| attempts[endpoint]);
         best.expect("there is an endpoint")
     }
 
@@ -173,13 +185,13 @@ impl Client {
     }
 
     /// Returns a zeroed attempt counter for each endpoint.
-    pub(crate) fn tried(&self) -> Vec<u32> {
+    pub(crate) fn new_attempt_counts(&self) -> Vec<u32> {
         vec![0; self.inner.endpoints.len()]
     }
 
     /// Returns whether this client can fail over to another endpoint.
-    pub(crate) fn alternatives(&self) -> bool {
-        self.only.is_none() && self.inner.endpoints.len() > 1
+    pub(crate) fn can_fail_over(&self) -> bool {
+        self.pinned_endpoint.is_none() && self.inner.endpoints.len() > 1
     }
 
     /// Makes a unary call, retrying and failing over until it succeeds, the error is final, or the deadline
@@ -188,29 +200,29 @@ impl Client {
         &self,
         method: Unary<Q, A>,
         request: &Q,
-        needs: Needs,
+        params: CallParams,
     ) -> Result<A, Status> {
         self.inner.deposit();
-        let mut tried = self.tried();
-        let mut said = None;
+        let mut attempts = self.new_attempt_counts();
+        let mut server_error = None;
         loop {
-            let endpoint = self.endpoint(&tried, needs.deadline).await;
-            let error = match self.attempt(endpoint, method, request, needs).await {
-                Ok(answer) => return Ok(answer),
+            let endpoint = self.select_endpoint(&attempts, params.deadline).await;
+            let error = match self.attempt(endpoint, method, request, params).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            tried[endpoint] += 1;
-            let verdict = verdict(needs.kind, &error);
-            if verdict == Verdict::Final && lost(&error) {
+            attempts[endpoint] += 1;
+            let decision = retry_decision(params.kind, &error);
+            if decision == RetryDecision::Final && is_connection_error(&error) {
                 // The outcome is unknown, so the caller must handle the error. The next call avoids this
                 // endpoint.
-                self.inner.failed(endpoint);
+                self.inner.record_failure(endpoint);
             }
-            if !self.again(verdict, endpoint, &tried, needs.deadline).await {
-                return Err(telling(said, error, needs.kind));
+            if !self.wait_for_retry(decision, endpoint, &attempts, params.deadline).await {
+                return Err(most_informative_error(server_error, error, params.kind));
             }
             if reason_of(&error).is_some() {
-                said = Some(error);
+                server_error = Some(error);
             }
         }
     }
@@ -221,44 +233,45 @@ impl Client {
         endpoint: usize,
         method: Unary<Q, A>,
         request: &Q,
-        needs: Needs,
+        params: CallParams,
     ) -> Result<A, Status> {
-        let patient = Instant::now() + needs.wait + PATIENCE;
+        let attempt_deadline = Instant::now() + params.wait + ATTEMPT_TIMEOUT;
         // Abandoning a push would leave its outcome unknown, so a push gets the whole deadline.
-        let impatient = needs.kind == Kind::Idempotent && self.alternatives();
-        let until = if impatient { patient.min(needs.deadline) } else { needs.deadline };
-        let peer = self.inner.peer(endpoint, needs.class);
-        let answer = self.inner.network.call(&peer, method, request, self.call_options(Some(until))).await;
-        if answer.is_ok() {
+        let uses_attempt_timeout = params.kind == RetrySafety::Idempotent && self.can_fail_over();
+        let until =
+            if uses_attempt_timeout { attempt_deadline.min(params.deadline) } else { params.deadline };
+        let peer = self.inner.peer(endpoint, params.class);
+        let response = self.inner.network.call(&peer, method, request, self.call_options(Some(until))).await;
+        if response.is_ok() {
             let mut state = self.inner.state();
-            state.nearness.served(endpoint);
-            if self.alternatives() && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
+            state.ranking.record_success(endpoint);
+            if self.can_fail_over() && state.serving.replace(endpoint).is_some_and(|last| last != endpoint) {
                 state.failovers += 1;
             }
         }
-        answer
+        response
     }
 
     /// Sleeps for the backoff and returns true if the call should be retried. Returns false if the error is
     /// final or the deadline or retry budget does not allow a retry.
-    pub(crate) async fn again(
+    pub(crate) async fn wait_for_retry(
         &self,
-        verdict: Verdict,
+        decision: RetryDecision,
         endpoint: usize,
-        tried: &[u32],
+        attempts: &[u32],
         deadline: Instant,
     ) -> bool {
         let now = Instant::now();
-        let repeated = if self.alternatives() { tried.iter().min() } else { tried.get(endpoint) };
-        let pause = match verdict {
-            Verdict::Final => return false,
-            Verdict::Elsewhere { suspect } => {
+        let rounds = if self.can_fail_over() { attempts.iter().min() } else { attempts.get(endpoint) };
+        let pause = match decision {
+            RetryDecision::Final => return false,
+            RetryDecision::FailOver { suspect } => {
                 if suspect {
-                    self.inner.state().nearness.failed(endpoint, now);
+                    self.inner.state().ranking.record_failure(endpoint, now);
                 }
-                repeated.map_or(Duration::ZERO, |&times| self.inner.pause(times))
+                rounds.map_or(Duration::ZERO, |&failures| self.inner.backoff(failures))
             }
-            Verdict::After(delay) => delay + self.inner.pause(1) / 2,
+            RetryDecision::After(delay) => delay + self.inner.backoff(1) / 2,
         };
         // Do not retry if the server would not have enough time to respond.
         if now + pause + DEADLINE_MARGIN >= deadline || !self.inner.state().budget.withdraw(now) {
@@ -272,11 +285,11 @@ impl Client {
 }
 
 impl Inner {
-    pub(crate) fn peer(&self, endpoint: usize, class: Class) -> Peer {
+    pub(crate) fn peer(&self, endpoint: usize, class: TrafficClass) -> Peer {
         Peer::new(self.endpoints[endpoint].address.as_str(), class)
     }
 
-    pub(crate) fn endpoints(&self) -> usize {
+    pub(crate) fn endpoint_count(&self) -> usize {
         self.endpoints.len()
     }
 
@@ -285,14 +298,14 @@ impl Inner {
     }
 
     /// Records the round-trip time of a successful ping.
-    pub(crate) fn answered(&self, endpoint: usize, took: Duration) {
-        let took = if self.options.as_configured { Duration::ZERO } else { took };
-        self.state().nearness.answered(endpoint, took);
+    pub(crate) fn record_ping(&self, endpoint: usize, round_trip: Duration) {
+        let round_trip = if self.options.prefer_configured_order { Duration::ZERO } else { round_trip };
+        self.state().ranking.record_ping(endpoint, round_trip);
     }
 
     /// Records a failure, which moves the endpoint to the end of the ranking for a while.
-    pub(crate) fn failed(&self, endpoint: usize) {
-        self.state().nearness.failed(endpoint, Instant::now());
+    pub(crate) fn record_failure(&self, endpoint: usize) {
+        self.state().ranking.record_failure(endpoint, Instant::now());
     }
 
     /// Credits the retry budget for a new call.
@@ -305,11 +318,11 @@ impl Inner {
     }
 
     /// Returns the jittered backoff after `times` failed attempts, or zero if there were none.
-    pub(crate) fn pause(&self, times: u32) -> Duration {
-        if times == 0 {
+    pub(crate) fn backoff(&self, failures: u32) -> Duration {
+        if failures == 0 {
             return Duration::ZERO;
         }
-        let step = PAUSE_FIRST.saturating_mul(1 << (times - 1).min(10)).min(PAUSE_MAX);
+        let step = BACKOFF_INITIAL.saturating_mul(1 << (failures - 1).min(10)).min(BACKOFF_MAX);
         let half = step / 2;
         let micros = u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
         half + Duration::from_micros(self.process.random() % micros)
@@ -317,7 +330,7 @@ impl Inner {
 }
 
 /// Returns whether the error means that the server is unreachable or shutting down.
-pub(crate) fn lost(error: &Status) -> bool {
+pub(crate) fn is_connection_error(error: &Status) -> bool {
     error.code() == Code::Unavailable
         && matches!(reason_of(error).as_deref(), None | Some(reason::UNREACHABLE | reason::DRAINING))
 }
@@ -326,14 +339,14 @@ pub(crate) fn lost(error: &Status) -> bool {
 ///
 /// If the last attempt of an idempotent call timed out, an earlier error from a server is more informative.
 /// That error is returned without its "not stored" marker, because the last attempt may have taken effect.
-fn telling(said: Option<Status>, last: Status, kind: Kind) -> Status {
-    match said {
-        Some(said) if kind == Kind::Idempotent && last.code() == Code::DeadlineExceeded => {
-            unavailable(&reason_of(&said).unwrap_or_default(), said.message())
+fn most_informative_error(server_error: Option<Status>, last: Status, kind: RetrySafety) -> Status {
+    match server_error {
+        Some(server_error) if kind == RetrySafety::Idempotent && last.code() == Code::DeadlineExceeded => {
+            unavailable(&reason_of(&server_error).unwrap_or_default(), server_error.message())
         }
         _ => last,
     }
 }
 
 /// The retry safety of calls that can be repeated without further effect.
-pub(crate) const IDEMPOTENT: Kind = Kind::Idempotent;
+pub(crate) const IDEMPOTENT: RetrySafety = RetrySafety::Idempotent;

@@ -38,7 +38,7 @@ pub struct ConsumeOptions {
     pub share: Option<Share>,
     /// The time for which the consumer keeps extending the ack deadline of an unsettled message. Defaults to
     /// one hour.
-    pub work_max: Duration,
+    pub processing_time_max: Duration,
 }
 
 impl Default for ConsumeOptions {
@@ -48,7 +48,7 @@ impl Default for ConsumeOptions {
             bytes_max: 8 << 20,
             total_max: None,
             share: None,
-            work_max: Duration::from_secs(3_600),
+            processing_time_max: Duration::from_secs(3_600),
         }
     }
 }
@@ -78,10 +78,10 @@ pub enum Event {
 /// holds stay valid. Call [`Consumer::close`] before the process exits.
 #[derive(Debug)]
 pub struct Consumer {
-    events: mpsc::Receiver<Result<worker::Queued, Status>>,
+    events: mpsc::Receiver<Result<worker::QueuedEvent, Status>>,
     worker: mpsc::Sender<worker::Command>,
     /// The token of the last expired range returned. The next call to `next` acknowledges it.
-    told: Option<bytes::Bytes>,
+    expired_range_token: Option<bytes::Bytes>,
 }
 
 impl Client {
@@ -92,11 +92,11 @@ impl Client {
             bytes_max: options.bytes_max.clamp(1, CREDIT_BYTES_MAX),
             ..options
         };
-        let (events, receiver) = mpsc::channel(options.messages_max as usize + worker::EXPIRED_QUEUE);
+        let (events, receiver) = mpsc::channel(options.messages_max as usize + worker::EXPIRED_RANGES_MAX);
         let (worker, commands) = mpsc::channel(worker::COMMANDS_MAX);
         let task = Worker::new(self.clone(), topic, consumer, options, events, worker.clone(), commands);
         self.inner.process.spawn("consumer", task.run());
-        Consumer { events: receiver, worker, told: None }
+        Consumer { events: receiver, worker, expired_range_token: None }
     }
 }
 
@@ -108,18 +108,18 @@ impl Consumer {
     /// Returns only errors that a retry cannot fix, such as `NOT_SUBSCRIBED` or an invalid argument. The
     /// consumer stops afterwards.
     pub async fn next(&mut self) -> Option<Result<Event, Status>> {
-        if let Some(token) = &self.told {
+        if let Some(token) = &self.expired_range_token {
             // If the worker has stopped, the range cannot be acknowledged.
-            if let Ok(place) = self.worker.reserve().await {
-                place.send(worker::Command::Heard(token.clone()));
+            if let Ok(permit) = self.worker.reserve().await {
+                permit.send(worker::Command::AckExpiredRange(token.clone()));
             }
-            self.told = None;
+            self.expired_range_token = None;
         }
         let queued = self.events.recv().await?;
         Some(queued.map(|event| match event {
-            worker::Queued::Message(delivery) => Event::Message(delivery.start()),
-            worker::Queued::Expired { from, to, token } => {
-                self.told = Some(token);
+            worker::QueuedEvent::Message(delivery) => Event::Message(delivery.start()),
+            worker::QueuedEvent::Expired { from, to, token } => {
+                self.expired_range_token = Some(token);
                 Event::Expired { from, to }
             }
         }))

@@ -24,13 +24,13 @@ pub struct Endpoints(Vec<Endpoint>);
 pub enum InvalidEndpoints {
     /// The list is empty.
     #[error("no endpoint is named; write for example nyc=127.0.0.1:7101,sea=127.0.0.1:7301")]
-    None,
+    Empty,
     /// This entry does not have the form `DATACENTER=HOST:PORT`.
     #[error("{0:?} is not DATACENTER=HOST:PORT")]
-    Form(String),
+    Malformed(String),
     /// This datacenter appears more than once.
     #[error("datacenter {0:?} is named twice")]
-    Twice(String),
+    Duplicate(String),
 }
 
 impl Endpoints {
@@ -40,18 +40,18 @@ impl Endpoints {
     /// Returns [`InvalidEndpoints`] if the list is empty or names a datacenter twice.
     pub fn new(endpoints: Vec<Endpoint>) -> Result<Self, InvalidEndpoints> {
         if endpoints.is_empty() {
-            return Err(InvalidEndpoints::None);
+            return Err(InvalidEndpoints::Empty);
         }
         for (index, endpoint) in endpoints.iter().enumerate() {
             if endpoints[..index].iter().any(|before| before.datacenter == endpoint.datacenter) {
-                return Err(InvalidEndpoints::Twice(endpoint.datacenter.clone()));
+                return Err(InvalidEndpoints::Duplicate(endpoint.datacenter.clone()));
             }
         }
         Ok(Self(endpoints))
     }
 
     /// Returns the endpoints of `trunkline dev` on its default ports.
-    pub fn of_dev() -> Self {
+    pub fn dev() -> Self {
         let endpoint = |(datacenter, port): (&str, u16)| Endpoint {
             datacenter: datacenter.to_owned(),
             address: format!("127.0.0.1:{port}"),
@@ -75,17 +75,17 @@ impl FromStr for Endpoints {
 
     fn from_str(text: &str) -> Result<Self, InvalidEndpoints> {
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-        let endpoints: Result<Vec<_>, _> = parts.map(endpoint).collect();
+        let endpoints: Result<Vec<_>, _> = parts.map(parse_endpoint).collect();
         Self::new(endpoints?)
     }
 }
 
-fn endpoint(text: &str) -> Result<Endpoint, InvalidEndpoints> {
-    let form = || InvalidEndpoints::Form(text.to_owned());
-    let (datacenter, address) = text.split_once('=').ok_or_else(form)?;
-    let (host, port) = address.rsplit_once(':').ok_or_else(form)?;
+fn parse_endpoint(text: &str) -> Result<Endpoint, InvalidEndpoints> {
+    let malformed = || InvalidEndpoints::Malformed(text.to_owned());
+    let (datacenter, address) = text.split_once('=').ok_or_else(malformed)?;
+    let (host, port) = address.rsplit_once(':').ok_or_else(malformed)?;
     if datacenter.is_empty() || host.is_empty() || port.parse::<u16>().is_err() {
-        return Err(form());
+        return Err(malformed());
     }
     Ok(Endpoint { datacenter: datacenter.to_owned(), address: address.to_owned() })
 }
@@ -105,10 +105,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_as_they_are_written() {
+    fn endpoints_round_trip_as_text() {
         let text = "nyc=127.0.0.1:7101,mci=127.0.0.1:7201,sea=127.0.0.1:7301";
-        assert_eq!(text.parse(), Ok(Endpoints::of_dev()));
-        assert_eq!(Endpoints::of_dev().to_string(), text);
+        assert_eq!(text.parse(), Ok(Endpoints::dev()));
+        assert_eq!(Endpoints::dev().to_string(), text);
         assert_eq!(
             "a=[::1]:1, ".parse::<Endpoints>().expect("one").iter().next().expect("one").address,
             "[::1]:1"
@@ -116,12 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused_in_words() {
-        let refused = |text: &str| text.parse::<Endpoints>().expect_err(text).to_string();
-        assert_eq!(refused("nyc"), "\"nyc\" is not DATACENTER=HOST:PORT");
-        assert_eq!(refused("nyc=host"), "\"nyc=host\" is not DATACENTER=HOST:PORT");
-        assert_eq!(refused("nyc=host:x"), "\"nyc=host:x\" is not DATACENTER=HOST:PORT");
-        assert_eq!(refused("a=h:1,a=h:2"), "datacenter \"a\" is named twice");
-        assert!(refused(" ,").starts_with("no endpoint is named"));
+    fn invalid_endpoints_have_clear_errors() {
+        let error_text = |text: &str| text.parse::<Endpoints>().expect_err(text).to_string();
+        assert_eq!(error_text("nyc"), "\"nyc\" is not DATACENTER=HOST:PORT");
+        assert_eq!(error_text("nyc=host"), "\"nyc=host\" is not DATACENTER=HOST:PORT");
+        assert_eq!(error_text("nyc=host:x"), "\"nyc=host:x\" is not DATACENTER=HOST:PORT");
+        assert_eq!(error_text("a=h:1,a=h:2"), "datacenter \"a\" is named twice");
+        assert!(error_text(" ,").starts_with("no endpoint is named"));
     }
 }

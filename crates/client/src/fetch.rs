@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{Class, Receiver};
+use trunkline_ports::{Receiver, TrafficClass};
 use trunkline_types::{Checksum, checksum};
 use trunkline_wire::Status;
 use trunkline_wire::v1::{FetchRequest, FetchResponse, LargePayload, pop_service};
 
 use crate::client::{Client, IDEMPOTENT};
-use crate::retry::{Verdict, verdict};
+use crate::retry::{RetryDecision, retry_decision};
 
 /// The time without a response after which the download moves to another endpoint.
-const PATIENCE: Duration = Duration::from_secs(12);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// A sanity limit on the number of chunks. No payload that this version can push has more.
 const CHUNKS_MAX: u32 = 1 << 20;
 
@@ -22,13 +22,13 @@ pub struct Fetch {
     client: Client,
     topic: String,
     message_id: u64,
-    next: u32,
-    bytes: u64,
-    whole: Checksum,
+    next_chunk: u32,
+    received_bytes: u64,
+    running_checksum: Checksum,
     payload: Option<LargePayload>,
     /// The open stream and the index of its endpoint.
     source: Option<(usize, Receiver<FetchResponse>)>,
-    tried: Vec<u32>,
+    attempts: Vec<u32>,
     deadline: Instant,
 }
 
@@ -36,7 +36,7 @@ impl std::fmt::Debug for Fetch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fetch")
             .field("message_id", &self.message_id)
-            .field("next", &self.next)
+            .field("next", &self.next_chunk)
             .finish_non_exhaustive()
     }
 }
@@ -49,12 +49,12 @@ impl Client {
             client: self.clone(),
             topic: topic.to_owned(),
             message_id,
-            next: 0,
-            bytes: 0,
-            whole: Checksum::default(),
+            next_chunk: 0,
+            received_bytes: 0,
+            running_checksum: Checksum::default(),
             payload: None,
             source: None,
-            tried: self.tried(),
+            attempts: self.new_attempt_counts(),
             deadline: self.deadline(Duration::ZERO),
         }
     }
@@ -69,8 +69,8 @@ impl Fetch {
     /// its checksum.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if self.payload.as_ref().is_some_and(|payload| self.bytes >= payload.bytes) {
-                return self.end();
+            if self.payload.as_ref().is_some_and(|payload| self.received_bytes >= payload.bytes) {
+                return self.finish();
             }
             let (endpoint, error) = match self.receive().await {
                 Ok(Some(chunk)) => return Ok(Some(chunk)),
@@ -78,15 +78,15 @@ impl Fetch {
                 Err(failed) => failed,
             };
             self.source = None;
-            self.tried[endpoint] += 1;
-            let verdict = match verdict(IDEMPOTENT, &error) {
+            self.attempts[endpoint] += 1;
+            let decision = match retry_decision(IDEMPOTENT, &error) {
                 // Another replica may have an intact copy.
-                Verdict::Final if error.code() == trunkline_wire::Code::DataLoss => {
-                    Verdict::Elsewhere { suspect: false }
+                RetryDecision::Final if error.code() == trunkline_wire::Code::DataLoss => {
+                    RetryDecision::FailOver { suspect: false }
                 }
-                verdict => verdict,
+                decision => decision,
             };
-            if !self.client.again(verdict, endpoint, &self.tried, self.deadline).await {
+            if !self.client.wait_for_retry(decision, endpoint, &self.attempts, self.deadline).await {
                 return Err(error);
             }
         }
@@ -105,9 +105,9 @@ impl Fetch {
     }
 
     /// Verifies the checksum of the whole payload.
-    fn end(&self) -> Result<Option<Bytes>, Status> {
+    fn finish(&self) -> Result<Option<Bytes>, Status> {
         let expected = self.payload.as_ref().map(|payload| payload.checksum);
-        if expected == Some(self.whole.get()) {
+        if expected == Some(self.running_checksum.get()) {
             return Ok(None);
         }
         Err(Status::data_loss(format!(
@@ -123,7 +123,7 @@ impl Fetch {
             Some(source) => source,
             None => self.open().await?,
         };
-        let response = match timeout(PATIENCE, receiver.next()).await {
+        let response = match timeout(IDLE_TIMEOUT, receiver.next()).await {
             Ok(Ok(Some(response))) => response,
             Ok(Ok(None)) => {
                 return Err((endpoint, Status::unavailable("the stream ended before the last chunk")));
@@ -141,28 +141,29 @@ impl Fetch {
         if response.data.is_empty() {
             return Ok(None);
         }
-        if checksum(&response.data) != response.checksum || self.next >= CHUNKS_MAX {
+        if checksum(&response.data) != response.checksum || self.next_chunk >= CHUNKS_MAX {
             return Err((endpoint, Status::data_loss("a chunk does not match its checksum")));
         }
         // Progress resets the attempt counts and the deadline.
-        (self.tried, self.deadline) = (self.client.tried(), self.client.deadline(Duration::ZERO));
-        self.next += 1;
-        self.bytes += response.data.len() as u64;
-        self.whole.update(&response.data);
+        (self.attempts, self.deadline) =
+            (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
+        self.next_chunk += 1;
+        self.received_bytes += response.data.len() as u64;
+        self.running_checksum.update(&response.data);
         Ok(Some(response.data))
     }
 
     /// Opens a stream that starts at the next chunk. Takes `&mut self` because the future would not be `Send`
     /// with a shared reference to the receiver.
     async fn open(&mut self) -> Result<(usize, Receiver<FetchResponse>), (usize, Status)> {
-        let endpoint = self.client.endpoint(&self.tried, self.deadline).await;
-        let peer = self.client.inner.peer(endpoint, Class::Payloads);
+        let endpoint = self.client.select_endpoint(&self.attempts, self.deadline).await;
+        let peer = self.client.inner.peer(endpoint, TrafficClass::Payloads);
         let options = self.client.call_options(None);
         let opening = self.client.inner.network.open(&peer, pop_service::FETCH, options);
-        let opened = timeout(PATIENCE, opening).await;
+        let opened = timeout(IDLE_TIMEOUT, opening).await;
         let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")));
         let (sender, receiver) = opened.map_err(|status| (endpoint, status))?;
-        let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next);
+        let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next_chunk);
         // If sending fails, the receiver reports the reason.
         let _ = sender.send(&FetchRequest { topic, message_id, first_chunk }).await;
         Ok((endpoint, receiver))

@@ -12,10 +12,10 @@ pub struct Options {
     /// sum is capped at 60 s.
     pub deadline: Duration,
     /// The interval between latency measurements of each endpoint. Defaults to 3 s.
-    pub ping_every: Duration,
+    pub ping_interval: Duration,
     /// If true, endpoints are preferred in configuration order instead of by latency. Failed endpoints are
     /// still tried last. Defaults to false.
-    pub as_configured: bool,
+    pub prefer_configured_order: bool,
     /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
     /// without creating duplicates.
     pub producers: bool,
@@ -30,8 +30,8 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             deadline: DEADLINE_DEFAULT,
-            ping_every: Duration::from_secs(3),
-            as_configured: false,
+            ping_interval: Duration::from_secs(3),
+            prefer_configured_order: false,
             producers: true,
             inline_bytes_max: PAYLOAD_INLINE_BYTES_MAX as u64,
             chunk_bytes: PAYLOAD_CHUNK_BYTES,

@@ -17,7 +17,7 @@ pub trait PayloadSource: Send + Sync + 'static {
     fn bytes(&self) -> u64;
 
     /// Reads `length` bytes starting at byte offset `offset`. A short read fails the push.
-    fn read(&self, at: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>>;
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>>;
 }
 
 impl PayloadSource for Bytes {
@@ -25,18 +25,18 @@ impl PayloadSource for Bytes {
         self.len() as u64
     }
 
-    fn read(&self, at: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>> {
-        let at = usize::try_from(at).unwrap_or(usize::MAX).min(self.len());
-        let bytes = self.slice(at..at.saturating_add(length).min(self.len()));
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>> {
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX).min(self.len());
+        let bytes = self.slice(offset..offset.saturating_add(length).min(self.len()));
         Box::pin(async move { Ok(bytes) })
     }
 }
 
 /// A cloneable handle to a [`PayloadSource`].
 #[derive(Clone)]
-pub(crate) struct Source(Arc<dyn PayloadSource>);
+pub(crate) struct SharedPayload(Arc<dyn PayloadSource>);
 
-impl fmt::Debug for Source {
+impl fmt::Debug for SharedPayload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("SharedPayload").field(&self.bytes()).finish()
     }
@@ -44,19 +44,19 @@ impl fmt::Debug for Source {
 
 /// The reason why a payload was not sent completely.
 #[derive(Debug)]
-pub(crate) enum Unsent {
+pub(crate) enum SendError {
     Closed,
     /// Reading the source failed. The server stores nothing of the payload.
-    Unread(io::Error),
+    Read(io::Error),
 }
 
-impl From<StreamClosed> for Unsent {
+impl From<StreamClosed> for SendError {
     fn from(_: StreamClosed) -> Self {
         Self::Closed
     }
 }
 
-impl Source {
+impl SharedPayload {
     pub(crate) fn new(source: impl PayloadSource) -> Self {
         Self(Arc::new(source))
     }
@@ -70,18 +70,18 @@ impl Source {
         &self,
         sender: &Sender<PushStreamRequest>,
         chunk_bytes: u32,
-    ) -> Result<(), Unsent> {
-        let (mut at, mut whole) = (0, Checksum::default());
-        while at < self.bytes() {
-            let length = (self.bytes() - at).min(chunk_bytes.into());
-            let data = self.0.read(at, usize::try_from(length).unwrap_or(usize::MAX)).await;
-            let data = data.map_err(Unsent::Unread)?;
+    ) -> Result<(), SendError> {
+        let (mut offset, mut running_checksum) = (0, Checksum::default());
+        while offset < self.bytes() {
+            let length = (self.bytes() - offset).min(chunk_bytes.into());
+            let data = self.0.read(offset, usize::try_from(length).unwrap_or(usize::MAX)).await;
+            let data = data.map_err(SendError::Read)?;
             if data.len() as u64 != length {
-                return Err(Unsent::Unread(io::ErrorKind::UnexpectedEof.into()));
+                return Err(SendError::Read(io::ErrorKind::UnexpectedEof.into()));
             }
-            whole.update(&data);
-            at += length;
-            let payload_checksum = (at == self.bytes()).then(|| whole.get());
+            running_checksum.update(&data);
+            offset += length;
+            let payload_checksum = (offset == self.bytes()).then(|| running_checksum.get());
             let chunk = PayloadChunk { checksum: Some(checksum(&data)), data, payload_checksum };
             sender.send(&PushStreamRequest { chunk: Some(chunk), ..PushStreamRequest::default() }).await?;
             sender.flushed().await?;

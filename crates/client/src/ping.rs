@@ -7,49 +7,49 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
-use trunkline_ports::{CallOptions, Class};
+use trunkline_ports::{CallOptions, TrafficClass};
 use trunkline_wire::Code;
 use trunkline_wire::v1::{GetReceiptRequest, push_service};
 
 use crate::client::Inner;
 
 /// An endpoint that does not respond within this time counts as unreachable.
-const PING_MAX: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A traceparent with the sampled flag cleared, so that servers do not trace pings.
-const NOT_RECORDED: &str = "00-00000000000000000000000000000001-0000000000000001-00";
+const UNSAMPLED_TRACEPARENT: &str = "00-00000000000000000000000000000001-0000000000000001-00";
 
 /// Pings all endpoints until the client is dropped. Sets `measured` to true as soon as calls can choose an
 /// endpoint, which is shortly after the first response.
 pub(crate) async fn run(client: Weak<Inner>, measured: watch::Sender<bool>) {
     loop {
         let Some(inner) = client.upgrade() else { return };
-        round(&inner, &measured).await;
+        ping_all(&inner, &measured).await;
         measured.send_replace(true);
-        let pause = inner.options.ping_every;
+        let pause = inner.options.ping_interval;
         let jitter = pause.mul_f64(0.1) * u32::try_from(inner.process.random() % 4).unwrap_or(0);
         drop(inner);
         sleep(pause + jitter).await;
     }
 }
 
-async fn round(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
-    let begun = Instant::now();
+async fn ping_all(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
+    let started = Instant::now();
     let mut pings: FuturesUnordered<_> =
-        (0..inner.endpoints()).map(|endpoint| ping(inner, endpoint)).collect();
+        (0..inner.endpoint_count()).map(|endpoint| ping(inner, endpoint)).collect();
     // The first endpoint to respond is the nearest. Wait a little longer for others with similar latency.
-    let mut enough = begun + PING_MAX;
+    let mut wait_until = started + PING_TIMEOUT;
     loop {
-        match timeout_at(enough, pings.next()).await {
+        match timeout_at(wait_until, pings.next()).await {
             Ok(None) => return,
-            Ok(Some(answered)) => {
-                if answered && !*measured.borrow() {
-                    let took = begun.elapsed();
-                    enough = enough.min(begun + took + took / 4 + Duration::from_millis(5));
+            Ok(Some(responded)) => {
+                if responded && !*measured.borrow() {
+                    let elapsed = started.elapsed();
+                    wait_until = wait_until.min(started + elapsed + elapsed / 4 + Duration::from_millis(5));
                 }
             }
             Err(_) => {
                 measured.send_replace(true);
-                enough = begun + PING_MAX * 2;
+                wait_until = started + PING_TIMEOUT * 2;
             }
         }
     }
@@ -58,18 +58,18 @@ async fn round(inner: &Arc<Inner>, measured: &watch::Sender<bool>) {
 /// Pings one endpoint and returns whether it responded. The ping is a `GetReceipt` with an empty receipt,
 /// which the server rejects during validation without contacting another node.
 async fn ping(inner: &Inner, endpoint: usize) -> bool {
-    let begun = Instant::now();
-    let peer = inner.peer(endpoint, Class::Calls);
-    let deadline = Some(begun + PING_MAX);
-    let options = CallOptions { deadline, trace: Some(NOT_RECORDED.to_owned()) };
+    let started = Instant::now();
+    let peer = inner.peer(endpoint, TrafficClass::Calls);
+    let deadline = Some(started + PING_TIMEOUT);
+    let options = CallOptions { deadline, trace: Some(UNSAMPLED_TRACEPARENT.to_owned()) };
     let request = GetReceiptRequest { receipt: String::new() };
-    let answer = inner.network.call(&peer, push_service::GET_RECEIPT, &request, options).await;
-    let lives = answer.map_or_else(|error| error.code() == Code::InvalidArgument, |_| true);
-    if lives {
-        inner.answered(endpoint, begun.elapsed());
+    let response = inner.network.call(&peer, push_service::GET_RECEIPT, &request, options).await;
+    let is_alive = response.map_or_else(|error| error.code() == Code::InvalidArgument, |_| true);
+    if is_alive {
+        inner.record_ping(endpoint, started.elapsed());
     } else {
         tracing::debug!(datacenter = inner.datacenter(endpoint), "ping failed");
-        inner.failed(endpoint);
+        inner.record_failure(endpoint);
     }
-    lives
+    is_alive
 }

@@ -27,9 +27,9 @@ pub(crate) struct Producer {
 impl Producer {
     /// Assigns the producer ID and consecutive sequence numbers to the messages that have no producer ID.
     /// Assigns nothing if the topic has reached its producer limit.
-    pub(crate) fn name(&mut self, process: &Process, topic: &str, messages: &mut [Message]) {
+    pub(crate) fn assign_keys(&mut self, process: &Process, topic: &str, messages: &mut [Message]) {
         if self.id.is_empty() || self.failures >= FAILURES_MAX || self.topics.len() > TOPICS_MAX {
-            *self = Self { id: draw(process), ..Self::default() };
+            *self = Self { id: generate_id(process), ..Self::default() };
         }
         if !self.topics.contains_key(topic) {
             self.topics.insert(topic.to_owned(), Some(1));
@@ -49,25 +49,25 @@ impl Producer {
     }
 
     /// Records that a message of this producer was not acknowledged.
-    pub(crate) fn failed(&mut self) {
+    pub(crate) fn record_failure(&mut self) {
         self.failures += 1;
     }
 
     /// Stops assigning keys for `topic`, because it has reached its producer limit.
-    pub(crate) fn too_many(&mut self, topic: &str) {
+    pub(crate) fn disable_for_topic(&mut self, topic: &str) {
         self.topics.insert(topic.to_owned(), None);
     }
 }
 
 /// Generates a random producer ID with the prefix that marks it as generated.
-fn draw(process: &Process) -> Bytes {
+fn generate_id(process: &Process) -> Bytes {
     let mut id = [process.random().to_be_bytes(), process.random().to_be_bytes()].concat();
-    id[..ProducerId::DRAWN.len()].copy_from_slice(&ProducerId::DRAWN);
+    id[..ProducerId::GENERATED_PREFIX.len()].copy_from_slice(&ProducerId::GENERATED_PREFIX);
     id.into()
 }
 
 /// Removes the producer ID and sequence number from a message.
-pub(crate) fn unname(message: &mut Message) {
+pub(crate) fn clear_dedup_key(message: &mut Message) {
     message.producer_id = Bytes::new();
     message.producer_sequence = 0;
 }
@@ -78,46 +78,46 @@ mod tests {
 
     use super::*;
 
-    fn names(messages: &[Message]) -> Vec<u64> {
+    fn sequences(messages: &[Message]) -> Vec<u64> {
         messages.iter().map(|message| message.producer_sequence).collect()
     }
 
     #[test]
-    fn each_topic_has_sequences_of_its_own_and_who_has_a_name_keeps_it() {
-        let process = SimulatedProcess::alone(1).process();
+    fn assigns_sequences_per_topic() {
+        let process = SimulatedProcess::standalone(1).process();
         let mut producer = Producer::default();
         let mut messages = vec![Message::default(); 3];
         messages[1].producer_id = vec![7; 16].into();
         messages[1].producer_sequence = 9;
-        producer.name(&process, "a", &mut messages);
-        assert_eq!(names(&messages), [1, 9, 2]);
+        producer.assign_keys(&process, "a", &mut messages);
+        assert_eq!(sequences(&messages), [1, 9, 2]);
         assert!(producer.is_own(&messages[0]) && !producer.is_own(&messages[1]));
         for (topic, first) in [("a", 3), ("b", 1), ("a", 4)] {
-            let mut one = [Message::default()];
-            producer.name(&process, topic, &mut one);
+            let mut single = [Message::default()];
+            producer.assign_keys(&process, topic, &mut single);
             assert_eq!(
-                (names(&one), &one[0].producer_id),
+                (sequences(&single), &single[0].producer_id),
                 (vec![first], &messages[0].producer_id),
                 "{topic}"
             );
         }
-        producer.too_many("a");
-        let mut one = [Message::default()];
-        producer.name(&process, "a", &mut one);
-        assert!(one[0].producer_id.is_empty());
+        producer.disable_for_topic("a");
+        let mut single = [Message::default()];
+        producer.assign_keys(&process, "a", &mut single);
+        assert!(single[0].producer_id.is_empty());
     }
 
     #[test]
-    fn after_many_gaps_it_is_another_producer() {
-        let process = SimulatedProcess::alone(1).process();
+    fn id_changes_after_many_failures() {
+        let process = SimulatedProcess::standalone(1).process();
         let mut producer = Producer::default();
         let mut messages = [Message::default(), Message::default()];
-        producer.name(&process, "a", &mut messages[..1]);
-        (0..FAILURES_MAX).for_each(|_| producer.failed());
-        producer.name(&process, "a", &mut messages[1..]);
-        assert_eq!(names(&messages), [1, 1]);
+        producer.assign_keys(&process, "a", &mut messages[..1]);
+        (0..FAILURES_MAX).for_each(|_| producer.record_failure());
+        producer.assign_keys(&process, "a", &mut messages[1..]);
+        assert_eq!(sequences(&messages), [1, 1]);
         assert_ne!(messages[0].producer_id, messages[1].producer_id);
-        unname(&mut messages[0]);
+        clear_dedup_key(&mut messages[0]);
         assert_eq!(messages[0], Message::default());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_ports::Class;
+use trunkline_ports::TrafficClass;
 use trunkline_wire::Status;
 use trunkline_wire::check;
 use trunkline_wire::status::{from_message, is_not_stored, reason, reason_of, to_message};
@@ -10,11 +10,11 @@ use trunkline_wire::v1::{
     AckLevel, GetReceiptRequest, GetReceiptResponse, Message, PushRequest, PushResult, push_service,
 };
 
-use crate::client::{Client, IDEMPOTENT, Needs, lost};
+use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
-use crate::producer::unname;
-use crate::retry::{Kind, Verdict, uncertain, verdict};
+use crate::producer::clear_dedup_key;
+use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision};
 
 /// The result of a message that reached the requested ack level.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Pushed {
 
 /// The error of a message that did not reach the requested ack level.
 #[derive(Clone, Debug)]
-pub struct Failure {
+pub struct PushError {
     /// The cause. Unless `trunkline_wire::status::is_not_stored` returns true for it, the message may have
     /// been stored.
     pub status: Status,
@@ -45,15 +45,15 @@ pub struct Failure {
 }
 
 /// The result of pushing one message.
-pub type Outcome = Result<Pushed, Failure>;
+pub type PushOutcome = Result<Pushed, PushError>;
 
-impl From<Status> for Failure {
+impl From<Status> for PushError {
     fn from(status: Status) -> Self {
         Self { status, receipt: None, reached: AckLevel::Unspecified }
     }
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for PushError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.status.message())
     }
@@ -75,79 +75,79 @@ impl Client {
         topic: &str,
         mut messages: Vec<Message>,
         level: AckLevel,
-    ) -> Result<Vec<Outcome>, Status> {
+    ) -> Result<Vec<PushOutcome>, Status> {
         check::messages(&messages)?;
-        if self.names {
-            self.producer().name(&self.inner.process, topic, &mut messages);
+        if self.assigns_producer_ids {
+            self.producer().assign_keys(&self.inner.process, topic, &mut messages);
         }
-        let kind = Kind::of_push(&messages);
+        let kind = RetrySafety::for_push(&messages);
         let mut request = PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
-        let needs = Needs {
-            class: Class::Records,
+        let params = CallParams {
+            class: TrafficClass::Records,
             kind,
             deadline: self.deadline(Duration::ZERO),
             wait: Duration::ZERO,
         };
-        let mut answer = self.call_push(&request, needs).await;
-        if self.goes_without_producer(&mut request, &answer) {
-            answer = self.call_push(&request, Needs { kind: Kind::Push, ..needs }).await;
+        let mut response = self.call_push(&request, params).await;
+        if self.clear_keys_on_producer_limit(&mut request, &response) {
+            response = self.call_push(&request, CallParams { kind: RetrySafety::Push, ..params }).await;
         }
         let failed = |result: &PushResult| result.error.is_some();
-        if answer.as_ref().map_or(true, |results| results.iter().any(failed)) {
-            self.producer().failed();
+        if response.as_ref().map_or(true, |results| results.iter().any(failed)) {
+            self.producer().record_failure();
         }
-        let results = answer?;
+        let results = response?;
         if results.len() != request.messages.len() {
             return Err(Status::internal("the server did not return one result per message"));
         }
-        Ok(results.into_iter().map(outcome).collect())
+        Ok(results.into_iter().map(to_outcome).collect())
     }
 
     /// If the topic has reached its producer limit and this client assigned all deduplication keys in
     /// `request`, removes those keys and returns true. The caller then pushes again.
-    fn goes_without_producer(
+    fn clear_keys_on_producer_limit(
         &self,
         request: &mut PushRequest,
-        answer: &Result<Vec<PushResult>, Status>,
+        response: &Result<Vec<PushResult>, Status>,
     ) -> bool {
         let mut producer = self.producer();
         let own = request.messages.iter().all(|message| producer.is_own(message));
-        let is_it = own && answer.as_ref().is_err_and(is_producer_limit);
-        if is_it {
-            producer.too_many(&request.topic);
-            request.messages.iter_mut().for_each(unname);
+        let should_clear = own && response.as_ref().is_err_and(is_producer_limit);
+        if should_clear {
+            producer.disable_for_topic(&request.topic);
+            request.messages.iter_mut().for_each(clear_dedup_key);
         }
-        is_it
+        should_clear
     }
 
     /// Sends a push request, and retries it for as long as it fails as a whole and a retry is safe.
-    async fn call_push(&self, request: &PushRequest, needs: Needs) -> Result<Vec<PushResult>, Status> {
+    async fn call_push(&self, request: &PushRequest, params: CallParams) -> Result<Vec<PushResult>, Status> {
         self.inner.deposit();
-        let mut tried = self.tried();
-        let mut stored = false;
+        let mut attempts = self.new_attempt_counts();
+        let mut maybe_stored = false;
         loop {
-            let endpoint = self.endpoint(&tried, needs.deadline).await;
-            let answer = self.attempt(endpoint, push_service::PUSH, request, needs).await;
-            let answer = answer.map(|answer| answer.results);
-            let why = match &answer {
+            let endpoint = self.select_endpoint(&attempts, params.deadline).await;
+            let response = self.attempt(endpoint, push_service::PUSH, request, params).await;
+            let response = response.map(|response| response.results);
+            let error = match &response {
                 // The caller must handle unknown outcomes, and the server has already retried definite
                 // failures.
-                Ok(_) if needs.kind == Kind::Push => None,
-                Ok(results) => failed_as_a_whole(results),
-                Err(why) => Some(why.clone()),
+                Ok(_) if params.kind == RetrySafety::Push => None,
+                Ok(results) => batch_error(results),
+                Err(error) => Some(error.clone()),
             };
-            let Some(why) = why else { return after(stored, answer) };
-            tried[endpoint] += 1;
-            let verdict = verdict(needs.kind, &why);
-            if verdict == Verdict::Final && lost(&why) {
+            let Some(error) = error else { return final_result(maybe_stored, response) };
+            attempts[endpoint] += 1;
+            let decision = retry_decision(params.kind, &error);
+            if decision == RetryDecision::Final && is_connection_error(&error) {
                 // The outcome is unknown, so the caller must handle the error. The next call avoids this
                 // endpoint.
-                self.inner.failed(endpoint);
+                self.inner.record_failure(endpoint);
             }
-            if !self.again(verdict, endpoint, &tried, needs.deadline).await {
-                return after(stored, answer);
+            if !self.wait_for_retry(decision, endpoint, &attempts, params.deadline).await {
+                return final_result(maybe_stored, response);
             }
-            stored |= may_have_stored(&answer);
+            maybe_stored |= may_have_stored(&response);
         }
     }
 
@@ -158,7 +158,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails like [`Client::push`], or with the error of the message itself.
-    pub async fn push_one(&self, topic: &str, mut message: Message, level: AckLevel) -> Outcome {
+    pub async fn push_one(&self, topic: &str, mut message: Message, level: AckLevel) -> PushOutcome {
         if message.payload.len() as u64 > self.inner.options.inline_bytes_max {
             let payload = std::mem::take(&mut message.payload);
             return self.push_large(topic, message, payload, level).await;
@@ -177,7 +177,7 @@ impl Client {
         message: Message,
         payload: impl PayloadSource,
         level: AckLevel,
-    ) -> Outcome {
+    ) -> PushOutcome {
         let options = StreamOptions { level, reopen: true, ..StreamOptions::default() };
         let stream = self.push_stream(topic, options);
         stream.send_large(message, payload).await?.outcome().await
@@ -189,27 +189,27 @@ impl Client {
     /// Returns the status of the failed call.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
         let request = GetReceiptRequest { receipt: receipt.to_owned() };
-        let needs = Needs {
-            class: Class::Calls,
+        let params = CallParams {
+            class: TrafficClass::Calls,
             kind: IDEMPOTENT,
             deadline: self.deadline(Duration::ZERO),
             wait: Duration::ZERO,
         };
-        self.call(push_service::GET_RECEIPT, &request, needs).await
+        self.call(push_service::GET_RECEIPT, &request, params).await
     }
 }
 
 /// Returns the first error if every message failed and none has a receipt.
-fn failed_as_a_whole(results: &[PushResult]) -> Option<Status> {
+fn batch_error(results: &[PushResult]) -> Option<Status> {
     let fails = |result: &PushResult| result.error.is_some() && result.receipt.is_empty();
     let first = results.first().and_then(|result| result.error.as_ref());
     first.filter(|_| results.iter().all(fails)).map(from_message)
 }
 
 /// Returns whether the attempt may have stored any message.
-fn may_have_stored(answer: &Result<Vec<PushResult>, Status>) -> bool {
-    match answer {
-        Err(why) => !is_not_stored(why),
+fn may_have_stored(response: &Result<Vec<PushResult>, Status>) -> bool {
+    match response {
+        Err(error) => !is_not_stored(error),
         Ok(results) => results
             .iter()
             .any(|result| result.error.as_ref().is_none_or(|error| !is_not_stored(&from_message(error)))),
@@ -218,24 +218,27 @@ fn may_have_stored(answer: &Result<Vec<PushResult>, Status>) -> bool {
 
 /// Returns the result of the last attempt. If an earlier attempt may have stored messages, removes the "not
 /// stored" marker from all errors.
-fn after(stored: bool, answer: Result<Vec<PushResult>, Status>) -> Result<Vec<PushResult>, Status> {
-    if !stored {
-        return answer;
+fn final_result(
+    maybe_stored: bool,
+    response: Result<Vec<PushResult>, Status>,
+) -> Result<Vec<PushResult>, Status> {
+    if !maybe_stored {
+        return response;
     }
-    let mut results = answer.map_err(|why| uncertain(&why))?;
+    let mut results = response.map_err(|error| mark_maybe_stored(&error))?;
     for error in results.iter_mut().filter_map(|result| result.error.as_mut()) {
-        *error = to_message(&uncertain(&from_message(error)));
+        *error = to_message(&mark_maybe_stored(&from_message(error)));
     }
     Ok(results)
 }
 
 /// Returns whether the error means that a topic has too many producers, or a producer has too many gaps.
-pub(crate) fn is_producer_limit(why: &Status) -> bool {
-    reason_of(why).as_deref() == Some(reason::PRODUCER_LIMIT)
+pub(crate) fn is_producer_limit(error: &Status) -> bool {
+    reason_of(error).as_deref() == Some(reason::PRODUCER_LIMIT)
 }
 
 /// Converts a protobuf result to the client's result type.
-pub(crate) fn outcome(result: PushResult) -> Outcome {
+pub(crate) fn to_outcome(result: PushResult) -> PushOutcome {
     let reached = result.reached();
     match &result.error {
         None => Ok(Pushed {
@@ -245,7 +248,7 @@ pub(crate) fn outcome(result: PushResult) -> Outcome {
             datacenters: result.datacenters,
             duplicate: result.duplicate,
         }),
-        Some(error) => Err(Failure {
+        Some(error) => Err(PushError {
             status: from_message(error),
             receipt: (!result.receipt.is_empty()).then_some(result.receipt),
             reached,

@@ -12,8 +12,8 @@ use trunkline_wire::v1::{LargeMessage, Message};
 
 use crate::client::Client;
 use crate::options::StreamOptions;
-use crate::payload::{PayloadSource, Source};
-use crate::push::Outcome;
+use crate::payload::{PayloadSource, SharedPayload};
+use crate::push::PushOutcome;
 use worker::Worker;
 
 /// The capacity of the channel between the handle and its worker task, in messages.
@@ -26,23 +26,23 @@ const QUEUED_MAX: usize = 256;
 /// complete if the handle is dropped.
 #[derive(Debug)]
 pub struct PushStream {
-    queue: mpsc::Sender<Queued>,
+    queue: mpsc::Sender<QueuedPush>,
     window: Arc<Semaphore>,
     inline_bytes_max: u64,
 }
 
 /// The pending result of a message that was sent on a [`PushStream`].
 #[derive(Debug)]
-pub struct Pending(oneshot::Receiver<Outcome>);
+pub struct PendingPush(oneshot::Receiver<PushOutcome>);
 
 /// A message in the channel to the worker task.
 #[derive(Debug)]
-struct Queued {
+struct QueuedPush {
     message: Message,
     /// The payload, if it must be sent in chunks.
-    large: Option<Source>,
-    told: oneshot::Sender<Outcome>,
-    place: OwnedSemaphorePermit,
+    large: Option<SharedPayload>,
+    reply: oneshot::Sender<PushOutcome>,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Client {
@@ -71,7 +71,7 @@ impl PushStream {
     /// # Errors
     /// Returns `UNAVAILABLE` if the stream has ended. The message was then certainly not sent. The results of
     /// earlier messages carry the cause.
-    pub async fn send(&self, mut message: Message) -> Result<Pending, Status> {
+    pub async fn send(&self, mut message: Message) -> Result<PendingPush, Status> {
         if message.payload.len() as u64 > self.inline_bytes_max {
             let payload = std::mem::take(&mut message.payload);
             return self.send_large(message, payload).await;
@@ -85,49 +85,53 @@ impl PushStream {
     ///
     /// # Errors
     /// Fails like [`PushStream::send`].
-    pub async fn send_large(&self, message: Message, payload: impl PayloadSource) -> Result<Pending, Status> {
+    pub async fn send_large(
+        &self,
+        message: Message,
+        payload: impl PayloadSource,
+    ) -> Result<PendingPush, Status> {
         let (payload_bytes, message) = (payload.bytes(), message);
-        let announced = LargeMessage { message: Some(message), payload_bytes };
-        let checked = check::large(&announced, self.inline_bytes_max);
-        self.queue(announced.message.unwrap_or_default(), Some(Source::new(payload)), checked).await
+        let header = LargeMessage { message: Some(message), payload_bytes };
+        let checked = check::large(&header, self.inline_bytes_max);
+        self.queue(header.message.unwrap_or_default(), Some(SharedPayload::new(payload)), checked).await
     }
 
     async fn queue(
         &self,
         message: Message,
-        large: Option<Source>,
+        large: Option<SharedPayload>,
         checked: Result<(), Status>,
-    ) -> Result<Pending, Status> {
-        let place = self.window.clone().acquire_owned().await.expect("never closed");
-        let (told, pending) = oneshot::channel();
-        if let Err(why) = checked {
+    ) -> Result<PendingPush, Status> {
+        let permit = self.window.clone().acquire_owned().await.expect("never closed");
+        let (reply, pending) = oneshot::channel();
+        if let Err(error) = checked {
             // This cannot fail, because the receiver is still in scope.
-            let _ = told.send(Err(why.into()));
-            return Ok(Pending(pending));
+            let _ = reply.send(Err(error.into()));
+            return Ok(PendingPush(pending));
         }
-        let queued = Queued { message, large, told, place };
-        self.queue.send(queued).await.map_err(|_| over())?;
-        Ok(Pending(pending))
+        let queued = QueuedPush { message, large, reply, permit };
+        self.queue.send(queued).await.map_err(|_| closed_error())?;
+        Ok(PendingPush(pending))
     }
 
     /// Returns whether the stream has ended, so that no more messages can be sent.
-    pub fn is_over(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 }
 
-impl Pending {
+impl PendingPush {
     /// Waits for the result of the message.
     ///
     /// # Errors
     /// Returns the error of the message. Unless the error is marked as "not stored", the message may have
     /// been stored.
-    pub async fn outcome(self) -> Outcome {
+    pub async fn outcome(self) -> PushOutcome {
         self.0.await.unwrap_or_else(|_| Err(Status::unavailable("the stream's task has ended").into()))
     }
 }
 
-fn over() -> Status {
-    let gone = Status::unavailable("the stream is closed; open a new one");
-    trunkline_wire::status::not_stored(&gone)
+fn closed_error() -> Status {
+    let status = Status::unavailable("the stream is closed; open a new one");
+    trunkline_wire::status::not_stored(&status)
 }

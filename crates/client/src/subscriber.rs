@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use trunkline_ports::Class;
+use trunkline_ports::TrafficClass;
 use trunkline_types::limits::TOKENS_MAX;
 use trunkline_wire::Status;
 use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::v1::{PopRequest, PopResponse, pop_service};
 
-use crate::client::{Client, IDEMPOTENT, Needs};
-use crate::subscriptions::{bounded, duration};
+use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::subscriptions::{clamp_wait, wait_to_proto};
 
 /// A polling client of one subscription.
 ///
@@ -26,7 +26,7 @@ pub struct Subscriber {
     /// The delivery tokens of the last pop.
     previous: Vec<Bytes>,
     /// The expired-range tokens of the last pop.
-    heard: Vec<Bytes>,
+    expired_range_tokens: Vec<Bytes>,
 }
 
 impl Client {
@@ -39,7 +39,7 @@ impl Client {
             consumer: consumer.to_owned(),
             client_id: format!("{:016x}{:016x}", random(), random()),
             previous: Vec::new(),
-            heard: Vec::new(),
+            expired_range_tokens: Vec::new(),
         }
     }
 }
@@ -67,33 +67,36 @@ impl Subscriber {
     /// subscribe again and then continue to pop.
     pub async fn pop(&mut self, max_messages: u32, wait: Duration) -> Result<PopResponse, Status> {
         match self.pop_once(max_messages, wait).await {
-            Err(error) if is_expired(&error) && !(self.previous.is_empty() && self.heard.is_empty()) => {
-                self.leave();
+            Err(error)
+                if is_expired(&error)
+                    && !(self.previous.is_empty() && self.expired_range_tokens.is_empty()) =>
+            {
+                self.forget_previous();
                 self.pop_once(max_messages, wait).await
             }
-            answer => answer,
+            result => result,
         }
     }
 
     async fn pop_once(&mut self, max_messages: u32, wait: Duration) -> Result<PopResponse, Status> {
-        let wait = bounded(wait);
+        let wait = clamp_wait(wait);
         let request = PopRequest {
             topic: self.topic.clone(),
             consumer: self.consumer.clone(),
             client_id: self.client_id.clone(),
-            previous: self.previous.iter().chain(&self.heard).cloned().collect(),
+            previous: self.previous.iter().chain(&self.expired_range_tokens).cloned().collect(),
             max_messages,
             max_bytes: 0,
-            wait: duration(wait),
+            wait: wait_to_proto(wait),
             share: None,
         };
         let deadline = self.client.deadline(wait);
-        let needs = Needs { class: Class::Records, kind: IDEMPOTENT, deadline, wait };
-        let response = self.client.call(pop_service::POP, &request, needs).await?;
+        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+        let response = self.client.call(pop_service::POP, &request, params).await?;
         // Copy the tokens, because a slice would keep the whole response buffer alive.
         let copy = |token: &Bytes| Bytes::copy_from_slice(token);
         self.previous = response.deliveries.iter().map(|delivery| copy(&delivery.token)).collect();
-        self.heard = response.expired.iter().map(|range| copy(&range.token)).collect();
+        self.expired_range_tokens = response.expired.iter().map(|range| copy(&range.token)).collect();
         Ok(response)
     }
 
@@ -115,11 +118,11 @@ impl Subscriber {
     pub async fn ack_first(&mut self, count: usize) -> Result<(), Status> {
         let mut expired = None;
         self.previous.truncate(count);
-        self.previous.append(&mut self.heard);
+        self.previous.append(&mut self.expired_range_tokens);
         for tokens in self.previous.chunks(TOKENS_MAX) {
             match self.client.ack(&self.topic, &self.consumer, tokens.to_vec()).await {
                 Err(error) if is_expired(&error) => drop(expired.get_or_insert(error)),
-                answer => answer?,
+                result => result?,
             }
         }
         self.previous.clear();
@@ -140,9 +143,9 @@ impl Subscriber {
 
     /// Forgets the tokens of the last pop without acknowledging them, so that the messages are delivered
     /// again.
-    pub fn leave(&mut self) {
+    pub fn forget_previous(&mut self) {
         self.previous.clear();
-        self.heard.clear();
+        self.expired_range_tokens.clear();
     }
 }
 

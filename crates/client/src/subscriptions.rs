@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_ports::Class;
+use trunkline_ports::TrafficClass;
 use trunkline_wire::Status;
 use trunkline_wire::v1::{
     AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetSubscriptionRequest,
@@ -11,7 +11,7 @@ use trunkline_wire::v1::{
     UpdateSubscriptionRequest, pop_service,
 };
 
-use crate::client::{Client, IDEMPOTENT, Needs};
+use crate::client::{CallParams, Client, IDEMPOTENT};
 
 /// The longest long-poll wait. It leaves time for retries within the 60 s limit of a call.
 const WAIT_MAX: Duration = Duration::from_secs(50);
@@ -30,8 +30,8 @@ impl Client {
     ) -> Result<Subscription, Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
         let request = SubscribeRequest { topic, consumer, options: Some(options) };
-        let answer = self.simple(pop_service::SUBSCRIBE, &request).await?;
-        answer.subscription.ok_or_else(unnamed)
+        let response = self.call_idempotent(pop_service::SUBSCRIBE, &request).await?;
+        response.subscription.ok_or_else(missing_subscription)
     }
 
     /// Moves a subscription backward or forward in its topic. Internal retries share a seek ID, so the seek
@@ -47,7 +47,7 @@ impl Client {
             to: Some(to),
             seek_id: format!("{:016x}{:016x}", random(), random()),
         };
-        self.simple(pop_service::SEEK, &request).await?.subscription.ok_or_else(unnamed)
+        self.call_idempotent(pop_service::SEEK, &request).await?.subscription.ok_or_else(missing_subscription)
     }
 
     /// Changes the options listed in the request's `update_mask`, or the options that are set if the mask is
@@ -59,8 +59,8 @@ impl Client {
         &self,
         request: &UpdateSubscriptionRequest,
     ) -> Result<Subscription, Status> {
-        let answer = self.simple(pop_service::UPDATE_SUBSCRIPTION, request).await?;
-        answer.subscription.ok_or_else(unnamed)
+        let response = self.call_idempotent(pop_service::UPDATE_SUBSCRIPTION, request).await?;
+        response.subscription.ok_or_else(missing_subscription)
     }
 
     /// Deletes a subscription. Returns false if it did not exist, or if an earlier attempt of this call
@@ -70,7 +70,9 @@ impl Client {
     /// Returns the status of the failed call.
     pub async fn delete_subscription(&self, topic: &str, consumer: &str) -> Result<bool, Status> {
         let request = DeleteSubscriptionRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
-        self.simple(pop_service::DELETE_SUBSCRIPTION, &request).await.map(|response| response.deleted)
+        self.call_idempotent(pop_service::DELETE_SUBSCRIPTION, &request)
+            .await
+            .map(|response| response.deleted)
     }
 
     /// Acknowledges up to 1,000 deliveries by their tokens, and returns when the acknowledgement is
@@ -81,7 +83,7 @@ impl Client {
     /// deliveries.
     pub async fn ack(&self, topic: &str, consumer: &str, tokens: Vec<bytes::Bytes>) -> Result<(), Status> {
         let request = AckRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens };
-        self.simple(pop_service::ACK, &request).await.map(drop)
+        self.call_idempotent(pop_service::ACK, &request).await.map(drop)
     }
 
     /// Nacks up to 1,000 deliveries. They are delivered again after `delay`, or after the subscription's
@@ -100,7 +102,7 @@ impl Client {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
         let delay = delay.and_then(|delay| delay.try_into().ok());
         let request = NackRequest { topic, consumer, tokens, delay };
-        self.simple(pop_service::NACK, &request).await.map(drop)
+        self.call_idempotent(pop_service::NACK, &request).await.map(drop)
     }
 
     /// Releases up to 1,000 unprocessed deliveries. They are available again immediately and do not count as
@@ -116,7 +118,7 @@ impl Client {
         tokens: Vec<bytes::Bytes>,
     ) -> Result<(), Status> {
         let request = ReleaseRequest { topic: topic.to_owned(), consumer: consumer.to_owned(), tokens };
-        self.simple(pop_service::RELEASE, &request).await.map(drop)
+        self.call_idempotent(pop_service::RELEASE, &request).await.map(drop)
     }
 
     /// Sets the ack deadline of up to 1,000 deliveries to `by` from now. `None` uses the subscription's ack
@@ -135,7 +137,7 @@ impl Client {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
         let deadline = by.and_then(|by| by.try_into().ok());
         let request = ExtendDeadlineRequest { topic, consumer, tokens, deadline };
-        self.simple(pop_service::EXTEND_DEADLINE, &request).await.map(drop)
+        self.call_idempotent(pop_service::EXTEND_DEADLINE, &request).await.map(drop)
     }
 
     /// Returns a subscription and its status, including its lag.
@@ -144,7 +146,7 @@ impl Client {
     /// Returns the status of the failed call.
     pub async fn subscription(&self, topic: &str, consumer: &str) -> Result<GetSubscriptionResponse, Status> {
         let request = GetSubscriptionRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
-        self.simple(pop_service::GET_SUBSCRIPTION, &request).await
+        self.call_idempotent(pop_service::GET_SUBSCRIPTION, &request).await
     }
 
     /// Returns one page of subscriptions, sorted by topic and then by consumer.
@@ -155,7 +157,7 @@ impl Client {
         &self,
         request: &ListSubscriptionsRequest,
     ) -> Result<ListSubscriptionsResponse, Status> {
-        self.simple(pop_service::LIST_SUBSCRIPTIONS, request).await
+        self.call_idempotent(pop_service::LIST_SUBSCRIPTIONS, request).await
     }
 
     /// Reads up to `max_messages` messages starting at ID `from`, without a subscription. Waits up to `wait`,
@@ -171,7 +173,7 @@ impl Client {
         wait: Duration,
     ) -> Result<ReadResponse, Status> {
         let request = ReadRequest { topic: topic.to_owned(), from, max_messages, ..ReadRequest::default() };
-        self.read_as(request, wait).await
+        self.send_read(request, wait).await
     }
 
     /// Like [`Client::read`], but starts at the first message that was ordered at or after `time`.
@@ -186,27 +188,27 @@ impl Client {
         wait: Duration,
     ) -> Result<ReadResponse, Status> {
         let (topic, from_time) = (topic.to_owned(), Some(time));
-        self.read_as(ReadRequest { topic, from_time, max_messages, ..ReadRequest::default() }, wait).await
+        self.send_read(ReadRequest { topic, from_time, max_messages, ..ReadRequest::default() }, wait).await
     }
 
-    async fn read_as(&self, request: ReadRequest, wait: Duration) -> Result<ReadResponse, Status> {
+    async fn send_read(&self, request: ReadRequest, wait: Duration) -> Result<ReadResponse, Status> {
         let wait = wait.min(WAIT_MAX);
-        let request = ReadRequest { wait: duration(wait), ..request };
+        let request = ReadRequest { wait: wait_to_proto(wait), ..request };
         let deadline = self.deadline(wait);
-        let needs = Needs { class: Class::Records, kind: IDEMPOTENT, deadline, wait };
-        self.call(pop_service::READ, &request, needs).await
+        let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
+        self.call(pop_service::READ, &request, params).await
     }
 }
 
-fn unnamed() -> Status {
+fn missing_subscription() -> Status {
     Status::internal("the response contains no subscription")
 }
 
 /// Converts a wait to its protobuf form, in which zero is `None`.
-pub(crate) fn duration(wait: Duration) -> Option<prost_types::Duration> {
+pub(crate) fn wait_to_proto(wait: Duration) -> Option<prost_types::Duration> {
     if wait.is_zero() { None } else { prost_types::Duration::try_from(wait).ok() }
 }
 
-pub(crate) fn bounded(wait: Duration) -> Duration {
+pub(crate) fn clamp_wait(wait: Duration) -> Duration {
     wait.min(WAIT_MAX)
 }

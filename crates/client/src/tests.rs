@@ -12,30 +12,30 @@ use std::time::Duration;
 use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork};
 
 use crate::{Client, Endpoint, Endpoints, Options};
-use fakes::Server;
+use fakes::FakeServer;
 
 /// A client in nyc, and fake servers in nyc, mci and sea, which are 0, 33 and 70 ms away.
-struct World {
+struct Fixture {
     network: SimulatedNetwork,
-    servers: Vec<Server>,
+    servers: Vec<FakeServer>,
     client: Client,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        Self::with(Options::default())
+        Self::with_options(Options::default())
     }
 
     /// Creates a fixture whose client assigns no producer IDs.
     fn without_producers() -> Self {
-        Self::with(Options { producers: false, ..Options::default() })
+        Self::with_options(Options { producers: false, ..Options::default() })
     }
 
-    fn with(options: Options) -> Self {
+    fn with_options(options: Options) -> Self {
         let network = SimulatedNetwork::new(&Random::new(3));
-        network.follow(&MapBuilder::three_datacenters().build());
-        let servers: Vec<_> = ["sea", "mci", "nyc"].map(|name| Server::start(&network, name)).into();
-        let endpoint = |server: &Server| Endpoint {
+        network.apply_map(&MapBuilder::three_datacenters().build());
+        let servers: Vec<_> = ["sea", "mci", "nyc"].map(|name| FakeServer::start(&network, name)).into();
+        let endpoint = |server: &FakeServer| Endpoint {
             datacenter: server.datacenter.clone(),
             address: server.address.clone(),
         };
@@ -45,16 +45,16 @@ impl World {
         Self { network, servers, client }
     }
 
-    fn server(&self, datacenter: &str) -> &Server {
+    fn server(&self, datacenter: &str) -> &FakeServer {
         self.servers.iter().find(|server| server.datacenter == datacenter).expect("one of the three")
     }
 
     /// Returns the number of messages accepted by nyc, mci and sea.
-    fn taken(&self) -> [usize; 3] {
-        ["nyc", "mci", "sea"].map(|name| self.server(name).taken())
+    fn accepted(&self) -> [usize; 3] {
+        ["nyc", "mci", "sea"].map(|name| self.server(name).accepted())
     }
 }
 
-async fn pass(millis: u64) {
+async fn sleep_ms(millis: u64) {
     tokio::time::sleep(Duration::from_millis(millis)).await;
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use trunkline_ports::Class;
+use trunkline_ports::TrafficClass;
 use trunkline_wire::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
     ListTopicsResponse, Topic, TopicOptions, UpdateTopicRequest, topic_service,
 };
 use trunkline_wire::{Message, Status, method::Unary};
 
-use crate::client::{Client, IDEMPOTENT, Needs};
+use crate::client::{CallParams, Client, IDEMPOTENT};
 
 impl Client {
     /// Returns one page of topics, sorted by name.
@@ -17,7 +17,7 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn list_topics(&self, request: &ListTopicsRequest) -> Result<ListTopicsResponse, Status> {
-        self.simple(topic_service::LIST_TOPICS, request).await
+        self.call_idempotent(topic_service::LIST_TOPICS, request).await
     }
 
     /// Creates a topic, or returns it if it already exists with the same options.
@@ -26,8 +26,8 @@ impl Client {
     /// Returns the status of the failed call: `ALREADY_EXISTS` if the topic exists with different options.
     pub async fn create_topic(&self, topic: &str, options: TopicOptions) -> Result<Topic, Status> {
         let request = CreateTopicRequest { topic: topic.to_owned(), options: Some(options) };
-        let answer = self.simple(topic_service::CREATE_TOPIC, &request).await?;
-        answer.topic.ok_or_else(|| Status::internal("the response contains no topic"))
+        let response = self.call_idempotent(topic_service::CREATE_TOPIC, &request).await?;
+        response.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
     /// Changes the options listed in `paths`, or all options if `paths` is empty. Returns the updated topic.
@@ -43,8 +43,8 @@ impl Client {
         let paths = paths.iter().map(|&path| path.to_owned()).collect();
         let update_mask = Some(prost_types::FieldMask { paths });
         let request = UpdateTopicRequest { topic: topic.to_owned(), options: Some(options), update_mask };
-        let answer = self.simple(topic_service::UPDATE_TOPIC, &request).await?;
-        answer.topic.ok_or_else(|| Status::internal("the response contains no topic"))
+        let response = self.call_idempotent(topic_service::UPDATE_TOPIC, &request).await?;
+        response.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
     /// Returns a topic and the range of message IDs that the serving datacenter can read.
@@ -52,7 +52,7 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn topic(&self, topic: &str) -> Result<GetTopicResponse, Status> {
-        self.simple(topic_service::GET_TOPIC, &GetTopicRequest { topic: topic.to_owned() }).await
+        self.call_idempotent(topic_service::GET_TOPIC, &GetTopicRequest { topic: topic.to_owned() }).await
     }
 
     /// Deletes a topic. Returns false if it did not exist, or if an earlier attempt of this call deleted it.
@@ -60,18 +60,23 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn delete_topic(&self, topic: &str) -> Result<bool, Status> {
-        self.simple(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.to_owned() })
+        self.call_idempotent(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.to_owned() })
             .await
             .map(|response| response.deleted)
     }
 
     /// Makes an idempotent unary call with the default deadline and no long poll.
-    pub(crate) async fn simple<Q: Message, A: Message + Default>(
+    pub(crate) async fn call_idempotent<Q: Message, A: Message + Default>(
         &self,
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
         let (deadline, wait) = (self.deadline(Duration::ZERO), Duration::ZERO);
-        self.call(method, request, Needs { class: Class::Calls, kind: IDEMPOTENT, deadline, wait }).await
+        self.call(
+            method,
+            request,
+            CallParams { class: TrafficClass::Calls, kind: IDEMPOTENT, deadline, wait },
+        )
+        .await
     }
 }

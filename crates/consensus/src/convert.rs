@@ -49,13 +49,13 @@ pub(crate) fn to_log_id_or_none(log_id: Option<&wire::RaftLogId>) -> Result<Opti
 /// Removes the leader from `log_id` if it equals `leader`.
 ///
 /// This shortens appends and their responses, in which almost every log ID belongs to the sending leader.
-pub(crate) fn sparing(mut log_id: wire::RaftLogId, leader: &LeaderId) -> wire::RaftLogId {
-    log_id.leader.take_if(|named| *named == from_leader(leader));
+pub(crate) fn elide_leader(mut log_id: wire::RaftLogId, leader: &LeaderId) -> wire::RaftLogId {
+    log_id.leader.take_if(|id_leader| *id_leader == from_leader(leader));
     log_id
 }
 
 /// Decodes a log ID, and fills in `leader` if [`elide_leader`] has removed it.
-pub(crate) fn naming(log_id: &wire::RaftLogId, leader: &LeaderId) -> Result<LogId, Malformed> {
+pub(crate) fn restore_leader(log_id: &wire::RaftLogId, leader: &LeaderId) -> Result<LogId, Malformed> {
     to_log_id(&wire::RaftLogId { leader: log_id.leader.or_else(|| Some(from_leader(leader))), ..*log_id })
 }
 
@@ -132,15 +132,15 @@ pub(crate) fn to_vote_response(response: &wire::RaftVoteResponse) -> Result<Vote
 }
 
 pub(crate) fn from_append(request: &AppendRequest) -> wire::RaftAppend {
-    let own = &request.vote.leader_id;
-    let spared = |log_id: &LogId| sparing(from_log_id(log_id), own);
+    let sender = &request.vote.leader_id;
+    let encode_id = |log_id: &LogId| elide_leader(from_log_id(log_id), sender);
     let mut runs: Vec<wire::RaftRun> = Vec::new();
     let mut current: Option<LeaderId> = None;
     for entry in &request.entries {
         let leader = *entry.log_id.committed_leader_id();
         if current != Some(leader) {
-            let named = (leader != *own).then(|| from_leader(&leader));
-            runs.push(wire::RaftRun { leader: named, entries: Vec::new() });
+            let run_leader = (leader != *sender).then(|| from_leader(&leader));
+            runs.push(wire::RaftRun { leader: run_leader, entries: Vec::new() });
             current = Some(leader);
         }
         if let Some(run) = runs.last_mut() {
@@ -149,8 +149,8 @@ pub(crate) fn from_append(request: &AppendRequest) -> wire::RaftAppend {
     }
     wire::RaftAppend {
         vote: Some(from_vote(&request.vote)),
-        previous: request.prev_log_id.as_ref().map(spared),
-        committed: request.leader_commit.as_ref().map(spared),
+        previous: request.prev_log_id.as_ref().map(encode_id),
+        committed: request.leader_commit.as_ref().map(encode_id),
         runs,
         applied: None,
     }
@@ -158,8 +158,10 @@ pub(crate) fn from_append(request: &AppendRequest) -> wire::RaftAppend {
 
 pub(crate) fn to_append(request: wire::RaftAppend) -> Result<AppendRequest, Malformed> {
     let vote = to_vote(request.vote.as_ref())?;
-    let named = |log_id: Option<&wire::RaftLogId>| log_id.map(|id| naming(id, &vote.leader_id)).transpose();
-    let (previous, leader_commit) = (named(request.previous.as_ref())?, named(request.committed.as_ref())?);
+    let decode_id =
+        |log_id: Option<&wire::RaftLogId>| log_id.map(|id| restore_leader(id, &vote.leader_id)).transpose();
+    let (previous, leader_commit) =
+        (decode_id(request.previous.as_ref())?, decode_id(request.committed.as_ref())?);
     let mut index = previous.map_or(0, |previous| previous.index() + 1);
     let mut entries: Vec<Entry> = Vec::with_capacity(request.runs.iter().map(|run| run.entries.len()).sum());
     for run in request.runs {
@@ -177,7 +179,7 @@ pub(crate) fn from_append_response(response: &AppendResponse, leader: &LeaderId)
     use wire::raft_appended::Outcome;
     let outcome = match response {
         AppendResponse::Success => Outcome::Success(true),
-        AppendResponse::PartialSuccess(Some(upto)) => Outcome::Upto(sparing(from_log_id(upto), leader)),
+        AppendResponse::PartialSuccess(Some(upto)) => Outcome::Upto(elide_leader(from_log_id(upto), leader)),
         // No entry was accepted, which is equivalent to a conflict.
         AppendResponse::PartialSuccess(None) | AppendResponse::Conflict => Outcome::Conflict(true),
         AppendResponse::HigherVote(vote) => Outcome::HigherVote(from_vote(vote)),
@@ -192,7 +194,7 @@ pub(crate) fn to_append_response(
     use wire::raft_appended::Outcome;
     Ok(match response.outcome.as_ref().ok_or(Malformed("appended.outcome"))? {
         Outcome::Success(_) => AppendResponse::Success,
-        Outcome::Upto(upto) => AppendResponse::PartialSuccess(Some(naming(upto, leader)?)),
+        Outcome::Upto(upto) => AppendResponse::PartialSuccess(Some(restore_leader(upto, leader)?)),
         Outcome::Conflict(_) => AppendResponse::Conflict,
         Outcome::HigherVote(vote) => AppendResponse::HigherVote(to_vote(Some(vote))?),
     })
@@ -233,7 +235,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_append_survives_the_wire(
+        fn append_round_trips(
             vote in votes(), previous in prop::option::of(log_ids()), committed in prop::option::of(log_ids()),
             contents in prop::collection::vec((leaders(), prop::collection::vec(any::<u8>(), 0..20)), 0..20),
         ) {
@@ -244,15 +246,15 @@ mod tests {
             };
             let entries = (first..).zip(contents).map(entry).collect();
             let request = AppendRequest { vote, prev_log_id: previous, entries, leader_commit: committed };
-            let back = to_append(from_append(&request)).unwrap();
-            prop_assert_eq!(back.vote, request.vote);
-            prop_assert_eq!(back.prev_log_id, request.prev_log_id);
-            prop_assert_eq!(back.leader_commit, request.leader_commit);
-            prop_assert_eq!(back.entries, request.entries);
+            let decoded = to_append(from_append(&request)).unwrap();
+            prop_assert_eq!(decoded.vote, request.vote);
+            prop_assert_eq!(decoded.prev_log_id, request.prev_log_id);
+            prop_assert_eq!(decoded.leader_commit, request.leader_commit);
+            prop_assert_eq!(decoded.entries, request.entries);
         }
 
         #[test]
-        fn votes_and_their_answers_survive_the_wire(
+        fn votes_and_transfers_round_trip(
             vote in votes(), last in prop::option::of(log_ids()), flag in any::<bool>(), to in any::<u64>(),
         ) {
             let request = VoteRequest { vote, last_log_id: last, leadership_transfer: flag };
@@ -266,7 +268,7 @@ mod tests {
 
     /// This overhead is paid per append and follower, which is a reason to batch entries.
     #[test]
-    fn an_append_costs_less_than_50_bytes_beside_its_entries() {
+    fn append_overhead_is_below_50_bytes() {
         let leader = LeaderId { term: 100, node_id: NodeId(u64::MAX) };
         let at = |index| LogId::new(leader, index);
         let payload = crate::raft::EntryPayload::Normal(entry::command(&[7; 30]));
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_nobody_can_have_counted_to_is_refused() {
+    fn oversized_term_or_index_is_rejected() {
         let leader = |term| Some(wire::RaftLeader { term, node: 1 });
         let vote = |term| Some(wire::RaftVote { leader: leader(term), committed: true });
         let at = |term, index| wire::RaftLogId { leader: leader(term), index };
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_message_lacks_is_named() {
+    fn error_names_the_missing_field() {
         assert_eq!(to_vote(None), Err(Malformed("vote")));
         assert_eq!(to_vote(Some(&wire::RaftVote::default())), Err(Malformed("vote.leader")));
         let leader = LeaderId { term: 1, node_id: NodeId(1) };

@@ -69,7 +69,7 @@ mod tests {
         LogId::new(LeaderId { term: 3, node_id: NodeId(7) }, 9)
     }
 
-    fn survives(payload: EntryPayload<Command, NodeId, ()>) -> Bytes {
+    fn assert_round_trip(payload: EntryPayload<Command, NodeId, ()>) -> Bytes {
         let entry = Entry { log_id: log_id(), payload };
         let bytes = encode(&entry);
         assert_eq!(decode(log_id(), bytes.clone()), Ok(entry));
@@ -78,25 +78,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_proposed_entry_costs_one_byte_beside_its_content(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let stored = survives(EntryPayload::Normal(command(&bytes)));
+        fn normal_entry_has_one_byte_overhead(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+            let stored = assert_round_trip(EntryPayload::Normal(command(&bytes)));
             prop_assert_eq!(stored.len(), bytes.len() + 1);
             let stored = Command(stored);
             prop_assert_eq!(content(&stored), &bytes[..]);
         }
 
         #[test]
-        fn a_membership_survives(voters in prop::collection::btree_set(any::<u64>().prop_map(NodeId), 1..9)) {
-            survives(EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])));
+        fn membership_round_trips(voters in prop::collection::btree_set(any::<u64>().prop_map(NodeId), 1..9)) {
+            assert_round_trip(EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])));
         }
     }
 
     #[test]
-    fn entries_are_these_bytes_and_others_are_refused() {
-        assert_eq!(survives(EntryPayload::Blank)[..], [0]);
-        assert_eq!(survives(EntryPayload::Normal(command(b"ab")))[..], [1, b'a', b'b']);
+    fn encoding_matches_golden_bytes() {
+        assert_eq!(assert_round_trip(EntryPayload::Blank)[..], [0]);
+        assert_eq!(assert_round_trip(EntryPayload::Normal(command(b"ab")))[..], [1, b'a', b'b']);
         let voters = BTreeSet::from([NodeId(1)]);
-        let membership = survives(EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])));
+        let membership =
+            assert_round_trip(EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])));
         let golden = [2, 10, 10, 10, 8, 1, 0, 0, 0, 0, 0, 0, 0, 18, 8, 1, 0, 0, 0, 0, 0, 0, 0];
         assert_eq!(membership[..], golden);
         assert_eq!(decode(log_id(), Bytes::from_static(&[9])), Err(Malformed("entry.kind")));

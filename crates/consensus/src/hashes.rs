@@ -10,11 +10,11 @@ use trunkline_types::hash64;
 use trunkline_wire::internal::AppliedHash;
 
 /// Number of hashes kept per group: 256 KiB, or about four minutes of a busy ordering group.
-const KEPT: usize = 16_384;
+const HASHES_MAX: usize = 16_384;
 
 /// The recent running hashes of one group on this voter, by log index. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Hashes(Arc<Mutex<Inner>>);
+pub(crate) struct AppliedHashes(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -31,7 +31,7 @@ impl Inner {
     }
 }
 
-impl Hashes {
+impl AppliedHashes {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -41,7 +41,7 @@ impl Hashes {
         let mut inner = self.inner();
         let previous = inner.recent.back().map_or(0, |last| last.hash);
         let hash = hash64([previous, index, hash64(entry)].map(u64::to_be_bytes).as_flattened());
-        if inner.recent.len() == KEPT {
+        if inner.recent.len() == HASHES_MAX {
             inner.recent.pop_front();
         }
         inner.recent.push_back(AppliedHash { index, hash });
@@ -90,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lagging_follower_detects_an_earlier_difference() {
+    fn lagging_follower_detects_divergence() {
         for (first_entry, expected) in [(b"a", None), (b"b", Some(2))] {
-            let (leader, follower) = (Hashes::default(), Hashes::default());
+            let (leader, follower) = (AppliedHashes::default(), AppliedHashes::default());
             leader.push(1, b"a");
             follower.push(1, first_entry);
             leader.push(2, b"same");
@@ -104,8 +104,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn follower_is_behind_after_a_timeout_until_it_catches_up() {
-        let follower = Hashes::default();
+    async fn follower_is_behind_after_timeout() {
+        let follower = AppliedHashes::default();
         follower.mismatch(AppliedHash { index: 1, hash: 1 });
         assert!(!follower.is_behind());
         tokio::time::advance(failure_timeout()).await;

@@ -4,31 +4,31 @@
 //! that keys sort numerically.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use trunkline_ports::Space;
-use trunkline_types::{Boot, GroupId, NodeId};
+use trunkline_ports::ColumnFamily;
+use trunkline_types::{GroupId, Incarnation, NodeId};
 
 /// Log entries of all groups: (group, index) → entry.
-pub(crate) const LOG: Space = Space::new("raft-log");
+pub(crate) const LOG: ColumnFamily = ColumnFamily::new("raft-log");
 /// A voter's persistent state other than log entries: (group, [`StateKey`]) → value, plus a few node-wide
 /// keys.
-pub(crate) const STATE: Space = Space::new("raft-state");
+pub(crate) const STATE: ColumnFamily = ColumnFamily::new("raft-state");
 /// Snapshot chunks: (group, snapshot number, chunk index) → bytes.
-pub(crate) const SNAPSHOTS: Space = Space::new("raft-snapshots");
+pub(crate) const SNAPSHOTS: ColumnFamily = ColumnFamily::new("raft-snapshots");
 
 /// The column families that the storage passed to [`open`](crate::open) must have.
-pub const SPACES: [Space; 3] = [LOG, STATE, SNAPSHOTS];
+pub const COLUMN_FAMILIES: [ColumnFamily; 3] = [LOG, STATE, SNAPSHOTS];
 
 /// Identifies one of a group's rows in [`STATE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum StateKey {
     Vote = 1,
     Committed = 2,
-    LogShape = 3,
+    LogMetadata = 3,
     Snapshot = 4,
 }
 
 /// Version of the storage format. It is stored in [`STATE`], under a key that no group uses.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 
 /// Returns the key under which [`FORMAT_VERSION`] is stored.
 pub(crate) fn format() -> Bytes {
@@ -49,15 +49,15 @@ pub(crate) fn peer_of(key: &[u8]) -> Option<NodeId> {
 }
 
 /// Key in [`STATE`] of the number of log writes in one incarnation of this voter (`u64`, big-endian).
-pub(crate) fn own_progress(boot: Boot) -> Bytes {
-    [&[0xfe][..], &boot.counter.to_be_bytes(), &boot.random.to_be_bytes()].concat().into()
+pub(crate) fn own_progress(incarnation: Incarnation) -> Bytes {
+    [&[0xfe][..], &incarnation.counter.to_be_bytes(), &incarnation.random.to_be_bytes()].concat().into()
 }
 
 /// Returns the key of one of a group's rows in [`STATE`].
-pub(crate) fn state(group: GroupId, what: State) -> Bytes {
+pub(crate) fn state(group: GroupId, kind: StateKey) -> Bytes {
     let mut key = BytesMut::with_capacity(5);
     key.put_u32(group.to_u32());
-    key.put_u8(what as u8);
+    key.put_u8(kind as u8);
     key.freeze()
 }
 
@@ -94,10 +94,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_these_bytes() {
+    fn keys_match_golden_bytes() {
         let group = GroupId::position(3);
         assert_eq!(entry(group, 258)[..], [0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(state(group, State::LogShape)[..], [0, 2, 0, 3, 3]);
+        assert_eq!(state(group, StateKey::LogMetadata)[..], [0, 2, 0, 3, 3]);
         assert_eq!(chunk(group, 1, 2)[..], [0, 2, 0, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2]);
         assert_eq!(entry_index(&entry(group, 258)), Some(258));
         assert_eq!(entry_index(b"short"), None);

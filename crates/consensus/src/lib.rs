@@ -24,7 +24,6 @@
 mod backoff;
 mod convert;
 mod entry;
-mod figures;
 mod hashes;
 mod keys;
 mod link;
@@ -40,12 +39,13 @@ mod raft;
 mod rollback;
 mod serve;
 mod snapshot;
+mod stats;
 #[cfg(test)]
 mod suite;
 mod timing;
 mod writer;
 
-pub use figures::Figures;
-pub use keys::SPACES;
-pub use node::{Node, open};
+pub use keys::COLUMN_FAMILIES;
+pub use node::{RaftNode, open};
 pub use options::Options;
+pub use stats::GroupStats;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
-use trunkline_ports::Host;
+use trunkline_ports::NodeContext;
 use trunkline_ports::process::TaskGuard;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::internal::RaftFrame;
@@ -25,7 +25,7 @@ const QUEUE_MAX: usize = 4_096;
 
 /// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(crate) enum NoAnswer {
+pub(crate) enum LinkError {
     /// The request was never sent, so it is safe to retry.
     #[error("the peer cannot be reached")]
     NotSent,
@@ -35,16 +35,16 @@ pub(crate) enum NoAnswer {
 }
 
 /// The peer's response to a request, or the reason why there is none.
-pub(crate) type Answer = Result<Body, NoAnswer>;
+pub(crate) type LinkResult = Result<Body, LinkError>;
 
 /// A queued request and the channel for its response.
 pub(crate) struct Request {
     pub(crate) frame: RaftFrame,
-    pub(crate) answer: oneshot::Sender<Answer>,
+    pub(crate) reply: oneshot::Sender<LinkResult>,
 }
 
 /// Minimum interval between two messages on a connection if all their frames may linger (see [`can_linger`]).
-pub(crate) const APART: Duration = Duration::from_millis(8);
+pub(crate) const LINGER: Duration = Duration::from_millis(8);
 
 /// Keepalive interval of a connection without outstanding requests.
 ///
@@ -61,7 +61,7 @@ pub(crate) fn idle_timeout() -> Duration {
 /// This is true of an append without entries, which is a heartbeat or only advances the commit index. Under
 /// load the next entries follow within a few milliseconds. A read that such an append confirms is delayed by
 /// up to twice [`LINGER`].
-pub(crate) fn can_wait(body: Option<&Body>) -> bool {
+pub(crate) fn can_linger(body: Option<&Body>) -> bool {
     matches!(body, Some(Body::Append(append)) if append.runs.is_empty())
 }
 
@@ -76,10 +76,10 @@ pub(crate) struct Link {
 
 impl Link {
     /// Spawns the task that connects to `peer` and keeps reconnecting.
-    pub(crate) fn start(host: &Host, peer: NodeId, guard: Arc<RollbackGuard>) -> Self {
+    pub(crate) fn start(ctx: &NodeContext, peer: NodeId, guard: Arc<RollbackGuard>) -> Self {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
         let (up, is_up) = watch::channel(false);
-        let task = host.process.spawn("raft-link", connection::run(host.clone(), peer, guard, queue, up));
+        let task = ctx.process.spawn("raft-link", connection::run(ctx.clone(), peer, guard, queue, up));
         Self { peer, requests, is_up, _task: task.abort_on_drop() }
     }
 
@@ -100,13 +100,13 @@ impl Link {
     /// Queues a request behind all earlier ones, and returns the receiver of its result.
     ///
     /// The sender of the result is dropped without a value only if the process ends.
-    pub(crate) fn submit(&self, group: GroupId, body: Body) -> oneshot::Receiver<Answer> {
-        let (answer, receiver) = oneshot::channel();
+    pub(crate) fn submit(&self, group: GroupId, body: Body) -> oneshot::Receiver<LinkResult> {
+        let (reply, receiver) = oneshot::channel();
         let frame = RaftFrame { id: 0, group: group.to_u32(), body: Some(body) };
-        if let Err(refused) = self.requests.try_send(Request { frame, answer }) {
+        if let Err(error) = self.requests.try_send(Request { frame, reply }) {
             let (mpsc::error::TrySendError::Full(request) | mpsc::error::TrySendError::Closed(request)) =
-                refused;
-            drop(request.answer.send(Err(NoAnswer::NotSent)));
+                error;
+            drop(request.reply.send(Err(LinkError::NotSent)));
         }
         receiver
     }

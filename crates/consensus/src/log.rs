@@ -1,8 +1,8 @@
 //! The Raft log of one group. Appended entries are readable from memory immediately, and become durable when
 //! the node's shared writer has synced them.
 
+mod metadata;
 mod read;
-mod shape;
 mod tail;
 
 use std::fmt;
@@ -19,12 +19,12 @@ use trunkline_wire::internal as wire;
 use crate::raft::{Entry, Flushed, LogId, LogState, OptionalSend, RaftLogStorage, Types, Vote};
 use crate::writer::Writer;
 use crate::{convert, entry, keys};
-use shape::Shape;
+use metadata::LogMetadata;
 use tail::Tail;
 
 /// A handle to one group's Raft log, which openraft appends to and reads from. Clones share the state.
 #[derive(Clone)]
-pub(crate) struct Log(Arc<Shared>);
+pub(crate) struct RaftLog(Arc<Shared>);
 
 struct Shared {
     group: GroupId,
@@ -36,19 +36,19 @@ struct Shared {
 struct Inner {
     vote: Option<Vote>,
     committed: Option<LogId>,
-    shape: Shape,
+    metadata: LogMetadata,
     tail: Tail,
     /// Number of appends so far. It identifies the write that makes an entry durable.
     writes: u64,
 }
 
-impl fmt::Debug for Log {
+impl fmt::Debug for RaftLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Log").field(&self.0.group).finish()
     }
 }
 
-impl Log {
+impl RaftLog {
     /// Loads the vote, the commit index and the log metadata, but no entries. `tail_bytes_max` limits the
     /// cache of entries that are already durable.
     pub(crate) async fn open(
@@ -57,51 +57,52 @@ impl Log {
         writer: Writer,
         tail_bytes_max: usize,
     ) -> Result<Self, ConsensusError> {
-        let row = async |what| storage.get(keys::STATE, keys::state(group, what)).await;
-        let vote = row(keys::State::Vote).await?.map(decode_vote).transpose().map_err(corrupt)?;
-        let committed = row(keys::State::Committed).await?.map(decode_log_id).transpose().map_err(corrupt)?;
+        let row = async |kind| storage.get(keys::STATE, keys::state(group, kind)).await;
+        let vote = row(keys::StateKey::Vote).await?.map(decode_vote).transpose().map_err(corrupt)?;
+        let committed =
+            row(keys::StateKey::Committed).await?.map(decode_log_id).transpose().map_err(corrupt)?;
         let last = {
             let (from, to) = (keys::entry(group, 0), keys::entries_end(group));
-            let rows = storage.scan_back(keys::LOG, from, to, ScanLimit::rows(1)).await?;
+            let rows = storage.scan_reverse(keys::LOG, from, to, ScanLimit::rows(1)).await?;
             rows.first().and_then(|(key, _)| keys::entry_index(key))
         };
-        let shape = match row(keys::State::LogShape).await? {
+        let metadata = match row(keys::StateKey::LogMetadata).await? {
             Some(bytes) => wire::RaftLogShape::decode(bytes).map_err(|_| corrupt(Malformed("log shape")))?,
             None => wire::RaftLogShape::default(),
         };
-        let shape = Shape::from_message(&shape, last).map_err(corrupt)?;
+        let metadata = LogMetadata::from_message(&metadata, last).map_err(corrupt)?;
         // A stray key would move the end of the log far out, and openraft would scan the whole gap at the start.
-        if let Some(middle) = shape.middle()
+        if let Some(middle) = metadata.middle()
             && storage.get(keys::LOG, keys::entry(group, middle)).await?.is_none()
         {
             return Err(corrupt(Malformed("entries have a gap")));
         }
-        let next = shape.last().map_or(0, |last| last.index() + 1);
-        let inner = Inner { vote, committed, shape, tail: Tail::new(next, tail_bytes_max), writes: 0 };
+        let next = metadata.last().map_or(0, |last| last.index() + 1);
+        let inner = Inner { vote, committed, metadata, tail: Tail::new(next, tail_bytes_max), writes: 0 };
         Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner) })))
     }
 
     /// Returns `true` if the log has no entries and none were purged.
     pub(crate) fn is_pristine(&self) -> bool {
-        self.inner().shape.last().is_none()
+        self.inner().metadata.last().is_none()
     }
 
     /// Returns the ID of the last entry of the durable prefix, or of the last purged entry if that prefix is
     /// empty.
-    pub(crate) fn last_on_disk(&self) -> Option<LogId> {
+    pub(crate) fn last_durable(&self) -> Option<LogId> {
         let inner = self.inner();
-        let index = inner.shape.last_index().and_then(|last| last.checked_sub(inner.tail.unwritten()));
-        let on_disk =
-            index.and_then(|index| inner.shape.leader_of(index).map(|leader| LogId::new(leader, index)));
-        on_disk.max(inner.shape.purged)
+        let index = inner.metadata.last_index().and_then(|last| last.checked_sub(inner.tail.unsynced_len()));
+        let durable =
+            index.and_then(|index| inner.metadata.leader_of(index).map(|leader| LogId::new(leader, index)));
+        durable.max(inner.metadata.purged)
     }
 
     /// Returns whether the log has an entry with exactly this leader and index. May also be `true` for a
     /// purged entry.
     pub(crate) fn contains(&self, log_id: &LogId) -> bool {
         let inner = self.inner();
-        let is_there = inner.shape.last_index().is_some_and(|last| log_id.index() <= last);
-        is_there && inner.shape.leader_of(log_id.index()) == Some(*log_id.committed_leader_id())
+        let is_in_range = inner.metadata.last_index().is_some_and(|last| log_id.index() <= last);
+        is_in_range && inner.metadata.leader_of(log_id.index()) == Some(*log_id.committed_leader_id())
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -109,37 +110,37 @@ impl Log {
     }
 
     /// Adds `entries` to the in-memory tail. Returns the batch that persists them, and its write number.
-    fn admit(&self, entries: impl IntoIterator<Item = Entry>) -> (Batch, u64) {
+    fn stage(&self, entries: impl IntoIterator<Item = Entry>) -> (Batch, u64) {
         let mut inner = self.inner();
         inner.writes += 1;
         let number = inner.writes;
         let mut batch = Batch::new();
-        let mut shape_changed = false;
+        let mut metadata_changed = false;
         for entry in entries {
             let index = entry.log_id.index();
             let bytes = entry::encode(&entry);
-            shape_changed |= inner.shape.push(&entry.log_id);
+            metadata_changed |= inner.metadata.push(&entry.log_id);
             inner.tail.push(index, &bytes, number);
             batch.put(keys::LOG, keys::entry(self.0.group, index), bytes);
         }
-        if shape_changed {
-            self.put_shape(&inner.shape, &mut batch);
+        if metadata_changed {
+            self.put_metadata(&inner.metadata, &mut batch);
         }
         (batch, number)
     }
 
-    fn put_shape(&self, shape: &Shape, batch: &mut Batch) {
-        let key = keys::state(self.0.group, keys::State::LogShape);
-        batch.put(keys::STATE, key, shape.to_message().encode_to_vec());
+    fn put_metadata(&self, metadata: &LogMetadata, batch: &mut Batch) {
+        let key = keys::state(self.0.group, keys::StateKey::LogMetadata);
+        batch.put(keys::STATE, key, metadata.to_message().encode_to_vec());
     }
 }
 
-impl RaftLogStorage<Types> for Log {
+impl RaftLogStorage<Types> for RaftLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState> {
         let inner = self.inner();
-        Ok(LogState { last_purged_log_id: inner.shape.purged, last_log_id: inner.shape.last() })
+        Ok(LogState { last_purged_log_id: inner.metadata.purged, last_log_id: inner.metadata.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -149,7 +150,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.inner().vote = Some(*vote);
         let mut batch = Batch::new();
-        let key = keys::state(self.0.group, keys::State::Vote);
+        let key = keys::state(self.0.group, keys::StateKey::Vote);
         batch.put(keys::STATE, key, convert::from_vote(vote).encode_to_vec());
         self.0.writer.write(batch).await;
         Ok(())
@@ -160,7 +161,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.inner().committed = committed;
         if let Some(committed) = committed {
-            let key = keys::state(self.0.group, keys::State::Committed);
+            let key = keys::state(self.0.group, keys::StateKey::Committed);
             let value = convert::from_log_id(&committed).encode_to_vec();
             self.0.writer.write_lazily(key, value.into());
         }
@@ -176,10 +177,10 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (batch, number) = self.admit(entries);
+        let (batch, number) = self.stage(entries);
         let log = self.clone();
         let done = Box::new(move || {
-            log.inner().tail.written(number);
+            log.inner().tail.mark_durable(number);
             callback.io_completed(Ok(()));
         });
         self.0.writer.queue(batch, Some(done)).await;
@@ -192,8 +193,8 @@ impl RaftLogStorage<Types> for Log {
         {
             let mut inner = self.inner();
             inner.tail.truncate(from);
-            if inner.shape.truncate(from) {
-                self.put_shape(&inner.shape, &mut batch);
+            if inner.metadata.truncate(from) {
+                self.put_metadata(&inner.metadata, &mut batch);
             }
         }
         batch.delete_range(keys::LOG, keys::entry(self.0.group, from), keys::entries_end(self.0.group));
@@ -206,8 +207,8 @@ impl RaftLogStorage<Types> for Log {
         {
             let mut inner = self.inner();
             inner.tail.purge(upto.index());
-            inner.shape.purge(upto);
-            self.put_shape(&inner.shape, &mut batch);
+            inner.metadata.purge(upto);
+            self.put_metadata(&inner.metadata, &mut batch);
         }
         let group = self.0.group;
         batch.delete_range(keys::LOG, keys::entry(group, 0), keys::entry(group, upto.index() + 1));

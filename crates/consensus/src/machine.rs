@@ -11,20 +11,20 @@ use trunkline_ports::{Process, StateMachine, StorageError};
 use trunkline_wire::internal::AppliedHash;
 
 use crate::entry;
-use crate::figures::Counters;
-use crate::hashes::Hashes;
+use crate::hashes::AppliedHashes;
 use crate::raft::{
     Entry, EntryPayload, EntryResponder, LogId, OptionalSend, RaftSnapshotBuilder, RaftStateMachine,
     Snapshot, SnapshotMeta, StoredMembership, Types,
 };
-use crate::snapshot::{Snapshots, StoredSnapshot};
+use crate::snapshot::{SnapshotStore, StoredSnapshot};
+use crate::stats::Counters;
 
 /// State that a [`MachineAdapter`] shares with the rest of its group member.
 #[derive(Clone, Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct MachineContext {
     pub(crate) process: Process,
     pub(crate) counters: Arc<Counters>,
-    pub(crate) hashes: Hashes,
+    pub(crate) hashes: AppliedHashes,
     /// Publishes the last applied index.
     pub(crate) applied: watch::Sender<u64>,
     /// Notified when `snapshot_bytes` of entries have been applied since the last snapshot.
@@ -33,35 +33,35 @@ pub(crate) struct Surroundings {
 }
 
 /// Wraps a service's [`StateMachine`] in the interface that openraft expects.
-pub(crate) struct Machine {
+pub(crate) struct MachineAdapter {
     /// Never locked, because it has a single owner. The mutex only makes the adapter `Sync`, which openraft
     /// requires.
     machine: Mutex<Box<dyn StateMachine>>,
-    snapshots: Snapshots,
-    surroundings: Surroundings,
+    snapshots: SnapshotStore,
+    context: MachineContext,
     last_applied: Option<LogId>,
     membership: StoredMembership,
     bytes_since_snapshot: u64,
 }
 
-impl fmt::Debug for Machine {
+impl fmt::Debug for MachineAdapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MachineAdapter").field("last_applied", &self.last_applied).finish_non_exhaustive()
     }
 }
 
-impl Machine {
+impl MachineAdapter {
     /// Wraps an empty state machine. openraft then restores the current snapshot and replays the log after
     /// it.
     pub(crate) fn new(
         machine: Box<dyn StateMachine>,
-        snapshots: Snapshots,
-        surroundings: Surroundings,
+        snapshots: SnapshotStore,
+        context: MachineContext,
     ) -> Self {
         Self {
             machine: Mutex::new(machine),
             snapshots,
-            surroundings,
+            context,
             last_applied: None,
             membership: StoredMembership::default(),
             bytes_since_snapshot: 0,
@@ -74,14 +74,14 @@ impl Machine {
 
     /// Applies one entry and returns its result. `proposed_here` is `true` if this voter proposed it as
     /// leader.
-    fn apply_one(&mut self, entry: &Entry, led: bool) -> Bytes {
+    fn apply_one(&mut self, entry: &Entry, proposed_here: bool) -> Bytes {
         let log_id = entry.log_id;
-        self.surroundings.hashes.push(log_id.index(), &entry::encode(entry));
-        let answer = match &entry.payload {
+        self.context.hashes.push(log_id.index(), &entry::encode(entry));
+        let result = match &entry.payload {
             EntryPayload::Blank => Bytes::new(),
             EntryPayload::Normal(command) => {
                 self.bytes_since_snapshot += command.0.len() as u64;
-                self.surroundings.counters.applied(led.then_some(command.0.len()));
+                self.context.counters.record_applied(proposed_here.then_some(command.0.len()));
                 self.machine().apply(log_id.index(), entry::content(command))
             }
             EntryPayload::Membership(membership) => {
@@ -90,33 +90,33 @@ impl Machine {
             }
         };
         self.last_applied = Some(log_id);
-        answer
+        result
     }
 
     /// Publishes the last applied index, and requests a snapshot if one is due.
-    fn tell_applied(&mut self) {
+    fn publish_applied(&mut self) {
         let Some(last) = self.last_applied.map(|last| last.index()) else { return };
         self.machine().applied(last);
-        self.surroundings.applied.send_replace(last);
-        if self.bytes_since_snapshot >= self.surroundings.snapshot_bytes {
+        self.context.applied.send_replace(last);
+        if self.bytes_since_snapshot >= self.context.snapshot_bytes {
             self.bytes_since_snapshot = 0;
-            self.surroundings.snapshot_due.notify_one();
+            self.context.snapshot_due.notify_one();
         }
     }
 
     /// Stops the process because a snapshot cannot be restored. Continuing without it would diverge from the
     /// other voters.
-    fn unusable(&self, why: String) -> io::Error {
-        self.surroundings.process.refuse(&format!(
-            "a snapshot cannot be restored: {why}. Start the version that wrote it, or replace this node"
+    fn fail_restore(&self, reason: String) -> io::Error {
+        self.context.process.refuse(&format!(
+            "a snapshot cannot be restored: {reason}. Start the version that wrote it, or replace this node"
         ));
-        io::Error::other(why)
+        io::Error::other(reason)
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for MachineAdapter {
     type SnapshotData = StoredSnapshot;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.last_applied, self.membership.clone()))
@@ -126,52 +126,52 @@ impl RaftStateMachine<Types> for Machine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
-            let answer = self.apply_one(&entry, responder.is_some());
-            answers.extend(responder.map(|responder| (responder, answer)));
+            let result = self.apply_one(&entry, responder.is_some());
+            results.extend(responder.map(|responder| (responder, result)));
         }
-        self.tell_applied();
+        self.publish_applied();
         // Respond only after publishing, so that a proposer that has its result also sees the entry as
         // applied.
-        answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
+        results.into_iter().for_each(|(responder, result)| responder.send(result));
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.bytes_since_snapshot = 0;
-        Builder {
-            hash: self.surroundings.hashes.last().map_or(0, |last| last.hash),
+        SnapshotBuilder {
+            hash: self.context.hashes.last().map_or(0, |last| last.hash),
             state: self.machine().snapshot(),
             meta: SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() },
             snapshots: self.snapshots.clone(),
-            process: self.surroundings.process.clone(),
-            counters: self.surroundings.counters.clone(),
+            process: self.context.process.clone(),
+            counters: self.context.counters.clone(),
         }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: StoredSnapshot) -> io::Result<()> {
         let bytes = self.snapshots.read(&snapshot).await.map_err(|error| match error {
-            StorageError::Corrupt(why) => self.unusable(why),
+            StorageError::Corrupt(reason) => self.fail_restore(reason),
             // An I/O error may be gone after a restart.
             other => {
-                self.surroundings.process.fail(&format!("a snapshot cannot be read: {other}"));
+                self.context.process.fail(&format!("a snapshot cannot be read: {other}"));
                 io::Error::other(other)
             }
         })?;
         let index = meta.last_log_id.map_or(0, |last| last.index());
         let (hash, state) =
-            bytes.split_first_chunk().ok_or_else(|| self.unusable("it has no hash".to_owned()))?;
-        self.surroundings.hashes.restore(AppliedHash { index, hash: u64::from_be_bytes(*hash) });
-        if let Err(why) = self.machine().restore(index, state) {
-            return Err(self.unusable(why));
+            bytes.split_first_chunk().ok_or_else(|| self.fail_restore("it has no hash".to_owned()))?;
+        self.context.hashes.restore(AppliedHash { index, hash: u64::from_be_bytes(*hash) });
+        if let Err(reason) = self.machine().restore(index, state) {
+            return Err(self.fail_restore(reason));
         }
         let made_current = self.snapshots.make_current(snapshot, meta.clone()).await;
-        made_current.map_err(|error| cannot_write(&self.surroundings.process, &error))?;
+        made_current.map_err(|error| fail_write(&self.context.process, &error))?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.bytes_since_snapshot = 0;
-        self.tell_applied();
+        self.publish_applied();
         Ok(())
     }
 
@@ -181,17 +181,17 @@ impl RaftStateMachine<Types> for Machine {
 }
 
 /// A point-in-time copy of the state, which is written to disk as a snapshot.
-pub(crate) struct Builder {
+pub(crate) struct SnapshotBuilder {
     /// The running hash of the applied entries. Stored in the first 8 bytes.
     hash: u64,
     state: Bytes,
     meta: SnapshotMeta,
-    snapshots: Snapshots,
+    snapshots: SnapshotStore,
     process: Process,
     counters: Arc<Counters>,
 }
 
-impl Builder {
+impl SnapshotBuilder {
     async fn store(&self) -> Result<StoredSnapshot, StorageError> {
         let mut writer = self.snapshots.begin();
         writer.push(&self.hash.to_be_bytes()).await?;
@@ -202,18 +202,18 @@ impl Builder {
     }
 }
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = StoredSnapshot;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<StoredSnapshot>> {
-        let snapshot = self.store().await.map_err(|error| cannot_write(&self.process, &error))?;
-        self.counters.snapshot_taken();
+        let snapshot = self.store().await.map_err(|error| fail_write(&self.process, &error))?;
+        self.counters.record_snapshot();
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }
 
 /// Stops the process after a failed snapshot write, and returns the error for openraft.
-fn cannot_write(process: &Process, error: &StorageError) -> io::Error {
+fn fail_write(process: &Process, error: &StorageError) -> io::Error {
     tracing::error!(%error, "a snapshot cannot be written; stopping the process");
     process.fail(&format!("a snapshot cannot be written: {error}"));
     io::Error::other(error.to_string())

@@ -23,28 +23,28 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{
-    Committed, ConsensusError, Group, Host, Leadership, ProposeError, StateMachine, Storage,
+    Committed, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine, Storage,
 };
 use trunkline_types::limits::FRAME_BYTES_MAX;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::convert;
-use crate::figures::{Counters, Figures};
-use crate::hashes::Hashes;
-use crate::log::Log;
-use crate::machine::{Machine, Surroundings};
-use crate::network::Network;
+use crate::hashes::AppliedHashes;
+use crate::log::RaftLog;
+use crate::machine::{MachineAdapter, MachineContext};
+use crate::network::NetworkFactory;
 use crate::options::Options;
-use crate::peers::Peers;
+use crate::peers::PeerLinks;
 use crate::raft::{Raft, WatchReceiver as _};
-use crate::snapshot::Snapshots;
+use crate::snapshot::SnapshotStore;
+use crate::stats::{Counters, GroupStats};
 use crate::timing::Timing;
 use crate::writer::Writer;
 
-pub(crate) use balance::Balance;
+pub(crate) use balance::LeaderBalancer;
 use freshness::Freshness;
-use leadership::Follow;
+use leadership::LeadershipMonitor;
 
 /// Bytes per admission permit. Every proposal takes at least one permit, because it has overhead beyond its
 /// payload.
@@ -59,11 +59,11 @@ const _: () = assert!(2 * ENTRY_BYTES_MAX < FRAME_BYTES_MAX);
 
 /// Resources that all group members of a node share.
 #[derive(Clone)]
-pub(crate) struct Shared {
-    pub(crate) host: Host,
+pub(crate) struct NodeResources {
+    pub(crate) ctx: NodeContext,
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) writer: Writer,
-    pub(crate) peers: Arc<Peers>,
+    pub(crate) peers: Arc<PeerLinks>,
     pub(crate) options: Arc<Options>,
     pub(crate) stopped: CancellationToken,
     pub(crate) groups_diverged: Gauge,
@@ -72,18 +72,18 @@ pub(crate) struct Shared {
 /// This node's voter or learner in one Raft group: the openraft instance with its log, snapshots and links.
 pub(crate) struct Member {
     id: GroupId,
-    me: NodeId,
-    host: Host,
-    raft: Raft<Machine>,
-    log: Log,
-    snapshots: Snapshots,
-    peers: Arc<Peers>,
+    node_id: NodeId,
+    ctx: NodeContext,
+    raft: Raft<MachineAdapter>,
+    log: RaftLog,
+    snapshots: SnapshotStore,
+    peers: Arc<PeerLinks>,
     timing: Timing,
     counters: Arc<Counters>,
-    hashes: Hashes,
+    hashes: AppliedHashes,
     leadership: watch::Receiver<Leadership>,
     /// When the last append or heartbeat from a leader was accepted.
-    heard: watch::Sender<Instant>,
+    leader_contact: watch::Sender<Instant>,
     freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
     /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
@@ -105,16 +105,16 @@ impl Member {
     pub(crate) async fn start(
         id: GroupId,
         machine: Box<dyn StateMachine>,
-        shared: Shared,
+        resources: NodeResources,
     ) -> Result<Arc<Self>, ConsensusError> {
-        let Shared { host, storage, writer, peers, options, stopped, groups_diverged } = shared;
-        let (me, timing) = (host.identity.node, Timing::of(host.map().round_trip_worst(), &options));
-        let log = Log::open(id, storage.clone(), writer, options.tail_bytes).await?;
-        let snapshots = Snapshots::open(id, storage).await?;
-        let (counters, hashes) = (Arc::new(Counters::default()), Hashes::default());
+        let NodeResources { ctx, storage, writer, peers, options, stopped, groups_diverged } = resources;
+        let (node_id, timing) = (ctx.identity.node, Timing::new(ctx.map().round_trip_worst(), &options));
+        let log = RaftLog::open(id, storage.clone(), writer, options.tail_bytes).await?;
+        let snapshots = SnapshotStore::open(id, storage).await?;
+        let (counters, hashes) = (Arc::new(Counters::default()), AppliedHashes::default());
         let ((applied_sender, applied), snapshot_due) = (watch::channel(0), Arc::new(Notify::new()));
-        let surroundings = Surroundings {
-            process: host.process.clone(),
+        let context = MachineContext {
+            process: ctx.process.clone(),
             counters: counters.clone(),
             hashes: hashes.clone(),
             applied: applied_sender,
@@ -122,10 +122,10 @@ impl Member {
             snapshot_bytes: options.snapshot_bytes,
         };
         let validate = machine.validator();
-        let machine = Machine::new(machine, snapshots.clone(), surroundings);
-        let network = Network {
+        let machine = MachineAdapter::new(machine, snapshots.clone(), context);
+        let network = NetworkFactory {
             group: id,
-            host: host.clone(),
+            ctx: ctx.clone(),
             peers: peers.clone(),
             snapshots: snapshots.clone(),
             log: log.clone(),
@@ -137,28 +137,29 @@ impl Member {
         let metrics = network.metrics.clone();
         let config = timing.config(&options).validate().map_err(failed)?;
         // Connect to the other voters now, so that an election does not have to wait for connections.
-        let others = membership::wanted(&host.map(), id).into_iter().filter(|voter| *voter != me);
+        let others = membership::desired_voters(&ctx.map(), id).into_iter().filter(|voter| *voter != node_id);
         others.for_each(|voter| drop(peers.link(voter)));
-        let raft = Raft::new(me, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
+        let raft =
+            Raft::new(node_id, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
         let _first = metrics.set(raft.metrics());
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let (heard, heard_receiver) = watch::channel(Instant::now());
-        let follow = Follow {
+        let (leader_contact, leader_contact_receiver) = watch::channel(Instant::now());
+        let monitor = LeadershipMonitor {
             raft: raft.clone(),
-            me,
-            process: host.process.clone(),
+            me: node_id,
+            process: ctx.process.clone(),
             peers: peers.clone(),
             lease: timing.election_max,
-            heard: heard_receiver,
+            leader_contact: leader_contact_receiver,
             leadership: leadership_sender,
             stopped: stopped.clone(),
         };
-        host.process.spawn("raft-leadership", follow.run());
-        host.process.spawn("raft-snapshots", take_snapshots(raft.clone(), snapshot_due, stopped.clone()));
+        ctx.process.spawn("raft-leadership", monitor.run());
+        ctx.process.spawn("raft-snapshots", take_snapshots(raft.clone(), snapshot_due, stopped.clone()));
         Ok(Arc::new(Self {
             id,
-            me,
-            host,
+            node_id,
+            ctx,
             raft,
             log,
             snapshots,
@@ -167,7 +168,7 @@ impl Member {
             counters,
             hashes,
             leadership,
-            heard,
+            leader_contact,
             freshness: Mutex::default(),
             applied,
             admission: Arc::new(Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES)),
@@ -182,14 +183,14 @@ impl Member {
         self.id
     }
 
-    pub(crate) fn raft(&self) -> &Raft<Machine> {
+    pub(crate) fn raft(&self) -> &Raft<MachineAdapter> {
         &self.raft
     }
 
     /// Records an append or a heartbeat from the current leader, whose commit index is `committed`.
-    pub(crate) fn hears_leader(&self, committed: u64) {
+    pub(crate) fn record_leader_contact(&self, committed: u64) {
         let (now, applied) = (Instant::now(), *self.applied.borrow());
-        self.heard.send_replace(now);
+        self.leader_contact.send_replace(now);
         self.freshness().record(committed, applied, now);
     }
 
@@ -208,14 +209,14 @@ impl Member {
             return;
         }
         tracing::error!(
-            node = self.host.identity.name, group = %self.id, %leader, index,
+            node = self.ctx.identity.name, group = %self.id, %leader, index,
             "the group has diverged: this voter and its leader have applied different entries. This voter no longer \
              serves the group (docs/operations/damaged-state.md)"
         );
         self.groups_diverged.inc();
         self.stopped.cancel();
         let raft = self.raft.clone();
-        self.host.process.spawn("raft-leave", async move {
+        self.ctx.process.spawn("raft-leave", async move {
             let _ended = raft.shutdown().await;
         });
     }
@@ -224,17 +225,17 @@ impl Member {
         self.diverged.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn snapshots(&self) -> &Snapshots {
+    pub(crate) fn snapshots(&self) -> &SnapshotStore {
         &self.snapshots
     }
 
     /// Returns the ID of this voter's last durable entry.
-    pub(crate) fn on_disk(&self) -> Option<RaftLogId> {
-        self.log.last_on_disk().as_ref().map(convert::from_log_id)
+    pub(crate) fn last_durable(&self) -> Option<RaftLogId> {
+        self.log.last_durable().as_ref().map(convert::from_log_id)
     }
 
-    pub(crate) fn figures(&self) -> Figures {
-        self.counters.figures()
+    pub(crate) fn stats(&self) -> GroupStats {
+        self.counters.stats()
     }
 
     fn voters(&self) -> Vec<NodeId> {
@@ -245,18 +246,22 @@ impl Member {
 
     /// Returns the other voters, nearest first.
     fn other_voters(&self) -> Vec<NodeId> {
-        let map = self.host.map();
-        let near = trunkline_placement::voters_by_nearness(&map, self.id, &self.host.identity.datacenter);
+        let map = self.ctx.map();
+        let near = trunkline_placement::voters_by_distance(&map, self.id, &self.ctx.identity.datacenter);
         let voters = self.voters();
         near.into_iter()
             .map(|node| node.id)
-            .filter(|node| *node != self.me && voters.contains(node))
+            .filter(|node| *node != self.node_id && voters.contains(node))
             .collect()
     }
 
     /// Waits for a leadership change or for [`RETRY_PAUSE`], whichever comes first. Returns `false` if
     /// `deadline` has passed.
-    async fn pause(&self, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) -> bool {
+    async fn wait_before_retry(
+        &self,
+        leadership: &mut watch::Receiver<Leadership>,
+        deadline: Instant,
+    ) -> bool {
         let until = deadline.min(Instant::now() + RETRY_PAUSE);
         let _changed = tokio::time::timeout_at(until, leadership.changed()).await;
         Instant::now() < deadline
@@ -264,11 +269,11 @@ impl Member {
 
     /// Starts a leadership transfer to `to`. Does nothing unless this node leads and `to` is another voter.
     pub(crate) fn transfer(&self, to: NodeId) {
-        if to == self.me || !self.leadership.borrow().is_here || !self.voters().contains(&to) {
+        if to == self.node_id || !self.leadership.borrow().is_leader || !self.voters().contains(&to) {
             return;
         }
         let raft = self.raft.clone();
-        self.host.process.spawn("raft-transfer", async move {
+        self.ctx.process.spawn("raft-transfer", async move {
             let _stopped = raft.trigger().transfer_leader(to).await;
         });
     }
@@ -276,9 +281,9 @@ impl Member {
 
 /// The implementation of [`Group`] that services receive.
 #[derive(Clone, Debug)]
-pub(crate) struct Handle(pub(crate) Arc<Member>);
+pub(crate) struct GroupHandle(pub(crate) Arc<Member>);
 
-impl Group for Handle {
+impl Group for GroupHandle {
     fn id(&self) -> GroupId {
         self.0.id
     }
@@ -303,8 +308,8 @@ impl Group for Handle {
 
     fn is_current(&self) -> bool {
         let member = &self.0;
-        let (leads, applied) = (member.leadership.borrow().is_here, *member.applied.borrow());
-        leads || member.freshness().is_within(2 * member.timing.heartbeat, applied, Instant::now())
+        let (is_leader, applied) = (member.leadership.borrow().is_leader, *member.applied.borrow());
+        is_leader || member.freshness().is_within(2 * member.timing.heartbeat, applied, Instant::now())
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
@@ -334,7 +339,7 @@ impl Group for Handle {
 
 /// Takes a snapshot whenever the byte threshold is reached. openraft itself handles the threshold on the
 /// number of entries.
-async fn take_snapshots(raft: Raft<Machine>, due: Arc<Notify>, stopped: CancellationToken) {
+async fn take_snapshots(raft: Raft<MachineAdapter>, due: Arc<Notify>, stopped: CancellationToken) {
     loop {
         tokio::select! {
             biased;

@@ -9,9 +9,9 @@ use crate::member::Member;
 
 /// This node's group members, by group ID.
 #[derive(Debug, Default)]
-pub(crate) struct Members(RwLock<BTreeMap<GroupId, Arc<Member>>>);
+pub(crate) struct MemberRegistry(RwLock<BTreeMap<GroupId, Arc<Member>>>);
 
-impl Members {
+impl MemberRegistry {
     pub(crate) fn get(&self, group: GroupId) -> Option<Arc<Member>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }

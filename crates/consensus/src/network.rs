@@ -13,41 +13,41 @@ use futures::Stream;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::sync::oneshot;
-use trunkline_ports::Host;
+use trunkline_ports::NodeContext;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::convert;
-use crate::hashes::Hashes;
-use crate::link::{Answer, Link, NoAnswer};
-use crate::log::Log;
-use crate::peers::Peers;
+use crate::hashes::AppliedHashes;
+use crate::link::{Link, LinkError, LinkResult};
+use crate::log::RaftLog;
+use crate::peers::PeerLinks;
 use crate::raft::{
     AppendRequest, AppendResponse, Backoff, Metrics, NetworkError, OptionalSend, RPCError, RPCOption,
     RPCTypes, RaftNetworkFactory, RaftNetworkV2, ReplicationClosed, Snapshot, SnapshotResponse,
     StreamAppendResult, StreamingError, Timeout, TransferRequest, TransferResponse, Types, Unreachable, Vote,
     VoteRequest, VoteResponse,
 };
-use crate::snapshot::{Snapshots, StoredSnapshot};
+use crate::snapshot::{SnapshotStore, StoredSnapshot};
 use crate::timing::Timing;
-use followers::Followers;
+use followers::FollowerPositions;
 
 type Error = RPCError<Types>;
 
 /// Delay before openraft retries an unreachable peer.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Creates the RPC clients of one group.
 #[derive(Clone)]
-pub(crate) struct Network {
+pub(crate) struct NetworkFactory {
     pub(crate) group: GroupId,
-    pub(crate) host: Host,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) snapshots: Snapshots,
-    pub(crate) log: Log,
-    pub(crate) hashes: Hashes,
-    pub(crate) followers: Arc<Followers>,
+    pub(crate) ctx: NodeContext,
+    pub(crate) peers: Arc<PeerLinks>,
+    pub(crate) snapshots: SnapshotStore,
+    pub(crate) log: RaftLog,
+    pub(crate) hashes: AppliedHashes,
+    pub(crate) followers: Arc<FollowerPositions>,
     pub(crate) timing: Timing,
     /// Keeps a receiver of openraft's metrics alive for as long as openraft's core, which owns this factory.
     /// The core logs an error if no receiver is left, which would happen when a process is killed and the
@@ -55,24 +55,24 @@ pub(crate) struct Network {
     pub(crate) metrics: Arc<OnceLock<Metrics>>,
 }
 
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Client;
+impl RaftNetworkFactory<Types> for NetworkFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, (): &()) -> Client {
-        Client { network: self.clone(), link: self.peers.link(target) }
+    async fn new_client(&mut self, target: NodeId, (): &()) -> PeerClient {
+        PeerClient { network: self.clone(), link: self.peers.link(target) }
     }
 }
 
 /// Sends the Raft RPCs of one group to one peer.
-pub(crate) struct Client {
-    network: Network,
+pub(crate) struct PeerClient {
+    network: NetworkFactory,
     link: Arc<Link>,
 }
 
-impl Client {
+impl PeerClient {
     /// Queues a request. An append without entries also carries this voter's applied hash, for divergence
     /// detection.
-    fn submit(&self, mut body: Body) -> oneshot::Receiver<Answer> {
+    fn submit(&self, mut body: Body) -> oneshot::Receiver<LinkResult> {
         if let Body::Append(append) = &mut body
             && append.runs.is_empty()
         {
@@ -82,31 +82,31 @@ impl Client {
     }
 
     async fn request(&self, body: Body, kind: RPCTypes, deadline: Duration) -> Result<Body, Error> {
-        let answer = self.submit(body);
-        self.answer(answer, kind, deadline).await
+        let response = self.submit(body);
+        self.await_response(response, kind, deadline).await
     }
 
     /// Waits up to `deadline` for a response, and converts failures to openraft errors.
-    fn answer(
+    fn await_response(
         &self,
-        answer: oneshot::Receiver<Answer>,
+        response: oneshot::Receiver<LinkResult>,
         kind: RPCTypes,
         deadline: Duration,
     ) -> impl Future<Output = Result<Body, Error>> + Send + use<> {
-        let (id, target) = (self.network.host.identity.node, self.link.peer());
+        let (id, target) = (self.network.ctx.identity.node, self.link.peer());
         async move {
-            match tokio::time::timeout(deadline, answer).await {
+            match tokio::time::timeout(deadline, response).await {
                 Ok(Ok(Ok(Body::Refused(_)))) => Err(unreachable("the group is not running on the peer")),
                 Ok(Ok(Ok(body))) => Ok(body),
-                Ok(Ok(Err(NoAnswer::NotSent))) => Err(unreachable("the peer cannot be reached")),
-                Ok(Ok(Err(NoAnswer::Lost)) | Err(_)) => Err(unreachable("the connection was lost")),
+                Ok(Ok(Err(LinkError::NotSent))) => Err(unreachable("the peer cannot be reached")),
+                Ok(Ok(Err(LinkError::Lost)) | Err(_)) => Err(unreachable("the connection was lost")),
                 Err(_) => Err(RPCError::Timeout(Timeout { action: kind, id, target, timeout: deadline })),
             }
         }
     }
 }
 
-impl RaftNetworkV2<Types> for Client {
+impl RaftNetworkV2<Types> for PeerClient {
     type SnapshotData = StoredSnapshot;
 
     async fn append_entries(
@@ -142,14 +142,14 @@ impl RaftNetworkV2<Types> for Client {
             && response.granted
             && convert::to_vote(response.vote.as_ref()) == Ok(rpc.vote)
         {
-            self.network.followers.said(self.link.peer(), rpc.vote.leader_id, response.on_disk.as_ref());
+            self.network.followers.record(self.link.peer(), rpc.vote.leader_id, response.on_disk.as_ref());
         }
-        voted(answer)
+        decode_vote_response(answer)
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, Error> {
         let body = Body::PreVote(convert::from_vote_request(&rpc));
-        voted(self.request(body, RPCTypes::Vote, option.hard_ttl()).await?)
+        decode_vote_response(self.request(body, RPCTypes::Vote, option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
@@ -176,26 +176,28 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<TransferResponse, Error> {
         let body = Body::Transfer(convert::from_transfer(&rpc));
         match self.request(body, RPCTypes::TransferLeader, option.hard_ttl()).await? {
-            Body::Transferred(answer) if answer.accepted => Ok(Ok(())),
-            _ => Err(RPCError::Network(NetworkError::from_string("the peer rejected the leadership transfer"))),
+            Body::Transferred(response) if response.accepted => Ok(Ok(())),
+            _ => {
+                Err(RPCError::Network(NetworkError::from_string("the peer rejected the leadership transfer")))
+            }
         }
     }
 
     /// Retries after a short constant delay, because the link has its own backoff.
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(RETRY)))
+        Some(Backoff::new(std::iter::repeat(RETRY_DELAY)))
     }
 }
 
-fn voted(body: Body) -> Result<VoteResponse, Error> {
+fn decode_vote_response(body: Body) -> Result<VoteResponse, Error> {
     match body {
         Body::Voted(response) => convert::to_vote_response(&response).map_err(malformed),
         _ => Err(malformed(Malformed("response"))),
     }
 }
 
-fn unreachable(why: &str) -> Error {
-    RPCError::Unreachable(Unreachable::from_string(why))
+fn unreachable(reason: &str) -> Error {
+    RPCError::Unreachable(Unreachable::from_string(reason))
 }
 
 fn malformed(malformed: Malformed) -> Error {

@@ -13,23 +13,23 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::{
-    Batch, Consensus, ConsensusError, Group, Host, Router, StateMachine, Storage, StorageError,
+    Batch, Consensus, ConsensusError, Group, NodeContext, Router, StateMachine, Storage, StorageError,
 };
 use trunkline_types::{ClusterMap, GroupId};
 
-use crate::figures::Figures;
 use crate::keys;
-use crate::member::{Balance, Handle, Member, Shared};
-use crate::members::Members;
+use crate::member::{GroupHandle, LeaderBalancer, Member, NodeResources};
+use crate::members::MemberRegistry;
 use crate::options::Options;
-use crate::peers::Peers;
+use crate::peers::PeerLinks;
 use crate::rollback::RollbackGuard;
 use crate::serve;
+use crate::stats::GroupStats;
 use crate::writer::Writer;
 
 /// Maximum time that a drain waits for its leadership transfers. It does not exceed the time after which a
 /// new leader's balancer would transfer leadership back.
-const HAND_OVER_MAX: Duration = Duration::from_secs(3);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval at which each group's voters are compared with the cluster map. The checks start with the first
 /// node replacement or added datacenter.
@@ -37,17 +37,17 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs all Raft groups of one node, and implements [`Consensus`]. Clones share the state.
 #[derive(Clone, Debug)]
-pub struct Node {
-    shared: SharedNode,
-    members: Arc<Members>,
+pub struct RaftNode {
+    shared: SharedResources,
+    members: Arc<MemberRegistry>,
     guard: Arc<RollbackGuard>,
 }
 
 /// Wraps the shared resources to give them a `Debug` implementation.
 #[derive(Clone)]
-struct SharedNode(Arc<Shared>);
+struct SharedResources(Arc<NodeResources>);
 
-impl std::fmt::Debug for SharedNode {
+impl std::fmt::Debug for SharedResources {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("NodeResources")
     }
@@ -63,32 +63,32 @@ impl std::fmt::Debug for SharedNode {
 /// - [`ConsensusError::Failed`] if the log has an unsupported format, an option is invalid, or a peer has
 ///   shown that this voter has lost state.
 pub async fn open(
-    host: Host,
+    ctx: NodeContext,
     storage: Arc<dyn Storage>,
     options: Options,
     stopped: impl Future<Output = ()> + Send + 'static,
-) -> Result<(Arc<Node>, Router), ConsensusError> {
+) -> Result<(Arc<RaftNode>, Router), ConsensusError> {
     options.validate().map_err(ConsensusError::Failed)?;
     check_format(storage.as_ref()).await?;
     let token = CancellationToken::new();
-    let writer = Writer::start(storage.clone(), &host.process, host.identity.boot);
-    let guard = Arc::new(RollbackGuard::open(host.clone(), storage.clone(), writer.clone()).await?);
-    let shared = Shared {
+    let writer = Writer::start(storage.clone(), &ctx.process, ctx.identity.incarnation);
+    let guard = Arc::new(RollbackGuard::open(ctx.clone(), storage.clone(), writer.clone()).await?);
+    let shared = NodeResources {
         writer,
-        peers: Arc::new(Peers::new(host.clone(), guard.clone())),
+        peers: Arc::new(PeerLinks::new(ctx.clone(), guard.clone())),
         options: Arc::new(options),
         stopped: token.clone(),
         groups_diverged: Gauge::default(),
         storage,
-        host: host.clone(),
+        ctx: ctx.clone(),
     };
-    let members = Arc::new(Members::default());
-    let router = serve::router(&host, &members, &guard);
-    let node = Node { shared: SharedNode(Arc::new(shared)), members, guard: guard.clone() };
-    host.process.spawn("raft-progress", async move { guard.keep_saving().await });
-    host.process.spawn("raft-balance", node.clone().balance());
-    host.process.spawn("raft-membership", node.clone().follow_map());
-    host.process.spawn("raft-stop", node.clone().stop(stopped));
+    let members = Arc::new(MemberRegistry::default());
+    let router = serve::router(&ctx, &members, &guard);
+    let node = RaftNode { shared: SharedResources(Arc::new(shared)), members, guard: guard.clone() };
+    ctx.process.spawn("raft-progress", async move { guard.keep_saving().await });
+    ctx.process.spawn("raft-balance", node.clone().balance_leaders());
+    ctx.process.spawn("raft-membership", node.clone().reconcile_memberships());
+    ctx.process.spawn("raft-stop", node.clone().stop(stopped));
     Ok((Arc::new(node), router))
 }
 
@@ -96,24 +96,28 @@ pub async fn open(
 async fn check_format(storage: &dyn Storage) -> Result<(), ConsensusError> {
     let found = storage.get(keys::STATE, keys::format()).await?;
     match found.as_deref().map(<[u8; 4]>::try_from) {
-        Some(Ok(format)) if u32::from_be_bytes(format) == keys::FORMAT => Ok(()),
+        Some(Ok(format)) if u32::from_be_bytes(format) == keys::FORMAT_VERSION => Ok(()),
         Some(Ok(format)) => {
             let format = u32::from_be_bytes(format);
             Err(ConsensusError::Failed(format!(
                 "the Raft log has format {format}; this version knows {}",
-                keys::FORMAT
+                keys::FORMAT_VERSION
             )))
         }
         Some(Err(_)) => Err(StorageError::Corrupt("the Raft log's format".to_owned()).into()),
         None => {
             let mut batch = Batch::new();
-            batch.put(keys::STATE, keys::format(), Bytes::copy_from_slice(&keys::FORMAT.to_be_bytes()));
+            batch.put(
+                keys::STATE,
+                keys::format(),
+                Bytes::copy_from_slice(&keys::FORMAT_VERSION.to_be_bytes()),
+            );
             Ok(storage.write(batch).await?)
         }
     }
 }
 
-impl Node {
+impl RaftNode {
     /// Keeps this voter out of Raft until every other voter has confirmed that its state is current.
     ///
     /// Call it if the data directory is a copy, before starting a group or serving the router. The returned future must
@@ -132,22 +136,22 @@ impl Node {
     }
 
     /// Returns the statistics of each group, counted since it was started on this node.
-    pub fn figures(&self) -> BTreeMap<GroupId, Figures> {
-        self.members.all().into_iter().map(|member| (member.id(), member.figures())).collect()
+    pub fn stats(&self) -> BTreeMap<GroupId, GroupStats> {
+        self.members.all().into_iter().map(|member| (member.id(), member.stats())).collect()
     }
 
     /// Returns a handle to every group that runs on this node.
     pub fn groups(&self) -> Vec<Arc<dyn Group>> {
-        self.members.all().into_iter().map(|member| Arc::new(Handle(member)) as Arc<dyn Group>).collect()
+        self.members.all().into_iter().map(|member| Arc::new(GroupHandle(member)) as Arc<dyn Group>).collect()
     }
 
     /// Periodically transfers the leadership of each group to its preferred voter.
-    async fn balance(self) {
+    async fn balance_leaders(self) {
         let interval = self.shared.0.options.balance_interval;
         if interval.is_zero() {
             return;
         }
-        let mut balances: BTreeMap<GroupId, Balance> = BTreeMap::new();
+        let mut balancers: BTreeMap<GroupId, LeaderBalancer> = BTreeMap::new();
         loop {
             tokio::select! {
                 biased;
@@ -155,8 +159,8 @@ impl Node {
                 () = tokio::time::sleep(interval) => {}
             }
             for member in self.members.all() {
-                let balance = balances.entry(member.id()).or_default();
-                if let Some(to) = balance.look(member.look(), Instant::now()) {
+                let balancer = balancers.entry(member.id()).or_default();
+                if let Some(to) = balancer.check(member.leader_placement(), Instant::now()) {
                     tracing::debug!(group = %member.id(), %to, "transferring leadership to the first-ranked voter");
                     member.transfer(to);
                 }
@@ -165,8 +169,8 @@ impl Node {
     }
 
     /// Keeps the voters of each group that this node leads in line with the cluster map.
-    async fn follow_map(self) {
-        let mut map = self.shared.0.host.map.clone();
+    async fn reconcile_memberships(self) {
+        let mut map = self.shared.0.ctx.map.clone();
         loop {
             let has_changed = |map: &Arc<ClusterMap>| {
                 let arrived = map.datacenters.iter().any(|datacenter| datacenter.arrival.is_some());
@@ -177,8 +181,8 @@ impl Node {
                 () = self.shared.0.stopped.cancelled() => return,
                 changed = map.wait_for(has_changed) => if changed.is_err() { return },
             }
-            join_all(self.members.all().into_iter().map(Member::follow_map)).await;
-            self.shared.0.peers.forget_others(&map.borrow().clone());
+            join_all(self.members.all().into_iter().map(Member::reconcile_membership)).await;
+            self.shared.0.peers.retain_members(&map.borrow().clone());
             tokio::select! {
                 biased;
                 () = self.shared.0.stopped.cancelled() => return,
@@ -207,24 +211,24 @@ impl Node {
         }
         // A child token lets one group stop without stopping the others.
         let shared =
-            Shared { stopped: self.shared.0.stopped.child_token(), ..self.shared.0.as_ref().clone() };
+            NodeResources { stopped: self.shared.0.stopped.child_token(), ..self.shared.0.as_ref().clone() };
         let member = Member::start(group, machine, shared).await?;
         self.members.insert(member.clone());
         if !member.is_initialized() {
-            self.shared.0.host.process.spawn("raft-initialize", member.clone().keep_initializing());
+            self.shared.0.ctx.process.spawn("raft-initialize", member.clone().keep_initializing());
         }
-        Ok(Arc::new(Handle(member)))
+        Ok(Arc::new(GroupHandle(member)))
     }
 }
 
-impl Consensus for Node {
+impl Consensus for RaftNode {
     fn start(
         &self,
         group: GroupId,
         machine: Box<dyn StateMachine>,
     ) -> BoxFuture<'static, Result<Arc<dyn Group>, ConsensusError>> {
         let node = self.clone();
-        let process = self.shared.0.host.process.clone();
+        let process = self.shared.0.ctx.process.clone();
         Box::pin(async move {
             // Start the group in a task of the `Process`, so that the tasks that openraft spawns belong to it
             // too.
@@ -233,16 +237,16 @@ impl Consensus for Node {
                 "raft-start",
                 async move { drop(sender.send(node.start_member(group, machine).await)) },
             );
-            let gone = || Err(ConsensusError::Failed("the process has ended".to_owned()));
-            started.await.unwrap_or_else(|_| gone())
+            let process_ended = || Err(ConsensusError::Failed("the process has ended".to_owned()));
+            started.await.unwrap_or_else(|_| process_ended())
         })
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, ()> {
+    fn transfer_all(&self) -> BoxFuture<'static, ()> {
         let members = self.members.clone();
         Box::pin(async move {
             let all = join_all(members.all().into_iter().map(Member::hand_over));
-            if timeout(HAND_OVER_MAX, all).await.is_err() {
+            if timeout(HAND_OVER_TIMEOUT, all).await.is_err() {
                 tracing::debug!("timed out waiting for leadership transfers");
             }
         })

@@ -4,28 +4,28 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use trunkline_ports::Host;
+use trunkline_ports::NodeContext;
 use trunkline_types::{ClusterMap, NodeId};
 
 use crate::link::Link;
 use crate::rollback::RollbackGuard;
 
 /// One link per peer, shared by all groups.
-pub(crate) struct Peers {
-    host: Host,
+pub(crate) struct PeerLinks {
+    ctx: NodeContext,
     guard: Arc<RollbackGuard>,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
-impl fmt::Debug for Peers {
+impl fmt::Debug for PeerLinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PeerLinks")
     }
 }
 
-impl Peers {
-    pub(crate) fn new(host: Host, guard: Arc<RollbackGuard>) -> Self {
-        Self { host, guard, links: Mutex::new(BTreeMap::new()) }
+impl PeerLinks {
+    pub(crate) fn new(ctx: NodeContext, guard: Arc<RollbackGuard>) -> Self {
+        Self { ctx, guard, links: Mutex::new(BTreeMap::new()) }
     }
 
     /// Returns the link to `peer`, and starts it if necessary.
@@ -33,7 +33,7 @@ impl Peers {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links
             .entry(peer)
-            .or_insert_with(|| Arc::new(Link::start(&self.host, peer, self.guard.clone())))
+            .or_insert_with(|| Arc::new(Link::start(&self.ctx, peer, self.guard.clone())))
             .clone()
     }
 
@@ -43,7 +43,7 @@ impl Peers {
     }
 
     /// Drops the links to nodes that are no longer members of the cluster.
-    pub(crate) fn forget_others(&self, map: &ClusterMap) {
+    pub(crate) fn retain_members(&self, map: &ClusterMap) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|peer, _| map.member(*peer).is_some());
     }

@@ -22,8 +22,8 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use prost::Message as _;
 use tokio::sync::watch;
-use trunkline_ports::{Batch, ConsensusError, Host, ScanLimit, Storage, StorageError};
-use trunkline_types::{Boot, NodeId};
+use trunkline_ports::{Batch, ConsensusError, NodeContext, ScanLimit, Storage, StorageError};
+use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, RaftProgress};
 
@@ -39,7 +39,7 @@ const QUARANTINE_MESSAGE: &str = "the data directory is a copy; refusing to vote
 
 /// This voter's side of the protocol described in the module documentation.
 pub(crate) struct RollbackGuard {
-    host: Host,
+    ctx: NodeContext,
     storage: Arc<dyn Storage>,
     writer: Writer,
     /// The latest known progress of each peer.
@@ -62,12 +62,12 @@ impl RollbackGuard {
     /// # Errors
     /// [`ConsensusError::Failed`] if an earlier incarnation was found to have lost state, or a storage error.
     pub(crate) async fn open(
-        host: Host,
+        ctx: NodeContext,
         storage: Arc<dyn Storage>,
         writer: Writer,
     ) -> Result<Self, ConsensusError> {
-        if let Some(why) = storage.get(keys::STATE, keys::ROLLED_BACK).await? {
-            return Err(ConsensusError::Failed(String::from_utf8_lossy(&why).into_owned()));
+        if let Some(reason) = storage.get(keys::STATE, keys::ROLLED_BACK).await? {
+            return Err(ConsensusError::Failed(String::from_utf8_lossy(&reason).into_owned()));
         }
         let (from, to) = (keys::peer_progress(NodeId(0)), keys::peer_progress(NodeId(u64::MAX)));
         let mut peers = BTreeMap::new();
@@ -81,7 +81,7 @@ impl RollbackGuard {
         // incarnation.
         writer.write(Batch::new()).await;
         let (peers, confirmed_by) = (watch::Sender::new(peers), watch::Sender::default());
-        Ok(Self { host, storage, writer, peers, confirmed_by, quarantined: Gauge::default() })
+        Ok(Self { ctx, storage, writer, peers, confirmed_by, quarantined: Gauge::default() })
     }
 
     /// Returns the number of log writes that this incarnation has fsynced.
@@ -92,7 +92,7 @@ impl RollbackGuard {
     /// Returns the first message of a stream to or from `peer`.
     pub(crate) fn hello(&self, peer: NodeId) -> RaftFrames {
         RaftFrames {
-            hello: Some(self.host.envelope()),
+            hello: Some(self.ctx.envelope()),
             frames: Vec::new(),
             writes: self.writes(),
             receiver_progress: self.peers.borrow().get(&peer).copied(),
@@ -102,10 +102,10 @@ impl RollbackGuard {
 
     /// Returns whether this voter's disk contains the progress that a peer's hello reports for it.
     async fn has_progress(&self, hello: &RaftFrames) -> Result<bool, Status> {
-        let Some(RaftProgress { boot: Some(boot), writes }) = hello.receiver_progress else {
+        let Some(RaftProgress { boot: Some(incarnation), writes }) = hello.receiver_progress else {
             return Ok(true);
         };
-        let row = self.storage.get(keys::STATE, keys::own_progress(boot.into())).await;
+        let row = self.storage.get(keys::STATE, keys::own_progress(incarnation.into())).await;
         let row = row.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(row.and_then(|row| row[..].try_into().ok()).map_or(0, u64::from_be_bytes) >= writes)
     }
@@ -124,33 +124,33 @@ impl RollbackGuard {
     pub(crate) async fn check_response(
         &self,
         peer: NodeId,
-        boot: Boot,
+        incarnation: Incarnation,
         hello: &RaftFrames,
     ) -> Result<(), Status> {
         if !self.has_progress(hello).await? {
-            let why = format!(
+            let reason = format!(
                 "the data directory was rolled back or copied: it lacks Raft log writes that voter {peer} has seen. \
                  Replace this node: start it with an empty data directory and run `trunkline nodes replace` \
                  (docs/operations/damaged-state.md)"
             );
             let mut batch = Batch::new();
-            batch.put(keys::STATE, keys::ROLLED_BACK, why.clone());
+            batch.put(keys::STATE, keys::ROLLED_BACK, reason.clone());
             // The process stops whether or not this succeeds.
             let _ = self.storage.write(batch).await;
-            self.host.process.refuse(&why);
-            return Err(Status::failed_precondition(why));
+            self.ctx.process.refuse(&reason);
+            return Err(Status::failed_precondition(reason));
         }
         self.confirmed_by.send_if_modified(|peers| peers.insert(peer));
         if hello.quarantined || self.quarantined.get() > 0 {
             return Err(Status::unavailable("one of the two voters is quarantined"));
         }
-        self.record(peer, boot, hello.writes);
+        self.record(peer, incarnation, hello.writes);
         Ok(())
     }
 
     /// Records the progress in a response, on a stream that has passed [`Self::check_response`].
-    pub(crate) fn record(&self, peer: NodeId, boot: Boot, writes: u64) {
-        let progress = RaftProgress { boot: Some(boot.into()), writes };
+    pub(crate) fn record(&self, peer: NodeId, incarnation: Incarnation, writes: u64) {
+        let progress = RaftProgress { boot: Some(incarnation.into()), writes };
         self.peers.send_if_modified(|peers| peers.insert(peer, progress) != Some(progress));
     }
 
@@ -169,7 +169,7 @@ impl RollbackGuard {
                 continue;
             }
             if let Err(error) = self.storage.write(batch).await {
-                return self.host.process.fail(&format!("the Raft log cannot be written: {error}"));
+                return self.ctx.process.fail(&format!("the Raft log cannot be written: {error}"));
             }
             tokio::time::sleep(SAVE_INTERVAL).await;
         }
@@ -183,10 +183,10 @@ impl RollbackGuard {
     ) -> impl Future<Output = ()> + use<F> {
         self.quarantined.set(1);
         async move {
-            let (mut maps, mut confirmed_by) = (self.host.map.clone(), self.confirmed_by.subscribe());
-            let identity = &self.host.identity;
+            let (mut maps, mut confirmed_by) = (self.ctx.map.clone(), self.confirmed_by.subscribe());
+            let identity = &self.ctx.identity;
             loop {
-                let map = maps.borrow_and_update().electing();
+                let map = maps.borrow_and_update().voting_map();
                 let confirmed = confirmed_by.borrow_and_update().clone();
                 let others = map.nodes_of(identity.role).filter(|node| node.id != identity.node);
                 let missing: Vec<_> = others.filter(|node| !confirmed.contains(&node.id)).collect();

@@ -1,29 +1,29 @@
 //! The server side of `RaftService`: handles RPCs from other voters.
 
-mod answer;
 mod exchange;
 mod install;
+mod request;
 
 use std::sync::Arc;
 
-use trunkline_ports::{Host, Router};
+use trunkline_ports::{NodeContext, Router};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{Envelope, RaftKnowsRequest, RaftKnowsResponse, raft_service};
 
-use crate::members::Members;
+use crate::members::MemberRegistry;
 use crate::rollback::RollbackGuard;
 
 /// Returns the router with all methods of `RaftService`.
-pub(crate) fn router(host: &Host, members: &Arc<Members>, guard: &Arc<RollbackGuard>) -> Router {
+pub(crate) fn router(ctx: &NodeContext, members: &Arc<MemberRegistry>, guard: &Arc<RollbackGuard>) -> Router {
     let guard = guard.clone();
-    let (exchange_host, exchange_members) = (host.clone(), members.clone());
-    let (install_host, install_members) = (host.clone(), members.clone());
-    let (knows_host, knows_members) = (host.clone(), members.clone());
+    let (exchange_ctx, exchange_members) = (ctx.clone(), members.clone());
+    let (install_ctx, install_members) = (ctx.clone(), members.clone());
+    let (knows_ctx, knows_members) = (ctx.clone(), members.clone());
     Router::new()
         .streaming(raft_service::EXCHANGE, move |_, requests, responses| {
             exchange::serve(
-                exchange_host.clone(),
+                exchange_ctx.clone(),
                 exchange_members.clone(),
                 guard.clone(),
                 requests,
@@ -31,21 +31,25 @@ pub(crate) fn router(host: &Host, members: &Arc<Members>, guard: &Arc<RollbackGu
             )
         })
         .streaming(raft_service::INSTALL_SNAPSHOT, move |_, chunks, responses| {
-            install::serve(install_host.clone(), install_members.clone(), chunks, responses)
+            install::serve(install_ctx.clone(), install_members.clone(), chunks, responses)
         })
         .unary(raft_service::KNOWS, move |_, request: RaftKnowsRequest| {
-            std::future::ready(knows(&knows_host, &knows_members, &request))
+            std::future::ready(group_status(&knows_ctx, &knows_members, &request))
         })
 }
 
 /// Reports whether a group is initialized, and its committed voters.
 ///
 /// Fails for a group that has not been started here, because the contents of its log are unknown.
-fn knows(host: &Host, members: &Members, request: &RaftKnowsRequest) -> Result<RaftKnowsResponse, Status> {
-    check(host, request.envelope.as_ref())?;
+fn group_status(
+    ctx: &NodeContext,
+    members: &MemberRegistry,
+    request: &RaftKnowsRequest,
+) -> Result<RaftKnowsResponse, Status> {
+    check_sender(ctx, request.envelope.as_ref())?;
     let member = GroupId::from_u32(request.group).and_then(|group| members.get(group));
     let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
-    let voters = member.voters_agreed().into_iter().map(|voter| voter.0).collect();
+    let voters = member.committed_voters().into_iter().map(|voter| voter.0).collect();
     Ok(RaftKnowsResponse { initialized: member.is_initialized(), voters })
 }
 
@@ -53,24 +57,24 @@ fn knows(host: &Host, members: &Members, request: &RaftKnowsRequest) -> Result<R
 ///
 /// The map version is deliberately not checked. Raft is safe under any map, and group 0 is what replicates
 /// the map, so a voter with an old map may be needed for a quorum.
-fn check(host: &Host, hello: Option<&Envelope>) -> Result<(), Status> {
+fn check_sender(ctx: &NodeContext, hello: Option<&Envelope>) -> Result<(), Status> {
     let Some(hello) = hello else {
         return Err(Status::invalid_argument("malformed message: hello"));
     };
-    let map = host.map();
+    let map = ctx.map();
     if hello.cluster != map.cluster.0 {
         return Err(Status::failed_precondition(format!("this node belongs to cluster {}", map.cluster)));
     }
-    host.check_standing(NodeId(hello.node))
+    ctx.check_not_replaced(NodeId(hello.node))
 }
 
 /// Checks that the sender of `hello` may take part in Raft, and returns its ID.
 ///
 /// A sender that is missing from the cluster map is accepted only if its map is newer, because it may be a new voter
 /// that brings this node that map. It cannot propose until this node knows it.
-fn check_voter(host: &Host, hello: Option<&Envelope>) -> Result<NodeId, Status> {
-    check(host, hello)?;
-    let (hello, map, role) = (hello.copied().unwrap_or_default(), host.map(), host.identity.role);
+fn check_voter(ctx: &NodeContext, hello: Option<&Envelope>) -> Result<NodeId, Status> {
+    check_sender(ctx, hello)?;
+    let (hello, map, role) = (hello.copied().unwrap_or_default(), ctx.map(), ctx.identity.role);
     let sender = NodeId(hello.node);
     if map.member(sender).map_or(hello.map_version > map.version, |node| node.role == role) {
         return Ok(sender);

@@ -24,7 +24,7 @@ pub(crate) const SNAPSHOT_BYTES_MAX: u64 = 8 << 30;
 
 /// The snapshots of one group on disk. Clones share the state.
 #[derive(Clone)]
-pub(crate) struct Snapshots(Arc<Shared>);
+pub(crate) struct SnapshotStore(Arc<Shared>);
 
 struct Shared {
     group: GroupId,
@@ -39,7 +39,7 @@ struct Inner {
     current: Option<(StoredSnapshot, SnapshotMeta)>,
     /// The snapshots that have chunks on disk, by number. One that is neither referenced nor current can be
     /// deleted.
-    held: BTreeMap<u64, Weak<()>>,
+    stored: BTreeMap<u64, Weak<()>>,
     /// Number of the next snapshot.
     next: u64,
 }
@@ -55,25 +55,25 @@ pub(crate) struct StoredSnapshot {
     pub(crate) chunks: u32,
     /// Hash of the concatenated hashes of the chunks.
     pub(crate) checksum: u64,
-    hold: Arc<()>,
+    pin: Arc<()>,
 }
 
-impl fmt::Debug for Snapshots {
+impl fmt::Debug for SnapshotStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("SnapshotStore").field(&self.0.group).finish()
     }
 }
 
-impl Snapshots {
+impl SnapshotStore {
     /// Loads the description of the current snapshot, and deletes all other chunks, such as those left by a
     /// crash.
     pub(crate) async fn open(group: GroupId, storage: Arc<dyn Storage>) -> Result<Self, StorageError> {
-        let row = storage.get(keys::STATE, keys::state(group, keys::State::Snapshot)).await?;
+        let row = storage.get(keys::STATE, keys::state(group, keys::StateKey::Snapshot)).await?;
         let current = row.map(decode).transpose()?;
         let number = current.as_ref().map(|(snapshot, _)| snapshot.number);
-        let held =
-            current.iter().map(|(snapshot, _)| (snapshot.number, Arc::downgrade(&snapshot.hold))).collect();
-        let inner = Inner { current, held, next: number.unwrap_or(0) + 1 };
+        let stored =
+            current.iter().map(|(snapshot, _)| (snapshot.number, Arc::downgrade(&snapshot.pin))).collect();
+        let inner = Inner { current, stored, next: number.unwrap_or(0) + 1 };
         let snapshots = Self(Arc::new(Shared {
             group,
             storage,
@@ -116,12 +116,12 @@ impl Snapshots {
     /// Starts writing a new snapshot. It has no effect until [`SnapshotStore::make_current`] is called.
     pub(crate) fn begin(&self) -> SnapshotWriter {
         let mut inner = self.inner();
-        let (number, hold) = (inner.next, Arc::new(()));
+        let (number, pin) = (inner.next, Arc::new(()));
         inner.next += 1;
-        inner.held.insert(number, Arc::downgrade(&hold));
+        inner.stored.insert(number, Arc::downgrade(&pin));
         SnapshotWriter {
             snapshots: self.clone(),
-            written: StoredSnapshot { number, size: 0, chunks: 0, checksum: 0, hold },
+            written: StoredSnapshot { number, size: 0, chunks: 0, checksum: 0, pin },
             pending: BytesMut::new(),
             checksums: Vec::new(),
         }
@@ -134,15 +134,15 @@ impl Snapshots {
         snapshot: StoredSnapshot,
         meta: SnapshotMeta,
     ) -> Result<(), StorageError> {
-        let _one_at_a_time = self.0.making_current.lock().await;
-        let is_newer = |(current, of): &(StoredSnapshot, SnapshotMeta)| {
-            current.number == snapshot.number || of.last_log_id > meta.last_log_id
+        let _guard = self.0.making_current.lock().await;
+        let is_newer = |(current, current_meta): &(StoredSnapshot, SnapshotMeta)| {
+            current.number == snapshot.number || current_meta.last_log_id > meta.last_log_id
         };
         if self.inner().current.as_ref().is_some_and(is_newer) {
             return Ok(());
         }
         let mut batch = Batch::new();
-        batch.put(keys::STATE, keys::state(self.0.group, keys::State::Snapshot), encode(&snapshot, &meta));
+        batch.put(keys::STATE, keys::state(self.0.group, keys::StateKey::Snapshot), encode(&snapshot, &meta));
         self.0.storage.write(batch).await?;
         self.inner().current = Some((snapshot, meta));
         self.sweep().await
@@ -154,8 +154,8 @@ impl Snapshots {
         {
             let mut inner = self.inner();
             let current = inner.current.as_ref().map(|(snapshot, _)| snapshot.number);
-            inner.held.retain(|&number, hold| {
-                let keep = Some(number) == current || hold.strong_count() > 0;
+            inner.stored.retain(|&number, pin| {
+                let keep = Some(number) == current || pin.strong_count() > 0;
                 if !keep {
                     let (from, to) =
                         (keys::chunk(self.0.group, number, 0), keys::chunk(self.0.group, number + 1, 0));
@@ -179,7 +179,8 @@ impl Snapshots {
 
     /// Reads the whole snapshot, and verifies its size and checksum.
     pub(crate) async fn read(&self, snapshot: &StoredSnapshot) -> Result<Bytes, StorageError> {
-        let corrupt = |what: &str| StorageError::Corrupt(format!("snapshot {}: {what}", snapshot.number));
+        let corrupt =
+            |problem: &str| StorageError::Corrupt(format!("snapshot {}: {problem}", snapshot.number));
         // The size is not trusted until the chunks have confirmed it.
         let mut bytes = BytesMut::with_capacity(snapshot.size.min(64 << 20).try_into().unwrap_or(0));
         let mut checksums = Vec::new();
@@ -197,7 +198,7 @@ impl Snapshots {
 
 /// Writes one snapshot, a chunk at a time.
 pub(crate) struct SnapshotWriter {
-    snapshots: Snapshots,
+    snapshots: SnapshotStore,
     written: StoredSnapshot,
     pending: BytesMut,
     checksums: Vec<u8>,
@@ -257,7 +258,7 @@ fn decode(row: Bytes) -> Result<(StoredSnapshot, SnapshotMeta), StorageError> {
         size: message.size,
         chunks: message.chunks,
         checksum: message.checksum,
-        hold: Arc::new(()),
+        pin: Arc::new(()),
     };
     Ok((snapshot, meta))
 }

@@ -14,24 +14,24 @@ use trunkline_ports::{Process, StateMachine};
 use trunkline_testkit::{MemoryStorage, SimulatedProcess, Visibility};
 use trunkline_types::{GroupId, NodeId};
 
-use crate::figures::Counters;
-use crate::log::Log;
-use crate::machine::{Builder, Machine, Surroundings};
+use crate::log::RaftLog;
+use crate::machine::{MachineAdapter, MachineContext, SnapshotBuilder};
 use crate::raft::{
     Command, Entry, EntryPayload, EntryResponder, Flushed, LeaderId, LogId, OptionalSend, RaftLogReader as _,
     RaftLogStorage as _, RaftSnapshotBuilder, RaftStateMachine, Snapshot, SnapshotMeta, StoredMembership,
     Types, Vote,
 };
-use crate::snapshot::{Snapshots, StoredSnapshot};
+use crate::snapshot::{SnapshotStore, StoredSnapshot};
+use crate::stats::Counters;
 use crate::writer::Writer;
 
 const GROUP: GroupId = GroupId::ordering(1);
 
 /// A state machine whose state is the concatenation of all applied entries.
 #[derive(Default)]
-struct Memory(Vec<u8>);
+struct ConcatMachine(Vec<u8>);
 
-impl StateMachine for Memory {
+impl StateMachine for ConcatMachine {
     fn apply(&mut self, _index: u64, entry: &[u8]) -> Bytes {
         self.0.extend_from_slice(entry);
         Bytes::copy_from_slice(entry)
@@ -47,51 +47,51 @@ impl StateMachine for Memory {
     }
 }
 
-async fn machine(storage: &MemoryStorage, process: &Process) -> (Machine, Snapshots) {
-    let snapshots = Snapshots::open(GROUP, Arc::new(storage.clone())).await.unwrap();
-    let surroundings = Surroundings {
+async fn machine(storage: &MemoryStorage, process: &Process) -> (MachineAdapter, SnapshotStore) {
+    let snapshots = SnapshotStore::open(GROUP, Arc::new(storage.clone())).await.unwrap();
+    let context = MachineContext {
         process: process.clone(),
         counters: Arc::new(Counters::default()),
-        hashes: crate::hashes::Hashes::default(),
+        hashes: crate::hashes::AppliedHashes::default(),
         applied: watch::Sender::new(0),
         snapshot_due: Arc::new(Notify::new()),
         snapshot_bytes: u64::MAX,
     };
-    (Machine::new(Box::new(Memory::default()), snapshots.clone(), surroundings), snapshots)
+    (MachineAdapter::new(Box::new(ConcatMachine::default()), snapshots.clone(), context), snapshots)
 }
 
-async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) -> Log {
+async fn log(storage: &MemoryStorage, process: &Process, tail_bytes_max: usize) -> RaftLog {
     let storage = Arc::new(storage.clone());
-    let writer = Writer::start(storage.clone(), process, trunkline_types::Boot::default());
-    Log::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
+    let writer = Writer::start(storage.clone(), process, trunkline_types::Incarnation::default());
+    RaftLog::open(GROUP, storage, writer, tail_bytes_max).await.unwrap()
 }
 
 /// A snapshot with the store that contains its chunks. The suite does not model the transfer between voters.
-struct Carried {
+struct PortableSnapshot {
     snapshot: StoredSnapshot,
-    from: Snapshots,
+    from: SnapshotStore,
 }
 
 /// A state machine that copies a snapshot's chunks into its own store before it installs the snapshot.
-struct Carrier {
-    machine: Machine,
-    snapshots: Snapshots,
+struct CopyingMachine {
+    machine: MachineAdapter,
+    snapshots: SnapshotStore,
 }
 
-struct CarrierBuilder(Builder, Snapshots);
+struct PortableBuilder(SnapshotBuilder, SnapshotStore);
 
-impl RaftSnapshotBuilder<Types> for CarrierBuilder {
-    type SnapshotData = Carried;
+impl RaftSnapshotBuilder<Types> for PortableBuilder {
+    type SnapshotData = PortableSnapshot;
 
-    async fn build_snapshot(&mut self) -> io::Result<Snapshot<Carried>> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot<PortableSnapshot>> {
         let Snapshot { meta, snapshot } = self.0.build_snapshot().await?;
-        Ok(Snapshot { meta, snapshot: Carried { snapshot, from: self.1.clone() } })
+        Ok(Snapshot { meta, snapshot: PortableSnapshot { snapshot, from: self.1.clone() } })
     }
 }
 
-impl RaftStateMachine<Types> for Carrier {
-    type SnapshotData = Carried;
-    type SnapshotBuilder = CarrierBuilder;
+impl RaftStateMachine<Types> for CopyingMachine {
+    type SnapshotData = PortableSnapshot;
+    type SnapshotBuilder = PortableBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         self.machine.applied_state().await
@@ -104,48 +104,48 @@ impl RaftStateMachine<Types> for Carrier {
         self.machine.apply(entries).await
     }
 
-    async fn get_snapshot_builder(&mut self) -> CarrierBuilder {
-        CarrierBuilder(self.machine.get_snapshot_builder().await, self.snapshots.clone())
+    async fn get_snapshot_builder(&mut self) -> PortableBuilder {
+        PortableBuilder(self.machine.get_snapshot_builder().await, self.snapshots.clone())
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, carried: Carried) -> io::Result<()> {
-        let bytes = carried.from.read(&carried.snapshot).await.map_err(io::Error::other)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, portable: PortableSnapshot) -> io::Result<()> {
+        let bytes = portable.from.read(&portable.snapshot).await.map_err(io::Error::other)?;
         let mut writer = self.snapshots.begin();
         writer.push(&bytes).await.map_err(io::Error::other)?;
         let snapshot = writer.finish().await.map_err(io::Error::other)?;
         self.machine.install_snapshot(meta, snapshot).await
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Carried>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<PortableSnapshot>>> {
         let current = self.machine.get_current_snapshot().await?;
         Ok(current.map(|Snapshot { meta, snapshot }| Snapshot {
             meta,
-            snapshot: Carried { snapshot, from: self.snapshots.clone() },
+            snapshot: PortableSnapshot { snapshot, from: self.snapshots.clone() },
         }))
     }
 }
 
 /// Builds each log and state machine on separate storage.
-struct Stores {
+struct StoreFactory {
     process: Process,
     tail_bytes_max: usize,
     visibility: Visibility,
 }
 
-impl StoreBuilder<Types, Log, Carrier> for Stores {
-    async fn build(&self) -> Result<((), Log, Carrier), StorageError<Types>> {
+impl StoreBuilder<Types, RaftLog, CopyingMachine> for StoreFactory {
+    async fn build(&self) -> Result<((), RaftLog, CopyingMachine), StorageError<Types>> {
         let storage = MemoryStorage::new().with_visibility(self.visibility);
         let log = log(&storage, &self.process, self.tail_bytes_max).await;
         let (machine, snapshots) = machine(&storage, &self.process).await;
-        Ok(((), log, Carrier { machine, snapshots }))
+        Ok(((), log, CopyingMachine { machine, snapshots }))
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn openrafts_storage_suite_passes_from_memory_and_from_disk() {
+async fn openraft_storage_suite_passes() {
     for (tail_bytes_max, visibility) in [(1 << 20, Visibility::AtOnce), (0, Visibility::AtSync)] {
-        let process = SimulatedProcess::alone(1).process();
-        Suite::test_all(Stores { process, tail_bytes_max, visibility }).await.unwrap();
+        let process = SimulatedProcess::standalone(1).process();
+        Suite::test_all(StoreFactory { process, tail_bytes_max, visibility }).await.unwrap();
     }
 }
 
@@ -158,16 +158,16 @@ fn entry(term: u64, index: u64) -> Entry {
     }
 }
 
-async fn append(log: &mut Log, entries: Vec<Entry>) {
+async fn append(log: &mut RaftLog, entries: Vec<Entry>) {
     let (on_disk, done) = Types::oneshot();
     log.append(entries, Flushed::signal(on_disk)).await.unwrap();
     done.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_reads_the_same_after_a_restart_as_before_it() {
+async fn log_survives_restart() {
     let storage = MemoryStorage::new();
-    let process = SimulatedProcess::alone(1).process();
+    let process = SimulatedProcess::standalone(1).process();
     let mut before = log(&storage, &process, 100).await;
     append(&mut before, (0..50).map(|index| entry(1, index)).collect()).await;
     before.purge(entry(1, 9).log_id).await.unwrap();
@@ -198,9 +198,9 @@ async fn a_log_reads_the_same_after_a_restart_as_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_is_kept_while_someone_reads_it_and_a_half_written_one_is_gone_after_a_restart() {
+async fn only_unreferenced_snapshots_are_deleted() {
     let storage = MemoryStorage::new();
-    let process = SimulatedProcess::alone(1).process();
+    let process = SimulatedProcess::standalone(1).process();
     let (_, snapshots) = machine(&storage, &process).await;
     let content = |byte: u8| vec![byte; 700_000];
     let meta = |index| SnapshotMeta { last_log_id: Some(entry(1, index).log_id), ..SnapshotMeta::default() };
@@ -223,27 +223,27 @@ async fn a_snapshot_is_kept_while_someone_reads_it_and_a_half_written_one_is_gon
         "the newer snapshot stays current"
     );
     drop(third);
-    let mut half = snapshots.begin();
-    half.push(&content(4)).await.unwrap();
+    let mut partial = snapshots.begin();
+    partial.push(&content(4)).await.unwrap();
     let (_, reopened) = machine(&storage, &process).await;
     assert_eq!(storage.len(crate::keys::SNAPSHOTS), 3);
-    let (current, of) = reopened.current().unwrap();
-    assert_eq!((reopened.read(&current).await.unwrap().to_vec(), of), (content(2), meta(20)));
+    let (current, current_meta) = reopened.current().unwrap();
+    assert_eq!((reopened.read(&current).await.unwrap().to_vec(), current_meta), (content(2), meta(20)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn log_with_a_stray_key_is_corrupt() {
     let storage = MemoryStorage::new();
-    let process = SimulatedProcess::alone(1).process();
+    let process = SimulatedProcess::standalone(1).process();
     append(&mut log(&storage, &process, 100).await, vec![entry(1, 0), entry(1, 1), entry(1, 1 << 40)]).await;
-    let writer = Writer::start(Arc::new(storage.clone()), &process, trunkline_types::Boot::default());
-    let opened = Log::open(GROUP, Arc::new(storage), writer, 100).await;
+    let writer = Writer::start(Arc::new(storage.clone()), &process, trunkline_types::Incarnation::default());
+    let opened = RaftLog::open(GROUP, Arc::new(storage), writer, 100).await;
     assert!(opened.unwrap_err().to_string().contains("entries have a gap"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_with_an_absurd_size_is_corrupt() {
-    let (_, snapshots) = machine(&MemoryStorage::new(), &SimulatedProcess::alone(1).process()).await;
+    let (_, snapshots) = machine(&MemoryStorage::new(), &SimulatedProcess::standalone(1).process()).await;
     let mut stored = snapshots.begin().finish().await.unwrap();
     stored.size = u64::MAX;
     assert!(matches!(snapshots.read(&stored).await, Err(trunkline_ports::StorageError::Corrupt(_))));

@@ -16,10 +16,10 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
 /// Extra delay of a response, beyond the round trip, that the lease tolerates.
 const SLACK: Duration = Duration::from_millis(10);
 /// Maximum batching delay of a heartbeat plus that of its response.
-const COMPANY: Duration = link::APART.saturating_mul(2);
+const LINGER_TOTAL: Duration = link::LINGER.saturating_mul(2);
 /// openraft requires the minimum election timeout to exceed the heartbeat interval. A small margin is enough,
 /// because the timeout starts only after the lease.
-const ABOVE_HEARTBEAT: Duration = Duration::from_millis(5);
+const ELECTION_MARGIN: Duration = Duration::from_millis(5);
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -32,20 +32,21 @@ pub(crate) struct Timing {
     /// for this long stops acting as leader.
     pub(crate) election_max: Duration,
     /// Time after which an append without a response is retried.
-    pub(crate) append: Duration,
+    pub(crate) append_timeout: Duration,
 }
 
 impl Timing {
     /// Computes the timing for `round_trip`, the longest round trip between any two voters.
-    pub(crate) fn of(round_trip: Duration, options: &Options) -> Self {
+    pub(crate) fn new(round_trip: Duration, options: &Options) -> Self {
         let heartbeat = HEARTBEAT_MIN.max(round_trip * 13 / 10);
         // openraft's ticks let a heartbeat be a fifth late.
-        let election_max = options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK + COMPANY);
+        let election_max =
+            options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK + LINGER_TOTAL);
         Self {
             heartbeat,
-            election_min: (heartbeat + ABOVE_HEARTBEAT).max(election_max / 2),
+            election_min: (heartbeat + ELECTION_MARGIN).max(election_max / 2),
             election_max,
-            append: APPEND_TIMEOUT_MIN.max(4 * election_max),
+            append_timeout: APPEND_TIMEOUT_MIN.max(4 * election_max),
         }
     }
 
@@ -85,15 +86,15 @@ mod tests {
     #[test]
     fn election_timeout_is_configurable() {
         let options = Options { election_timeout: Duration::from_secs(3), ..Options::default() };
-        let config = Timing::of(Duration::from_millis(72), &options).config(&options).validate().unwrap();
+        let config = Timing::new(Duration::from_millis(72), &options).config(&options).validate().unwrap();
         assert_eq!((config.election_timeout_min, config.election_timeout_max), (1_500, 3_000));
     }
 
     #[test]
-    fn times_follow_the_round_trip_and_openraft_accepts_them() {
+    fn timing_scales_with_round_trip() {
         let table = [(0, 200, 205, 380), (72, 200, 205, 380), (150, 200, 213, 426), (300, 390, 406, 813)];
         for (round_trip, heartbeat, min, max) in table {
-            let timing = Timing::of(Duration::from_millis(round_trip), &Options::default());
+            let timing = Timing::new(Duration::from_millis(round_trip), &Options::default());
             let times = [timing.heartbeat, timing.election_min, timing.election_max].map(millis);
             assert_eq!(times, [heartbeat, min, max], "at {round_trip} ms");
             assert!(timing.config(&Options::default()).validate().is_ok(), "at {round_trip} ms");

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use trunkline_ports::storage::Change;
 use trunkline_ports::{Batch, Process, Storage, StorageError};
-use trunkline_types::Boot;
+use trunkline_types::Incarnation;
 
 use crate::keys;
 
@@ -20,11 +20,11 @@ const QUEUE_MAX: usize = 4_096;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A callback that runs when a write is durable.
-type Done = Box<dyn FnOnce() + Send>;
+type OnDurable = Box<dyn FnOnce() + Send>;
 
 struct Write {
     changes: Vec<Change>,
-    done: Option<Done>,
+    done: Option<OnDurable>,
 }
 
 /// A handle to the writer task. Clones share the queue.
@@ -43,11 +43,11 @@ pub(crate) struct Writer {
 impl Writer {
     /// Starts the writer. A failed write stops the process, because the state of the disk is unknown
     /// afterwards.
-    pub(crate) fn start(storage: Arc<dyn Storage>, process: &Process, boot: Boot) -> Self {
+    pub(crate) fn start(storage: Arc<dyn Storage>, process: &Process, incarnation: Incarnation) -> Self {
         let (writes, queue) = mpsc::channel(QUEUE_MAX);
         let lazy = Arc::new(Mutex::new(BTreeMap::new()));
         let synced = Arc::new(AtomicU64::new(0));
-        let task = run(storage, process.clone(), queue, lazy.clone(), boot, synced.clone());
+        let task = run(storage, process.clone(), queue, lazy.clone(), incarnation, synced.clone());
         process.spawn("raft-writer", task);
         Self { writes, lazy, synced }
     }
@@ -58,7 +58,7 @@ impl Writer {
     }
 
     /// Queues a write, and resolves once it is in the queue. `done` is called when the write is durable.
-    pub(crate) async fn queue(&self, batch: Batch, done: Option<Done>) {
+    pub(crate) async fn queue(&self, batch: Batch, done: Option<OnDurable>) {
         let write = Write { changes: batch.changes, done };
         if self.writes.send(write).await.is_err() {
             pending().await
@@ -67,15 +67,15 @@ impl Writer {
 
     /// Writes `batch`, and resolves when it is durable.
     pub(crate) async fn write(&self, batch: Batch) {
-        let (done, on_disk) = oneshot::channel();
+        let (done, durable) = oneshot::channel();
         self.queue(
             batch,
             Some(Box::new(move || {
-                let _gone = done.send(());
+                let _sent = done.send(());
             })),
         )
         .await;
-        if on_disk.await.is_err() {
+        if durable.await.is_err() {
             pending().await
         }
     }
@@ -87,9 +87,9 @@ impl Writer {
 }
 
 /// Stops the process if the writer panics, because callers would otherwise wait forever.
-struct Alarm(Process);
+struct PanicGuard(Process);
 
-impl Drop for Alarm {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.fail("the Raft log's writer has panicked");
@@ -102,14 +102,14 @@ async fn run(
     process: Process,
     mut queue: mpsc::Receiver<Write>,
     lazy: Arc<Mutex<BTreeMap<Bytes, Bytes>>>,
-    boot: Boot,
+    incarnation: Incarnation,
     synced: Arc<AtomicU64>,
 ) {
-    let _alarm = Alarm(process.clone());
+    let _panic_guard = PanicGuard(process.clone());
     while let Some(first) = queue.recv().await {
-        let (mut batch, done) = gather(first, &mut queue, &lazy);
+        let (mut batch, done) = build_batch(first, &mut queue, &lazy);
         let number = synced.load(Ordering::Relaxed) + 1;
-        batch.put(keys::STATE, keys::own_progress(boot), number.to_be_bytes().to_vec());
+        batch.put(keys::STATE, keys::own_progress(incarnation), number.to_be_bytes().to_vec());
         match storage.write(batch).await {
             Ok(()) => {
                 synced.store(number, Ordering::Release);
@@ -122,16 +122,16 @@ async fn run(
 
 /// Combines `first` and the queued writes into one batch, up to the size limit. Lazy rows are included only
 /// if the queue was drained.
-fn gather(
+fn build_batch(
     first: Write,
     queue: &mut mpsc::Receiver<Write>,
     lazy: &Mutex<BTreeMap<Bytes, Bytes>>,
-) -> (Batch, Vec<Done>) {
+) -> (Batch, Vec<OnDurable>) {
     // Take the lazy rows first. A lazy row can mark earlier writes as committed, so it must not reach the
     // disk before them, and those writes are in the queue by now.
     let lazy_rows = std::mem::take(&mut *lazy.lock().unwrap_or_else(PoisonError::into_inner));
     let mut batch = Batch { changes: first.changes };
-    let mut done: Vec<Done> = first.done.into_iter().collect();
+    let mut done: Vec<OnDurable> = first.done.into_iter().collect();
     let mut bytes: usize = batch.changes.iter().map(size).sum();
     while bytes < BATCH_BYTES_MAX {
         let Ok(next) = queue.try_recv() else {
@@ -173,16 +173,16 @@ mod tests {
     }
 
     #[test]
-    fn a_lazy_row_goes_to_disk_with_the_last_write_that_waited_and_not_before() {
+    fn lazy_row_waits_for_earlier_writes() {
         let (sender, mut queue) = mpsc::channel(8);
         let lazy = Mutex::new(BTreeMap::from([(Bytes::from_static(b"committed"), Bytes::from_static(b"9"))]));
         for size in [BATCH_BYTES_MAX, 10] {
             assert!(sender.try_send(write(size)).is_ok());
         }
-        let (batch, _) = gather(write(10), &mut queue, &lazy);
+        let (batch, _) = build_batch(write(10), &mut queue, &lazy);
         assert_eq!(batch.changes.len(), 2, "the batch is full, and one write is still queued");
         let first = queue.try_recv().unwrap_or_else(|_| write(0));
-        let (batch, _) = gather(first, &mut queue, &lazy);
+        let (batch, _) = build_batch(first, &mut queue, &lazy);
         assert_eq!(batch.changes.len(), 2);
         assert!(
             matches!(&batch.changes[1], Change::Put(space, key, _) if *space == keys::STATE && key == "committed")

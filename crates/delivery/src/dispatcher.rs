@@ -35,17 +35,17 @@ pub mod locality;
 pub mod policy;
 pub mod token;
 
+mod ack_tracker;
+mod expired_ranges;
+mod history;
 mod keys;
-mod ledger;
-mod notices;
 mod outstanding;
+mod prefetch;
 mod reading;
 mod ready;
 mod reserving;
 mod serving;
 mod settling;
-mod shelf;
-mod tale;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
@@ -55,26 +55,29 @@ use std::collections::{BTreeMap, VecDeque};
 use trunkline_types::limits::WAITING_POPS_MAX;
 use trunkline_types::{FencingToken, Generation, IntervalSet};
 
-pub use effect::{AckRefusal, Dead, Effect, Event, Expired, Handed, Pop, PopRefusal, Wanted};
-pub use keys::{Key, Share};
+pub use effect::{
+    AckRejection, DeliveredMessage, Effect, Event, ExhaustedMessage, ExpiredTokens, Pop, PopRejection,
+    StoreRead,
+};
+pub use keys::{Key, KeyShard};
 pub use locality::Locality;
 pub use outstanding::Client;
 pub use policy::Policy;
-pub use shelf::Payload;
-pub use token::{DeliveryToken, InvalidToken, NoticeToken, Token, TokenKey, subscription_check};
+pub use prefetch::Payload;
+pub use token::{DeliveryToken, ExpiredRangeToken, InvalidToken, Token, TokenKey, subscription_check};
 
-use crate::position::{AckMode, Counts};
-use ledger::Ledger;
-use notices::Notices;
+use crate::position::{AckMode, AttemptCounts};
+use ack_tracker::AckTracker;
+use expired_ranges::ExpiredRanges;
 use outstanding::Outstanding;
+use prefetch::PrefetchBuffer;
 use reading::Reading;
 use reserving::Reserving;
-use serving::Waiting;
-use shelf::Shelf;
+use serving::WaitingPop;
 
 /// The committed state of a subscription that a pop server has acquired. A [`Dispatcher`] starts from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lease {
+pub struct Ownership {
     /// The [`subscription_check`] of the subscription.
     pub check: u32,
     /// The secret that signs the subscription's tokens.
@@ -84,13 +87,13 @@ pub struct Lease {
     /// The number of seeks so far.
     pub generation: Generation,
     /// The fencing token that this dispatcher acquired.
-    pub token: FencingToken,
+    pub fencing_token: FencingToken,
     /// The first message ID of this generation.
     pub start_id: u64,
     /// The IDs whose acknowledgement is committed.
     pub acknowledged: IntervalSet,
     /// The committed counts of failed attempts, by message ID.
-    pub counts: BTreeMap<u64, Counts>,
+    pub counts: BTreeMap<u64, AttemptCounts>,
     /// The subscription's delivery options.
     pub policy: Policy,
 }
@@ -103,25 +106,25 @@ pub struct Dispatcher<M> {
     token_key: TokenKey,
     instance: u64,
     generation: Generation,
-    token: FencingToken,
+    fencing_token: FencingToken,
     policy: Policy,
-    ledger: Ledger,
+    acks: AckTracker,
     outstanding: Outstanding,
     /// Failed attempts under earlier dispatchers, by message ID.
-    counts: BTreeMap<u64, Counts>,
-    shelf: Shelf<M>,
+    counts: BTreeMap<u64, AttemptCounts>,
+    buffer: PrefetchBuffer<M>,
     reading: Reading,
     reserving: Reserving,
     /// Pops that have no response yet, oldest first.
-    waiting: VecDeque<Waiting>,
-    notices: Notices,
+    waiting: VecDeque<WaitingPop>,
+    expired_ranges: ExpiredRanges,
     /// Messages for the dead-letter topic, each with the number of the commit that must succeed first.
-    dead: Vec<(u64, Dead<M>)>,
+    dead_letters: Vec<(u64, ExhaustedMessage<M>)>,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: u64,
     /// Whether the subscription should move to another server. It moves once no client holds a message,
     /// because the next dispatcher would deliver those messages again.
-    moves: bool,
+    should_move: bool,
     /// Whether the dispatcher has stopped delivering, and ends after its last commit.
     releasing: bool,
     ended: bool,
@@ -129,28 +132,28 @@ pub struct Dispatcher<M> {
 
 impl<M: Payload> Dispatcher<M> {
     /// Creates a dispatcher that has no deliveries outstanding.
-    pub fn new(lease: Lease) -> Self {
-        let start_id = lease.start_id.max(1);
-        let ledger = Ledger::new(lease.token, start_id, lease.acknowledged);
-        let shelf = Shelf::new(ledger.lowest());
+    pub fn new(ownership: Ownership) -> Self {
+        let start_id = ownership.start_id.max(1);
+        let acks = AckTracker::new(ownership.fencing_token, start_id, ownership.acknowledged);
+        let buffer = PrefetchBuffer::new(acks.lowest());
         Self {
-            check: lease.check,
-            token_key: lease.token_key,
-            instance: lease.instance,
-            generation: lease.generation,
-            token: lease.token,
-            policy: lease.policy,
-            ledger,
+            check: ownership.check,
+            token_key: ownership.token_key,
+            instance: ownership.instance,
+            generation: ownership.generation,
+            fencing_token: ownership.fencing_token,
+            policy: ownership.policy,
+            acks,
             outstanding: Outstanding::default(),
-            counts: lease.counts,
-            shelf,
+            counts: ownership.counts,
+            buffer,
             reading: Reading::default(),
             reserving: Reserving::default(),
             waiting: VecDeque::new(),
-            notices: Notices::default(),
-            dead: Vec::new(),
+            expired_ranges: ExpiredRanges::default(),
+            dead_letters: Vec::new(),
             earliest: 0,
-            moves: false,
+            should_move: false,
             releasing: false,
             ended: false,
         }
@@ -159,59 +162,61 @@ impl<M: Payload> Dispatcher<M> {
     /// Handles one event at time `now_ms`, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         let expired = self.outstanding.expire(now_ms, &self.policy);
-        self.ledger.count(expired, now_ms);
-        self.notices.expire(now_ms);
+        self.acks.record_counts(expired, now_ms);
+        self.expired_ranges.expire(now_ms);
         match event {
             Event::Pop(pop) => self.pop(now_ms, pop, effects),
             Event::Ack { ack, tokens, deadline_ms } => self.ack(now_ms, ack, &tokens, deadline_ms, effects),
             Event::Nack { ack, tokens } => self.nack(now_ms, ack, &tokens, effects),
             Event::ReleaseDeliveries { ack, tokens } => self.release_deliveries(ack, &tokens, effects),
             Event::Extend { ack, tokens } => self.extend(ack, &tokens, effects),
-            Event::Left { client } => self.left(&client, now_ms),
-            Event::Stopped { client } => self.stopped(&client, now_ms),
-            Event::Abandoned { pops } => self.waiting.retain(|waiting| !pops.contains(&waiting.pop.number)),
-            Event::TakenBack { deliveries, expired } => self.take_back(&deliveries, &expired),
-            Event::Moved { id } => self.moved(id, now_ms),
-            Event::MoveFailed { id, retry_ms } => self.outstanding.move_failed(id, now_ms + retry_ms),
-            Event::Read { number, first_id, messages, more, earliest } => {
+            Event::Disconnected { client } => self.on_disconnect(&client, now_ms),
+            Event::Stopped { client } => self.on_stop(&client, now_ms),
+            Event::Cancelled { pops } => self.waiting.retain(|waiting| !pops.contains(&waiting.pop.number)),
+            Event::Undelivered { deliveries, expired } => self.undo_deliveries(&deliveries, &expired),
+            Event::DeadLettered { id } => self.on_dead_lettered(id, now_ms),
+            Event::DeadLetterFailed { id, retry_ms } => {
+                self.outstanding.dead_lettering_failed(id, now_ms + retry_ms)
+            }
+            Event::Read { number, first_id, messages, has_more: more, earliest } => {
                 self.expire_below(earliest);
                 self.read(now_ms, number, (first_id..).zip(messages), more);
             }
             Event::Trimmed { earliest } => self.expire_below(earliest),
             Event::Lost { number, id } => self.lost(now_ms, number, id),
-            Event::ReadFailed { number, retry_ms, damaged } => {
+            Event::ReadFailed { number, retry_ms, corrupt_id: damaged } => {
                 self.read_failed(now_ms, number, retry_ms, damaged);
             }
             Event::Committed { number } => {
-                let committed = self.ledger.committed(number, effects);
-                self.reserved(&committed);
-                let dead = self.dead.extract_if(.., |(commit, _)| *commit <= number);
-                effects.extend(dead.map(|(_, dead)| Effect::Move(dead)));
+                let committed = self.acks.committed(number, effects);
+                self.on_reservation_committed(&committed);
+                let dead = self.dead_letters.extract_if(.., |(commit, _)| *commit <= number);
+                effects.extend(dead.map(|(_, dead)| Effect::DeadLetter(dead)));
             }
             Event::CommitFailed { number, retry_ms } => {
-                self.ledger.failed(number, now_ms, retry_ms);
-                if !self.dead.is_empty() {
-                    self.ledger.hurry();
+                self.acks.failed(number, now_ms, retry_ms);
+                if !self.dead_letters.is_empty() {
+                    self.acks.request_commit();
                 }
                 if self.releasing {
                     self.end(effects);
                 }
             }
-            Event::CommitRefused { number } if self.ledger.is_in_flight(number) => self.end(effects),
+            Event::CommitRejected { number } if self.acks.is_in_flight(number) => self.end(effects),
             Event::Release => self.releasing = true,
-            Event::CommitRefused { .. } | Event::Time => {}
+            Event::CommitRejected { .. } | Event::Time => {}
         }
-        self.settle(now_ms, effects);
+        self.advance(now_ms, effects);
     }
 
     /// Applies changed subscription options. Returns `false` and changes nothing if the ack mode differs. In
     /// that case the caller must release this dispatcher and start a new one.
     pub fn configure(&mut self, policy: Policy) -> bool {
-        let fits = policy.ack_mode == self.policy.ack_mode;
-        if fits {
+        let same_mode = policy.ack_mode == self.policy.ack_mode;
+        if same_mode {
             self.policy = policy;
         }
-        fits
+        same_mode
     }
 
     /// Returns the time at which the dispatcher needs an [`Event::Time`], or `None` if it has no timer
@@ -219,9 +224,9 @@ impl<M: Payload> Dispatcher<M> {
     pub fn wake_at(&self) -> Option<u64> {
         [
             self.outstanding.next_due(),
-            self.notices.next_due(),
-            self.ledger.wake_at(self.releasing),
-            self.ledger.next_ack_deadline(),
+            self.expired_ranges.next_due(),
+            self.acks.wake_at(self.releasing),
+            self.acks.next_ack_deadline(),
             self.reading.wake_at(),
             self.waiting_until(),
         ]
@@ -233,12 +238,12 @@ impl<M: Payload> Dispatcher<M> {
     /// Returns the subscription's position: the highest ID up to which all IDs are acknowledged. This
     /// includes acknowledgements that are not committed yet.
     pub fn position(&self) -> u64 {
-        self.ledger.lowest() - 1
+        self.acks.lowest() - 1
     }
 
     /// Returns the IDs of the messages whose [`Effect::DeadLetter`] is waiting for a commit.
-    pub fn about_to_move(&self) -> impl Iterator<Item = u64> {
-        self.dead.iter().map(|(_, dead)| dead.id)
+    pub fn pending_dead_letters(&self) -> impl Iterator<Item = u64> {
+        self.dead_letters.iter().map(|(_, dead)| dead.id)
     }
 
     /// Returns the number of messages that clients hold and have not acknowledged.
@@ -247,8 +252,8 @@ impl<M: Payload> Dispatcher<M> {
     }
 
     /// Returns this dispatcher's fencing token.
-    pub fn token(&self) -> FencingToken {
-        self.token
+    pub fn fencing_token(&self) -> FencingToken {
+        self.fencing_token
     }
 
     /// Returns whether the dispatcher can be released without losing an acknowledgement or redelivering a
@@ -257,8 +262,8 @@ impl<M: Payload> Dispatcher<M> {
         self.waiting.is_empty()
             && self.outstanding.is_empty()
             && !self.outstanding.has_delayed()
-            && !self.notices.are_outstanding()
-            && self.ledger.is_settled()
+            && !self.expired_ranges.are_outstanding()
+            && self.acks.is_settled()
     }
 
     /// Returns whether any Pop is waiting for its response.
@@ -275,83 +280,83 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns whether messages have been prefetched and not delivered yet.
     pub fn has_prefetched(&self) -> bool {
-        self.shelf.ahead() > self.shelf.next()
+        self.buffer.ahead() > self.buffer.next()
     }
 
     /// Returns the approximate memory in bytes that cached messages use.
-    pub fn held_bytes(&self) -> u64 {
-        self.shelf.bytes()
+    pub fn cached_bytes(&self) -> u64 {
+        self.buffer.bytes()
     }
 
     /// Evicts cached messages to free memory. Prefetched messages are kept while a Pop is waiting. Evicted
     /// messages are read again on demand.
-    pub fn shed(&mut self) {
+    pub fn evict(&mut self) {
         if self.waiting.is_empty() {
-            self.shelf.clear();
+            self.buffer.clear();
             self.reading.stop();
         } else {
-            self.shelf.forget_delivered();
+            self.buffer.evict_delivered();
         }
     }
 
     /// Runs after every event: answers Pops, and starts the reads and commits that are due.
-    fn settle(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
+    fn advance(&mut self, now_ms: u64, effects: &mut Vec<Effect<M>>) {
         if self.ended {
             return;
         }
-        self.releasing |= self.moves && self.outstanding.is_empty() && !self.outstanding.has_delayed();
+        self.releasing |= self.should_move && self.outstanding.is_empty() && !self.outstanding.has_delayed();
         // Skip IDs that were acknowledged with the tokens of an earlier dispatcher.
-        self.shelf.advance(self.ledger.first_missing(self.shelf.next()));
+        self.buffer.advance(self.acks.first_missing(self.buffer.next()));
         let missing = self.serve(now_ms, effects);
         self.reserve(now_ms);
         self.time_out(now_ms, effects);
-        self.read_if_wanted(now_ms, missing, effects);
-        self.ledger.time_out_acks(now_ms, effects);
-        self.ledger.commit_if_due(now_ms, self.releasing, effects);
-        if self.releasing && self.ledger.is_settled() {
+        self.read_if_needed(now_ms, missing, effects);
+        self.acks.time_out_acks(now_ms, effects);
+        self.acks.commit_if_due(now_ms, self.releasing, effects);
+        if self.releasing && self.acks.is_settled() {
             self.end(effects);
         }
     }
 
     fn pop(&mut self, now_ms: u64, mut pop: Pop, effects: &mut Vec<Effect<M>>) {
         if self.ended {
-            effects.push(Effect::Refuse { pop: pop.number, why: PopRefusal::Elsewhere });
+            effects.push(Effect::PopRejected { pop: pop.number, reason: PopRejection::NotDispatcher });
             return;
         }
-        self.accept(&pop.echoed, now_ms);
+        self.accept(&pop.acked_tokens, now_ms);
         // Only in ON_NEXT_POP does a Pop settle the deliveries of the previous one.
-        let follows = self.policy.ack_mode == AckMode::OnNextPop;
+        let settles_previous = self.policy.ack_mode == AckMode::OnNextPop;
         match &pop.client {
-            Client::Bare if follows => self.acknowledge_all_of(&Client::Bare, now_ms),
-            Client::Bare => pop.client = Client::Nameless,
-            Client::Named(_) if follows => {
-                let counts = self.outstanding.not_echoed(&pop.client, &self.policy);
-                self.ledger.count(counts, now_ms);
-                self.notices.leave(&pop.client);
+            Client::Anonymous if settles_previous => self.acknowledge_all_of(&Client::Anonymous, now_ms),
+            Client::Anonymous => pop.client = Client::TokensOnly,
+            Client::Named(_) if settles_previous => {
+                let counts = self.outstanding.fail_unacknowledged(&pop.client, &self.policy);
+                self.acks.record_counts(counts, now_ms);
+                self.expired_ranges.requeue_all(&pop.client);
                 self.replace(&pop.client, effects);
             }
             Client::Named(_) => self.replace(&pop.client, effects),
             Client::Stream(_) => {
                 self.replace(&pop.client, effects);
-                self.outstanding.take_back_round(&pop.client, pop.round);
+                self.outstanding.undo_round(&pop.client, pop.round);
             }
-            Client::Nameless => {}
+            Client::TokensOnly => {}
         }
-        self.moves = pop.releases;
+        self.should_move = pop.requests_handover;
         if self.waiting.len() >= WAITING_POPS_MAX {
-            effects.push(Effect::Refuse { pop: pop.number, why: PopRefusal::TooManyWaiting });
+            effects.push(Effect::PopRejected { pop: pop.number, reason: PopRejection::TooManyWaiting });
             return;
         }
-        let has_own = follows && matches!(pop.client, Client::Named(_));
-        let own = has_own && self.outstanding.next_of(&pop.client, 0).is_some();
-        self.waiting.push_back(Waiting::new(now_ms, self.reading.begun(), pop, own));
+        let keeps_deliveries = settles_previous && matches!(pop.client, Client::Named(_));
+        let has_redeliveries = keeps_deliveries && self.outstanding.next_held_by(&pop.client, 0).is_some();
+        self.waiting.push_back(WaitingPop::new(now_ms, self.reading.started(), pop, has_redeliveries));
     }
 
     /// Returns the lowest ID that is neither acknowledged nor expired.
     fn lowest(&self) -> u64 {
-        let mut id = self.ledger.lowest();
+        let mut id = self.acks.lowest();
         loop {
-            let next = self.ledger.first_missing(self.notices.first_after(id));
+            let next = self.acks.first_missing(self.expired_ranges.first_unexpired(id));
             if next == id {
                 return id;
             }
@@ -363,10 +368,11 @@ impl<M: Payload> Dispatcher<M> {
     fn end(&mut self, effects: &mut Vec<Effect<M>>) {
         self.ended = true;
         for waiting in self.waiting.drain(..) {
-            effects.push(Effect::Refuse { pop: waiting.pop.number, why: PopRefusal::Elsewhere });
+            effects
+                .push(Effect::PopRejected { pop: waiting.pop.number, reason: PopRejection::NotDispatcher });
         }
-        for ack in self.ledger.take_acks() {
-            effects.push(Effect::AckRefused { ack: ack.number, why: AckRefusal::Elsewhere });
+        for ack in self.acks.take_acks() {
+            effects.push(Effect::AckRejected { ack: ack.number, reason: AckRejection::NotDispatcher });
         }
         effects.push(Effect::Ended);
     }

@@ -9,7 +9,7 @@
 //! - [`subscription`]: the state of one subscription.
 //! - [`snapshot`]: serialization of the whole state.
 
-pub mod answer;
+pub mod apply_result;
 pub mod entry;
 pub mod snapshot;
 pub mod subscription;
@@ -26,16 +26,17 @@ use std::ops::Bound;
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
 use trunkline_types::{ConsumerName, FencingToken, IntervalSet, TopicId, TopicName};
 
-pub use answer::Answer;
+pub use apply_result::ApplyResult;
 pub use entry::{Acquire, Commit, Create, Delete, Entry, Seek, Update};
-pub use format::Unreadable;
+pub use format::DecodeError;
 pub use subscription::{
-    AckMode, Counts, DeadLetter, DispatcherNode, LetterNames, Options, Retry, Start, Subscription,
+    AckMode, AttemptCounts, DeadLetter, DeadLetterDedupKeys, DispatcherNode, Options, Retry, Start,
+    Subscription,
 };
 
 /// Identifies a subscription. It uses the topic's ID, because a topic that is deleted and created again is a
 /// different topic.
-pub type Key = (TopicId, ConsumerName);
+pub type SubscriptionKey = (TopicId, ConsumerName);
 
 /// The maximum number of subscriptions that one [`Positions::page`] call examines.
 const SCAN_MAX: usize = 10_000;
@@ -43,7 +44,7 @@ const SCAN_MAX: usize = 10_000;
 /// The replicated state of a position group: all of its subscriptions.
 #[derive(Debug)]
 pub struct Positions {
-    subscriptions: BTreeMap<Key, Subscription>,
+    subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     /// An index of `subscriptions` in listing order.
     by_name: BTreeSet<(TopicName, ConsumerName, TopicId)>,
     subscriptions_max: usize,
@@ -61,7 +62,7 @@ pub struct Page<'a> {
     /// The subscriptions that match the filters, in listing order.
     pub subscriptions: Vec<&'a Subscription>,
     /// The value of `after` for the next page, or `None` if this page is the last.
-    pub scanned: Option<(TopicName, ConsumerName)>,
+    pub next_after: Option<(TopicName, ConsumerName)>,
 }
 
 impl Positions {
@@ -104,18 +105,19 @@ impl Positions {
             (None, None) => Bound::Unbounded,
         };
         let mut subscriptions = Vec::new();
-        for (examined, (name, by, id)) in self.by_name.range((start, Bound::Unbounded)).enumerate() {
+        for (examined, (name, subscriber, id)) in self.by_name.range((start, Bound::Unbounded)).enumerate() {
             if topic.is_some_and(|wanted| name > wanted) {
                 break;
             }
-            if topic.is_none_or(|wanted| wanted == name) && consumer.is_none_or(|wanted| wanted == by) {
-                subscriptions.extend(self.subscriptions.get(&(*id, by.clone())));
+            if topic.is_none_or(|wanted| wanted == name) && consumer.is_none_or(|wanted| wanted == subscriber)
+            {
+                subscriptions.extend(self.subscriptions.get(&(*id, subscriber.clone())));
             }
             if subscriptions.len() >= limit || examined + 1 >= SCAN_MAX {
-                return Page { subscriptions, scanned: Some((name.clone(), by.clone())) };
+                return Page { subscriptions, next_after: Some((name.clone(), subscriber.clone())) };
             }
         }
-        Page { subscriptions, scanned: None }
+        Page { subscriptions, next_after: None }
     }
 
     /// Returns the lowest position of the topic's subscriptions in this group, or `None` if it has none.
@@ -125,7 +127,7 @@ impl Positions {
 
     /// Applies the entry committed at Raft log index `index`. The result depends only on the arguments and
     /// the current state.
-    pub fn apply(&mut self, index: u64, entry: Entry) -> Answer {
+    pub fn apply(&mut self, index: u64, entry: Entry) -> ApplyResult {
         match entry {
             Entry::Create(create) => self.create(index, create),
             Entry::Acquire(acquire) => self.acquire(acquire),
@@ -137,67 +139,67 @@ impl Positions {
         }
     }
 
-    fn create(&mut self, index: u64, create: Create) -> Answer {
+    fn create(&mut self, index: u64, create: Create) -> ApplyResult {
         let key = (create.topic_id, create.consumer.clone());
         if let Some(existing) = self.subscriptions.get(&key) {
             let existing = Box::new(existing.clone());
             return if existing.options == create.options {
-                Answer::Existing(existing)
+                ApplyResult::Existing(existing)
             } else {
-                Answer::Differs(existing)
+                ApplyResult::OptionsDiffer(existing)
             };
         }
         if self.subscriptions.len() >= self.subscriptions_max {
-            return Answer::Full;
+            return ApplyResult::Full;
         }
         let subscription = Subscription::created(index, create);
         self.insert(subscription.clone());
-        Answer::Created(Box::new(subscription))
+        ApplyResult::Created(Box::new(subscription))
     }
 
-    fn acquire(&mut self, acquire: Acquire) -> Answer {
+    fn acquire(&mut self, acquire: Acquire) -> ApplyResult {
         let Some(subscription) = self.subscriptions.get_mut(&(acquire.topic_id, acquire.consumer)) else {
-            return Answer::NotFound;
+            return ApplyResult::NotFound;
         };
-        if subscription.token != acquire.token_seen {
-            return Answer::Overtaken(Box::new(subscription.clone()));
+        if subscription.fencing_token != acquire.token_seen {
+            return ApplyResult::AcquireConflict(Box::new(subscription.clone()));
         }
-        subscription.token = FencingToken(subscription.token.0.saturating_add(1));
+        subscription.fencing_token = FencingToken(subscription.fencing_token.0.saturating_add(1));
         subscription.dispatcher = Some(acquire.dispatcher);
-        Answer::Acquired(Box::new(subscription.clone()))
+        ApplyResult::Acquired(Box::new(subscription.clone()))
     }
 
-    fn commit(&mut self, commit: Commit) -> Answer {
+    fn commit(&mut self, commit: Commit) -> ApplyResult {
         let Some(subscription) = self.subscriptions.get_mut(&(commit.topic_id, commit.consumer.clone()))
         else {
-            return Answer::NotFound;
+            return ApplyResult::NotFound;
         };
-        if !subscription.is_current(commit.instance, commit.generation, commit.token) {
-            return Answer::Refused(Box::new(subscription.clone()));
+        if !subscription.is_current(commit.instance, commit.generation, commit.fencing_token) {
+            return ApplyResult::Fenced(Box::new(subscription.clone()));
         }
-        match with(&subscription.acknowledged, &commit.acknowledged, subscription.start_id) {
+        match merge_acknowledged(&subscription.acknowledged, &commit.acknowledged, subscription.start_id) {
             Some(mut acknowledged) => {
-                commit.given_back.iter().for_each(|range| acknowledged.remove(range));
+                commit.released.iter().for_each(|range| acknowledged.remove(range));
                 subscription.acknowledged = acknowledged;
-                subscription.count(commit.counts);
-                subscription.name_letters(commit.letter_names);
-                Answer::Committed
+                subscription.merge_counts(commit.counts);
+                subscription.merge_dead_letter_keys(commit.dead_letter_keys);
+                ApplyResult::Committed
             }
-            None => Answer::TooManyRanges,
+            None => ApplyResult::TooManyRanges,
         }
     }
 
-    fn topic_deleted(&mut self, topic: TopicId) -> Answer {
-        let ended: Vec<Key> = self.of_topic(topic).map(|(key, _)| key.clone()).collect();
-        for key in &ended {
+    fn topic_deleted(&mut self, topic: TopicId) -> ApplyResult {
+        let removed: Vec<SubscriptionKey> = self.of_topic(topic).map(|(key, _)| key.clone()).collect();
+        for key in &removed {
             if let Some(subscription) = self.subscriptions.remove(key) {
                 self.by_name.remove(&(subscription.topic, subscription.consumer, topic));
             }
         }
-        Answer::Ended(ended.len())
+        ApplyResult::TopicDeleted(removed.len())
     }
 
-    fn of_topic(&self, topic: TopicId) -> impl Iterator<Item = (&Key, &Subscription)> + '_ {
+    fn of_topic(&self, topic: TopicId) -> impl Iterator<Item = (&SubscriptionKey, &Subscription)> + '_ {
         let from = self.subscriptions.range((topic, least_consumer())..);
         from.take_while(move |((id, _), _)| *id == topic)
     }
@@ -226,9 +228,9 @@ fn least_consumer() -> ConsumerName {
 
 /// Returns the union of `current` and the IDs of `added` from `start` on, or `None` if it has too many
 /// ranges.
-fn with(known: &IntervalSet, more: &IntervalSet, start: u64) -> Option<IntervalSet> {
-    let mut all = known.clone();
-    for range in more.iter() {
+fn merge_acknowledged(current: &IntervalSet, added: &IntervalSet, start: u64) -> Option<IntervalSet> {
+    let mut all = current.clone();
+    for range in added.iter() {
         all.insert(range.start.max(start)..range.end.max(start));
     }
     (all.range_count() <= ACKNOWLEDGED_RANGES_MAX).then_some(all)

@@ -16,13 +16,13 @@ mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use trunkline_delivery::dispatcher::{Client, DeliveryToken, Dispatcher, Key, Payload, TokenKey, Wanted};
+use trunkline_delivery::dispatcher::{Client, DeliveryToken, Dispatcher, Key, Payload, StoreRead, TokenKey};
 use trunkline_delivery::position::{
     AckMode, Commit, Create, Entry, Options, Positions, Retry, Start, Subscription,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 
-use acts::{Fate, act};
+use acts::{ResponseOutcome, action};
 
 const TOPIC: TopicId = TopicId(65_536);
 
@@ -54,12 +54,12 @@ impl Payload for Message {
 struct WaitingPop {
     client: usize,
     processed: usize,
-    fate: Fate,
+    fate: ResponseOutcome,
     /// The topic's last ID when the Pop started.
     last: u64,
 }
 
-struct Held {
+struct HeldDelivery {
     client: usize,
     due_ms: u64,
     token: DeliveryToken,
@@ -68,10 +68,11 @@ struct Held {
     is_lost: bool,
 }
 
-impl Held {
+impl HeldDelivery {
     /// Returns whether `token` can settle this delivery.
-    fn is_named_by(&self, token: &DeliveryToken) -> bool {
-        token.token == self.token.token && (self.since..=self.token.attempt).contains(&token.attempt)
+    fn matches(&self, token: &DeliveryToken) -> bool {
+        token.fencing_token == self.token.fencing_token
+            && (self.since..=self.token.attempt).contains(&token.attempt)
     }
 }
 
@@ -79,12 +80,12 @@ impl Held {
 struct Server {
     dispatcher: Option<Dispatcher<Message>>,
     /// The immediate read and the long poll.
-    reads: [Option<Wanted>; 2],
+    reads: [Option<StoreRead>; 2],
     commit: Option<(u64, Commit)>,
-    lease: Option<Subscription>,
+    subscription: Option<Subscription>,
     waiting: BTreeMap<u64, WaitingPop>,
     /// The deliveries of this dispatcher that clients hold, from the clients' point of view.
-    holds: BTreeMap<u64, Held>,
+    holds: BTreeMap<u64, HeldDelivery>,
     /// The last client of each message, and its first consecutive attempt.
     last: BTreeMap<u64, (usize, u32)>,
 }
@@ -104,7 +105,7 @@ struct World {
     last: u64,
     numbers: u64,
     /// For each client, the tokens that it has processed and will acknowledge with its next Pop.
-    echo: [Vec<DeliveryToken>; 3],
+    to_acknowledge: [Vec<DeliveryToken>; 3],
     /// The number of responses that the stream has received from each server.
     rounds: [u64; 2],
     delivered: BTreeSet<u64>,
@@ -150,7 +151,7 @@ impl World {
             now_ms: 0,
             last: 0,
             numbers: 0,
-            echo: Default::default(),
+            to_acknowledge: Default::default(),
             rounds: [0; 2],
             delivered: BTreeSet::new(),
             received: BTreeSet::new(),
@@ -165,14 +166,14 @@ impl World {
     }
 
     /// Runs without faults until one client has acknowledged every message.
-    fn calm(&mut self) {
+    fn drain(&mut self) {
         self.take_over(0);
         self.servers[1] = Server::default();
         for _ in 0..10_000 {
             if self.found().position() == self.last {
                 break;
             }
-            self.pop(0, 0, 6, usize::MAX, Fate::Comes, false);
+            self.pop(0, 0, 6, usize::MAX, ResponseOutcome::Received, false);
             self.advance(200);
             self.commit(0, true, true);
         }
@@ -186,14 +187,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, max_shrink_iters: 20_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_message_comes_at_least_once_in_order_and_none_is_acknowledged_without(
+    fn delivers_at_least_once_in_order(
         mode in prop::sample::select(vec![AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate]),
-        acts in prop::collection::vec(act(), 1..80),
+        actions in prop::collection::vec(action(), 1..80),
     ) {
         let mut world = World::new(mode);
-        for act in &acts {
-            world.act(act);
+        for action in &actions {
+            world.perform(action);
         }
-        world.calm();
+        world.drain();
     }
 }

@@ -20,13 +20,13 @@
 //!
 //! **Invariant** (I10): a store counts as having a record only if it has reported so in a live session.
 
+pub mod commit_time;
 pub mod digest;
 pub mod entry;
-pub mod fact;
+pub mod event;
 pub mod history;
 pub mod leader;
 pub mod logs;
-pub mod order_time;
 pub mod producers;
 pub mod replicas;
 pub mod retention;
@@ -37,18 +37,22 @@ pub mod state;
 pub mod topics;
 pub mod trims;
 
+pub use commit_time::{CommitClock, EntryTime, VoterClocks, agreed_clock};
 pub use digest::digest;
 pub use entry::{
-    Entry, InvalidEntry, Kind, LogPart, LogReference, PartRun, Predecessor, ProducerReference, Trim, TrimPart,
+    Entry, InvalidEntry, LogPart, LogReference, PartRun, Predecessor, ProducerReference, RunKind, Trim,
+    TrimPart,
 };
-pub use fact::{Fact, FactsAt, OrderedRun};
-pub use history::Since;
-pub use leader::{HeldTopic, HeldVector, Leader, LogReport, Proposal, ProposalId, Report, Source, Verdict};
-pub use logs::{Before, OpenLog};
-pub use order_time::{Clocks, EntryTime, OrderTime, agreed_clock};
-pub use producers::{LastPush, Producer, Producers};
+pub use event::{EntryEvents, OrderEvent, OrderedRun};
+pub use history::HistoryRead;
+pub use leader::{
+    Leader, LogReport, Proposal, ProposalId, Report, ReportOutcome, ReportSource, StoreProgress,
+    TopicProgress,
+};
+pub use logs::{LogDependency, OpenLog};
+pub use producers::{LastPush, Producer, ProducerTable};
 pub use replicas::{Replica, Replicas};
 pub use retention::Retention;
 pub use runs::Run;
-pub use state::{Answer, Shape, State};
-pub use topics::{Standing, Topic};
+pub use state::{ApplyResult, GroupLayout, GroupState};
+pub use topics::{Topic, TopicStatus};

@@ -22,43 +22,43 @@
 //! **Invariant** (I2): a record is reported only after the driver has confirmed that it is durable.
 
 pub mod appends;
-pub mod awaiting;
-pub mod boots;
 pub mod catalog;
 mod closed;
 pub mod copy;
-pub mod facts;
-pub mod held;
+pub mod events;
+pub mod incarnations;
 pub mod log;
+pub mod pending_payloads;
 pub mod producers;
+pub mod progress;
 pub mod reports;
+pub mod rollover;
 pub mod runs;
 pub mod sizes;
 pub mod source;
-pub mod succession;
-pub mod told_topics;
 pub mod topic;
+pub mod topic_progress;
 pub mod trim;
 pub mod unknown;
 
 #[cfg(test)]
 mod tests;
 
-pub use appends::{Answer, Appends, Level};
-pub use awaiting::{Awaiting, Share};
-pub use boots::Boots;
-pub use catalog::{Catalog, Effect};
-pub use copy::{Copied, CopiedLog, CopiedTopic};
-pub use facts::{Fact, FactsAt, Inconsistent, Row, Settled};
-pub use held::{Held, LogHeld};
-pub use log::{Accepted, Log, LogNo};
-pub use producers::{Producers, Unfit};
-pub use reports::{LogReport, Report, Reports};
+pub use appends::{AppendStage, AppendUpdate, PendingAppends};
+pub use catalog::{Catalog, CatalogEffect};
+pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
+pub use events::{EntryEvents, InconsistentEvent, OrderEvent, RowWrite, StagedChange};
+pub use incarnations::IncarnationTracker;
+pub use log::{AcceptResult, LogNo, LogState};
+pub use pending_payloads::{PendingPayloads, QuotaKey};
+pub use producers::{ProducerLimitError, ProducerTracker};
+pub use progress::{LogProgress, StoreProgress};
+pub use reports::{LogReport, Report, Reporter};
+pub use rollover::LogRollover;
 pub use runs::{Run, RunWindow};
-pub use sizes::{Chunk, Sizes};
-pub use source::{Ask, Candidate, Pull};
-pub use succession::Succession;
-pub use told_topics::ToldTopics;
-pub use topic::{IndexRun, Topic};
-pub use trim::{GONE, Purge, Purged, Void, Written};
+pub use sizes::{SizeChunk, SizeTracker};
+pub use source::{SourceCandidate, SourceRequest, SourceSelector};
+pub use topic::{IndexRun, TopicIndex};
+pub use topic_progress::TopicProgressReporter;
+pub use trim::{Discarded, DurableEnds, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 pub use unknown::UnknownTopics;

@@ -19,7 +19,7 @@ pub fn replicas(map: &ClusterMap, bucket: Bucket) -> Vec<&Node> {
 }
 
 /// Returns `true` if `store` is a replica of `bucket`.
-pub fn holds(map: &ClusterMap, store: NodeId, bucket: Bucket) -> bool {
+pub fn is_replica(map: &ClusterMap, store: NodeId, bucket: Bucket) -> bool {
     map.node(store).is_some_and(|node| {
         replicas_in(map, bucket, &node.datacenter).iter().any(|replica| replica.id == store)
     })
@@ -40,30 +40,34 @@ pub fn voters_in<'a>(map: &'a ClusterMap, group: GroupId, datacenter: &Datacente
 /// The first voter initializes the group and is its preferred leader. Preferred leaders are spread over the
 /// datacenters with the shortest round trip to a quorum.
 pub fn voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
-    let mut datacenters: Vec<&DatacenterName> = map.counting().map(|datacenter| &datacenter.name).collect();
+    let mut datacenters: Vec<&DatacenterName> =
+        map.active_datacenters().map(|datacenter| &datacenter.name).collect();
     let near = nearest_to_quorum(map);
     datacenters.sort_by_key(|name| !near.contains(name));
     if !near.is_empty() {
-        let turn = usize::from(group.number) % near.len();
-        datacenters[..near.len()].rotate_left(turn);
+        let offset = usize::from(group.number) % near.len();
+        datacenters[..near.len()].rotate_left(offset);
     }
     datacenters.into_iter().flat_map(|datacenter| voters_in(map, group, datacenter)).collect()
 }
 
 /// Returns the datacenters with the shortest round trip to a majority of datacenters, in the map's order.
 fn nearest_to_quorum(map: &ClusterMap) -> Vec<&DatacenterName> {
-    let commit_time = |from: &DatacenterName| {
-        let mut trips: Vec<_> = map.counting().map(|to| map.round_trip(from, &to.name)).collect();
+    let quorum_round_trip = |from: &DatacenterName| {
+        let mut trips: Vec<_> = map.active_datacenters().map(|to| map.round_trip(from, &to.name)).collect();
         trips.sort();
         trips.get(trips.len() / 2).copied().unwrap_or_default()
     };
-    let best = map.counting().map(|datacenter| commit_time(&datacenter.name)).min();
-    map.counting().map(|datacenter| &datacenter.name).filter(|name| Some(commit_time(name)) == best).collect()
+    let best = map.active_datacenters().map(|datacenter| quorum_round_trip(&datacenter.name)).min();
+    map.active_datacenters()
+        .map(|datacenter| &datacenter.name)
+        .filter(|name| Some(quorum_round_trip(name)) == best)
+        .collect()
 }
 
 /// Returns the voters of `group` in the order in which a node in `datacenter` should try them: local voters
 /// first, then by round-trip time.
-pub fn voters_by_nearness<'a>(
+pub fn voters_by_distance<'a>(
     map: &'a ClusterMap,
     group: GroupId,
     datacenter: &DatacenterName,
@@ -74,16 +78,17 @@ pub fn voters_by_nearness<'a>(
 }
 
 /// Returns the `take` nodes with the highest scores for the bucket or group `number`.
-fn ranked<'a>(nodes: impl Iterator<Item = &'a Node>, what: &[u8], number: u64, take: u16) -> Vec<&'a Node> {
-    let mut scored: Vec<(u64, &Node)> = nodes.map(|node| (score(what, number, node.place()), node)).collect();
-    scored.sort_by_key(|&(score, node)| (std::cmp::Reverse(score), node.place()));
+fn ranked<'a>(nodes: impl Iterator<Item = &'a Node>, domain: &[u8], number: u64, take: u16) -> Vec<&'a Node> {
+    let mut scored: Vec<(u64, &Node)> =
+        nodes.map(|node| (score(domain, number, node.slot()), node)).collect();
+    scored.sort_by_key(|&(score, node)| (std::cmp::Reverse(score), node.slot()));
     scored.into_iter().take(usize::from(take)).map(|(_, node)| node).collect()
 }
 
-fn score(what: &[u8], number: u64, place: NodeId) -> u64 {
-    let mut key = what.to_vec();
+fn score(domain: &[u8], number: u64, slot: NodeId) -> u64 {
+    let mut key = domain.to_vec();
     key.extend(number.to_be_bytes());
-    key.extend(place.0.to_be_bytes());
+    key.extend(slot.0.to_be_bytes());
     hash64(&key)
 }
 
@@ -145,13 +150,13 @@ mod tests {
     }
 
     #[test]
-    fn every_bucket_has_its_replicas_in_every_datacenter_and_first_ranks_are_spread() {
+    fn replicas_are_spread_evenly() {
         let map = map(4);
         let mut first: BTreeMap<NodeId, usize> = BTreeMap::new();
         for bucket in 0..256 {
             let all = replicas(&map, Bucket(bucket));
             assert_eq!(all.len(), 6);
-            assert!(all.iter().all(|node| holds(&map, node.id, Bucket(bucket))));
+            assert!(all.iter().all(|node| is_replica(&map, node.id, Bucket(bucket))));
             *first.entry(replicas_in(&map, Bucket(bucket), &"nyc".into())[0].id).or_default() += 1;
         }
         assert_eq!(first.len(), 4);
@@ -159,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn one_more_store_takes_only_its_own_share() {
+    fn added_store_preserves_other_ranks() {
         let (before, after) = (map(4), map(5));
         for bucket in (0..256).map(Bucket) {
             let ids = |map, id_max: u64| -> Vec<NodeId> {
@@ -172,15 +177,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_replaces_another_has_its_buckets_its_groups_and_its_rank_and_nobody_else_moves() {
+    fn replacement_inherits_buckets_and_groups() {
         let before = map(4);
         let swapped = |id: NodeId| if id == NodeId(3) { NodeId(999) } else { id };
         let new = Node { id: NodeId(999), ..before.node(NodeId(3)).cloned().expect("a store of nyc") };
-        let begun = before.replace(NodeId(3), new).expect("the replacement is valid").expect("the map changes");
-        let after = begun.replacement_done().expect("a replacement is in progress");
+        let begun =
+            before.replace(NodeId(3), new).expect("the replacement is valid").expect("the map changes");
+        let after = begun.finish_replacement().expect("a replacement is in progress");
         for bucket in (0..256).map(Bucket) {
             let ids = |map| replicas(map, bucket).iter().map(|node| node.id).collect::<Vec<_>>();
-            assert_eq!(ids(&before), ids(&begun), "the new node has no buckets until the replacement finishes");
+            assert_eq!(
+                ids(&before),
+                ids(&begun),
+                "the new node has no buckets until the replacement finishes"
+            );
             assert_eq!(ids(&before).into_iter().map(swapped).collect::<Vec<_>>(), ids(&after));
         }
         let voter = before.node(NodeId(1)).cloned().expect("a voter of nyc");
@@ -194,12 +204,12 @@ mod tests {
     }
 
     #[test]
-    fn leaders_are_spread_over_the_two_datacenters_that_are_nearest_to_each_other() {
+    fn leaders_alternate_between_nearest_datacenters() {
         let map = map(2);
         let first: Vec<&str> =
             (0..4).map(|group| voters(&map, GroupId::ordering(group))[0].datacenter.0.as_str()).collect();
         assert_eq!(first, ["nyc", "mci", "nyc", "mci"]);
-        let nearest: Vec<&str> = voters_by_nearness(&map, GroupId::position(1), &"sea".into())
+        let nearest: Vec<&str> = voters_by_distance(&map, GroupId::position(1), &"sea".into())
             .iter()
             .map(|node| node.datacenter.0.as_str())
             .collect();

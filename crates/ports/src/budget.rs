@@ -22,12 +22,12 @@ pub struct Budget(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     max: usize,
-    ledger: Mutex<Ledger>,
+    usage: Mutex<Usage>,
     released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Ledger {
+struct Usage {
     /// The sum of `owners`.
     total: usize,
     /// The amount that each owner holds, and the last time at which it held nothing.
@@ -45,16 +45,16 @@ pub struct Reservation {
 impl Budget {
     /// Creates an unused budget of `max` units.
     pub fn new(max: usize) -> Self {
-        Self(Arc::new(Shared { max, ledger: Mutex::default(), released: Notify::new() }))
+        Self(Arc::new(Shared { max, usage: Mutex::default(), released: Notify::new() }))
     }
 
     /// Reserves `amount` for `owner`, or returns `None` if that exceeds the owner's share. An unused budget grants any
     /// amount up to its maximum.
     pub fn try_reserve(&self, owner: u64, amount: usize) -> Option<Reservation> {
-        let mut ledger = self.ledger();
-        let free = self.0.max.checked_sub(ledger.total.saturating_add(amount))?;
-        let fits = ledger.total == 0 || ledger.held_by(owner) + amount <= free.saturating_mul(SHARE_FACTOR);
-        fits.then(|| self.record(&mut ledger, owner, amount))
+        let mut usage = self.usage();
+        let free = self.0.max.checked_sub(usage.total.saturating_add(amount))?;
+        let fits = usage.total == 0 || usage.held_by(owner) + amount <= free.saturating_mul(SHARE_FACTOR);
+        fits.then(|| self.record(&mut usage, owner, amount))
     }
 
     /// Waits until [`Budget::try_reserve`] succeeds. Waiters are not served in order, so the caller needs a timeout.
@@ -70,7 +70,7 @@ impl Budget {
 
     /// Counts memory that is already allocated, even if it exceeds the budget. Follow it with [`Budget::evict`].
     pub fn force_reserve(&self, owner: u64, amount: usize) -> Reservation {
-        self.record(&mut self.ledger(), owner, amount)
+        self.record(&mut self.usage(), owner, amount)
     }
 
     /// If the budget is exceeded, stops counting the owner that holds the most, and returns it. The caller must free
@@ -79,40 +79,40 @@ impl Budget {
     /// An amount counts up to ten times as its owner goes on holding something for a second. Otherwise a healthy owner
     /// with one large, new reservation would be chosen before many stalled owners that each hold a little less.
     pub fn evict(&self) -> Option<u64> {
-        let mut ledger = self.ledger();
-        if ledger.total <= self.0.max {
+        let mut usage = self.usage();
+        if usage.total <= self.0.max {
             return None;
         }
         let weight = |since: &Instant| (since.elapsed().as_millis() / 100).clamp(1, 10);
         let (&owner, &(held, _)) =
-            ledger.owners.iter().max_by_key(|(_, (held, since))| *held as u128 * weight(since))?;
-        ledger.release(owner, held);
+            usage.owners.iter().max_by_key(|(_, (held, since))| *held as u128 * weight(since))?;
+        usage.release(owner, held);
         Some(owner)
     }
 
     /// Returns the free amount minus the amount that `owner` holds, or 0. A single owner reaches 0 at half the budget.
     pub fn headroom(&self, owner: u64) -> usize {
-        let ledger = self.ledger();
-        self.0.max.saturating_sub(ledger.total + ledger.held_by(owner))
+        let usage = self.usage();
+        self.0.max.saturating_sub(usage.total + usage.held_by(owner))
     }
 
     /// Returns the amount that all owners hold together.
     pub fn used(&self) -> usize {
-        self.ledger().total
+        self.usage().total
     }
 
-    fn record(&self, ledger: &mut Ledger, owner: u64, amount: usize) -> Reservation {
-        ledger.total += amount;
-        ledger.owners.entry(owner).or_insert_with(|| (0, Instant::now())).0 += amount;
+    fn record(&self, usage: &mut Usage, owner: u64, amount: usize) -> Reservation {
+        usage.total += amount;
+        usage.owners.entry(owner).or_insert_with(|| (0, Instant::now())).0 += amount;
         Reservation { budget: self.clone(), owner, amount }
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Ledger {
+impl Usage {
     fn held_by(&self, owner: u64) -> usize {
         self.owners.get(&owner).map_or(0, |(held, _)| *held)
     }
@@ -131,7 +131,7 @@ impl Ledger {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.ledger().release(self.owner, self.amount);
+        self.budget.usage().release(self.owner, self.amount);
         self.budget.0.released.notify_waiters();
     }
 }

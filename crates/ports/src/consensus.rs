@@ -44,7 +44,7 @@ pub struct Committed {
     /// The Raft log index of the entry.
     pub index: u64,
     /// The value that [`StateMachine::apply`] returned for the entry.
-    pub answer: Bytes,
+    pub result: Bytes,
 }
 
 /// The error of [`Group::propose`] and [`Group::confirm`].
@@ -87,7 +87,7 @@ pub struct Leadership {
     /// The leader of that term, or `None` if it is unknown.
     pub leader: Option<NodeId>,
     /// Whether this node is the leader, and a quorum has confirmed that within the last election timeout.
-    pub is_here: bool,
+    pub is_leader: bool,
 }
 
 /// A handle to this node's member of one Raft group.
@@ -153,5 +153,5 @@ pub trait Consensus: Send + Sync + 'static {
     /// Transfers each leadership of this node to the next voter that is reachable and up to date. Called
     /// while the node drains. Resolves when all transfers have finished or are impossible, and after 3 s at
     /// the latest.
-    fn hand_over(&self) -> BoxFuture<'static, ()>;
+    fn transfer_all(&self) -> BoxFuture<'static, ()>;
 }

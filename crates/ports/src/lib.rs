@@ -14,7 +14,7 @@
 
 pub mod budget;
 pub mod consensus;
-pub mod host;
+pub mod context;
 pub mod network;
 pub mod process;
 pub mod router;
@@ -23,9 +23,11 @@ pub mod traces;
 
 pub use budget::{Budget, Reservation, ResponseMeter};
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
-pub use host::{Host, Identity};
-pub use network::{CallOptions, Class, Network, Peer, RawStream, Receiver, Sender, StreamClosed, Transport};
+pub use context::{Identity, NodeContext};
+pub use network::{
+    CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
+};
 pub use process::{Process, ProcessPort, Task};
 pub use router::{CallContext, Handler, Responder, Router};
-pub use storage::{Batch, Part, ScanLimit, Space, Storage, StorageError};
+pub use storage::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
 pub use traces::{Span, Traces};

@@ -19,13 +19,13 @@ use trunkline_wire::method::{Streaming, Unary};
 /// The kind of traffic that a call belongs to. Each class has its own connection to a peer, so that bulk
 /// transfers do not delay latency-sensitive calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum TrafficClass {
     /// Unary calls, and all traffic that has no class of its own.
     Calls,
     /// Raft messages.
     Consensus,
     /// Replication of records between stores.
-    Follow,
+    Replication,
     /// Appends from push servers, and reads by pop servers.
     Records,
     /// Chunks of large payloads.
@@ -38,12 +38,12 @@ pub struct Peer {
     /// The `HOST:PORT` of the peer's listener.
     pub address: Arc<str>,
     /// Selects the connection to use.
-    pub class: Class,
+    pub class: TrafficClass,
 }
 
 impl Peer {
     /// Creates a destination. Does not connect.
-    pub fn new(address: impl Into<Arc<str>>, class: Class) -> Self {
+    pub fn new(address: impl Into<Arc<str>>, class: TrafficClass) -> Self {
         Self { address: address.into(), class }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
-use trunkline_types::limits::SILENCE_MAX;
+use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 tokio::task_local! {
     static CURRENT: Process;
@@ -17,7 +17,7 @@ tokio::task_local! {
 ///
 /// Returns the default of 2 s outside a task that was spawned through a [`Process`].
 pub fn failure_timeout() -> Duration {
-    CURRENT.try_with(Process::failure_timeout).unwrap_or(SILENCE_MAX)
+    CURRENT.try_with(Process::failure_timeout).unwrap_or(DEFAULT_FAILURE_TIMEOUT)
 }
 
 /// The implementation of a [`Process`]: the operating system or the simulator.
@@ -28,16 +28,16 @@ pub trait ProcessPort: Send + Sync + 'static {
     fn wall_clock_ms(&self) -> u64;
     /// See [`failure_timeout`].
     fn failure_timeout(&self) -> Duration {
-        SILENCE_MAX
+        DEFAULT_FAILURE_TIMEOUT
     }
     /// Returns 64 random bits.
     fn random(&self) -> u64;
     /// Stops the process like a crash, after a fatal error such as a failed fsync.
-    fn fail(&self, why: &str);
+    fn fail(&self, reason: &str);
     /// Stops the process because of a problem that an operator must fix, such as a data directory that was
     /// copied or has another version's format.
-    fn refuse(&self, why: &str) {
-        self.fail(why);
+    fn refuse(&self, reason: &str) {
+        self.fail(reason);
     }
 }
 
@@ -78,13 +78,13 @@ impl Process {
     }
 
     /// Stops the process like a crash. See [`ProcessPort::fail`].
-    pub fn fail(&self, why: &str) {
-        self.0.fail(why);
+    pub fn fail(&self, reason: &str) {
+        self.0.fail(reason);
     }
 
     /// Stops the process because of a problem that an operator must fix. See [`ProcessPort::refuse`].
-    pub fn refuse(&self, why: &str) {
-        self.0.refuse(why);
+    pub fn refuse(&self, reason: &str) {
+        self.0.refuse(reason);
     }
 }
 
@@ -110,7 +110,7 @@ impl Task {
     }
 
     /// Waits until the task has finished or was aborted.
-    pub async fn ended(self) {
+    pub async fn join(self) {
         let _ = self.0.await;
     }
 

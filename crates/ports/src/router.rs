@@ -32,7 +32,7 @@ pub struct CallContext {
 
 impl CallContext {
     /// Returns options that propagate this call's deadline and trace context to a downstream call.
-    pub fn onward(&self) -> CallOptions {
+    pub fn downstream(&self) -> CallOptions {
         CallOptions { deadline: Some(self.deadline), trace: self.trace.clone() }
     }
 }
@@ -194,9 +194,9 @@ impl Router {
     /// Replaces each handler with the result of `wrap`, which receives the method's path. Used to add
     /// middleware.
     #[must_use]
-    pub fn map(mut self, change: impl Fn(&'static str, Handler) -> Handler) -> Self {
+    pub fn map(mut self, wrap: impl Fn(&'static str, Handler) -> Handler) -> Self {
         for (path, handler) in &mut self.handlers {
-            *handler = change(path, handler.clone());
+            *handler = wrap(path, handler.clone());
         }
         self
     }

@@ -9,7 +9,7 @@ use thiserror::Error;
 /// Each role declares its own column families, and all of them exist from the first open. Equality compares
 /// only the name. The other fields select how the data is stored.
 #[derive(Clone, Copy, Debug)]
-pub struct Space {
+pub struct ColumnFamily {
     /// The name on disk.
     pub name: &'static str,
     /// Whether the values are payloads. They are written once to blob files, and the storage does not cache
@@ -25,12 +25,12 @@ pub struct Space {
     /// which the payload must not be written again. See [`Storage`] for the ordering of these writes.
     pub chunks: bool,
     /// The expected access pattern.
-    pub usage: Usage,
+    pub access: AccessPattern,
 }
 
 /// The access pattern that a column family is optimized for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usage {
+pub enum AccessPattern {
     /// No particular pattern.
     Any,
     /// Keys with the same prefix are mostly written in ascending order.
@@ -43,20 +43,20 @@ pub enum Usage {
     ReadAtStart,
 }
 
-impl Space {
+impl ColumnFamily {
     /// Returns a column family for small values.
     pub const fn new(name: &'static str) -> Self {
-        Self { name, blobs: false, prefix: 0, chunks: false, usage: Usage::Any }
+        Self { name, blobs: false, prefix: 0, chunks: false, access: AccessPattern::Any }
     }
 
     /// Returns a column family whose values are payloads. See the field `blobs`.
-    pub const fn of_payloads(name: &'static str) -> Self {
+    pub const fn for_payloads(name: &'static str) -> Self {
         Self { blobs: true, ..Self::new(name) }
     }
 
     /// Returns a column family whose values are chunks of large payloads. See the field `chunks`.
-    pub const fn of_chunks(name: &'static str) -> Self {
-        Self { chunks: true, ..Self::of_payloads(name) }
+    pub const fn for_chunks(name: &'static str) -> Self {
+        Self { chunks: true, ..Self::for_payloads(name) }
     }
 
     /// Sets the length of the key prefix that groups related rows.
@@ -67,28 +67,28 @@ impl Space {
 
     /// Sets the expected access pattern.
     #[must_use]
-    pub const fn with_usage(self, usage: Usage) -> Self {
-        Self { usage, ..self }
+    pub const fn with_access(self, access: AccessPattern) -> Self {
+        Self { access, ..self }
     }
 }
 
-impl PartialEq for Space {
+impl PartialEq for ColumnFamily {
     fn eq(&self, other: &Self) -> bool {
         self.name == other.name
     }
 }
 
-impl Eq for Space {}
+impl Eq for ColumnFamily {}
 
 /// One operation of a [`Batch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sets a key (the second field) to a value (the third).
-    Put(Space, Bytes, Bytes),
+    Put(ColumnFamily, Bytes, Bytes),
     /// Deletes a key.
-    Delete(Space, Bytes),
+    Delete(ColumnFamily, Bytes),
     /// Deletes the keys in `[from, to)`.
-    DeleteRange(Space, Bytes, Bytes),
+    DeleteRange(ColumnFamily, Bytes, Bytes),
 }
 
 /// Changes that are applied atomically.
@@ -110,18 +110,18 @@ impl Batch {
     }
 
     /// Sets `key` to `value`.
-    pub fn put(&mut self, space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.changes.push(Change::Put(space, key.into(), value.into()));
+    pub fn put(&mut self, family: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.changes.push(Change::Put(family, key.into(), value.into()));
     }
 
     /// Deletes `key`.
-    pub fn delete(&mut self, space: Space, key: impl Into<Bytes>) {
-        self.changes.push(Change::Delete(space, key.into()));
+    pub fn delete(&mut self, family: ColumnFamily, key: impl Into<Bytes>) {
+        self.changes.push(Change::Delete(family, key.into()));
     }
 
     /// Deletes the keys in `[from, to)`.
-    pub fn delete_range(&mut self, space: Space, from: impl Into<Bytes>, to: impl Into<Bytes>) {
-        self.changes.push(Change::DeleteRange(space, from.into(), to.into()));
+    pub fn delete_range(&mut self, family: ColumnFamily, from: impl Into<Bytes>, to: impl Into<Bytes>) {
+        self.changes.push(Change::DeleteRange(family, from.into(), to.into()));
     }
 }
 
@@ -143,7 +143,7 @@ impl ScanLimit {
 
 /// One key range of a [`Storage::replay`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct KeyRange {
     /// The first key, inclusive.
     pub from: Bytes,
     /// The last key, exclusive.
@@ -184,12 +184,16 @@ pub trait Storage: Send + Sync + 'static {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>>;
 
     /// Returns the value of `key`, or `None` if there is none.
-    fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>>;
+    fn get(
+        &self,
+        family: ColumnFamily,
+        key: Bytes,
+    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>>;
 
     /// Returns the rows with keys in `[from, to)`, in ascending order.
     fn scan(
         &self,
-        space: Space,
+        family: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
@@ -200,9 +204,9 @@ pub trait Storage: Send + Sync + 'static {
     /// # Panics
     /// Panics for a column family with [`AccessPattern::ReadAtStart`], because RocksDB would silently omit
     /// its unflushed rows.
-    fn scan_back(
+    fn scan_reverse(
         &self,
-        space: Space,
+        family: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
@@ -212,7 +216,7 @@ pub trait Storage: Send + Sync + 'static {
     /// returns the number of bytes freed. This can take long, but does not block reads or writes.
     fn reclaim(
         &self,
-        _space: Space,
+        _family: ColumnFamily,
         _ranges: Vec<(Bytes, Bytes)>,
     ) -> BoxFuture<'static, Result<u64, StorageError>> {
         Box::pin(async { Ok(0) })
@@ -224,15 +228,15 @@ pub trait Storage: Send + Sync + 'static {
     /// operations, and bypass the caches.
     fn replay(
         &self,
-        space: Space,
-        parts: Vec<Part>,
+        family: ColumnFamily,
+        ranges: Vec<KeyRange>,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        let scan = |part: Part| {
-            let rows = part.rows.min(limit.rows);
-            self.scan(space, part.from, part.to, ScanLimit { rows, ..limit })
+        let scan = |range: KeyRange| {
+            let rows = range.rows.min(limit.rows);
+            self.scan(family, range.from, range.to, ScanLimit { rows, ..limit })
         };
-        let scans: Vec<_> = parts.into_iter().map(scan).collect();
+        let scans: Vec<_> = ranges.into_iter().map(scan).collect();
         Box::pin(async move {
             let (mut rows, mut bytes) = (Vec::new(), 0_usize);
             for scan in scans {
@@ -251,5 +255,5 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Returns whether the free disk space is above the reserve. If not, new pushes are rejected, while
     /// replication and Raft continue to use the reserve.
-    fn has_room(&self) -> bool;
+    fn has_free_space(&self) -> bool;
 }

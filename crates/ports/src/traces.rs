@@ -6,7 +6,7 @@ use std::sync::Arc;
 /// The implementation of [`Traces`], provided by the process's telemetry.
 pub trait TracesPort: Send + Sync + 'static {
     /// Starts a child span of a W3C `traceparent`. Returns `None` if that trace is not sampled.
-    fn under(&self, traceparent: &str, name: &'static str) -> Option<Span>;
+    fn child_span(&self, traceparent: &str, name: &'static str) -> Option<Span>;
 }
 
 /// The implementation of a [`Span`].
@@ -34,8 +34,8 @@ impl Traces {
 
     /// Starts a child span of `traceparent`. Returns `None` if tracing is off, there is no parent, or the
     /// parent is not sampled.
-    pub fn under(&self, traceparent: Option<&str>, name: &'static str) -> Option<Span> {
-        self.0.as_ref()?.under(traceparent?, name)
+    pub fn child_span(&self, traceparent: Option<&str>, name: &'static str) -> Option<Span> {
+        self.0.as_ref()?.child_span(traceparent?, name)
     }
 }
 

@@ -22,7 +22,7 @@ pub mod ticks;
 
 pub use backoff::Backoff;
 pub use cache::Cache;
-pub use deadline::answer_by;
+pub use deadline::respond_by;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
 pub use shutdown::Shutdown;

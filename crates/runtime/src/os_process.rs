@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trunkline_ports::{Process, ProcessPort};
-use trunkline_types::limits::SILENCE_MAX;
+use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 /// The tasks of one node within an operating system process.
 ///
@@ -23,7 +23,7 @@ use trunkline_types::limits::SILENCE_MAX;
 #[derive(Clone)]
 pub struct OsProcess {
     failure_timeout: Duration,
-    killed: Killed,
+    killed: KillSwitch,
     tasks: TaskTracker,
     on_failure: Arc<dyn Fn(&str) + Send + Sync>,
     on_refusal: Arc<dyn Fn(&str) + Send + Sync>,
@@ -31,13 +31,13 @@ pub struct OsProcess {
 
 /// Signals that a node's tasks must end. Each poll checks `flag`, and `token` wakes the tasks that are idle.
 #[derive(Clone, Debug, Default)]
-struct Killed {
+struct KillSwitch {
     flag: Arc<AtomicBool>,
     token: CancellationToken,
 }
 
-impl Killed {
-    fn now(&self) {
+impl KillSwitch {
+    fn trigger(&self) {
         self.flag.store(true, Ordering::Release);
         self.token.cancel();
     }
@@ -55,8 +55,8 @@ impl OsProcess {
         let on_failure = Arc::new(on_failure);
         let on_refusal = on_failure.clone();
         Self {
-            failure_timeout: SILENCE_MAX,
-            killed: Killed::default(),
+            failure_timeout: DEFAULT_FAILURE_TIMEOUT,
+            killed: KillSwitch::default(),
             tasks: TaskTracker::new(),
             on_failure,
             on_refusal,
@@ -66,7 +66,7 @@ impl OsProcess {
     /// Sets a separate handler for [`ProcessPort::refuse`]. All tasks are cancelled before it is called. By
     /// default, `on_failure` handles both cases.
     #[must_use]
-    pub fn refusing(self, on_refusal: impl Fn(&str) + Send + Sync + 'static) -> Self {
+    pub fn with_refusal_handler(self, on_refusal: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { on_refusal: Arc::new(on_refusal), ..self }
     }
 
@@ -91,7 +91,7 @@ impl OsProcess {
 
     /// Cancels every task at its current await point, and waits until all have been dropped.
     pub async fn kill(&self) {
-        self.killed.now();
+        self.killed.trigger();
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -99,18 +99,18 @@ impl OsProcess {
 
 /// Cancels the tasks of an [`OsProcess`] when it is dropped, without waiting for them.
 #[derive(Debug)]
-pub struct KillOnDrop(Killed);
+pub struct KillOnDrop(KillSwitch);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        self.0.now();
+        self.0.trigger();
     }
 }
 
 impl ProcessPort for OsProcess {
     #[allow(clippy::disallowed_methods, reason = "this is the replacement")]
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
-        let Killed { flag, token } = self.killed.clone();
+        let KillSwitch { flag, token } = self.killed.clone();
         let on_failure = self.on_failure.clone();
         let guarded = async move {
             let mut task = task;
@@ -147,13 +147,13 @@ impl ProcessPort for OsProcess {
         rand::rng().next_u64()
     }
 
-    fn fail(&self, why: &str) {
-        (self.on_failure)(why);
+    fn fail(&self, reason: &str) {
+        (self.on_failure)(reason);
     }
 
-    fn refuse(&self, why: &str) {
-        self.killed.now();
-        (self.on_refusal)(why);
+    fn refuse(&self, reason: &str) {
+        self.killed.trigger();
+        (self.on_refusal)(reason);
     }
 }
 
@@ -164,23 +164,23 @@ mod tests {
     use super::*;
 
     /// Sends a signal when it is dropped.
-    struct Held(Option<oneshot::Sender<()>>);
+    struct DropSignal(Option<oneshot::Sender<()>>);
 
-    impl Drop for Held {
+    impl Drop for DropSignal {
         fn drop(&mut self) {
-            let _ = self.0.take().map(|gone| gone.send(()));
+            let _ = self.0.take().map(|sender| sender.send(()));
         }
     }
 
     #[tokio::test]
-    async fn kill_drops_tasks_whether_they_wait_run_or_are_yet_to_begin() {
+    async fn kill_drops_all_tasks() {
         let os = OsProcess::new(|_| ());
-        let mut gone = Vec::new();
+        let mut receivers = Vec::new();
         for waits in [true, false] {
-            let (told, ended) = oneshot::channel();
-            let held = Held(Some(told));
+            let (sender, dropped) = oneshot::channel();
+            let signal = DropSignal(Some(sender));
             os.process().spawn("test", async move {
-                let _held = held;
+                let _signal = signal;
                 if waits {
                     std::future::pending::<()>().await;
                 }
@@ -188,24 +188,24 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
             });
-            gone.push(ended);
+            receivers.push(dropped);
         }
         tokio::task::yield_now().await;
         os.kill().await;
-        let (told, ended) = oneshot::channel();
-        let held = Held(Some(told));
+        let (sender, dropped) = oneshot::channel();
+        let signal = DropSignal(Some(sender));
         os.process().spawn("test", async move {
-            let _held = held;
+            let _signal = signal;
             std::future::pending::<()>().await;
         });
-        gone.push(ended);
-        for ended in gone {
-            ended.await.expect("dropped with its task");
+        receivers.push(dropped);
+        for dropped in receivers {
+            dropped.await.expect("dropped with its task");
         }
     }
 
     #[tokio::test]
-    async fn an_owner_that_is_dropped_takes_its_tasks_along() {
+    async fn dropped_guard_kills_tasks() {
         let os = OsProcess::new(|_| ());
         let guard = os.kill_on_drop();
         os.process().spawn("test", std::future::pending());
@@ -219,8 +219,8 @@ mod tests {
     #[tokio::test]
     async fn task_panic_fails_the_process() {
         let (report, failures) = std::sync::mpsc::channel();
-        let os = OsProcess::new(move |why| report.send(why.to_owned()).unwrap());
-        os.process().spawn("worker", async { panic!("broken invariant") }).ended().await;
+        let os = OsProcess::new(move |reason| report.send(reason.to_owned()).unwrap());
+        os.process().spawn("worker", async { panic!("broken invariant") }).join().await;
         assert_eq!(failures.try_recv().unwrap(), "task \"worker\" panicked");
     }
 }

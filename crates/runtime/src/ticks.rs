@@ -24,8 +24,8 @@ impl Ticks {
     /// Returns the first tick that is later than `now`.
     pub fn after(&self, now: Instant) -> Instant {
         let since = now.saturating_duration_since(self.origin).as_nanos();
-        let into = since % self.interval.as_nanos();
-        let left = self.interval.as_nanos() - into;
+        let phase = since % self.interval.as_nanos();
+        let left = self.interval.as_nanos() - phase;
         now + Duration::from_nanos(u64::try_from(left).unwrap_or(u64::MAX))
     }
 }
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn everyone_meets_at_the_same_tick() {
+    async fn rounds_up_to_next_tick() {
         let ticks = Ticks::every(Duration::from_millis(5));
         let origin = Instant::now();
         for (now, tick) in [(0, 5), (1, 5), (4, 5), (5, 10), (12, 15)] {

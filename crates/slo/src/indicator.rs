@@ -26,7 +26,7 @@ pub enum Operation {
     /// A pop that must return a message, because one is known to be available.
     Pop,
     /// Like `Pop`, but by a consumer whose previous pop was in another datacenter.
-    FirstPop,
+    PopAfterMove,
     /// An acknowledgement of popped messages.
     Ack,
     /// The creation of a subscription.
@@ -46,7 +46,7 @@ impl Operation {
         Self::PushOrdered,
         Self::PushEverywhere,
         Self::Pop,
-        Self::FirstPop,
+        Self::PopAfterMove,
         Self::Ack,
         Self::Subscribe,
         Self::ListTopics,
@@ -58,7 +58,7 @@ impl Operation {
     /// Returns whether the operation has a precondition that may never be met: a second datacenter, or an old
     /// message. Such an operation is left out of reports until it has been measured.
     pub const fn is_occasional(self) -> bool {
-        matches!(self, Self::FirstPop | Self::ReadOld)
+        matches!(self, Self::PopAfterMove | Self::ReadOld)
     }
 
     /// Returns the name used in metrics and JSON.
@@ -69,7 +69,7 @@ impl Operation {
             Self::PushOrdered => "push_ordered",
             Self::PushEverywhere => "push_everywhere",
             Self::Pop => "pop",
-            Self::FirstPop => "pop_after_move",
+            Self::PopAfterMove => "pop_after_move",
             Self::Ack => "ack",
             Self::Subscribe => "subscribe",
             Self::ListTopics => "list_topics",
@@ -88,7 +88,7 @@ impl fmt::Display for Operation {
 /// probe's client list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Indicator {
-        /// An operation succeeds within [`OPERATION_MAX`].
+    /// An operation succeeds within [`OPERATION_MAX`].
     Operation {
         /// The index of the client that makes the call.
         datacenter: usize,
@@ -96,7 +96,7 @@ pub enum Indicator {
         operation: Operation,
     },
     /// A message that is pushed in one datacenter can be read in another within [`FRESH_MAX`].
-    Fresh {
+    Freshness {
         /// The datacenter of the push.
         from: usize,
         /// The datacenter of the read.
@@ -106,10 +106,10 @@ pub enum Indicator {
 
 impl Indicator {
     /// Returns the longest time that a good event may take.
-    pub const fn within(self) -> Duration {
+    pub const fn target(self) -> Duration {
         match self {
             Self::Operation { .. } => OPERATION_MAX,
-            Self::Fresh { .. } => FRESH_MAX,
+            Self::Freshness { .. } => FRESH_MAX,
         }
     }
 
@@ -124,42 +124,42 @@ pub enum Violation {
     /// An acknowledged message will never be readable.
     Lost,
     /// One message has two IDs.
-    Doubled,
+    Duplicated,
     /// Two datacenters have different messages at one ID, or a message is ordered before one that had its ID
     /// before it was pushed.
     Reordered,
     /// A payload differs from the one that was pushed.
-    Altered,
+    Corrupted,
     /// A topic contains a message that was never pushed to it, or that was reported as not stored.
-    Invented,
+    Phantom,
     /// A reader or consumer skipped an ID that has not expired.
     Gap,
     /// A message was delivered again after its acknowledgement was committed.
-    WentBack,
+    RedeliveredAfterAck,
 }
 
 impl Violation {
     /// All kinds of violation.
     pub const ALL: [Self; 7] = [
         Self::Lost,
-        Self::Doubled,
+        Self::Duplicated,
         Self::Reordered,
-        Self::Altered,
-        Self::Invented,
+        Self::Corrupted,
+        Self::Phantom,
         Self::Gap,
-        Self::WentBack,
+        Self::RedeliveredAfterAck,
     ];
 
     /// Returns the name used in metrics and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lost => "lost",
-            Self::Doubled => "doubled",
+            Self::Duplicated => "doubled",
             Self::Reordered => "reordered",
-            Self::Altered => "altered",
-            Self::Invented => "invented",
+            Self::Corrupted => "altered",
+            Self::Phantom => "invented",
             Self::Gap => "gap",
-            Self::WentBack => "went_back",
+            Self::RedeliveredAfterAck => "went_back",
         }
     }
 }

@@ -13,25 +13,25 @@
 //! - [`windows`] counts events over time, for error budgets, burn rates and verdicts.
 //! - `checker` checks the contents of one topic, and `stalls` detects stalls of the probe itself.
 
+pub mod evaluator;
 pub mod indicator;
-pub mod judge;
-pub mod mark;
-pub mod pace;
+pub mod payload;
+pub mod progress;
 pub mod schedule;
 pub mod windows;
 
-mod ledger;
-mod pulse;
-mod tally;
+mod checker;
+mod stalls;
+mod stats;
 
-pub use indicator::{Indicator, Operation, Violation};
-pub use judge::{
-    Done, Effect, Event, Incident, Judge, Large, LargeMessages, Line, Measured, Messages, Outcome, Report,
-    Wrong,
+pub use checker::{PushStatus, ReceiptStatus, TopicEvent};
+pub use evaluator::{
+    CallResult, Effect, Event, Incident, IndicatorReport, LargeTransfer, LargeTransferCounts, Measurement,
+    Outcome, PushCounts, Report, SloEvaluator, ViolationReport,
 };
-pub use ledger::{Answer, Fate, Heard};
-pub use mark::{Content, Marks};
-pub use pace::{Look, Pace};
-pub use pulse::PULSE;
-pub use schedule::{Beat, Call, Push, Schedule};
-pub use windows::{Alert, Count, Verdict};
+pub use indicator::{Indicator, Operation, Violation};
+pub use payload::{PayloadCodec, PayloadKind};
+pub use progress::{LagSample, LagTrend};
+pub use schedule::{PlannedCall, PlannedPush, Schedule, Tick};
+pub use stalls::HEARTBEAT_INTERVAL;
+pub use windows::{Alert, EventCounts, Verdict};

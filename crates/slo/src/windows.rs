@@ -10,9 +10,9 @@ use crate::indicator::BAD_ONE_IN;
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 /// The period that the error budget covers.
-pub const BUDGET: Duration = Duration::from_secs(28 * 24 * 3_600);
+pub const BUDGET_PERIOD: Duration = Duration::from_secs(28 * 24 * 3_600);
 /// Windows up to this length have a resolution of one minute; longer ones of one hour.
-const BY_MINUTES: Duration = Duration::from_secs(6 * 3_600);
+const MINUTE_WINDOW_MAX: Duration = Duration::from_secs(6 * 3_600);
 /// The minimum number of measured events for an SLO to count as met.
 const EVENTS_MIN: u64 = 10;
 /// If more than one in this many events could not be measured, the rest are not representative.
@@ -20,7 +20,7 @@ const MISSED_ONE_IN: u64 = 10;
 
 /// The number of events of one indicator, by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct EventCounts {
     /// Events that succeeded within the target.
     pub good: u64,
     /// Events that failed or were late.
@@ -29,7 +29,7 @@ pub struct Count {
     pub missed: u64,
 }
 
-impl AddAssign for Count {
+impl AddAssign for EventCounts {
     fn add_assign(&mut self, more: Self) {
         self.good += more.good;
         self.bad += more.bad;
@@ -41,25 +41,25 @@ impl AddAssign for Count {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// The measurements show that it is met.
-    Kept,
+    Met,
     /// There are too few measurements to decide.
     NotMeasured,
     /// The measurements show that it is violated.
-    Broken,
+    Violated,
 }
 
 impl Verdict {
     /// Returns the name used in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Kept => "kept",
+            Self::Met => "kept",
             Self::NotMeasured => "not_measured",
-            Self::Broken => "broken",
+            Self::Violated => "broken",
         }
     }
 }
 
-impl Count {
+impl EventCounts {
     /// Returns the number of good and bad events.
     pub fn measured(self) -> u64 {
         self.good + self.bad
@@ -68,7 +68,7 @@ impl Count {
     /// Returns the rate at which these events use the error budget, or `None` if none was measured. At a rate
     /// of 1, the budget lasts exactly its period.
     #[allow(clippy::cast_precision_loss, reason = "the rate is informational")]
-    pub fn burn(self) -> Option<f64> {
+    pub fn burn_rate(self) -> Option<f64> {
         let all = self.measured();
         (all > 0).then(|| self.bad as f64 * BAD_ONE_IN as f64 / all as f64)
     }
@@ -78,11 +78,11 @@ impl Count {
     pub fn verdict(self) -> Verdict {
         let all = self.measured();
         if self.bad > (all / BAD_ONE_IN).max(1) {
-            Verdict::Broken
+            Verdict::Violated
         } else if all < EVENTS_MIN || self.missed * MISSED_ONE_IN > all + self.missed {
             Verdict::NotMeasured
         } else {
-            Verdict::Kept
+            Verdict::Met
         }
     }
 }
@@ -95,42 +95,43 @@ pub struct Alert {
     /// The short window, which shows that the problem is still going on.
     pub short: Duration,
     /// The burn rate at or above which the alert fires.
-    pub burn: f64,
+    pub burn_rate: f64,
 }
 
 impl Alert {
     /// The alerts for using 2% of the budget in an hour, 5% in 6 hours, and 10% in 3 days. The Prometheus
     /// rules in deploy/alerts use the same values.
-    pub const ALL: [Self; 3] = [Self::of(0.02, 1), Self::of(0.05, 6), Self::of(0.10, 72)];
+    pub const ALL: [Self; 3] =
+        [Self::for_budget(0.02, 1), Self::for_budget(0.05, 6), Self::for_budget(0.10, 72)];
 
     /// Returns the alert for using the fraction `budget` within `hours`. The short window is a twelfth of the
     /// long one.
-    const fn of(budget: f64, hours: u32) -> Self {
+    const fn for_budget(budget: f64, hours: u32) -> Self {
         let long = Duration::from_secs(hours as u64 * 3_600);
         Self {
             long,
             short: Duration::from_secs(hours as u64 * 300),
-            burn: budget * 28.0 * 24.0 / hours as f64,
+            burn_rate: budget * 28.0 * 24.0 / hours as f64,
         }
     }
 }
 
 /// The event counts of one indicator: per minute for the last six hours, and per hour for the last 28 days.
 #[derive(Clone, Debug)]
-pub struct Windows {
+pub struct WindowedCounts {
     minutes: Slots,
     hours: Slots,
 }
 
-impl Default for Windows {
+impl Default for WindowedCounts {
     fn default() -> Self {
-        Self { minutes: Slots::new(MINUTE, BY_MINUTES), hours: Slots::new(HOUR, BUDGET) }
+        Self { minutes: Slots::new(MINUTE, MINUTE_WINDOW_MAX), hours: Slots::new(HOUR, BUDGET_PERIOD) }
     }
 }
 
-impl Windows {
+impl WindowedCounts {
     /// Adds events that occurred at `now`.
-    pub fn add(&mut self, now: Duration, count: Count) {
+    pub fn add(&mut self, now: Duration, count: EventCounts) {
         self.minutes.add(now, count);
         self.hours.add(now, count);
     }
@@ -141,58 +142,61 @@ impl Windows {
 
     /// Returns the counts for the last `window`. Its start is rounded down to a minute, or to an hour if it
     /// is longer than six hours.
-    pub fn over(&self, now: Duration, window: Duration) -> Count {
-        let slots = if window <= BY_MINUTES { &self.minutes } else { &self.hours };
+    pub fn over(&self, now: Duration, window: Duration) -> EventCounts {
+        let slots = if window <= MINUTE_WINDOW_MAX { &self.minutes } else { &self.hours };
         slots.over(now, window)
     }
 
     /// Returns the first alert of [`Alert::ALL`] that is firing.
     pub fn alert(&self, now: Duration) -> Option<Alert> {
-        let burns = |window, rate| self.over(now, window).burn().is_some_and(|burn| burn >= rate);
-        Alert::ALL.into_iter().find(|alert| burns(alert.long, alert.burn) && burns(alert.short, alert.burn))
+        let burns =
+            |window, rate| self.over(now, window).burn_rate().is_some_and(|burn_rate| burn_rate >= rate);
+        Alert::ALL
+            .into_iter()
+            .find(|alert| burns(alert.long, alert.burn_rate) && burns(alert.short, alert.burn_rate))
     }
 
     /// Returns the remaining fraction of the error budget. If the probe has run for less than 28 days, the
     /// remaining time is assumed to be good.
     pub fn budget_left(&self, now: Duration) -> f64 {
-        let burn = self.over(now, BUDGET).burn().unwrap_or_default();
-        1.0 - burn * now.min(BUDGET).as_secs_f64() / BUDGET.as_secs_f64()
+        let burn_rate = self.over(now, BUDGET_PERIOD).burn_rate().unwrap_or_default();
+        1.0 - burn_rate * now.min(BUDGET_PERIOD).as_secs_f64() / BUDGET_PERIOD.as_secs_f64()
     }
 }
 
 /// Event counts in fixed-length time slots, oldest first. Empty slots are omitted.
 #[derive(Clone, Debug)]
 struct Slots {
-    each: Duration,
-    kept: u64,
-    slots: VecDeque<(u64, Count)>,
+    slot_length: Duration,
+    capacity: u64,
+    slots: VecDeque<(u64, EventCounts)>,
 }
 
 impl Slots {
-    fn new(each: Duration, over: Duration) -> Self {
+    fn new(slot_length: Duration, over: Duration) -> Self {
         // Keep one extra slot, because a window starts and ends in the middle of a slot.
-        Self { each, kept: over.as_secs() / each.as_secs() + 1, slots: VecDeque::new() }
+        Self { slot_length, capacity: over.as_secs() / slot_length.as_secs() + 1, slots: VecDeque::new() }
     }
 
-    fn number(&self, at: Duration) -> u64 {
-        at.as_secs() / self.each.as_secs()
+    fn slot_index(&self, at: Duration) -> u64 {
+        at.as_secs() / self.slot_length.as_secs()
     }
 
-    fn add(&mut self, now: Duration, count: Count) {
-        let number = self.number(now);
+    fn add(&mut self, now: Duration, count: EventCounts) {
+        let slot_index = self.slot_index(now);
         match self.slots.back_mut() {
-            Some((last, sum)) if *last >= number => *sum += count,
-            _ => self.slots.push_back((number, count)),
+            Some((last, sum)) if *last >= slot_index => *sum += count,
+            _ => self.slots.push_back((slot_index, count)),
         }
-        while self.slots.front().is_some_and(|(first, _)| first + self.kept <= number) {
+        while self.slots.front().is_some_and(|(first, _)| first + self.capacity <= slot_index) {
             self.slots.pop_front();
         }
     }
 
-    fn over(&self, now: Duration, window: Duration) -> Count {
-        let first = self.number(now.saturating_sub(window));
-        let mut sum = Count::default();
-        for (_, count) in self.slots.iter().rev().take_while(|(number, _)| *number >= first) {
+    fn over(&self, now: Duration, window: Duration) -> EventCounts {
+        let first = self.slot_index(now.saturating_sub(window));
+        let mut sum = EventCounts::default();
+        for (_, count) in self.slots.iter().rev().take_while(|(slot_index, _)| *slot_index >= first) {
             sum += *count;
         }
         sum
@@ -203,41 +207,41 @@ impl Slots {
 mod tests {
     use super::*;
 
-    const fn count(good: u64, bad: u64, missed: u64) -> Count {
-        Count { good, bad, missed }
+    const fn count(good: u64, bad: u64, missed: u64) -> EventCounts {
+        EventCounts { good, bad, missed }
     }
 
     #[test]
-    fn a_verdict_needs_evidence() {
+    fn verdict_needs_enough_events() {
         for (count, verdict) in [
             (count(0, 0, 0), Verdict::NotMeasured),
             (count(9, 0, 0), Verdict::NotMeasured),
-            (count(10, 0, 0), Verdict::Kept),
-            (count(10, 1, 0), Verdict::Kept),
+            (count(10, 0, 0), Verdict::Met),
+            (count(10, 1, 0), Verdict::Met),
             (count(0, 1, 0), Verdict::NotMeasured),
-            (count(0, 2, 0), Verdict::Broken),
-            (count(198, 2, 0), Verdict::Kept),
-            (count(197, 3, 0), Verdict::Broken),
-            (count(90, 0, 10), Verdict::Kept),
+            (count(0, 2, 0), Verdict::Violated),
+            (count(198, 2, 0), Verdict::Met),
+            (count(197, 3, 0), Verdict::Violated),
+            (count(90, 0, 10), Verdict::Met),
             (count(90, 0, 11), Verdict::NotMeasured),
             (count(0, 0, 100), Verdict::NotMeasured),
-            (count(90, 5, 100), Verdict::Broken),
+            (count(90, 5, 100), Verdict::Violated),
         ] {
             assert_eq!(count.verdict(), verdict, "{count:?}");
         }
     }
 
     #[test]
-    fn the_alerts_are_those_of_the_workbook_for_28_days() {
-        let burns = Alert::ALL.map(|alert| (alert.burn * 100.0).round() / 100.0);
+    fn alerts_match_sre_workbook() {
+        let burns = Alert::ALL.map(|alert| (alert.burn_rate * 100.0).round() / 100.0);
         assert_eq!(burns, [13.44, 5.6, 0.93]);
         let minutes = Alert::ALL.map(|alert| (alert.long.as_secs() / 60, alert.short.as_secs() / 60));
         assert_eq!(minutes, [(60, 5), (360, 30), (4_320, 360)]);
     }
 
     #[test]
-    fn an_alert_fires_while_it_burns_and_ends_soon_after() {
-        let mut windows = Windows::default();
+    fn alert_fires_and_resets_promptly() {
+        let mut windows = WindowedCounts::default();
         let at = |minute: u64| MINUTE * u32::try_from(minute).expect("few");
         let mut fires = Vec::new();
         for minute in 0..240 {
@@ -253,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_is_for_28_days_and_what_is_older_is_forgotten() {
-        let mut windows = Windows::default();
+    fn budget_covers_28_days() {
+        let mut windows = WindowedCounts::default();
         let day = HOUR * 24;
         windows.add(Duration::ZERO, count(0, 100, 0));
         for hour in 1..24 {
@@ -264,8 +268,8 @@ mod tests {
         let left = windows.budget_left(day);
         assert!((left - (1.0 - 100.0 / 24.0 / 28.0)).abs() < 1e-9, "{left}");
         assert_eq!(windows.over(day, HOUR * 3), count(300, 0, 0));
-        windows.add(BUDGET + HOUR * 2, count(1, 0, 0));
-        assert_eq!(windows.over(BUDGET + HOUR * 2, BUDGET), count(2_201, 0, 0));
+        windows.add(BUDGET_PERIOD + HOUR * 2, count(1, 0, 0));
+        assert_eq!(windows.over(BUDGET_PERIOD + HOUR * 2, BUDGET_PERIOD), count(2_201, 0, 0));
         assert!(windows.hours.slots.len() <= 24);
     }
 }

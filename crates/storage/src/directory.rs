@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use thiserror::Error;
-use trunkline_types::{Boot, NodeId, Role};
+use trunkline_types::{Incarnation, NodeId, Role};
 
 pub(crate) use self::sequence::{SequenceFile, Synced};
 use crate::error::REMEDY;
@@ -33,7 +33,7 @@ const DAMAGE_MARKER: &str = "damage.json";
 /// An error of a data directory. Each message is a single line for the operator.
 #[derive(Debug, Error)]
 pub enum DirectoryError {
-        /// Another process holds the directory's lock.
+    /// Another process holds the directory's lock.
     #[error("the data directory {} is in use by another process", path.display())]
     InUse {
         /// The data directory.
@@ -51,7 +51,7 @@ pub enum DirectoryError {
     },
     /// The directory was written by a version with a newer format.
     #[error("the data directory {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
-    FromTheFuture {
+    NewerFormat {
         /// The data directory.
         path: PathBuf,
         /// The directory's format version.
@@ -114,7 +114,7 @@ pub struct Directory(Arc<Inner>);
 struct Inner {
     path: PathBuf,
     node: NodeId,
-    boot: Boot,
+    incarnation: Incarnation,
     is_copy: bool,
     /// Serializes the saving of documents.
     saving: Mutex<()>,
@@ -137,13 +137,13 @@ impl Directory {
             return Err(DirectoryError::MarkedCorrupt { path: marker });
         }
         let node = identity::open(&path, role)?;
-        let boot = identity::next_boot(&path)?;
+        let incarnation = identity::next_incarnation(&path)?;
         // A store does not vote, so an outdated copy of one cannot split the order and needs no quarantine.
         let is_copy = role != Role::MessageStore && fingerprint::is_copy(&path)?;
         if !is_copy {
             fingerprint::renew(&path)?;
         }
-        Ok(Self(Arc::new(Inner { path, node, boot, is_copy, saving: Mutex::default(), _lock: lock })))
+        Ok(Self(Arc::new(Inner { path, node, incarnation, is_copy, saving: Mutex::default(), _lock: lock })))
     }
 
     /// Records that a start has failed because files in `path` are damaged. Returns whether the previous start has failed
@@ -171,8 +171,8 @@ impl Directory {
     }
 
     /// Returns the incarnation that [`Directory::open`] started.
-    pub fn boot(&self) -> Boot {
-        self.0.boot
+    pub fn incarnation(&self) -> Incarnation {
+        self.0.incarnation
     }
 
     /// Returns whether this is a voter's directory that was restored or moved from another file system. It stays so at
@@ -217,7 +217,7 @@ impl Directory {
     /// Returns [`DirectoryError::Disk`] for an I/O error. The file then holds either the old or the new
     /// document.
     pub fn save(&self, name: &str, bytes: &[u8]) -> Result<(), DirectoryError> {
-        let _one_at_a_time = self.0.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.0.saving.lock().unwrap_or_else(PoisonError::into_inner);
         document::save(&document::path(&self.0.path, name), bytes)
     }
 
@@ -232,9 +232,9 @@ impl Directory {
             reason = "this is the adapter; its callers wait for one save at a time"
         )]
         let saved = tokio::task::spawn_blocking(move || directory.save(name, &bytes)).await;
-        saved.unwrap_or_else(|ended| {
+        saved.unwrap_or_else(|join_error| {
             let path = document::path(&self.0.path, name);
-            Err(DirectoryError::Disk { path, source: std::io::Error::other(ended.to_string()) })
+            Err(DirectoryError::Disk { path, source: std::io::Error::other(join_error.to_string()) })
         })
     }
 }

@@ -13,7 +13,7 @@ pub(crate) const REMEDY: &str = "Replace this node: start it with an empty data 
 /// The reason why a database cannot be opened. Each message is a single line for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum OpenError {
-        /// Another process holds the database's lock.
+    /// Another process holds the database's lock.
     #[error("the store {} is in use by another process", path.display())]
     InUse {
         /// The database's directory.
@@ -21,7 +21,7 @@ pub enum OpenError {
     },
     /// The database was written by a version with a newer format.
     #[error("the store {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
-    FromTheFuture {
+    NewerFormat {
         /// The database's directory.
         path: PathBuf,
         /// The database's format version.
@@ -74,7 +74,7 @@ impl OpenError {
 
 /// Converts the error of a read. A failed write is always [`StorageError::Failed`], because its effect is
 /// unknown.
-pub(crate) fn of_read(error: &rocksdb::Error) -> StorageError {
+pub(crate) fn from_read_error(error: &rocksdb::Error) -> StorageError {
     let why = one_line(error.as_ref());
     match error.kind() {
         ErrorKind::Corruption => StorageError::Corrupt(why),

@@ -16,7 +16,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(24 * 3_600);
 const DAY_SECONDS: f64 = 86_400.0;
 /// A disk that lasts longer than this counts as not filling up.
-const FORESEEN_DAYS: f64 = 365.0;
+const HORIZON_DAYS: f64 = 365.0;
 
 /// The time until a disk is full.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,20 +38,20 @@ struct Interval {
 
 /// A disk's usage over about the last day.
 #[derive(Debug)]
-pub(crate) struct History {
+pub(crate) struct UsageHistory {
     intervals: VecDeque<Interval>,
     length: Duration,
-    known_after: Duration,
+    min_history: Duration,
 }
 
-impl History {
+impl UsageHistory {
     /// Creates an empty history that makes no forecast until it covers `min_history`.
-    pub(crate) fn new(known_after: Duration) -> Self {
-        Self { intervals: VecDeque::with_capacity(INTERVALS_MAX), length: INTERVAL_MIN, known_after }
+    pub(crate) fn new(min_history: Duration) -> Self {
+        Self { intervals: VecDeque::with_capacity(INTERVALS_MAX), length: INTERVAL_MIN, min_history }
     }
 
     /// Adds a sample. `at` is the time since the first sample and must not decrease.
-    pub(crate) fn see(&mut self, at: Duration, bytes: u64) {
+    pub(crate) fn record(&mut self, at: Duration, bytes: u64) {
         if let Some(last) = self.intervals.back_mut()
             && at < last.begin + self.length
         {
@@ -59,7 +59,7 @@ impl History {
             return;
         }
         if self.intervals.len() == INTERVALS_MAX {
-            if self.watched() < WINDOW {
+            if self.covered() < WINDOW {
                 self.join_pairs();
             } else {
                 self.intervals.pop_front();
@@ -78,7 +78,7 @@ impl History {
     }
 
     /// Returns the time covered by the completed intervals.
-    fn watched(&self) -> Duration {
+    fn covered(&self) -> Duration {
         match (self.intervals.front(), self.intervals.back()) {
             (Some(first), Some(last)) => last.begin - first.begin,
             _ => Duration::ZERO,
@@ -88,7 +88,7 @@ impl History {
     /// Returns the growth in bytes per day, or `None` if the history is too short.
     #[allow(clippy::cast_precision_loss, reason = "a forecast needs no more than 52 bits")]
     pub(crate) fn growth(&self) -> Option<f64> {
-        if self.watched() < self.known_after {
+        if self.covered() < self.min_history {
             return None;
         }
         // Skip the last interval, whose minimum is not final.
@@ -97,20 +97,20 @@ impl History {
         let count = points.len() as f64;
         let (times, bytes) = points.clone().fold((0.0, 0.0), |sum, point| (sum.0 + point.0, sum.1 + point.1));
         let (time, mean) = (times / count, bytes / count);
-        let (together, spread) = points.fold((0.0, 0.0), |(together, spread), (at, bytes)| {
-            (together + (at - time) * (bytes - mean), spread + (at - time).powi(2))
+        let (covariance, variance) = points.fold((0.0, 0.0), |(covariance, variance), (at, bytes)| {
+            (covariance + (at - time) * (bytes - mean), variance + (at - time).powi(2))
         });
-        (spread > 0.0).then(|| together / spread * DAY_SECONDS)
+        (variance > 0.0).then(|| covariance / variance * DAY_SECONDS)
     }
 
     /// Returns when `free_bytes` more bytes will have been used.
     #[allow(clippy::cast_precision_loss, reason = "a forecast needs no more than 52 bits")]
-    pub(crate) fn forecast(&self, room: u64) -> Forecast {
+    pub(crate) fn forecast(&self, free_bytes: u64) -> Forecast {
         match self.growth() {
-            _ if room == 0 => Forecast::Days(0.0),
+            _ if free_bytes == 0 => Forecast::Days(0.0),
             None => Forecast::Unknown,
-            Some(growth) if growth * FORESEEN_DAYS <= room as f64 => Forecast::Steady,
-            Some(growth) => Forecast::Days(room as f64 / growth),
+            Some(growth) if growth * HORIZON_DAYS <= free_bytes as f64 => Forecast::Steady,
+            Some(growth) => Forecast::Days(free_bytes as f64 / growth),
         }
     }
 }
@@ -123,68 +123,70 @@ mod tests {
     const HOUR: u64 = 3_600;
 
     /// Returns a history with one sample per second for `seconds` seconds.
-    fn watched(seconds: u64, used: impl Fn(u64) -> u64) -> History {
-        let mut history = History::new(Duration::from_secs(HOUR));
-        (0..=seconds).for_each(|second| history.see(Duration::from_secs(second), used(second)));
+    fn sampled(seconds: u64, used: impl Fn(u64) -> u64) -> UsageHistory {
+        let mut history = UsageHistory::new(Duration::from_secs(HOUR));
+        (0..=seconds).for_each(|second| history.record(Duration::from_secs(second), used(second)));
         history
     }
 
     #[track_caller]
-    fn assert_days(history: &History, room: u64, expected: f64, off_by: f64) {
-        let Forecast::Days(days) = history.forecast(room) else { panic!("{:?}", history.forecast(room)) };
-        assert!((days / expected - 1.0).abs() <= off_by, "{days} days, not {expected}");
+    fn assert_days(history: &UsageHistory, free_bytes: u64, expected: f64, tolerance: f64) {
+        let Forecast::Days(days) = history.forecast(free_bytes) else {
+            panic!("{:?}", history.forecast(free_bytes))
+        };
+        assert!((days / expected - 1.0).abs() <= tolerance, "{days} days, not {expected}");
     }
 
     /// Usage that grows by 24 GB a day.
-    fn even(second: u64) -> u64 {
+    fn linear(second: u64) -> u64 {
         100 * GB + second * GB / HOUR
     }
 
     #[test]
-    fn a_disk_that_fills_evenly_is_full_when_it_says() {
+    fn linear_growth_is_forecast_exactly() {
         for hours in [2, 10, 24, 100] {
-            assert_days(&watched(hours * HOUR, even), 240 * GB, 10.0, 0.001);
+            assert_days(&sampled(hours * HOUR, linear), 240 * GB, 10.0, 0.001);
         }
     }
 
     #[test]
-    fn after_a_minute_nothing_is_known() {
-        assert_eq!(watched(60, even).forecast(240 * GB), Forecast::Unknown);
-        assert_eq!(History::new(Duration::ZERO).forecast(GB), Forecast::Unknown);
-        assert_eq!(watched(60, even).forecast(0), Forecast::Days(0.0), "it is full");
+    fn short_history_is_unknown() {
+        assert_eq!(sampled(60, linear).forecast(240 * GB), Forecast::Unknown);
+        assert_eq!(UsageHistory::new(Duration::ZERO).forecast(GB), Forecast::Unknown);
+        assert_eq!(sampled(60, linear).forecast(0), Forecast::Days(0.0), "it is full");
     }
 
     #[test]
-    fn what_does_not_grow_is_steady() {
+    fn negligible_growth_is_steady() {
         // The last grows by 86 MB a day.
         let all: [fn(u64) -> u64; 3] =
             [|_| 100 * GB, |second| 100 * GB - second * 1_000, |second| 100 * GB + second * 1_000];
         for used in all {
-            assert_eq!(watched(5 * HOUR, used).forecast(240 * GB), Forecast::Steady);
+            assert_eq!(sampled(5 * HOUR, used).forecast(240 * GB), Forecast::Steady);
         }
     }
 
     /// Space is reclaimed every 10 minutes and the log is truncated every 25, with no net growth.
     #[test]
-    fn what_comes_and_goes_is_no_growth() {
+    fn fluctuation_is_not_growth() {
         let used = |second: u64| 100 * GB + (second % 600 + second % 1_500) * GB / HOUR;
-        assert_eq!(watched(24 * HOUR, used).forecast(240 * GB), Forecast::Steady);
+        assert_eq!(sampled(24 * HOUR, used).forecast(240 * GB), Forecast::Steady);
         // Linear growth is still detected under the same fluctuation.
-        assert_days(&watched(24 * HOUR, |second| used(second) + even(second)), 240 * GB, 10.0, 0.03);
-        assert_days(&watched(3 * HOUR, |second| used(second) + even(second)), 240 * GB, 10.0, 0.2);
+        assert_days(&sampled(24 * HOUR, |second| used(second) + linear(second)), 240 * GB, 10.0, 0.03);
+        assert_days(&sampled(3 * HOUR, |second| used(second) + linear(second)), 240 * GB, 10.0, 0.2);
     }
 
     #[test]
-    fn a_day_after_growth_has_ended_it_is_forgotten() {
-        let used = |second: u64| even(second.min(50 * HOUR));
-        assert_days(&watched(50 * HOUR, used), 240 * GB, 10.0, 0.001);
-        assert_eq!(watched(80 * HOUR, used).forecast(240 * GB), Forecast::Steady);
+    fn old_growth_is_forgotten() {
+        let used = |second: u64| linear(second.min(50 * HOUR));
+        assert_days(&sampled(50 * HOUR, used), 240 * GB, 10.0, 0.001);
+        assert_eq!(sampled(80 * HOUR, used).forecast(240 * GB), Forecast::Steady);
     }
 
     #[test]
-    fn it_takes_no_more_memory_with_time() {
-        let history = watched(300 * HOUR, even);
+    fn history_size_is_bounded() {
+        let history = sampled(300 * HOUR, linear);
         assert!(history.intervals.len() <= INTERVALS_MAX);
-        assert!((WINDOW..WINDOW * 2).contains(&history.watched()), "{:?}", history.watched());
+        assert!((WINDOW..WINDOW * 2).contains(&history.covered()), "{:?}", history.covered());
     }
 }

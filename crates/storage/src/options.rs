@@ -160,13 +160,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn defaults_are_valid() {
         assert_eq!(Options::default().validate(), Ok(()));
         assert_eq!(Options::small().validate(), Ok(()));
     }
 
     #[test]
-    fn sizes_are_written_with_units_and_unknown_names_are_refused() {
+    fn parses_units_and_rejects_unknown_keys() {
         let options: Options =
             serde_json::from_str(r#"{"block-cache": "1GiB", "compression": "none"}"#).unwrap();
         assert_eq!(options.block_cache, ByteSize(1 << 30));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_in_the_words_of_the_file() {
+    fn validation_errors_name_the_key() {
         let cases = [
             (Options { parallel_reads: 0, ..Options::default() }, "storage.parallel-reads"),
             (Options { parallel_replays: 0, ..Options::default() }, "storage.parallel-replays"),
@@ -193,8 +193,8 @@ mod tests {
             (Options { blob_file: ByteSize(0), ..Options::default() }, "storage.blob-file"),
             (Options { forecast_after: Duration::ZERO, ..Options::default() }, "storage.forecast-after"),
         ];
-        for (options, word) in cases {
-            assert!(options.validate().unwrap_err().starts_with(word), "{word}");
+        for (options, key) in cases {
+            assert!(options.validate().unwrap_err().starts_with(key), "{key}");
         }
     }
 }

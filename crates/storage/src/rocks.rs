@@ -2,16 +2,16 @@
 //! writes chunks.
 
 mod chunks;
-mod intake;
+mod disk_space;
 mod integrity;
 mod metrics;
 mod open;
-mod quota;
 mod reader;
 mod reclaim;
-mod room;
+mod replay_limiter;
 mod shared;
 mod tuning;
+mod write_queue;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -24,20 +24,20 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use rocksdb::DB;
-use trunkline_ports::storage::{Change, Row, Usage};
-use trunkline_ports::{Batch, Part, Process, ScanLimit, Space, Storage, StorageError};
+use trunkline_ports::storage::{AccessPattern, Change, Row};
+use trunkline_ports::{Batch, ColumnFamily, KeyRange, Process, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
-use self::chunks::Chunks;
-use self::intake::Refused;
+use self::chunks::ChunkWriter;
+use self::disk_space::DiskSpace;
 use self::integrity::Integrity;
-pub use self::metrics::Reads;
-use self::reader::{Direction, Miss, Range};
-use self::room::Room;
-use self::shared::{Shared, closed, overrun};
+pub use self::metrics::ReadStats;
+use self::reader::{Direction, Range, ReadFailure};
+use self::shared::{Shared, closed, overflow_message};
+use self::write_queue::EnqueueError;
 use crate::directory::Directory;
 use crate::error::OpenError;
-use crate::forecast::History;
+use crate::forecast::UsageHistory;
 use crate::memory::SharedMemory;
 use crate::options::Options;
 
@@ -62,7 +62,7 @@ struct Writers {
 
 impl fmt::Debug for RocksStorage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RocksStorage").field("spaces", &self.shared.spaces).finish_non_exhaustive()
+        f.debug_struct("RocksStorage").field("spaces", &self.shared.families).finish_non_exhaustive()
     }
 }
 
@@ -77,12 +77,12 @@ impl RocksStorage {
     /// Panics if two column families have the same name, or one is named `default`.
     pub fn open(
         path: &Path,
-        spaces: &[Space],
+        families: &[ColumnFamily],
         options: &Options,
         memory: &SharedMemory,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        Self::start(path, open::open(path, spaces, options, memory)?, None, spaces, options, process)
+        Self::start(path, open::open(path, families, options, memory)?, None, families, options, process)
     }
 
     /// Opens or creates the database of a node, like [`RocksStorage::open`], with two additions:
@@ -96,31 +96,32 @@ impl RocksStorage {
     /// See [`OpenError`].
     pub fn open_in(
         directory: &Directory,
-        spaces: &[Space],
+        families: &[ColumnFamily],
         options: &Options,
         memory: &SharedMemory,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        let (integrity, database) = Integrity::open(directory, spaces, options, memory)?;
-        Self::start(&directory.store(), database, Some(integrity), spaces, options, process)
+        let (integrity, database) = Integrity::open(directory, families, options, memory)?;
+        Self::start(&directory.store(), database, Some(integrity), families, options, process)
     }
 
     fn start(
         path: &Path,
         database: (DB, rocksdb::Options),
         integrity: Option<Integrity>,
-        spaces: &[Space],
+        families: &[ColumnFamily],
         options: &Options,
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
-        let room = Room::new(path, options.disk_reserve);
-        let chunks = Chunks::new(path, STORAGE_QUEUE_BYTES_MAX);
-        let shared = Arc::new(Shared::new(database, integrity, spaces, chunks, room, options, process));
+        let disk_space = DiskSpace::new(path, options.disk_reserve);
+        let chunks = ChunkWriter::new(path, STORAGE_QUEUE_BYTES_MAX);
+        let shared =
+            Arc::new(Shared::new(database, integrity, families, chunks, disk_space, options, process));
         let failed =
             |error: std::io::Error| OpenError::Disk { path: path.to_owned(), why: error.to_string() };
         let chunks = chunks::start(shared.clone()).map_err(failed)?;
-        let rows = writer::start(shared.clone(), History::new(options.forecast_after));
-        let rows = rows.inspect_err(|_| shared.chunks.shut()).map_err(failed)?;
+        let rows = writer::start(shared.clone(), UsageHistory::new(options.forecast_after));
+        let rows = rows.inspect_err(|_| shared.chunks.close()).map_err(failed)?;
         let writers = Writers { chunks, rows: Some(rows) };
         Ok(Arc::new(Self { shared, writers: Mutex::new(writers) }))
     }
@@ -132,14 +133,14 @@ impl RocksStorage {
 
     /// Returns a function that reports the current disk stats for `trunkline status`. It does not keep the
     /// database open.
-    pub fn figures(&self) -> impl Fn() -> BTreeMap<String, f64> + Send + Sync + use<> {
+    pub fn stats(&self) -> impl Fn() -> BTreeMap<String, f64> + Send + Sync + use<> {
         let metrics = self.shared.metrics.clone();
-        move || metrics.figures()
+        move || metrics.stats()
     }
 
     /// Returns the read counters since the database was opened.
-    pub fn reads(&self) -> Reads {
-        Reads::of(&self.shared.tuning)
+    pub fn reads(&self) -> ReadStats {
+        ReadStats::from_options(&self.shared.tuning)
     }
 
     /// Closes the database even if other handles exist. Their calls return `Failed` from then on. Blocks
@@ -147,38 +148,38 @@ impl RocksStorage {
     pub fn close(&self) {
         let Writers { chunks, rows } =
             std::mem::take(&mut *self.writers.lock().unwrap_or_else(PoisonError::into_inner));
-        self.shared.chunks.shut();
-        ended(chunks); // Joined first, because it still queues rows.
-        self.shared.intake.shut();
-        ended(rows);
-        self.shared.shut();
+        self.shared.chunks.close();
+        join_writer(chunks); // Joined first, because it still queues rows.
+        self.shared.write_queue.close();
+        join_writer(rows);
+        self.shared.close();
     }
 
     fn rows(
         &self,
-        space: Space,
+        family: ColumnFamily,
         range: Range,
         limit: ScanLimit,
         direction: Direction,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.shared.check(space);
+        self.shared.check(family);
         if range.is_empty() {
             return Box::pin(async { Ok(Vec::new()) });
         }
         let shared = self.shared.clone();
         Box::pin(async move {
-            reader::read(&shared, move |shared, reach| {
-                let rows = |database: &DB| reader::rows(database, space, &range, limit, direction, reach);
-                shared.with(rows).map_err(Miss::Failed)?
+            reader::read(&shared, move |shared, tier| {
+                let rows = |database: &DB| reader::rows(database, family, &range, limit, direction, tier);
+                shared.with_db(rows).map_err(ReadFailure::Failed)?
             })
             .await
-            .inspect_err(|error| shared.read_failed(space, error))
+            .inspect_err(|error| shared.read_failed(family, error))
         })
     }
 }
 
 /// Waits for a writer thread to exit.
-fn ended(writer: Option<JoinHandle<()>>) {
+fn join_writer(writer: Option<JoinHandle<()>>) {
     // The handler of a failed write may close the database on the writer's own thread.
     if let Some(writer) = writer.filter(|writer| writer.thread().id() != thread::current().id()) {
         // A panic of the writer has already failed the process.
@@ -195,80 +196,84 @@ impl Drop for RocksStorage {
 impl Storage for RocksStorage {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
         for change in &batch.changes {
-            let (Change::Put(space, ..) | Change::Delete(space, ..) | Change::DeleteRange(space, ..)) =
+            let (Change::Put(family, ..) | Change::Delete(family, ..) | Change::DeleteRange(family, ..)) =
                 change;
-            self.shared.check(*space);
+            self.shared.check(*family);
         }
-        let refusal = match self.shared.put(batch) {
-            Ok(answer) => {
-                return Box::pin(async move { answer.await.unwrap_or_else(|_| Err(closed())) });
+        let error = match self.shared.put(batch) {
+            Ok(completion) => {
+                return Box::pin(async move { completion.await.unwrap_or_else(|_| Err(closed())) });
             }
-            Err(Refused::Shut) => self.shared.why_not(),
-            Err(Refused::Overrun) => {
-                self.shared.fail(&overrun());
-                self.shared.why_not()
+            Err(EnqueueError::Closed) => self.shared.unavailable_error(),
+            Err(EnqueueError::Overflow) => {
+                self.shared.fail(&overflow_message());
+                self.shared.unavailable_error()
             }
         };
-        Box::pin(async move { Err(refusal) })
+        Box::pin(async move { Err(error) })
     }
 
-    fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        self.shared.check(space);
+    fn get(
+        &self,
+        family: ColumnFamily,
+        key: Bytes,
+    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
+        self.shared.check(family);
         let shared = self.shared.clone();
-        if space.chunks {
-            return Box::pin(async move { reader::chunk(&shared, space, key).await });
+        if family.chunks {
+            return Box::pin(async move { reader::chunk(&shared, family, key).await });
         }
         Box::pin(async move {
-            reader::get(&shared, space, key).await.inspect_err(|error| shared.read_failed(space, error))
+            reader::get(&shared, family, key).await.inspect_err(|error| shared.read_failed(family, error))
         })
     }
 
     fn scan(
         &self,
-        space: Space,
+        family: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.rows(space, Range { from, to }, limit, Direction::Ascending)
+        self.rows(family, Range { from, to }, limit, Direction::Ascending)
     }
 
-    fn scan_back(
+    fn scan_reverse(
         &self,
-        space: Space,
+        family: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        assert_ne!(space.usage, Usage::ReadAtStart, "{} cannot be read backward", space.name);
-        self.rows(space, Range { from, to }, limit, Direction::Descending)
+        assert_ne!(family.access, AccessPattern::ReadAtStart, "{} cannot be read backward", family.name);
+        self.rows(family, Range { from, to }, limit, Direction::Descending)
     }
 
     fn reclaim(
         &self,
-        space: Space,
+        family: ColumnFamily,
         ranges: Vec<(Bytes, Bytes)>,
     ) -> BoxFuture<'static, Result<u64, StorageError>> {
-        self.shared.check(space);
-        Box::pin(reclaim::reclaim(self.shared.clone(), space, ranges))
+        self.shared.check(family);
+        Box::pin(reclaim::reclaim(self.shared.clone(), family, ranges))
     }
 
     fn replay(
         &self,
-        space: Space,
-        parts: Vec<Part>,
+        family: ColumnFamily,
+        parts: Vec<KeyRange>,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.shared.check(space);
+        self.shared.check(family);
         let shared = self.shared.clone();
         Box::pin(async move {
-            reader::replay(&shared, space, parts, limit)
+            reader::replay(&shared, family, parts, limit)
                 .await
-                .inspect_err(|error| shared.read_failed(space, error))
+                .inspect_err(|error| shared.read_failed(family, error))
         })
     }
 
-    fn has_room(&self) -> bool {
-        self.shared.room.is_enough()
+    fn has_free_space(&self) -> bool {
+        self.shared.disk_space.is_enough()
     }
 }

@@ -19,4 +19,4 @@ pub use metrics::encode;
 pub use options::{LogFormat, Options};
 pub use panics::abort_on_panic;
 pub use setup::{Guard, init};
-pub use trace::{Beginning, current_traceparent, span_from, traces};
+pub use trace::{MissingParent, current_traceparent, server_span, traces};

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_written_as_prometheus_reads_them() {
+    fn encodes_openmetrics_text() {
         let mut registry = Registry::with_prefix("trunkline");
         let pushes = Counter::<u64>::default();
         registry.register("pushes", "Messages pushed", pushes.clone());

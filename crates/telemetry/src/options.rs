@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 /// messages that arrive after a clean stop (`raft_inner`, `heartbeat`), and a membership change that a new
 /// leader has superseded (`raft::api`). The remaining openraft errors are storage or internal failures that
 /// stop a group.
-pub const WARNINGS: &str = "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
+pub const WARNINGS_FILTER: &str = "warn,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
                             openraft::core::heartbeat=off";
 
 /// The default log filter. It hides the `info` messages of dependencies, which are not useful to operators.
-const FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
+const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
                       openraft::core::heartbeat=off,h2=warn,hyper=warn,tower=warn,tonic=warn,opentelemetry=warn";
 
 /// The format of log lines.
@@ -47,7 +47,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             log_format: LogFormat::default(),
-            log_filter: FILTER.into(),
+            log_filter: DEFAULT_FILTER.into(),
             otlp_endpoint: None,
             trace_share: 1.0,
         }
@@ -78,12 +78,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn defaults_are_valid() {
         assert_eq!(Options::default().validate(), Ok(()));
     }
 
     #[test]
-    fn what_cannot_work_is_refused_in_the_words_of_the_file() {
+    fn errors_name_the_config_key() {
         let cases = [
             (Options { log_filter: "info,=".into(), ..Options::default() }, "telemetry.log-filter"),
             (Options { trace_share: 1.5, ..Options::default() }, "telemetry.trace-share"),
@@ -93,8 +93,8 @@ mod tests {
                 "telemetry.otlp-endpoint",
             ),
         ];
-        for (options, word) in cases {
-            assert!(options.validate().unwrap_err().starts_with(word), "{word}");
+        for (options, key) in cases {
+            assert!(options.validate().unwrap_err().starts_with(key), "{key}");
         }
     }
 }

@@ -60,10 +60,10 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         Some(endpoint) => Some(provider(endpoint, options.trace_share, service)?),
         None => None,
     };
-    let subscriber = tracing_subscriber::registry().with(logs(options.log_format, filter));
+    let subscriber = tracing_subscriber::registry().with(log_layer(options.log_format, filter));
     // `with(None)` would be shorter, but an absent layer enables every span of every dependency.
     match &traces {
-        Some(provider) => subscriber.with(spans(provider, service)).try_init(),
+        Some(provider) => subscriber.with(trace_layer(provider, service)).try_init(),
         None => subscriber.try_init(),
     }
     .context("logging is already initialized")?;
@@ -75,23 +75,23 @@ pub(crate) fn filter(directives: &str) -> Result<EnvFilter, String> {
         .map_err(|error| format!("telemetry.log-filter {directives:?} is invalid: {error}"))
 }
 
-fn provider(endpoint: &str, share: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
+fn provider(endpoint: &str, sample_ratio: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
     let exporter = SpanExporter::builder()
         .with_tonic()
         .with_endpoint(endpoint)
         .with_timeout(EXPORT_TIMEOUT)
         .build()
         .with_context(|| format!("telemetry.otlp-endpoint {endpoint:?}"))?;
-    Ok(recorder(share, service).with_batch_exporter(exporter).build())
+    Ok(provider_builder(sample_ratio, service).with_batch_exporter(exporter).build())
 }
 
-fn recorder(share: f64, service: &'static str) -> TracerProviderBuilder {
+fn provider_builder(sample_ratio: f64, service: &'static str) -> TracerProviderBuilder {
     SdkTracerProvider::builder()
-        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(share))))
+        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(sample_ratio))))
         .with_resource(Resource::builder().with_service_name(service).build())
 }
 
-fn logs<S>(format: LogFormat, filter: EnvFilter) -> Box<dyn Layer<S> + Send + Sync>
+fn log_layer<S>(format: LogFormat, filter: EnvFilter) -> Box<dyn Layer<S> + Send + Sync>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
@@ -104,7 +104,7 @@ where
     }
 }
 
-fn spans<S>(provider: &SdkTracerProvider, service: &'static str) -> impl Layer<S> + Send + Sync + use<S>
+fn trace_layer<S>(provider: &SdkTracerProvider, service: &'static str) -> impl Layer<S> + Send + Sync + use<S>
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
 {

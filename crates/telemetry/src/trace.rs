@@ -29,24 +29,30 @@ fn traceparent_of(span: &Span) -> Option<String> {
     }
     let context = span.context();
     let context = context.span().span_context().clone();
-    context.is_valid().then(|| written(&context))
+    context.is_valid().then(|| format_traceparent(&context))
 }
 
 /// Selects how to trace a call that arrives without a `traceparent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beginning {
+pub enum MissingParent {
     /// Start a new trace. Used for calls from clients.
-    Here,
+    StartTrace,
     /// Do not trace the call. Used for background calls between nodes.
-    Nowhere,
+    Ignore,
 }
 
 /// Creates the span of an incoming call on the node named `node`, as a child of the caller's span.
 ///
 /// Returns a disabled span if tracing is off or the caller's trace is not sampled.
-pub fn span_from(traceparent: Option<&str>, beginning: Beginning, name: &'static str, node: &str) -> Span {
-    let parent = traceparent.and_then(read);
-    let is_recorded = parent.as_ref().map_or(beginning == Beginning::Here, SpanContext::is_sampled);
+pub fn server_span(
+    traceparent: Option<&str>,
+    missing_parent: MissingParent,
+    name: &'static str,
+    node: &str,
+) -> Span {
+    let parent = traceparent.and_then(parse_traceparent);
+    let is_recorded =
+        parent.as_ref().map_or(missing_parent == MissingParent::StartTrace, SpanContext::is_sampled);
     if !is_recorded {
         return Span::none();
     }
@@ -60,27 +66,27 @@ pub fn span_from(traceparent: Option<&str>, beginning: Beginning, name: &'static
 
 /// Returns the tracing port for the services of the node named `node`.
 pub fn traces(node: &str) -> Traces {
-    Traces::new(Node { name: node.to_owned() })
+    Traces::new(NodeTraces { name: node.to_owned() })
 }
 
-struct Node {
+struct NodeTraces {
     name: String,
 }
 
-impl TracesPort for Node {
-    fn under(&self, traceparent: &str, name: &'static str) -> Option<trunkline_ports::Span> {
-        let parent = read(traceparent).filter(SpanContext::is_sampled)?;
+impl TracesPort for NodeTraces {
+    fn child_span(&self, traceparent: &str, name: &'static str) -> Option<trunkline_ports::Span> {
+        let parent = parse_traceparent(traceparent).filter(SpanContext::is_sampled)?;
         let span = tracing::info_span!(target: TARGET, "work", otel.name = name, node = self.name);
         // This fails if tracing is off.
         span.set_parent(Context::new().with_remote_span_context(parent)).ok()?;
-        Some(Arc::new(Work(span)))
+        Some(Arc::new(WorkSpan(span)))
     }
 }
 
 #[derive(Debug)]
-struct Work(Span);
+struct WorkSpan(Span);
 
-impl SpanPort for Work {
+impl SpanPort for WorkSpan {
     fn traceparent(&self) -> String {
         traceparent_of(&self.0).unwrap_or_default()
     }
@@ -94,7 +100,7 @@ impl SpanPort for Work {
     }
 }
 
-fn written(context: &SpanContext) -> String {
+fn format_traceparent(context: &SpanContext) -> String {
     let mut text = String::with_capacity(55);
     let flags = context.trace_flags() & TraceFlags::SAMPLED;
     let _ = write!(text, "00-{}-{}-{:02x}", context.trace_id(), context.span_id(), flags.to_u8());
@@ -102,7 +108,7 @@ fn written(context: &SpanContext) -> String {
 }
 
 /// Parses a `traceparent` header. Returns `None` if it is invalid, because that must not fail the call.
-fn read(text: &str) -> Option<SpanContext> {
+fn parse_traceparent(text: &str) -> Option<SpanContext> {
     let mut parts = text.trim().split('-');
     let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
     let lengths = [version.len(), trace.len(), span.len(), flags.len()];
@@ -126,16 +132,16 @@ mod tests {
     const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
-    fn a_traceparent_is_written_as_it_was_read() {
-        assert_eq!(written(&read(PARENT).unwrap()), PARENT);
+    fn traceparent_round_trips() {
+        assert_eq!(format_traceparent(&parse_traceparent(PARENT).unwrap()), PARENT);
         let unsampled = PARENT.replace("-01", "-00");
-        assert_eq!(written(&read(&unsampled).unwrap()), unsampled);
+        assert_eq!(format_traceparent(&parse_traceparent(&unsampled).unwrap()), unsampled);
         let later = "cc-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-what the future brings";
-        assert_eq!(written(&read(later).unwrap()), PARENT);
+        assert_eq!(format_traceparent(&parse_traceparent(later).unwrap()), PARENT);
     }
 
     #[test]
-    fn what_is_not_a_traceparent_begins_a_new_trace() {
+    fn rejects_invalid_traceparents() {
         for text in [
             "",
             "00",
@@ -147,7 +153,7 @@ mod tests {
             "00-0AF7651916CD43DD8448EB211C80319C-B7AD6B7169203331-01",
             "00-0af7651916cd43dd8448eb211c8031-9c-b7ad6b7169203331-01",
         ] {
-            assert!(read(text).is_none(), "{text:?}");
+            assert!(parse_traceparent(text).is_none(), "{text:?}");
         }
     }
 }

@@ -3,19 +3,20 @@
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
 
-use trunkline_telemetry::{Beginning, Options, init, span_from};
+use trunkline_telemetry::{MissingParent, Options, init, server_span};
 
 const NAME: &str = "a span to be found on the wire";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn spans_go_to_the_endpoint_and_the_guard_flushes_them() {
+async fn guard_flushes_spans_to_endpoint() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", collector.local_addr().unwrap());
     let options = Options { otlp_endpoint: Some(endpoint), ..Options::default() };
     options.validate().unwrap();
     let guard = init(&options, "trunkline-test").unwrap();
     assert!(init(&Options::default(), "trunkline-test").is_err(), "a second call is refused");
-    span_from(None, Beginning::Here, NAME, "nyc-push").in_scope(|| tracing::info!("a line for people"));
+    server_span(None, MissingParent::StartTrace, NAME, "nyc-push")
+        .in_scope(|| tracing::info!("a line for people"));
 
     let received =
         std::thread::Builder::new().spawn(move || read_until(collector.accept().unwrap().0, NAME)).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use prost_types::Duration as WireDuration;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Class, Network, Peer, Receiver, Sender};
+use trunkline_ports::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 use trunkline_wire::method::{Streaming, Unary};
 use trunkline_wire::v1::{
     AckLevel, CreateTopicRequest, FetchRequest, GetReceiptRequest, GetReceiptResponse, ListTopicsRequest,
@@ -19,7 +19,7 @@ use trunkline_wire::{Message as Frame, Status, status};
 /// the protobuf wrapper types can encode both.
 const HEALTH: Unary<String, u32> = Unary::new("/grpc.health.v1.Health/Check");
 const SERVING: u32 = 1;
-const CALL: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A test client for one datacenter. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ impl Client {
     /// Creates a client. `push` is the address of PushService and TopicService, and `pop` is the address of
     /// PopService. The two may be equal.
     pub fn new(name: &str, network: Network, push: &str, pop: &str) -> Self {
-        let (peer, pop_peer) = (Peer::new(push, Class::Calls), Peer::new(pop, Class::Calls));
+        let (peer, pop_peer) = (Peer::new(push, TrafficClass::Calls), Peer::new(pop, TrafficClass::Calls));
         Self { name: name.to_owned(), peer, pop_peer, network }
     }
 
@@ -62,21 +62,21 @@ impl Client {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        self.call_within(CALL, method, request).await
+        self.call_with_timeout(CALL_TIMEOUT, method, request).await
     }
 
     /// Like [`Client::call`], but with the given timeout.
     ///
     /// # Errors
     /// Returns the server's or the transport's error.
-    pub async fn call_within<Q: Frame, A: Frame + Default>(
+    pub async fn call_with_timeout<Q: Frame, A: Frame + Default>(
         &self,
-        within: Duration,
+        timeout: Duration,
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
         let peer = if method.path().contains(".PopService/") { &self.pop_peer } else { &self.peer };
-        self.network.call(peer, method, request, CallOptions::until(Instant::now() + within)).await
+        self.network.call(peer, method, request, CallOptions::until(Instant::now() + timeout)).await
     }
 
     /// Opens a PopService stream.
@@ -92,8 +92,8 @@ impl Client {
 
     /// Returns whether the push address reports `SERVING` within 2 s.
     pub async fn is_healthy(&self) -> bool {
-        let asked = self.call_within(Duration::from_secs(2), HEALTH, &String::new()).await;
-        asked.is_ok_and(|status| status == SERVING)
+        let response = self.call_with_timeout(Duration::from_secs(2), HEALTH, &String::new()).await;
+        response.is_ok_and(|status| status == SERVING)
     }
 
     /// Pushes one message.
@@ -105,12 +105,12 @@ impl Client {
         topic: &str,
         payload: &str,
         level: AckLevel,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<PushResult, Status> {
         let message = Message { payload: payload.to_owned().into(), ..Message::default() };
         let request =
             PushRequest { topic: topic.to_owned(), messages: vec![message], ack_level: level.into() };
-        let mut response = self.call_within(within, push_service::PUSH, &request).await?;
+        let mut response = self.call_with_timeout(timeout, push_service::PUSH, &request).await?;
         let result = response.results.pop().ok_or_else(|| Status::internal("a push without a result"))?;
         match &result.error {
             Some(error) => Err(status::from_message(error)),
@@ -211,7 +211,7 @@ impl Client {
             }
             Err(Status::unknown("the payload has ended early"))
         };
-        let fetched = tokio::time::timeout(CALL, fetching).await;
+        let fetched = tokio::time::timeout(CALL_TIMEOUT, fetching).await;
         fetched.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out fetching the payload")))
     }
 

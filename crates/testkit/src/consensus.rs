@@ -58,19 +58,19 @@ impl MemoryCluster {
     }
 
     /// Makes `node` believe that `group` has no leader. Other members are unaffected.
-    pub fn deafen(&self, group: GroupId, node: NodeId) {
+    pub fn hide_leader(&self, group: GroupId, node: NodeId) {
         if let Some(member) = self.logs().get(&group).and_then(|log| log.members.get(&node)) {
             member.leadership.send_modify(|leadership| leadership.leader = None);
         }
     }
 
     /// Starts a new term with the given leader. With `None`, proposals fail with `NoQuorum`.
-    pub fn lead(&self, group: GroupId, leader: Option<NodeId>) {
+    pub fn set_leader(&self, group: GroupId, leader: Option<NodeId>) {
         let mut logs = self.logs();
         let log = logs.entry(group).or_default();
         log.term += 1;
         log.leader = leader;
-        log.tell_leadership();
+        log.publish_leadership();
     }
 
     /// Removes `node` from all groups. If it starts a group again, it replays the log.
@@ -90,7 +90,7 @@ impl MemoryCluster {
         self.logs().get(&group).map_or(0, |log| log.entries.len() as u64)
     }
 
-    fn ranked(&self, group: GroupId) -> Vec<NodeId> {
+    fn ranked_voters(&self, group: GroupId) -> Vec<NodeId> {
         trunkline_placement::voters(&self.map, group).into_iter().map(|node| node.id).collect()
     }
 
@@ -100,16 +100,20 @@ impl MemoryCluster {
 }
 
 impl Log {
-    fn hand_to(&mut self, leader: NodeId) {
+    fn transfer_leadership(&mut self, leader: NodeId) {
         self.term += 1;
         self.leader = Some(leader);
-        self.tell_leadership();
+        self.publish_leadership();
     }
 
-    fn tell_leadership(&self) {
+    fn publish_leadership(&self) {
         for (node, member) in &self.members {
             let is_here = self.leader == Some(*node);
-            member.leadership.send_replace(Leadership { term: self.term, leader: self.leader, is_here });
+            member.leadership.send_replace(Leadership {
+                term: self.term,
+                leader: self.leader,
+                is_leader: is_here,
+            });
         }
     }
 
@@ -118,16 +122,16 @@ impl Log {
     fn commit(&mut self, entry: Bytes) -> Committed {
         self.entries.push(entry.clone());
         let index = self.entries.len() as u64;
-        let mut answer = None;
+        let mut result = None;
         for (node, member) in &mut self.members {
-            let said = member.machine.apply(index, &entry);
+            let member_result = member.machine.apply(index, &entry);
             member.machine.applied(index);
             member.applied.send_replace(index);
-            if answer.is_none() || self.leader == Some(*node) {
-                answer = Some(said);
+            if result.is_none() || self.leader == Some(*node) {
+                result = Some(member_result);
             }
         }
-        Committed { index, answer: answer.unwrap_or_default() }
+        Committed { index, result: result.unwrap_or_default() }
     }
 }
 
@@ -155,11 +159,11 @@ impl Consensus for MemoryConsensus {
             let applied = watch::Sender::new(log.entries.len() as u64);
             let leadership = watch::Sender::new(Leadership::default());
             log.members.insert(node, Member { machine, applied, leadership });
-            let ranked = cluster.ranked(group);
+            let ranked = cluster.ranked_voters(group);
             if log.voters.is_empty() && ranked.first() == Some(&node) {
                 (log.voters, log.term, log.leader) = (ranked, log.term + 1, Some(node));
             }
-            log.tell_leadership();
+            log.publish_leadership();
             drop(logs);
             let group: Arc<dyn Group> = Arc::new(MemoryGroup { cluster, node, group });
             Ok(group)
@@ -167,13 +171,13 @@ impl Consensus for MemoryConsensus {
         .boxed()
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, ()> {
+    fn transfer_all(&self) -> BoxFuture<'static, ()> {
         let (cluster, node) = (self.cluster.clone(), self.node);
         async move {
             for log in cluster.logs().values_mut().filter(|log| log.leader == Some(node)) {
                 let mut others = log.voters.iter().filter(|voter| **voter != node);
                 if let Some(next) = others.find(|voter| log.members.contains_key(voter)).copied() {
-                    log.hand_to(next);
+                    log.transfer_leadership(next);
                 }
             }
         }
@@ -188,16 +192,17 @@ struct MemoryGroup {
 }
 
 impl MemoryGroup {
-    fn with<T>(&self, act: impl FnOnce(&mut Log) -> T) -> T {
-        act(self.cluster.logs().entry(self.group).or_default())
+    fn with_log<T>(&self, f: impl FnOnce(&mut Log) -> T) -> T {
+        f(self.cluster.logs().entry(self.group).or_default())
     }
 
     /// Subscribes to one of this member's watch channels. If the member has stopped, the value never changes.
     fn watch<T: Clone + Default>(
         &self,
-        of: impl FnOnce(&Member) -> watch::Receiver<T>,
+        subscribe: impl FnOnce(&Member) -> watch::Receiver<T>,
     ) -> watch::Receiver<T> {
-        self.with(|log| log.members.get(&self.node).map(of)).unwrap_or_else(|| watch::channel(T::default()).1)
+        self.with_log(|log| log.members.get(&self.node).map(subscribe))
+            .unwrap_or_else(|| watch::channel(T::default()).1)
     }
 }
 
@@ -212,7 +217,7 @@ impl Group for MemoryGroup {
         _deadline: Instant,
     ) -> BoxFuture<'static, Result<Committed, ProposeError>> {
         let group = self.group;
-        let committed = self.with(|log| {
+        let committed = self.with_log(|log| {
             if log.leader.is_none() {
                 return Err(ProposeError::NoQuorum(group));
             }
@@ -223,7 +228,7 @@ impl Group for MemoryGroup {
 
     fn confirm(&self, _deadline: Instant) -> BoxFuture<'static, Result<u64, ProposeError>> {
         let group = self.group;
-        let confirmed = self.with(|log| match log.leader {
+        let confirmed = self.with_log(|log| match log.leader {
             Some(_) => Ok(log.entries.len() as u64),
             None => Err(ProposeError::NoQuorum(group)),
         });
@@ -235,7 +240,7 @@ impl Group for MemoryGroup {
     }
 
     fn is_current(&self) -> bool {
-        self.with(|log| log.leader.is_some())
+        self.with_log(|log| log.leader.is_some())
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
@@ -245,20 +250,20 @@ impl Group for MemoryGroup {
     /// Covers only the entry at `index`, which is enough because all members share one log.
     fn applied_hash(&self, index: u64) -> Option<u64> {
         let position = usize::try_from(index).ok()?.checked_sub(1)?;
-        self.with(|log| log.entries.get(position).map(|entry| trunkline_types::hash64(entry)))
+        self.with_log(|log| log.entries.get(position).map(|entry| trunkline_types::hash64(entry)))
     }
 
     fn transfer(&self, to: NodeId) {
         let from = self.node;
-        self.with(|log| {
+        self.with_log(|log| {
             if log.leader == Some(from) && log.members.contains_key(&to) {
-                log.hand_to(to);
+                log.transfer_leadership(to);
             }
         });
     }
 
     fn voters(&self) -> Vec<NodeId> {
-        self.with(|log| log.voters.clone())
+        self.with_log(|log| log.voters.clone())
     }
 }
 
@@ -285,9 +290,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_member_applies_the_same_log_also_after_a_restart() {
+    async fn members_apply_same_log_across_restarts() {
         let cluster = MemoryCluster::new(&MapBuilder::three_datacenters().build());
-        let ranked = cluster.ranked(GroupId::MAP);
+        let ranked = cluster.ranked_voters(GroupId::MAP);
         let (one, two) = (ranked[0], ranked[1]);
         let second = cluster.consensus(two).start(GroupId::MAP, Box::new(Sum(0))).await.unwrap();
         let now = Instant::now();
@@ -295,17 +300,17 @@ mod tests {
         assert_eq!(second.propose(five.clone(), now).await, Err(ProposeError::NoQuorum(GroupId::MAP)));
         let first = cluster.consensus(one).start(GroupId::MAP, Box::new(Sum(0))).await.unwrap();
         assert_eq!(second.voters(), ranked);
-        assert!(first.leadership().borrow().is_here && !second.leadership().borrow().is_here);
+        assert!(first.leadership().borrow().is_leader && !second.leadership().borrow().is_leader);
         let committed = second.propose(five.clone(), now).await.unwrap();
-        assert_eq!(committed, Committed { index: 1, answer: "5".into() });
+        assert_eq!(committed, Committed { index: 1, result: "5".into() });
         cluster.stop(two);
         first.propose(five.clone(), now).await.unwrap();
         let second = cluster.consensus(two).start(GroupId::MAP, Box::new(Sum(0))).await.unwrap();
         assert_eq!(*second.applied().borrow(), 2);
         first.transfer(two);
-        assert_eq!(second.propose(five, now).await.unwrap().answer, "15");
-        assert!(second.leadership().borrow().is_here);
-        cluster.consensus(two).hand_over().await;
-        assert!(first.leadership().borrow().is_here);
+        assert_eq!(second.propose(five, now).await.unwrap().result, "15");
+        assert!(second.leadership().borrow().is_leader);
+        cluster.consensus(two).transfer_all().await;
+        assert!(first.leadership().borrow().is_leader);
     }
 }

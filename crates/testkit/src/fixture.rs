@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use trunkline_ports::{Host, Identity, Router, Traces};
-use trunkline_types::{Boot, ClusterId, ClusterMap, Datacenter, DatacenterName, Node, NodeId, Role, hash64};
+use trunkline_ports::{Identity, NodeContext, Router, Traces};
+use trunkline_types::{
+    ClusterId, ClusterMap, Datacenter, DatacenterName, Incarnation, Node, NodeId, Role, hash64,
+};
 
 use crate::network::SimulatedNetwork;
 use crate::process::SimulatedProcess;
@@ -30,14 +32,14 @@ impl Default for MapBuilder {
 impl MapBuilder {
     /// Starts with the default datacenters `nyc`, `mci` and `sea`.
     pub fn three_datacenters() -> Self {
-        Self::of(&["nyc", "mci", "sea"])
+        Self::with_datacenters(&["nyc", "mci", "sea"])
             .round_trip("nyc", "mci", 33)
             .round_trip("nyc", "sea", 70)
             .round_trip("mci", "sea", 72)
     }
 
     /// Starts with the named datacenters and a round-trip time of 1 ms between each pair.
-    pub fn of(names: &[&str]) -> Self {
+    pub fn with_datacenters(names: &[&str]) -> Self {
         let datacenters = (0..names.len()).map(|i| Datacenter {
             name: names[i].into(),
             round_trip_ms: names[i + 1..].iter().map(|&other| (other.into(), 1)).collect(),
@@ -148,7 +150,7 @@ pub fn node(role: Role, datacenter: &DatacenterName, number: u16) -> Node {
 #[derive(Debug)]
 pub struct SimulatedNode {
     /// The context to pass to the node's service.
-    pub host: Host,
+    pub ctx: NodeContext,
     /// The process that runs the node's tasks. Use it to pause or crash the node.
     pub process: SimulatedProcess,
     network: SimulatedNetwork,
@@ -165,26 +167,26 @@ impl SimulatedNode {
         let (sender, receiver) = watch::channel(Arc::new(map.clone()));
         let handle = process.process();
         let random = handle.random();
-        let (id, boot) = match node.role.is_stateful() {
-            true => (node.id, Boot { counter: starts, random }),
-            false => (NodeId(random.max(1)), Boot::default()),
+        let (id, incarnation) = match node.role.is_stateful() {
+            true => (node.id, Incarnation { counter: starts, random }),
+            false => (NodeId(random.max(1)), Incarnation::default()),
         };
         let identity = Identity {
             node: id,
-            boot,
+            incarnation,
             role: node.role,
             datacenter: node.datacenter.clone(),
             address: node.address.clone(),
             name: node.name.clone(),
         };
-        let host = Host {
+        let ctx = NodeContext {
             identity: Arc::new(identity),
             process: handle,
             network: network.network(&process),
             traces: Traces::default(),
             map: receiver,
         };
-        Self { host, process, network: network.clone(), map: sender }
+        Self { ctx, process, network: network.clone(), map: sender }
     }
 
     /// Serves `router` at the node's address until the node stops.
@@ -194,17 +196,17 @@ impl SimulatedNode {
 
     /// Returns a handle that lets one of the node's tasks start listening later.
     pub fn listener(&self) -> Listener {
-        let (process, address) = (self.process.clone(), self.host.identity.address.clone());
+        let (process, address) = (self.process.clone(), self.ctx.identity.address.clone());
         Listener { network: self.network.clone(), process, address }
     }
 
     /// Returns the sender of the node's cluster map, for a task that receives map updates.
-    pub fn maps(&self) -> watch::Sender<Arc<ClusterMap>> {
+    pub fn map_sender(&self) -> watch::Sender<Arc<ClusterMap>> {
         self.map.clone()
     }
 
     /// Replaces the node's cluster map.
-    pub fn learn(&self, map: &ClusterMap) {
+    pub fn set_map(&self, map: &ClusterMap) {
         self.map.send_replace(Arc::new(map.clone()));
     }
 }
@@ -231,13 +233,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_maps_of_tests_are_valid() {
+    fn built_maps_are_valid() {
         let map = MapBuilder::three_datacenters().build();
         assert_eq!(map.validate(), Ok(()));
         assert_eq!(map.nodes.len(), 12);
         assert_eq!(map.round_trip_worst(), Duration::from_millis(72));
-        let other =
-            MapBuilder::of(&["a", "b"]).nodes(Role::MessageId, 3).voters(3).round_trip("b", "a", 9).build();
+        let other = MapBuilder::with_datacenters(&["a", "b"])
+            .nodes(Role::MessageId, 3)
+            .voters(3)
+            .round_trip("b", "a", 9)
+            .build();
         assert_eq!(other.validate(), Ok(()));
         assert_eq!(other.round_trip_worst(), Duration::from_millis(9));
         let far = MapBuilder::three_datacenters().round_trips(150).build();

@@ -21,12 +21,12 @@
 
 pub mod client;
 pub mod consensus;
+pub mod faulty_storage;
 pub mod fixture;
-pub mod hostile;
+pub mod hooks;
 pub mod load;
 pub mod mutants;
 pub mod network;
-pub mod parts;
 pub mod process;
 pub mod random;
 pub mod storage;
@@ -35,12 +35,12 @@ pub mod wait;
 
 pub use client::Client;
 pub use consensus::{MemoryCluster, MemoryConsensus};
+pub use faulty_storage::{Faults, FaultyStorage};
 pub use fixture::{MapBuilder, SimulatedNode};
-pub use hostile::{Faults, HostileStorage};
+pub use hooks::{NoHooks, PortHooks};
 pub use load::Load;
-pub use mutants::{BrokenBuild, Mutant};
+pub use mutants::{Mutant, MutantHooks};
 pub use network::SimulatedNetwork;
-pub use parts::{AsTheyAre, Parts};
 pub use process::SimulatedProcess;
 pub use random::Random;
 pub use storage::{MemoryStorage, Visibility};

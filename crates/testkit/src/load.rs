@@ -15,20 +15,20 @@ use crate::client::Client;
 use crate::wait::eventually;
 
 /// Timeout of one push.
-const PUSH: Duration = Duration::from_secs(5);
-const AFTER_ERROR: Duration = Duration::from_millis(100);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum time to wait for progress, such as all acknowledged messages being ordered and popped.
-const SETTLE_MAX: Duration = Duration::from_secs(120);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The results that publishers and consumers have received.
 #[derive(Debug, Default)]
-struct Told {
+struct Outcomes {
     /// Maps each acknowledged payload to its receipt.
     acked: BTreeMap<String, String>,
     /// Payloads whose push failed but may have been stored.
     unknown: BTreeSet<String>,
     /// Payloads whose push was rejected as definitely not stored.
-    refused: BTreeSet<String>,
+    rejected: BTreeSet<String>,
     /// Maps each consumer to the payloads that it received, by message ID.
     popped: BTreeMap<String, BTreeMap<u64, String>>,
 }
@@ -37,20 +37,20 @@ struct Told {
 #[derive(Debug)]
 pub struct Load {
     clients: Vec<Client>,
-    told: Arc<Mutex<Told>>,
+    outcomes: Arc<Mutex<Outcomes>>,
     pushing: Arc<AtomicBool>,
     tasks: Vec<TaskGuard>,
 }
 
 /// A callback that receives one line of text for each event.
-pub type Tell = Arc<dyn Fn(String) + Send + Sync>;
+pub type EventLogger = Arc<dyn Fn(String) + Send + Sync>;
 
 /// The state of one publisher or consumer task.
-struct Side {
+struct Worker {
     client: Client,
     topic: String,
-    told: Arc<Mutex<Told>>,
-    tell: Tell,
+    outcomes: Arc<Mutex<Outcomes>>,
+    log: EventLogger,
 }
 
 impl Load {
@@ -63,32 +63,34 @@ impl Load {
         process: &Process,
         topic: &str,
         clients: &[Client],
-        pace: Duration,
-        tell: Tell,
+        interval: Duration,
+        log: EventLogger,
     ) -> Self {
         let mut load = Self {
             clients: clients.to_vec(),
-            told: Arc::default(),
+            outcomes: Arc::default(),
             pushing: Arc::new(AtomicBool::new(true)),
             tasks: Vec::new(),
         };
         let first = &clients[0];
-        eventually(SETTLE_MAX, "the topic to be created", async || first.create_topic(topic).await.ok())
-            .await;
+        eventually(PROGRESS_TIMEOUT, "the topic to be created", async || {
+            first.create_topic(topic).await.ok()
+        })
+        .await;
         for client in clients {
             let subscribe = async || client.subscribe(topic, client.name()).await.ok();
-            eventually(SETTLE_MAX, "the subscription to be created", subscribe).await;
+            eventually(PROGRESS_TIMEOUT, "the subscription to be created", subscribe).await;
         }
         let numbers = Arc::new(AtomicU64::new(0));
         for client in clients {
-            let side = || Side {
+            let worker = || Worker {
                 client: client.clone(),
                 topic: topic.to_owned(),
-                told: load.told.clone(),
-                tell: tell.clone(),
+                outcomes: load.outcomes.clone(),
+                log: log.clone(),
             };
-            let publish = publish(side(), load.pushing.clone(), numbers.clone(), pace);
-            let consume = consume(side());
+            let publish = publish(worker(), load.pushing.clone(), numbers.clone(), interval);
+            let consume = consume(worker());
             load.tasks.push(process.spawn("publish", publish).abort_on_drop());
             load.tasks.push(process.spawn("consume", consume).abort_on_drop());
         }
@@ -97,21 +99,24 @@ impl Load {
 
     /// Returns the number of pushes acknowledged so far.
     pub fn acked(&self) -> usize {
-        lock(&self.told).acked.len()
+        lock(&self.outcomes).acked.len()
     }
 
     /// Waits until `more` additional pushes are acknowledged.
     pub async fn wait_for_acks(&self, more: usize) {
         let target = self.acked() + more;
-        eventually(SETTLE_MAX, "pushes to be acknowledged", async || (self.acked() >= target).then_some(()))
-            .await;
+        eventually(PROGRESS_TIMEOUT, "pushes to be acknowledged", async || {
+            (self.acked() >= target).then_some(())
+        })
+        .await;
     }
 
     /// Waits until the consumers have received `more` additional messages in total.
     pub async fn wait_for_pops(&self, more: usize) {
-        let popped = || lock(&self.told).popped.values().map(BTreeMap::len).sum::<usize>();
+        let popped = || lock(&self.outcomes).popped.values().map(BTreeMap::len).sum::<usize>();
         let target = popped() + more;
-        eventually(SETTLE_MAX, "messages to be popped", async || (popped() >= target).then_some(())).await;
+        eventually(PROGRESS_TIMEOUT, "messages to be popped", async || (popped() >= target).then_some(()))
+            .await;
     }
 
     /// Stops pushing, waits until every acknowledged message has an ID and has reached every consumer, and
@@ -120,19 +125,19 @@ impl Load {
     /// # Panics
     /// Panics if a message is missing or has two IDs, if a rejected message was delivered, or if consumers
     /// saw different sequences.
-    pub async fn settle(self) {
+    pub async fn stop_and_verify(self) {
         self.pushing.store(false, Ordering::Relaxed);
-        let acked = lock(&self.told).acked.clone();
+        let acked = lock(&self.outcomes).acked.clone();
         let highest = self.highest_id(&acked).await;
-        eventually(SETTLE_MAX, "every consumer to pop everything", async || {
-            let told = lock(&self.told);
+        eventually(PROGRESS_TIMEOUT, "every consumer to pop everything", async || {
+            let outcomes = lock(&self.outcomes);
             let done = self.clients.iter().all(|client| {
-                told.popped.get(client.name()).is_some_and(|popped| popped.contains_key(&highest))
+                outcomes.popped.get(client.name()).is_some_and(|popped| popped.contains_key(&highest))
             });
             done.then_some(())
         })
         .await;
-        check(&lock(&self.told), &acked, &self.clients, highest);
+        check(&lock(&self.outcomes), &acked, &self.clients, highest);
     }
 
     /// Waits until all acknowledged messages are ordered and returns their highest ID.
@@ -140,11 +145,11 @@ impl Load {
         let mut highest = 0;
         for (payload, receipt) in acked {
             let client = &self.clients[payload.len() % self.clients.len()];
-            let what = format!("an ID for {payload}");
-            let id = eventually(SETTLE_MAX, &what, async || {
-                let answer = client.receipt(receipt).await.ok()?;
-                assert_ne!(answer.state(), ReceiptState::NeverStored, "{payload} was acknowledged");
-                (answer.state() == ReceiptState::Ordered).then_some(answer.message_id)
+            let description = format!("an ID for {payload}");
+            let id = eventually(PROGRESS_TIMEOUT, &description, async || {
+                let response = client.receipt(receipt).await.ok()?;
+                assert_ne!(response.state(), ReceiptState::NeverStored, "{payload} was acknowledged");
+                (response.state() == ReceiptState::Ordered).then_some(response.message_id)
             });
             highest = highest.max(id.await);
         }
@@ -152,73 +157,74 @@ impl Load {
     }
 }
 
-fn check(told: &Told, acked: &BTreeMap<String, String>, clients: &[Client], highest: u64) {
-    let first = &told.popped[clients[0].name()];
+fn check(outcomes: &Outcomes, acked: &BTreeMap<String, String>, clients: &[Client], highest: u64) {
+    let first = &outcomes.popped[clients[0].name()];
     let upto = |popped: &BTreeMap<u64, String>| -> Vec<(u64, String)> {
         popped.range(..=highest).map(|(id, payload)| (*id, payload.clone())).collect()
     };
     let sequence = upto(first);
     assert!(sequence.iter().map(|(id, _)| *id).eq(1..=highest), "{ONE_ORDER}: IDs are dense from 1");
     for client in clients {
-        assert_eq!(upto(&told.popped[client.name()]), sequence, "{ONE_ORDER}: {}", client.name());
+        assert_eq!(upto(&outcomes.popped[client.name()]), sequence, "{ONE_ORDER}: {}", client.name());
     }
     let payloads: BTreeSet<&String> = sequence.iter().map(|(_, payload)| payload).collect();
     assert_eq!(payloads.len(), sequence.len(), "{ACKED_IS_ORDERED}: a message has two IDs");
     let missing: Vec<&String> = acked.keys().filter(|payload| !payloads.contains(payload)).collect();
     assert!(missing.is_empty(), "{ACKED_IS_ORDERED}: acknowledged and missing: {missing:?}");
-    let refused: Vec<&String> = told.refused.iter().filter(|payload| payloads.contains(payload)).collect();
-    assert!(refused.is_empty(), "{HONEST_ERRORS}: refused as not stored, and delivered: {refused:?}");
+    let rejected: Vec<&String> =
+        outcomes.rejected.iter().filter(|payload| payloads.contains(payload)).collect();
+    assert!(rejected.is_empty(), "{HONEST_ERRORS}: refused as not stored, and delivered: {rejected:?}");
 }
 
-fn lock(told: &Mutex<Told>) -> MutexGuard<'_, Told> {
-    told.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(outcomes: &Mutex<Outcomes>) -> MutexGuard<'_, Outcomes> {
+    outcomes.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn publish(side: Side, pushing: Arc<AtomicBool>, numbers: Arc<AtomicU64>, pace: Duration) {
-    let Side { client, topic, told, tell } = side;
+async fn publish(worker: Worker, pushing: Arc<AtomicBool>, numbers: Arc<AtomicU64>, interval: Duration) {
+    let Worker { client, topic, outcomes, log } = worker;
     while pushing.load(Ordering::Relaxed) {
         let payload = format!("{} {}", client.name(), numbers.fetch_add(1, Ordering::Relaxed));
-        let pushed = client.push(&topic, &payload, AckLevel::Local, PUSH).await;
+        let pushed = client.push(&topic, &payload, AckLevel::Local, PUSH_TIMEOUT).await;
         let pause = match pushed {
             Ok(result) => {
-                tell(format!("{payload} is stored"));
-                lock(&told).acked.insert(payload, result.receipt);
-                pace
+                log(format!("{payload} is stored"));
+                lock(&outcomes).acked.insert(payload, result.receipt);
+                interval
             }
             Err(status) if is_not_stored(&status) => {
-                tell(format!("{payload} is not stored: {}", status.message()));
-                lock(&told).refused.insert(payload);
-                AFTER_ERROR
+                log(format!("{payload} is not stored: {}", status.message()));
+                lock(&outcomes).rejected.insert(payload);
+                ERROR_BACKOFF
             }
             Err(status) => {
-                tell(format!("{payload} may be stored: {}", status.message()));
-                lock(&told).unknown.insert(payload);
-                AFTER_ERROR
+                log(format!("{payload} may be stored: {}", status.message()));
+                lock(&outcomes).unknown.insert(payload);
+                ERROR_BACKOFF
             }
         };
         tokio::time::sleep(pause).await;
     }
 }
 
-async fn consume(side: Side) {
-    let Side { client, topic, told, tell } = side;
+async fn consume(worker: Worker) {
+    let Worker { client, topic, outcomes, log } = worker;
     let mut previous = Vec::new();
     loop {
         let response = match client.pop(&topic, client.name(), previous.clone()).await {
             Ok(response) => response,
             Err(status) => {
-                tell(format!("{} cannot pop: {}", client.name(), status.message()));
-                tokio::time::sleep(AFTER_ERROR).await;
+                log(format!("{} cannot pop: {}", client.name(), status.message()));
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
         previous = response.deliveries.iter().map(|delivery| delivery.token.clone()).collect();
-        let mut told = lock(&told);
-        let popped = told.popped.entry(client.name().to_owned()).or_default();
+        let mut outcomes = lock(&outcomes);
+        let popped = outcomes.popped.entry(client.name().to_owned()).or_default();
         for received in response.deliveries.into_iter().filter_map(|delivery| delivery.message) {
             let payload = received.message.unwrap_or_default().payload;
             let payload = String::from_utf8_lossy(&payload).into_owned();
-            tell(format!("{} pops {}: {payload}", client.name(), received.message_id));
+            log(format!("{} pops {}: {payload}", client.name(), received.message_id));
             let before = popped.insert(received.message_id, payload.clone());
             assert!(
                 before.is_none_or(|before| before == payload),

@@ -27,22 +27,22 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trunkline_ports::{CallContext, Consensus, Handler, Host, Identity, Router, Storage};
-use trunkline_types::{Boot, ClusterMap, DatacenterName, NodeId, Role};
+use trunkline_ports::{CallContext, Consensus, Handler, Identity, NodeContext, Router, Storage};
+use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, Role};
 use trunkline_wire::internal::AwaitVisibleResponse;
 use trunkline_wire::internal::metadata_service::AWAIT_VISIBLE;
 
-use crate::parts::Parts;
+use crate::hooks::PortHooks;
 use destroyed_disks::BelievesDestroyedDisks;
 use duplicates::Dedupe;
-use entries::{Breaks, BrokenConsensus};
+use entries::{BrokenConsensus, OrderingBug};
 use lying_disk::LyingDisk;
 use tamper::{Tamper, lock};
 
 /// How long a [`LyingDisk`] delays its writes.
-const WRITES_LATE: Duration = Duration::from_millis(300);
+const WRITE_DELAY: Duration = Duration::from_millis(300);
 /// Delay for reports or responses, chosen to be longer than the write delay of a [`LyingDisk`].
-const LATE: Duration = Duration::from_millis(600);
+const MESSAGE_DELAY: Duration = Duration::from_millis(600);
 
 /// A bug that can be injected into a simulated cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,25 +54,25 @@ pub enum Mutant {
     /// Records are ordered when two stores of the same datacenter have them.
     OrderAtOneDatacenter,
     /// After a store restarts, reports about the logs of its earlier incarnations are ignored.
-    ForgetAStraggler,
+    IgnoreEarlierIncarnations,
     /// A store serves only its own logs to followers.
-    FollowOnlyFromTheOrigin,
+    ReplicateOnlyFromOrigin,
     /// Voters never forward reports on behalf of another voter.
     OneFixedRouteForReports,
     /// A new leader proposes old entries again, and records that are already ordered are not skipped.
     EntryAppliedAsWritten,
     /// Order events are dropped before two datacenters have stored them.
-    FactsDroppedTooEarly,
+    EventsDroppedTooEarly,
     /// A new leader orders a closed log a second time.
     ClosedLogOrderedAgain,
     /// Voters treat an unreachable store as if it had stored everything.
-    SilenceTakenForHeld,
+    UnreachableStoreCountsAsDurable,
     /// After a takeover, messages that were only delivered count as acknowledged.
-    TakeOverCountsHandedOut,
+    TakeoverAcksDelivered,
     /// Acknowledging an ID also acknowledges all lower IDs.
     PositionAsHighWaterMark,
     /// A pop acknowledges the previous response, even if the client never received it.
-    PopAcknowledgesLastAnswer,
+    PopAcksLastResponse,
     /// Any sequence number up to the producer's highest counts as a duplicate.
     DedupeByHighWaterMark,
     /// Duplicates are detected only if they went through the same coordinator.
@@ -84,7 +84,7 @@ pub enum Mutant {
     /// A coordinator appends the records of a request in reverse order.
     AppendsOutOfOrder,
     /// Every failed push is reported as definitely not stored.
-    FailuresCalledCertain,
+    FailuresReportedAsNotStored,
     /// Retention uses the leader's wall clock.
     AgeByTheLeadersClock,
     /// Records of a topic that their store does not know yet are treated as belonging to a deleted topic.
@@ -94,7 +94,7 @@ pub enum Mutant {
     /// Ack tokens from before a seek are still accepted after it.
     TokensWithoutGeneration,
     /// A store with a full disk accepts a push and then reports it as definitely not stored.
-    DiskFullAnsweredAsCertain,
+    DiskFullReportedAsNotStored,
     /// Reports of a store whose disk was destroyed count for its replacement.
     DestroyedDiskBelieved,
     /// A store that is restored from a backup reuses an incarnation and appends to its old logs.
@@ -108,7 +108,7 @@ pub enum Mutant {
     /// Retention uses the wall-clock time that the voters agree on.
     AgeByTheAgreedClock,
     /// Commit time stays ahead after a forward clock jump has been corrected.
-    OrderTimeNeverGoesBack,
+    CommitTimeNeverGoesBack,
 }
 
 impl Mutant {
@@ -117,34 +117,34 @@ impl Mutant {
         Self::AckBeforeFsync,
         Self::ReportBeforeFsync,
         Self::OrderAtOneDatacenter,
-        Self::ForgetAStraggler,
-        Self::FollowOnlyFromTheOrigin,
+        Self::IgnoreEarlierIncarnations,
+        Self::ReplicateOnlyFromOrigin,
         Self::OneFixedRouteForReports,
         Self::EntryAppliedAsWritten,
-        Self::FactsDroppedTooEarly,
+        Self::EventsDroppedTooEarly,
         Self::ClosedLogOrderedAgain,
-        Self::SilenceTakenForHeld,
-        Self::TakeOverCountsHandedOut,
+        Self::UnreachableStoreCountsAsDurable,
+        Self::TakeoverAcksDelivered,
         Self::PositionAsHighWaterMark,
-        Self::PopAcknowledgesLastAnswer,
+        Self::PopAcksLastResponse,
         Self::DedupeByHighWaterMark,
         Self::DedupeByCoordinator,
         Self::ProducerForgottenTooEarly,
         Self::LocalWaitsForOrder,
         Self::AppendsOutOfOrder,
-        Self::FailuresCalledCertain,
+        Self::FailuresReportedAsNotStored,
         Self::AgeByTheLeadersClock,
         Self::UnknownTopicTakenForDeleted,
         Self::FencingTokenIgnored,
         Self::TokensWithoutGeneration,
-        Self::DiskFullAnsweredAsCertain,
+        Self::DiskFullReportedAsNotStored,
         Self::DestroyedDiskBelieved,
         Self::OldLogContinued,
         Self::ChangeVisibleAtOnce,
         Self::PeerProgressIgnored,
         Self::UnreadResponsesUncounted,
         Self::AgeByTheAgreedClock,
-        Self::OrderTimeNeverGoesBack,
+        Self::CommitTimeNeverGoesBack,
     ];
 
     /// Returns the human-readable name that `docs/mutants.md` uses.
@@ -153,34 +153,34 @@ impl Mutant {
             Self::AckBeforeFsync => "ack before fsync",
             Self::ReportBeforeFsync => "report before fsync",
             Self::OrderAtOneDatacenter => "order at one datacenter",
-            Self::ForgetAStraggler => "forget a straggler",
-            Self::FollowOnlyFromTheOrigin => "follow only from the origin",
+            Self::IgnoreEarlierIncarnations => "forget a straggler",
+            Self::ReplicateOnlyFromOrigin => "follow only from the origin",
             Self::OneFixedRouteForReports => "one fixed route for reports",
             Self::EntryAppliedAsWritten => "entry applied as written after a leader change",
-            Self::FactsDroppedTooEarly => "facts dropped before two datacenters have them",
+            Self::EventsDroppedTooEarly => "facts dropped before two datacenters have them",
             Self::ClosedLogOrderedAgain => "a closed log ordered again by a new leader",
-            Self::SilenceTakenForHeld => "silence of a store taken for held",
-            Self::TakeOverCountsHandedOut => "take-over counts handed-out as delivered",
+            Self::UnreachableStoreCountsAsDurable => "silence of a store taken for held",
+            Self::TakeoverAcksDelivered => "take-over counts handed-out as delivered",
             Self::PositionAsHighWaterMark => "position as a high-water mark",
-            Self::PopAcknowledgesLastAnswer => "pop acknowledges what the caller last got",
+            Self::PopAcksLastResponse => "pop acknowledges what the caller last got",
             Self::DedupeByHighWaterMark => "duplicates by high-water mark",
             Self::DedupeByCoordinator => "duplicates only at the coordinator",
             Self::ProducerForgottenTooEarly => "a producer forgotten too early",
             Self::LocalWaitsForOrder => "LOCAL waits for the order",
             Self::AppendsOutOfOrder => "a coordinator appends in its own order",
-            Self::FailuresCalledCertain => "every failure is called certain",
+            Self::FailuresReportedAsNotStored => "every failure is called certain",
             Self::AgeByTheLeadersClock => "age by the leader's own clock",
             Self::UnknownTopicTakenForDeleted => "an unknown topic taken for deleted",
             Self::FencingTokenIgnored => "the fencing token of a commit is ignored",
             Self::TokensWithoutGeneration => "tokens without a generation",
-            Self::DiskFullAnsweredAsCertain => "disk full answered as certain",
+            Self::DiskFullReportedAsNotStored => "disk full answered as certain",
             Self::DestroyedDiskBelieved => "reports of a destroyed disk still count",
             Self::OldLogContinued => "a restored directory goes on in its old log",
             Self::ChangeVisibleAtOnce => "a metadata change returns before other servers have it",
             Self::PeerProgressIgnored => "voters ignore the progress that peers recorded",
             Self::UnreadResponsesUncounted => "unread responses are not counted",
             Self::AgeByTheAgreedClock => "age by the clock that the voters agree on",
-            Self::OrderTimeNeverGoesBack => "order time never goes back",
+            Self::CommitTimeNeverGoesBack => "order time never goes back",
         }
     }
 }
@@ -194,41 +194,41 @@ impl fmt::Display for Mutant {
 /// The port hooks that inject a [`Mutant`] into one cluster.
 ///
 /// All nodes share the mutant's state, so create a new value for each run.
-pub struct BrokenBuild {
+pub struct MutantHooks {
     mutant: Mutant,
-    hosts: Mutex<BTreeMap<NodeId, Host>>,
+    contexts: Mutex<BTreeMap<NodeId, NodeContext>>,
     tamper: Option<Arc<dyn Tamper>>,
-    silence: sessions::TakesSilenceForHeld,
+    silence: sessions::IgnoresUnreachableStores,
     full: full_disk::FullDisks,
     destroyed: BelievesDestroyedDisks,
 }
 
-impl fmt::Debug for BrokenBuild {
+impl fmt::Debug for MutantHooks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("MutantHooks").field(&self.mutant).finish()
     }
 }
 
-impl BrokenBuild {
+impl MutantHooks {
     /// Creates the hooks for `mutant`.
     pub fn new(mutant: Mutant) -> Self {
-        let silence = sessions::TakesSilenceForHeld::default();
+        let silence = sessions::IgnoresUnreachableStores::default();
         let destroyed = BelievesDestroyedDisks::default();
         let tamper: Option<Arc<dyn Tamper>> = match mutant {
-            Mutant::AckBeforeFsync => Some(Arc::new(sessions::ReportsLate(LATE))),
-            Mutant::ReportBeforeFsync => Some(Arc::new(streams::AnswersLate(LATE))),
-            Mutant::ForgetAStraggler => Some(Arc::new(sessions::ForgetsStragglers::default())),
-            Mutant::ClosedLogOrderedAgain => Some(Arc::new(sessions::OrdersClosedLogsAgain::default())),
-            Mutant::SilenceTakenForHeld => Some(Arc::new(silence.clone())),
-            Mutant::DestroyedDiskBelieved => Some(Arc::new(destroyed.clone())),
-            Mutant::TakeOverCountsHandedOut => {
-                Some(Arc::new(delivery::TakesHandedOutForDelivered::default()))
+            Mutant::AckBeforeFsync => Some(Arc::new(sessions::ReportsLate(MESSAGE_DELAY))),
+            Mutant::ReportBeforeFsync => Some(Arc::new(streams::RespondsLate(MESSAGE_DELAY))),
+            Mutant::IgnoreEarlierIncarnations => {
+                Some(Arc::new(sessions::IgnoresEarlierIncarnations::default()))
             }
+            Mutant::ClosedLogOrderedAgain => Some(Arc::new(sessions::OrdersClosedLogsAgain::default())),
+            Mutant::UnreachableStoreCountsAsDurable => Some(Arc::new(silence.clone())),
+            Mutant::DestroyedDiskBelieved => Some(Arc::new(destroyed.clone())),
+            Mutant::TakeoverAcksDelivered => Some(Arc::new(delivery::AcksDeliveredOnTakeover::default())),
             Mutant::PositionAsHighWaterMark => Some(Arc::new(delivery::CommitsHighWaterMarks::default())),
-            Mutant::PopAcknowledgesLastAnswer => Some(Arc::new(delivery::AcknowledgesLastAnswer::default())),
+            Mutant::PopAcksLastResponse => Some(Arc::new(delivery::AcksLastResponse::default())),
             Mutant::LocalWaitsForOrder => Some(Arc::new(streams::LocalWaitsForOrder)),
             Mutant::AppendsOutOfOrder => Some(Arc::new(streams::AppendsBackwards)),
-            Mutant::FailuresCalledCertain => Some(Arc::new(streams::CallsFailuresCertain)),
+            Mutant::FailuresReportedAsNotStored => Some(Arc::new(streams::ReportsFailuresAsNotStored)),
             Mutant::UnknownTopicTakenForDeleted => {
                 Some(Arc::new(sessions::TakesUnknownForDeleted::default()))
             }
@@ -236,86 +236,90 @@ impl BrokenBuild {
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             // These mutants either need one interceptor per node or change a different port.
-            Mutant::FollowOnlyFromTheOrigin
+            Mutant::ReplicateOnlyFromOrigin
             | Mutant::OneFixedRouteForReports
-            | Mutant::DiskFullAnsweredAsCertain
+            | Mutant::DiskFullReportedAsNotStored
             | Mutant::OldLogContinued
             | Mutant::OrderAtOneDatacenter
             | Mutant::EntryAppliedAsWritten
-            | Mutant::FactsDroppedTooEarly
+            | Mutant::EventsDroppedTooEarly
             | Mutant::DedupeByHighWaterMark
             | Mutant::DedupeByCoordinator
             | Mutant::ProducerForgottenTooEarly
             | Mutant::ChangeVisibleAtOnce
             | Mutant::UnreadResponsesUncounted
             | Mutant::AgeByTheAgreedClock
-            | Mutant::OrderTimeNeverGoesBack
+            | Mutant::CommitTimeNeverGoesBack
             | Mutant::AgeByTheLeadersClock => None,
         };
-        let (hosts, full) = (Mutex::default(), full_disk::FullDisks::default());
-        Self { mutant, hosts, tamper, silence, full, destroyed }
+        let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
+        Self { mutant, contexts, tamper, silence, full, destroyed }
     }
 }
 
-impl Parts for BrokenBuild {
-    fn host(&self, host: Host) -> Host {
-        let host = match self.mutant {
-            Mutant::OrderAtOneDatacenter if host.identity.role == Role::MessageId => beside_each_other(host),
-            Mutant::SilenceTakenForHeld => self.silence.host(host),
-            Mutant::DestroyedDiskBelieved => self.destroyed.host(host),
-            Mutant::OldLogContinued if host.identity.role == Role::MessageStore => by_counter_alone(host),
-            _ => host,
+impl PortHooks for MutantHooks {
+    fn ctx(&self, ctx: NodeContext) -> NodeContext {
+        let ctx = match self.mutant {
+            Mutant::OrderAtOneDatacenter if ctx.identity.role == Role::MessageId => {
+                with_misplaced_stores(ctx)
+            }
+            Mutant::UnreachableStoreCountsAsDurable => self.silence.filter_map_of(ctx),
+            Mutant::DestroyedDiskBelieved => self.destroyed.ctx(ctx),
+            Mutant::OldLogContinued if ctx.identity.role == Role::MessageStore => {
+                without_incarnation_nonce(ctx)
+            }
+            _ => ctx,
         };
-        let mut hosts = lock(&self.hosts);
-        hosts.insert(host.identity.node, host.clone());
-        host
+        let mut contexts = lock(&self.contexts);
+        contexts.insert(ctx.identity.node, ctx.clone());
+        ctx
     }
 
-    fn storage(&self, of: &Identity, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
+    fn storage(&self, identity: &Identity, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
         match self.mutant {
-            Mutant::AckBeforeFsync | Mutant::ReportBeforeFsync if of.role == Role::MessageStore => {
-                Arc::new(LyingDisk::new(storage, WRITES_LATE))
+            Mutant::AckBeforeFsync | Mutant::ReportBeforeFsync if identity.role == Role::MessageStore => {
+                Arc::new(LyingDisk::new(storage, WRITE_DELAY))
             }
-            Mutant::DiskFullAnsweredAsCertain if of.role == Role::MessageStore => {
-                self.full.storage(of.node, storage)
+            Mutant::DiskFullReportedAsNotStored if identity.role == Role::MessageStore => {
+                self.full.storage(identity.node, storage)
             }
             _ => storage,
         }
     }
 
-    fn consensus(&self, of: &Identity, consensus: Arc<dyn Consensus>) -> Arc<dyn Consensus> {
-        let breaks = match self.mutant {
-            Mutant::EntryAppliedAsWritten => Breaks::AppliesAsWritten,
-            Mutant::FactsDroppedTooEarly => Breaks::ForgetsFacts,
-            Mutant::AgeByTheLeadersClock => Breaks::OwnClock,
-            Mutant::AgeByTheAgreedClock => Breaks::AgreedClock,
-            Mutant::OrderTimeNeverGoesBack => Breaks::MonotonicOrderTime,
-            Mutant::DedupeByHighWaterMark => Breaks::Duplicates(Dedupe::HighWater),
-            Mutant::DedupeByCoordinator => Breaks::Duplicates(Dedupe::ByCoordinator),
-            Mutant::ProducerForgottenTooEarly => Breaks::Duplicates(Dedupe::Forgets),
+    fn consensus(&self, identity: &Identity, consensus: Arc<dyn Consensus>) -> Arc<dyn Consensus> {
+        let bug = match self.mutant {
+            Mutant::EntryAppliedAsWritten => OrderingBug::AppliesAsWritten,
+            Mutant::EventsDroppedTooEarly => OrderingBug::DropsEvents,
+            Mutant::AgeByTheLeadersClock => OrderingBug::OwnClock,
+            Mutant::AgeByTheAgreedClock => OrderingBug::AgreedClock,
+            Mutant::CommitTimeNeverGoesBack => OrderingBug::MonotonicCommitTime,
+            Mutant::DedupeByHighWaterMark => OrderingBug::Duplicates(Dedupe::HighWater),
+            Mutant::DedupeByCoordinator => OrderingBug::Duplicates(Dedupe::ByCoordinator),
+            Mutant::ProducerForgottenTooEarly => OrderingBug::Duplicates(Dedupe::Forgets),
             _ => return consensus,
         };
-        let hosts = lock(&self.hosts);
-        match hosts.get(&of.node) {
-            Some(host) => Arc::new(BrokenConsensus::new(consensus, breaks, host.clone())),
+        let contexts = lock(&self.contexts);
+        match contexts.get(&identity.node) {
+            Some(ctx) => Arc::new(BrokenConsensus::new(consensus, bug, ctx.clone())),
             None => consensus,
         }
     }
 
-    fn router(&self, of: &Identity, router: Router) -> Router {
-        let own: Arc<dyn Tamper>;
+    fn router(&self, identity: &Identity, router: Router) -> Router {
+        let per_node: Arc<dyn Tamper>;
         let tamper = match (self.mutant, &self.tamper) {
-            (Mutant::FollowOnlyFromTheOrigin, _) => {
-                own = Arc::new(streams::ServesOwnLogsOnly(of.node));
-                &own
+            (Mutant::ReplicateOnlyFromOrigin, _) => {
+                per_node = Arc::new(streams::ServesOwnLogsOnly(identity.node));
+                &per_node
             }
             (Mutant::OneFixedRouteForReports, _) => {
-                own = Arc::new(sessions::OneRoute(lock(&self.hosts)[&of.node].clone()));
-                &own
+                per_node = Arc::new(sessions::OneRoute(lock(&self.contexts)[&identity.node].clone()));
+                &per_node
             }
-            (Mutant::DiskFullAnsweredAsCertain, _) => {
-                own = Arc::new(self.full.at(of.node));
-                &own
+            (Mutant::DiskFullReportedAsNotStored, _) => {
+                per_node = Arc::new(self.full.tamper_for(identity.node));
+                &per_node
             }
             (Mutant::ChangeVisibleAtOnce, _) => {
                 return router.unary(AWAIT_VISIBLE, |_, _| async { Ok(AwaitVisibleResponse {}) });
@@ -324,7 +328,7 @@ impl Parts for BrokenBuild {
             (_, Some(tamper)) => tamper,
             (_, None) => return router,
         };
-        tamper::at_the_door(router, tamper)
+        tamper::intercept(router, tamper)
     }
 }
 
@@ -340,25 +344,25 @@ fn without_response_meter(router: Router) -> Router {
 
 /// Removes the random part of a store's incarnation. A store that is restored from a backup then reuses an
 /// earlier incarnation and appends to its logs.
-fn by_counter_alone(mut host: Host) -> Host {
-    let boot = Boot { random: 0, ..host.identity.boot };
-    host.identity = Arc::new(Identity { boot, ..(*host.identity).clone() });
-    host
+fn without_incarnation_nonce(mut ctx: NodeContext) -> NodeContext {
+    let boot = Incarnation { random: 0, ..ctx.identity.incarnation };
+    ctx.identity = Arc::new(Identity { incarnation: boot, ..(*ctx.identity).clone() });
+    ctx
 }
 
 /// Makes a voter count two stores of one datacenter as two datacenters, by moving all but the first store of
 /// each datacenter to the next datacenter in the voter's cluster map.
-fn beside_each_other(mut host: Host) -> Host {
-    let (sender, moved) = watch::channel(Arc::new(with_stores_moved(&host.map.borrow())));
-    let mut whole = host.map.clone();
-    host.map = moved;
-    host.process.spawn("map", async move {
-        while whole.changed().await.is_ok() {
-            let map = whole.borrow_and_update().clone();
+fn with_misplaced_stores(mut ctx: NodeContext) -> NodeContext {
+    let (sender, moved) = watch::channel(Arc::new(with_stores_moved(&ctx.map.borrow())));
+    let mut real_map = ctx.map.clone();
+    ctx.map = moved;
+    ctx.process.spawn("map", async move {
+        while real_map.changed().await.is_ok() {
+            let map = real_map.borrow_and_update().clone();
             sender.send_replace(Arc::new(with_stores_moved(&map)));
         }
     });
-    host
+    ctx
 }
 
 fn with_stores_moved(map: &ClusterMap) -> ClusterMap {
@@ -367,9 +371,9 @@ fn with_stores_moved(map: &ClusterMap) -> ClusterMap {
         map.datacenters.iter().map(|datacenter| datacenter.name.clone()).collect();
     for (number, datacenter) in names.iter().enumerate() {
         let next = &names[(number + 1) % names.len()];
-        let at_home =
+        let local_stores =
             map.nodes.iter().filter(|node| node.role == Role::MessageStore && node.datacenter == *datacenter);
-        let second: Vec<NodeId> = at_home.skip(1).map(|node| node.id).collect();
+        let second: Vec<NodeId> = local_stores.skip(1).map(|node| node.id).collect();
         for node in moved.nodes.iter_mut().filter(|node| second.contains(&node.id)) {
             node.datacenter = next.clone();
         }

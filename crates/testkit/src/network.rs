@@ -9,13 +9,13 @@
 //! streams are reset.
 
 mod cuts;
+mod degradation;
 mod exchange;
 mod fabric;
 mod incoming;
 mod outgoing;
 #[cfg(test)]
 mod tests;
-mod trouble;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,7 +58,7 @@ impl SimulatedNetwork {
 
     /// Takes node addresses and latencies from `map`. The latency of each direction is half the round-trip
     /// time.
-    pub fn follow(&self, map: &ClusterMap) {
+    pub fn apply_map(&self, map: &ClusterMap) {
         for a in &map.datacenters {
             for b in &map.datacenters {
                 self.set_latency(&a.name, &b.name, map.round_trip(&a.name, &b.name) / 2);
@@ -82,13 +82,13 @@ impl SimulatedNetwork {
     /// Creates the process for one incarnation of a node. `name` is the node's name in the cluster map and is
     /// the same for all incarnations. The network resets the process's connections when it stops.
     pub fn process(&self, name: &str, datacenter: &DatacenterName) -> SimulatedProcess {
-        let (number, random) = self.fabric.arrive(name, datacenter);
+        let (number, random) = self.fabric.add_process(name, datacenter);
         let process = SimulatedProcess::new(name, random, self.fabric.origin());
         self.fabric.with(|state| state.processes.insert(number, process.clone()));
         let fabric = Arc::downgrade(&self.fabric);
         process.on_end(move || {
             if let Some(fabric) = fabric.upgrade() {
-                fabric.leave(number);
+                fabric.remove_process(number);
             }
         });
         process
@@ -118,13 +118,13 @@ impl SimulatedNetwork {
 
     /// Adds `extra` latency to messages from `from` to `to`.
     pub fn slow_one_way(&self, from: &Side, to: &Side, extra: Duration) {
-        self.fabric.with(|state| state.trouble.slow(from, to, extra));
+        self.fabric.with(|state| state.degradation.slow(from, to, extra));
     }
 
     /// Drops each message from `from` to `to` with probability 1/`one_in`. The message's call or stream is
     /// reset on both sides, because TCP loses data only together with the connection.
     pub fn lose_one_way(&self, from: &Side, to: &Side, one_in: u64) {
-        self.fabric.with(|state| state.trouble.lose(from, to, one_in));
+        self.fabric.with(|state| state.degradation.lose(from, to, one_in));
     }
 
     /// Removes the cuts, delays and losses that were set between exactly `a` and `b`, in both directions.
@@ -157,11 +157,11 @@ impl SimulatedNetwork {
 
     /// Returns the number of messages delivered so far.
     pub fn deliveries(&self) -> u64 {
-        self.fabric.with(|state| state.tally.values().sum())
+        self.fabric.with(|state| state.delivery_counts.values().sum())
     }
 
     /// Returns the number of delivered messages by method path and direction (`true` means to the callee).
-    pub fn tally(&self) -> BTreeMap<(&'static str, bool), u64> {
-        self.fabric.with(|state| state.tally.clone())
+    pub fn delivery_counts(&self) -> BTreeMap<(&'static str, bool), u64> {
+        self.fabric.with(|state| state.delivery_counts.clone())
     }
 }

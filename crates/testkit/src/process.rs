@@ -34,13 +34,13 @@ thread_local! {
 ///
 /// The simulation driver polls this. Tokio could shut the runtime down on a panic, but it would drop all
 /// tasks at a point where they may not wake other tasks.
-pub fn panicked() -> Vec<String> {
+pub fn take_panics() -> Vec<String> {
     PANICKED.with(RefCell::take)
 }
 
 /// Returns the name of the process whose task is currently running, or `None` outside any process. Used to
 /// attribute log lines to nodes.
-pub fn running() -> Option<String> {
+pub fn current_process_name() -> Option<String> {
     POLLED.with(|polled| polled.borrow().as_ref().map(|process| process.name.clone()))
 }
 
@@ -101,7 +101,7 @@ impl SimulatedProcess {
     }
 
     /// Creates a process without a network, for testing a single service. Its clock starts now.
-    pub fn alone(seed: u64) -> Self {
+    pub fn standalone(seed: u64) -> Self {
         Self::new("alone", Random::new(seed), Instant::now())
     }
 
@@ -147,7 +147,7 @@ impl SimulatedProcess {
     }
 
     /// Returns the reason why the process stopped, or `None` while it is alive.
-    pub fn why_ended(&self) -> Option<String> {
+    pub fn exit_reason(&self) -> Option<String> {
         self.0.ended.borrow().clone()
     }
 
@@ -192,7 +192,7 @@ impl Inner {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self, why: &str) {
+    fn end(&self, reason: &str) {
         let (hooks, tasks) = {
             let mut state = self.state();
             if !self.alive.swap(false, Ordering::Relaxed) {
@@ -211,17 +211,17 @@ impl Inner {
                 abort.abort();
             }
         }
-        self.ended.send_replace(Some(why.to_owned()));
+        self.ended.send_replace(Some(reason.to_owned()));
     }
 }
 
 impl Inner {
-    fn panicked(&self, task: &str, panic: &(dyn Any + Send)) {
+    fn record_panic(&self, task: &str, panic: &(dyn Any + Send)) {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-        let why = format!("task {task} panicked: {text}");
-        PANICKED.with(|panicked| panicked.borrow_mut().push(format!("{}: {why}", self.name)));
-        self.end(&why);
+        let reason = format!("task {task} panicked: {text}");
+        PANICKED.with(|panicked| panicked.borrow_mut().push(format!("{}: {reason}", self.name)));
+        self.end(&reason);
     }
 }
 
@@ -239,7 +239,7 @@ impl ProcessPort for SimulatedProcess {
             state.tasks.insert(number, TaskEntry { slot: slot.clone(), abort: None });
             number
         };
-        let handle = tokio::spawn(Gate { process: self.0.clone(), number, slot });
+        let handle = tokio::spawn(GatedTask { process: self.0.clone(), number, slot });
         if let Some(task) = self.0.state().tasks.get_mut(&number) {
             task.abort = Some(handle.abort_handle());
         }
@@ -268,13 +268,13 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 }
 
 /// Wraps a task and polls it only while the process is alive and not paused.
-struct Gate {
+struct GatedTask {
     process: Arc<Inner>,
     number: u64,
     slot: Arc<Slot>,
 }
 
-impl Future for Gate {
+impl Future for GatedTask {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -288,13 +288,13 @@ impl Future for Gate {
                 return Poll::Pending;
             }
         }
-        let _polled = Polled::enter(&self.process);
+        let _polled = CurrentProcessGuard::enter(&self.process);
         let mut slot = self.slot.future.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(future) = slot.as_mut() else { return Poll::Ready(()) };
         // A panic means that an invariant is broken, so it stops the process.
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(context).is_ready()));
         let ended = polled.unwrap_or_else(|panic| {
-            self.process.panicked(self.slot.name, panic.as_ref());
+            self.process.record_panic(self.slot.name, panic.as_ref());
             true
         });
         if ended || !self.process.is_alive() {
@@ -307,7 +307,7 @@ impl Future for Gate {
     }
 }
 
-impl Drop for Gate {
+impl Drop for GatedTask {
     fn drop(&mut self) {
         let entry = {
             let mut state = self.process.state();
@@ -320,19 +320,19 @@ impl Drop for Gate {
 }
 
 /// A guard that makes [`current_process_name`] return this process.
-struct Polled {
-    before: Option<Arc<Inner>>,
+struct CurrentProcessGuard {
+    previous: Option<Arc<Inner>>,
 }
 
-impl Polled {
+impl CurrentProcessGuard {
     fn enter(process: &Arc<Inner>) -> Self {
-        Self { before: POLLED.with(|polled| polled.replace(Some(process.clone()))) }
+        Self { previous: POLLED.with(|polled| polled.replace(Some(process.clone()))) }
     }
 }
 
-impl Drop for Polled {
+impl Drop for CurrentProcessGuard {
     fn drop(&mut self) {
-        POLLED.with(|polled| polled.replace(self.before.take()));
+        POLLED.with(|polled| polled.replace(self.previous.take()));
     }
 }
 
@@ -351,8 +351,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crash_drops_tasks_in_the_order_they_were_spawned() {
-        let process = SimulatedProcess::alone(1);
+    async fn crash_drops_tasks_in_spawn_order() {
+        let process = SimulatedProcess::standalone(1);
         let dropped = Arc::new(Mutex::new(Vec::new()));
         for number in 0..5 {
             let guard = OnDrop(dropped.clone(), number);
@@ -366,12 +366,12 @@ mod tests {
         assert_eq!(*dropped.lock().unwrap(), [0, 1, 2, 3, 4]);
         assert_eq!(process.ended().await, "crashed");
         let late = process.process().spawn("late", async { panic!("runs in a dead process") });
-        late.ended().await;
+        late.join().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_process_stands_still_and_goes_on_after_it() {
-        let process = SimulatedProcess::alone(1);
+    async fn pause_suspends_tasks_until_resume() {
+        let process = SimulatedProcess::standalone(1);
         let ticks = Arc::new(AtomicU32::new(0));
         let counter = ticks.clone();
         process.process().spawn("ticks", async move {
@@ -391,8 +391,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_may_end_its_own_process() {
-        let process = SimulatedProcess::alone(1);
+    async fn task_can_stop_own_process() {
+        let process = SimulatedProcess::standalone(1);
         let handle = process.process();
         let hooked = Arc::new(AtomicU32::new(0));
         let hook = hooked.clone();
@@ -402,15 +402,15 @@ mod tests {
             inner.fail("fsync failed");
             std::future::pending::<()>().await;
         });
-        task.ended().await;
-        assert_eq!(process.why_ended().as_deref(), Some("fsync failed"));
+        task.join().await;
+        assert_eq!(process.exit_reason().as_deref(), Some("fsync failed"));
         assert_eq!(hooked.load(Ordering::Relaxed), 1);
         assert!(process.task_names().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_wall_clock_follows_the_paused_clock_and_jumps() {
-        let process = SimulatedProcess::alone(1);
+    async fn wall_clock_follows_time_and_offset() {
+        let process = SimulatedProcess::standalone(1);
         let start = process.wall_clock_ms();
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(process.wall_clock_ms() - start, 3_000);
@@ -419,15 +419,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_finds_its_process() {
-        let process = SimulatedProcess::alone(9);
+    async fn task_sees_current_process() {
+        let process = SimulatedProcess::standalone(9);
         let expected = process.0.random.fork("x").bits();
-        let (tell, told) = tokio::sync::oneshot::channel();
+        let (tx, rx) = tokio::sync::oneshot::channel();
         process.process().spawn("asks", async move {
-            let _ = tell.send((Process::current().is_some(), running()));
+            let _ = tx.send((Process::current().is_some(), current_process_name()));
         });
-        assert_eq!(told.await.unwrap(), (true, Some("alone".to_owned())));
-        assert!(Process::current().is_none() && running().is_none());
+        assert_eq!(rx.await.unwrap(), (true, Some("alone".to_owned())));
+        assert!(Process::current().is_none() && current_process_name().is_none());
         assert_eq!(expected, Random::new(9).fork("x").bits());
     }
 }

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_everything_and_forks_do_not_disturb_each_other() {
+    fn forks_are_deterministic_and_independent() {
         let (a, b) = (Random::new(7), Random::new(7));
         let drawn: Vec<u64> = (0..4).map(|_| a.bits()).collect();
         assert_eq!(drawn, (0..4).map(|_| b.bits()).collect::<Vec<_>>());

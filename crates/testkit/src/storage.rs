@@ -13,12 +13,12 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_ports::storage::{Change, Row, Usage};
-use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
+use trunkline_ports::storage::{AccessPattern, Change, Row};
+use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 
 use crate::process::SimulatedProcess;
 use crate::random::Random;
-use rows::{Rows, Undo, apply, between, flipped, take, take_back};
+use rows::{Rows, Undo, apply, between, flipped, revert, take};
 
 /// When a written batch becomes visible to reads. The port's contract allows both options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ type Watcher = Arc<dyn Fn(&Change) + Send + Sync>;
 #[derive(Clone, Debug)]
 pub struct MemoryStorage {
     disk: Arc<Mutex<Disk>>,
-    opened: u64,
+    generation: u64,
 }
 
 /// A batch that is written but not yet durable.
@@ -72,7 +72,7 @@ struct Disk {
     sync_latency: Duration,
     sync_starts: Option<Instant>,
     sync_ends: Option<Instant>,
-    opened: u64,
+    generation: u64,
     has_room: bool,
     syncs: u64,
     watcher: Option<Watcher>,
@@ -81,7 +81,7 @@ struct Disk {
 impl fmt::Debug for Disk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Disk")
-            .field("opened", &self.opened)
+            .field("opened", &self.generation)
             .field("syncs", &self.syncs)
             .finish_non_exhaustive()
     }
@@ -104,12 +104,12 @@ impl MemoryStorage {
             sync_latency: Duration::ZERO,
             sync_starts: None,
             sync_ends: None,
-            opened: 0,
+            generation: 0,
             has_room: true,
             syncs: 0,
             watcher: None,
         };
-        Self { disk: Arc::new(Mutex::new(disk)), opened: 0 }
+        Self { disk: Arc::new(Mutex::new(disk)), generation: 0 }
     }
 
     /// Sets the duration of an fsync. Writes that arrive during one fsync share the next. Tokio's clock has a
@@ -144,7 +144,7 @@ impl MemoryStorage {
     }
 
     /// Makes the storage crash when `process` stops.
-    pub fn belongs_to(&self, process: &SimulatedProcess, random: Random) {
+    pub fn crash_with(&self, process: &SimulatedProcess, random: Random) {
         let storage = self.clone();
         process.on_end(move || storage.crash(&random));
     }
@@ -153,17 +153,17 @@ impl MemoryStorage {
     /// prefix, batches with payload chunks may still be lost, because chunks are synced separately.
     pub fn crash(&self, random: &Random) {
         let mut disk = self.disk();
-        if disk.opened != self.opened {
+        if disk.generation != self.generation {
             return;
         }
         disk.settle(Instant::now());
         let kept = usize::try_from(random.below(disk.pending.len() as u64 + 1)).unwrap_or(0);
         let mut batches = VecDeque::new();
         while let Some(pending) = disk.pending.pop_back() {
-            take_back(&mut disk.rows, &pending.batch, pending.undo);
+            revert(&mut disk.rows, &pending.batch, pending.undo);
             batches.push_front(pending.batch);
         }
-        let is_chunk = |change: &Change| matches!(change, Change::Put(space, ..) if space.chunks);
+        let is_chunk = |change: &Change| matches!(change, Change::Put(family, ..) if family.chunks);
         for batch in batches.into_iter().take(kept) {
             if batch.changes.iter().any(is_chunk) && random.one_in(2) {
                 continue;
@@ -171,17 +171,17 @@ impl MemoryStorage {
             if disk.visibility == Visibility::AtOnce {
                 apply(&mut disk.rows, &batch);
             }
-            disk.is_on_disk(batch);
+            disk.mark_durable(batch);
         }
         (disk.sync_starts, disk.sync_ends) = (None, None);
-        disk.opened += 1;
+        disk.generation += 1;
     }
 
     /// Returns a handle to the surviving data, for the next incarnation of the process.
     #[must_use]
     pub fn reopen(&self) -> Self {
-        let opened = self.disk().opened;
-        Self { disk: self.disk.clone(), opened }
+        let generation = self.disk().generation;
+        Self { disk: self.disk.clone(), generation }
     }
 
     /// Returns an independent disk with a copy of the currently durable data, like a backup.
@@ -192,7 +192,7 @@ impl MemoryStorage {
         let other = Self::new().with_sync_latency(disk.sync_latency).with_visibility(disk.visibility);
         let mut rows = disk.rows.clone();
         for pending in disk.pending.iter().rev() {
-            take_back(&mut rows, &pending.batch, pending.undo.clone());
+            revert(&mut rows, &pending.batch, pending.undo.clone());
         }
         other.disk().rows = rows;
         other
@@ -207,19 +207,19 @@ impl MemoryStorage {
 
     /// Corrupts the rows of `family` whose values contain `part`, until they are rewritten. Returns the
     /// number of affected rows.
-    pub fn damage(&self, space: Space, part: &[u8], damage: Damage) -> usize {
+    pub fn damage(&self, family: ColumnFamily, part: &[u8], damage: Damage) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
         let has = |value: &Bytes| value.windows(part.len()).any(|window| window == part);
-        let rows = disk.rows.get(space.name).into_iter().flatten();
+        let rows = disk.rows.get(family.name).into_iter().flatten();
         let keys: Vec<Bytes> = rows.filter(|(_, value)| has(value)).map(|(key, _)| key.clone()).collect();
         for key in &keys {
             let Disk { rows, unreadable, .. } = &mut *disk;
-            let rows = rows.entry(space.name).or_default();
+            let rows = rows.entry(family.name).or_default();
             match damage {
                 Damage::Flipped => drop(rows.get_mut(key).map(|value| *value = flipped(value))),
                 Damage::Lost => drop(rows.remove(key)),
-                Damage::Unreadable => drop(unreadable.insert((space.name, key.clone()))),
+                Damage::Unreadable => drop(unreadable.insert((family.name, key.clone()))),
             }
         }
         keys.len()
@@ -231,15 +231,15 @@ impl MemoryStorage {
     }
 
     /// Returns the number of rows in `family` that are visible to reads.
-    pub fn len(&self, space: Space) -> usize {
+    pub fn len(&self, family: ColumnFamily) -> usize {
         let mut disk = self.disk();
         disk.settle(Instant::now());
-        disk.rows.get(space.name).map_or(0, BTreeMap::len)
+        disk.rows.get(family.name).map_or(0, BTreeMap::len)
     }
 
     /// Returns whether `family` has no rows that are visible to reads.
-    pub fn is_empty(&self, space: Space) -> bool {
-        self.len(space) == 0
+    pub fn is_empty(&self, family: ColumnFamily) -> bool {
+        self.len(family) == 0
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
@@ -247,20 +247,20 @@ impl MemoryStorage {
     }
 
     /// Returns `rows`, or a corruption error if one of them is unreadable.
-    fn met(&self, space: Space, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
+    fn check_readable(&self, family: ColumnFamily, rows: Vec<Row>) -> Result<Vec<Row>, StorageError> {
         let unreadable = &self.disk().unreadable;
         if unreadable.is_empty() {
             return Ok(rows);
         }
-        match rows.iter().find(|(key, _)| unreadable.contains(&(space.name, key.clone()))) {
-            Some((key, _)) => Err(StorageError::Corrupt(format!("{} {key:x}", space.name))),
+        match rows.iter().find(|(key, _)| unreadable.contains(&(family.name, key.clone()))) {
+            Some((key, _)) => Err(StorageError::Corrupt(format!("{} {key:x}", family.name))),
             None => Ok(rows),
         }
     }
 
     fn read<T>(&self, read: impl FnOnce(&Rows) -> T) -> Result<T, StorageError> {
         let mut disk = self.disk();
-        if disk.opened != self.opened {
+        if disk.generation != self.generation {
             return Err(crashed());
         }
         disk.settle(Instant::now());
@@ -287,12 +287,12 @@ impl Disk {
     fn settle(&mut self, now: Instant) {
         while self.pending.front().is_some_and(|pending| pending.on_disk_at <= now) {
             if let Some(pending) = self.pending.pop_front() {
-                self.is_on_disk(pending.batch);
+                self.mark_durable(pending.batch);
             }
         }
     }
 
-    fn is_on_disk(&mut self, batch: Batch) {
+    fn mark_durable(&mut self, batch: Batch) {
         if let Some(watcher) = &self.watcher {
             batch.changes.iter().for_each(|change| watcher(change));
         }
@@ -310,15 +310,15 @@ impl Storage for MemoryStorage {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
         let now = Instant::now();
         let mut disk = self.disk();
-        if disk.opened != self.opened {
+        if disk.generation != self.generation {
             return std::future::ready(Err(crashed())).boxed();
         }
         disk.settle(now);
         let at = disk.on_disk_at(now);
         if !disk.unreadable.is_empty() {
             for change in &batch.changes {
-                if let Change::Put(space, key, _) = change {
-                    disk.unreadable.remove(&(space.name, key.clone()));
+                if let Change::Put(family, key, _) = change {
+                    disk.unreadable.remove(&(family.name, key.clone()));
                 }
             }
         }
@@ -327,7 +327,7 @@ impl Storage for MemoryStorage {
             Visibility::AtSync => Vec::new(),
         };
         if at <= now && disk.pending.is_empty() {
-            disk.is_on_disk(batch);
+            disk.mark_durable(batch);
             return std::future::ready(Ok(())).boxed();
         }
         disk.pending.push_back(Pending { on_disk_at: at, batch, undo });
@@ -340,40 +340,45 @@ impl Storage for MemoryStorage {
         .boxed()
     }
 
-    fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        let row = |rows: &Rows| Some((key.clone(), rows.get(space.name)?.get(&key)?.clone()));
-        let found = self.read(|rows| Vec::from_iter(row(rows))).and_then(|rows| self.met(space, rows));
+    fn get(
+        &self,
+        family: ColumnFamily,
+        key: Bytes,
+    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
+        let row = |rows: &Rows| Some((key.clone(), rows.get(family.name)?.get(&key)?.clone()));
+        let found =
+            self.read(|rows| Vec::from_iter(row(rows))).and_then(|rows| self.check_readable(family, rows));
         std::future::ready(found.map(|rows| rows.into_iter().next().map(|(_, value)| value))).boxed()
     }
 
     fn scan(
         &self,
-        space: Space,
+        family: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         let found = self.read(|rows| {
-            rows.get(space.name).map(|rows| take(between(rows, &from, &to), limit)).unwrap_or_default()
+            rows.get(family.name).map(|rows| take(between(rows, &from, &to), limit)).unwrap_or_default()
         });
-        std::future::ready(found.and_then(|rows| self.met(space, rows))).boxed()
+        std::future::ready(found.and_then(|rows| self.check_readable(family, rows))).boxed()
     }
 
-    fn scan_back(
+    fn scan_reverse(
         &self,
-        space: Space,
+        family: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        assert_ne!(space.usage, Usage::ReadAtStart, "{} cannot be read backward", space.name);
+        assert_ne!(family.access, AccessPattern::ReadAtStart, "{} cannot be read backward", family.name);
         let found = self.read(|rows| {
-            rows.get(space.name).map(|rows| take(between(rows, &from, &to).rev(), limit)).unwrap_or_default()
+            rows.get(family.name).map(|rows| take(between(rows, &from, &to).rev(), limit)).unwrap_or_default()
         });
-        std::future::ready(found.and_then(|rows| self.met(space, rows))).boxed()
+        std::future::ready(found.and_then(|rows| self.check_readable(family, rows))).boxed()
     }
 
-    fn has_room(&self) -> bool {
+    fn has_free_space(&self) -> bool {
         self.disk().has_room
     }
 }

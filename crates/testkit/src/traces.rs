@@ -28,8 +28,8 @@ pub struct RecordedSpan {
 
 impl RecordedTraces {
     /// Returns the tracing port for the named node.
-    pub fn at(&self, node: &str) -> Traces {
-        Traces::new(Node { all: self.clone(), name: node.to_owned() })
+    pub fn for_node(&self, node: &str) -> Traces {
+        Traces::new(NodeTraces { all: self.clone(), name: node.to_owned() })
     }
 
     /// Returns all spans in the order in which they started.
@@ -42,13 +42,13 @@ impl RecordedTraces {
     }
 }
 
-struct Node {
+struct NodeTraces {
     all: RecordedTraces,
     name: String,
 }
 
-impl TracesPort for Node {
-    fn under(&self, traceparent: &str, name: &'static str) -> Option<Span> {
+impl TracesPort for NodeTraces {
+    fn child_span(&self, traceparent: &str, name: &'static str) -> Option<Span> {
         let (rest, flags) = traceparent.rsplit_once('-')?;
         let (trace, _) = rest.rsplit_once('-').filter(|_| flags == "01")?;
         let mut all = self.all.lock();
@@ -61,17 +61,17 @@ impl TracesPort for Node {
             events: Vec::new(),
             ended: false,
         });
-        Some(Arc::new(Begun { all: self.all.clone(), index }))
+        Some(Arc::new(OpenSpan { all: self.all.clone(), index }))
     }
 }
 
 #[derive(Debug)]
-struct Begun {
+struct OpenSpan {
     all: RecordedTraces,
     index: usize,
 }
 
-impl SpanPort for Begun {
+impl SpanPort for OpenSpan {
     fn traceparent(&self) -> String {
         self.all.lock()[self.index].traceparent.clone()
     }
@@ -83,7 +83,7 @@ impl SpanPort for Begun {
     }
 }
 
-impl Drop for Begun {
+impl Drop for OpenSpan {
     fn drop(&mut self) {
         self.all.lock()[self.index].ended = true;
     }

@@ -4,21 +4,29 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Calls `poll` every 50 ms until it returns a value.
 ///
 /// # Panics
 /// Panics after `timeout`, with `description` in the message.
-pub async fn eventually<T>(within: Duration, what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + within;
-    let mut ticks = tokio::time::interval(POLL);
+pub async fn eventually<T>(
+    timeout: Duration,
+    description: &str,
+    mut poll: impl AsyncFnMut() -> Option<T>,
+) -> T {
+    let deadline = Instant::now() + timeout;
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if let Some(value) = ask().await {
+        if let Some(value) = poll().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {} s waiting for {what}", within.as_secs());
+        assert!(
+            Instant::now() < deadline,
+            "timed out after {} s waiting for {description}",
+            timeout.as_secs()
+        );
     }
 }

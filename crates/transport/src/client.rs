@@ -25,7 +25,7 @@ use trunkline_wire::status::not_stored;
 use crate::codec::RawCodec;
 use crate::connection::Connection;
 use crate::dial::{Dialer, Tcp};
-use crate::hosting::too_late;
+use crate::hosting::deadline_exceeded;
 use crate::link::Link;
 use crate::socket::Dial;
 use crate::wan::Wan;
@@ -75,15 +75,16 @@ impl Transport for GrpcTransport {
         Box::pin(async move {
             // Without a connection nothing was sent, so the error can be marked "not stored".
             let connection = timeout_at(deadline, link.connection()).await;
-            let connection =
-                connection.unwrap_or_else(|_| Err(link.too_late())).map_err(|why| not_stored(&why))?;
-            let answer = async {
+            let connection = connection
+                .unwrap_or_else(|_| Err(link.connect_timed_out()))
+                .map_err(|status| not_stored(&status))?;
+            let response = async {
                 let _slot = link.slot()?;
                 let request = with_options(Request::new(request), &options)?;
                 let path = PathAndQuery::from_static(path);
                 client(connection, &link).unary(request, path, RawCodec).await.map(Response::into_inner)
             };
-            timeout_at(deadline, answer).await.unwrap_or_else(|_| Err(too_late()))
+            timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded()))
         })
     }
 
@@ -98,13 +99,15 @@ impl Transport for GrpcTransport {
             let opening = open(link, path, &options);
             match options.deadline {
                 None => opening.await,
-                Some(deadline) => timeout_at(deadline, opening).await.unwrap_or_else(|_| Err(too_late())),
+                Some(deadline) => {
+                    timeout_at(deadline, opening).await.unwrap_or_else(|_| Err(deadline_exceeded()))
+                }
             }
         })
     }
 }
 
-type Answer = BoxFuture<'static, Result<Response<Streaming<Bytes>>, Status>>;
+type ResponseFuture = BoxFuture<'static, Result<Response<Streaming<Bytes>>, Status>>;
 
 /// Opens a stream. Does not wait for the response headers, which may arrive only with the first message.
 async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Result<RawStream, Status> {
@@ -113,16 +116,16 @@ async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Res
     let (sender, frames) = mpsc::channel(STREAM_QUEUE_MAX);
     let (ended, end) = oneshot::channel();
     // Stop reading the queue once the peer has ended the stream, so that the sender sees it as closed.
-    let frames = ReceiverStream::new(frames).take_until(only_if_said(end));
+    let frames = ReceiverStream::new(frames).take_until(ended_explicitly(end));
     let request = with_options(Request::new(frames), options)?;
     let mut grpc = client(connection, &link);
-    let mut answer: Answer =
+    let mut response: ResponseFuture =
         Box::pin(async move { grpc.streaming(request, PathAndQuery::from_static(path), RawCodec).await });
-    let frames = match answer.as_mut().now_or_never() {
-        Some(answer) => answer?.into_inner().boxed(),
-        None => answer.map_ok(Response::into_inner).try_flatten_stream().boxed(),
+    let frames = match response.as_mut().now_or_never() {
+        Some(response) => response?.into_inner().boxed(),
+        None => response.map_ok(Response::into_inner).try_flatten_stream().boxed(),
     };
-    let frames = Frames {
+    let frames = ResponseFrames {
         frames,
         deadline: options.deadline.map(|deadline| Box::pin(sleep_until(deadline))),
         ended: Some(ended),
@@ -132,21 +135,21 @@ async fn open(link: Arc<Link>, path: &'static str, options: &CallOptions) -> Res
 }
 
 /// Resolves when the end is signaled. Never resolves if the sender is dropped without a signal.
-async fn only_if_said(end: oneshot::Receiver<()>) {
+async fn ended_explicitly(end: oneshot::Receiver<()>) {
     if end.await.is_err() {
         futures::future::pending::<()>().await;
     }
 }
 
 /// The messages that a peer sends, up to the end of the stream, its first error or the deadline.
-struct Frames {
+struct ResponseFrames {
     frames: BoxStream<'static, Result<Bytes, Status>>,
     deadline: Option<Pin<Box<Sleep>>>,
     ended: Option<oneshot::Sender<()>>,
     slot: Option<OwnedSemaphorePermit>,
 }
 
-impl Frames {
+impl ResponseFrames {
     fn end(&mut self) {
         self.slot = None;
         if let Some(ended) = self.ended.take() {
@@ -157,13 +160,13 @@ impl Frames {
     }
 }
 
-impl futures::Stream for Frames {
+impl futures::Stream for ResponseFrames {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let polled = match self.frames.poll_next_unpin(context) {
             Poll::Pending => match &mut self.deadline {
-                Some(deadline) => deadline.as_mut().poll(context).map(|()| Some(Err(too_late()))),
+                Some(deadline) => deadline.as_mut().poll(context).map(|()| Some(Err(deadline_exceeded()))),
                 None => Poll::Pending,
             },
             ready @ Poll::Ready(_) => ready,
@@ -182,11 +185,11 @@ fn client(connection: Connection, link: &Link) -> Grpc<Connection> {
 
 fn with_options<T>(mut request: Request<T>, options: &CallOptions) -> Result<Request<T>, Status> {
     if let Some(deadline) = options.deadline {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(too_late());
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Err(deadline_exceeded());
         }
-        request.set_timeout(left);
+        request.set_timeout(remaining);
     }
     if let Some(trace) = options.trace.as_deref().and_then(|trace| MetadataValue::try_from(trace).ok()) {
         request.metadata_mut().insert("traceparent", trace);

@@ -21,9 +21,9 @@ use trunkline_types::limits::{
 };
 use trunkline_wire::status::{self, reason};
 
-use crate::executor::CallerExecutor;
+use crate::coalescer::coalesce_writes;
+use crate::executor::ClientExecutor;
 use crate::socket::Socket;
-use crate::turns::gather;
 
 /// The maximum HTTP/2 frame size. It exceeds the default of 16 KiB because most messages between stores are
 /// larger.
@@ -40,8 +40,8 @@ pub(crate) struct Connection {
     timed_out_at: Arc<OnceLock<Instant>>,
 }
 
-pub(crate) fn unreachable(address: &str, why: impl std::fmt::Display) -> Status {
-    status::unavailable(reason::UNREACHABLE, format!("{address} cannot be reached: {why}"))
+pub(crate) fn unreachable(address: &str, cause: impl std::fmt::Display) -> Status {
+    status::unavailable(reason::UNREACHABLE, format!("{address} cannot be reached: {cause}"))
 }
 
 impl Connection {
@@ -55,9 +55,9 @@ impl Connection {
         let socket = InspectReader::new(socket, move |_: &[u8]| {
             reads.send_if_modified(|last| last.replace(Instant::now()).is_none());
         });
-        let (socket, turns) = gather(Box::new(socket) as Box<dyn Socket>);
+        let (socket, coalescer) = coalesce_writes(Box::new(socket) as Box<dyn Socket>);
         let keepalive_timeout = process.failure_timeout().saturating_sub(KEEPALIVE_INTERVAL);
-        let mut builder = Builder::new(CallerExecutor::new(process.clone(), turns));
+        let mut builder = Builder::new(ClientExecutor::new(process.clone(), coalescer));
         builder
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -116,17 +116,17 @@ impl GrpcService<Body> for Connection {
         Box::pin(async move {
             let response = response.await.map_err(|mut error| {
                 let unsent = error.take_message().is_some();
-                let why = unreachable(&address, error.into_error());
+                let cause = unreachable(&address, error.into_error());
                 // The connection ended before the request was sent, because the peer is draining or down.
-                if unsent { status::not_stored(&why) } else { why }
+                if unsent { status::not_stored(&cause) } else { cause }
             })?;
-            Ok(response.map(|body| named(body, address)))
+            Ok(response.map(|body| with_peer_errors(body, address)))
         })
     }
 }
 
 /// Wraps a body so that its errors name the peer's address.
-fn named(body: Incoming, address: Arc<str>) -> Body {
+fn with_peer_errors(body: Incoming, address: Arc<str>) -> Body {
     Body::new(body.map_err(move |error| unreachable(&address, error)))
 }
 
@@ -158,21 +158,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn head_body_and_end_of_a_request_leave_as_one_piece() {
+    async fn request_is_sent_in_one_write() {
         let (process, (near, far)) = (OsProcess::new(|_| ()).process(), duplex(1 << 20));
         let server = http2::Builder::new(ProcessExecutor(process.clone()));
         let served = server.serve_connection(TokioIo::new(far), service_fn(read_all));
         process.spawn("server", async move { served.await.unwrap() });
-        let pieces = Arc::new(AtomicUsize::new(0));
-        let counted = pieces.clone();
+        let writes = Arc::new(AtomicUsize::new(0));
+        let counted = writes.clone();
         let near = InspectWriter::new(near, move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
         let mut connection = Connection::over(Box::new(near), "peer".into(), &process).await.unwrap();
         // The first call also exchanges settings, so it is not counted.
         connection.call(request()).await.unwrap();
-        pieces.store(0, Ordering::Relaxed);
+        writes.store(0, Ordering::Relaxed);
         for _ in 0..10 {
             connection.call(request()).await.unwrap();
         }
-        assert_eq!(pieces.load(Ordering::Relaxed), 10);
+        assert_eq!(writes.load(Ordering::Relaxed), 10);
     }
 }

@@ -14,12 +14,12 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_ports::Process;
 use trunkline_types::limits::DELAY_LINE_BYTES_MAX;
 
-use crate::wan::Way;
+use crate::wan::WanLink;
 
 /// Size of the read buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Size of the buffer between the connection and the delay line.
-const ENDS_BYTES: usize = 256 * 1024;
+const PIPE_BYTES: usize = 256 * 1024;
 
 pub(crate) struct DelayLine;
 
@@ -28,25 +28,25 @@ impl DelayLine {
     pub(crate) fn over<R, W>(
         reader: R,
         writer: W,
-        there: Arc<Way>,
-        back: Arc<Way>,
+        outbound: Arc<WanLink>,
+        inbound: Arc<WanLink>,
         process: &Process,
     ) -> DuplexStream
     where
         R: AsyncRead + Send + Unpin + 'static,
         W: AsyncWrite + Send + Unpin + 'static,
     {
-        let (near, far) = duplex(ENDS_BYTES);
+        let (near, far) = duplex(PIPE_BYTES);
         let (from_near, to_near) = split(far);
-        process.spawn("wan there", Direction::new(there).carry(from_near, writer));
-        process.spawn("wan back", Direction::new(back).carry(reader, to_near));
+        process.spawn("wan there", Direction::new(outbound).run(from_near, writer));
+        process.spawn("wan back", Direction::new(inbound).run(reader, to_near));
         near
     }
 }
 
 /// The chunks in flight in one direction. An empty chunk marks the end of the stream.
 struct Direction {
-    way: Arc<Way>,
+    link: Arc<WanLink>,
     chunks: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     last_due: Instant,
@@ -54,27 +54,27 @@ struct Direction {
 }
 
 impl Direction {
-    fn new(way: Arc<Way>) -> Self {
-        Self { way, chunks: VecDeque::new(), bytes: 0, last_due: Instant::now(), ended: false }
+    fn new(link: Arc<WanLink>) -> Self {
+        Self { link, chunks: VecDeque::new(), bytes: 0, last_due: Instant::now(), ended: false }
     }
 
-    async fn carry<R, W>(mut self, mut from: R, mut to: W)
+    async fn run<R, W>(mut self, mut from: R, mut to: W)
     where
         R: AsyncRead + Unpin,
         W: AsyncWrite + Unpin,
     {
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         loop {
-            let takes_more = !self.ended && self.bytes < DELAY_LINE_BYTES_MAX;
+            let has_capacity = !self.ended && self.bytes < DELAY_LINE_BYTES_MAX;
             tokio::select! {
                 biased;
-                () = arrival(&self.way, self.chunks.front().map(|chunk| chunk.0)) => {
+                () = arrival(&self.link, self.chunks.front().map(|chunk| chunk.0)) => {
                     if !self.deliver(&mut to).await {
                         return;
                     }
                 }
-                read = from.read_buf(&mut buffer), if takes_more => {
-                    self.take(read.map_or_else(|_| Bytes::new(), |_| buffer.split().freeze()));
+                read = from.read_buf(&mut buffer), if has_capacity => {
+                    self.enqueue(read.map_or_else(|_| Bytes::new(), |_| buffer.split().freeze()));
                     // Most chunks are small, and share a buffer.
                     if buffer.capacity() < CHUNK_BYTES / 4 {
                         buffer.reserve(CHUNK_BYTES);
@@ -84,10 +84,10 @@ impl Direction {
         }
     }
 
-    fn take(&mut self, chunk: Bytes) {
+    fn enqueue(&mut self, chunk: Bytes) {
         self.ended = chunk.is_empty();
         self.bytes += chunk.len();
-        self.last_due = self.way.due(Instant::now(), self.last_due, chunk.len());
+        self.last_due = self.link.due(Instant::now(), self.last_due, chunk.len());
         self.chunks.push_back((self.last_due, chunk));
     }
 
@@ -102,7 +102,7 @@ impl Direction {
                 let _ = to.shutdown().await;
                 return false;
             }
-            self.way.count(chunk.len());
+            self.link.record_bytes(chunk.len());
             if to.write_all(&chunk).await.is_err() {
                 return false;
             }
@@ -112,12 +112,12 @@ impl Direction {
 }
 
 /// Resolves at `due`, or later if the link is partitioned. Never resolves if `due` is `None`.
-async fn arrival(way: &Way, due: Option<Instant>) {
+async fn arrival(link: &WanLink, due: Option<Instant>) {
     match due {
         None => futures::future::pending().await,
         Some(due) => {
             sleep_until(due).await;
-            way.whole().await;
+            link.wait_until_up().await;
         }
     }
 }
@@ -138,18 +138,18 @@ mod tests {
     struct Line {
         near: DuplexStream,
         far: DuplexStream,
-        there: Arc<Way>,
+        outbound: Arc<WanLink>,
         began: Instant,
     }
 
-    fn line(there_ms: u64, back_ms: u64, rate: Option<u64>) -> Line {
-        let there = Arc::new(Way::new(millis(there_ms), rate));
-        let back = Arc::new(Way::new(millis(back_ms), rate));
+    fn line(outbound_ms: u64, inbound_ms: u64, rate: Option<u64>) -> Line {
+        let outbound = Arc::new(WanLink::new(millis(outbound_ms), rate));
+        let inbound = Arc::new(WanLink::new(millis(inbound_ms), rate));
         let (far, inner) = duplex(1024);
         let (reader, writer) = split(inner);
         let process = OsProcess::new(|_| ()).process();
-        let near = DelayLine::over(reader, writer, there.clone(), back, &process);
-        Line { near, far, there, began: Instant::now() }
+        let near = DelayLine::over(reader, writer, outbound.clone(), inbound, &process);
+        Line { near, far, outbound, began: Instant::now() }
     }
 
     async fn read(stream: &mut DuplexStream, bytes: usize) -> Vec<u8> {
@@ -159,20 +159,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_direction_takes_its_own_time() {
-        for (there, back) in [(0, 0), (35, 35), (75, 10)] {
-            let mut line = line(there, back, None);
+    async fn directions_have_independent_delays() {
+        for (outbound, inbound) in [(0, 0), (35, 35), (75, 10)] {
+            let mut line = line(outbound, inbound, None);
             line.near.write_all(b"ping").await.expect("room");
             assert_eq!(read(&mut line.far, 4).await, b"ping");
-            assert_eq!(line.began.elapsed(), millis(there), "there");
+            assert_eq!(line.began.elapsed(), millis(outbound), "there");
             line.far.write_all(b"pong").await.expect("room");
             assert_eq!(read(&mut line.near, 4).await, b"pong");
-            assert_eq!(line.began.elapsed(), millis(there + back), "and back");
+            assert_eq!(line.began.elapsed(), millis(outbound + inbound), "and back");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bytes_sent_later_arrive_later_and_in_order() {
+    async fn chunks_keep_order_and_spacing() {
         let mut line = line(75, 75, None);
         line.near.write_all(b"one").await.expect("room");
         tokio::task::yield_now().await;
@@ -185,24 +185,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cut_stalls_even_what_is_under_way_and_nothing_is_lost() {
+    async fn partition_stalls_without_loss() {
         let mut line = line(10, 10, None);
         line.near.write_all(b"one").await.expect("room");
         tokio::task::yield_now().await;
-        line.there.set_cut(true);
+        line.outbound.set_cut(true);
         line.near.write_all(b"two").await.expect("room");
         let mut first = [0; 1];
         assert!(
             timeout(millis(5_000), line.far.read_exact(&mut first)).await.is_err(),
             "nothing passes a cut"
         );
-        line.there.set_cut(false);
+        line.outbound.set_cut(false);
         assert_eq!(read(&mut line.far, 6).await, b"onetwo");
         assert_eq!(line.began.elapsed(), millis(5_000));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_end_arrives_after_all_bytes() {
+    async fn eof_follows_all_bytes() {
         let mut line = line(10, 10, None);
         line.near.write_all(b"last").await.expect("room");
         drop(line.near);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_limits_what_gets_through() {
+    async fn rate_limit_delays_delivery() {
         let mut line = line(10, 10, Some(1_000_000));
         let sent = vec![7; 200_000];
         line.near.write_all(&sent).await.expect("room");
@@ -222,12 +222,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_attempt_takes_a_round_trip_and_hangs_while_cut() {
-        let (there, back) = (Way::new(millis(35), None), Way::new(millis(35), None));
+    async fn handshake_needs_a_round_trip() {
+        let (outbound, inbound) = (WanLink::new(millis(35), None), WanLink::new(millis(35), None));
         let began = Instant::now();
-        there.handshake(&back).await;
+        outbound.handshake(&inbound).await;
         assert_eq!(began.elapsed(), millis(70));
-        back.set_cut(true);
-        assert!(timeout(millis(60_000), there.handshake(&back)).await.is_err());
+        inbound.set_cut(true);
+        assert!(timeout(millis(60_000), outbound.handshake(&inbound)).await.is_err());
     }
 }

@@ -15,7 +15,7 @@ use trunkline_types::limits::CONNECT_TIMEOUT;
 use crate::connection::{Connection, unreachable};
 use crate::delay_line::DelayLine;
 use crate::socket::{Dial, Socket};
-use crate::wan::{Wan, Ways};
+use crate::wan::{Wan, WanLinkPair};
 
 /// Opens HTTP/2 connections on sockets from `dial`. Their tasks belong to `process`.
 #[derive(Clone, Debug)]
@@ -61,22 +61,26 @@ pub(crate) struct Tcp {
 
 impl Dial for Tcp {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
-        let ways = self.wan.as_ref().and_then(|wan| wan.ways(&self.datacenter, address));
-        connect(address.to_owned(), ways, self.process.clone()).boxed()
+        let links = self.wan.as_ref().and_then(|wan| wan.links(&self.datacenter, address));
+        connect(address.to_owned(), links, self.process.clone()).boxed()
     }
 }
 
-async fn connect(address: String, ways: Option<Ways>, process: Process) -> io::Result<Box<dyn Socket>> {
-    if let Some((there, back)) = &ways {
-        there.handshake(back).await;
+async fn connect(
+    address: String,
+    links: Option<WanLinkPair>,
+    process: Process,
+) -> io::Result<Box<dyn Socket>> {
+    if let Some((outbound, inbound)) = &links {
+        outbound.handshake(inbound).await;
     }
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    Ok(match ways {
+    Ok(match links {
         None => Box::new(stream),
-        Some((there, back)) => {
+        Some((outbound, inbound)) => {
             let (reader, writer) = stream.into_split();
-            Box::new(DelayLine::over(reader, writer, there, back, &process))
+            Box::new(DelayLine::over(reader, writer, outbound, inbound, &process))
         }
     })
 }

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use hyper::rt::Executor;
 use trunkline_ports::Process;
 
+use crate::coalescer::WriteCoalescer;
 use crate::socket::Socket;
-use crate::turns::Turns;
 
-type SocketTurns = Turns<Box<dyn Socket>>;
+type SocketCoalescer = WriteCoalescer<Box<dyn Socket>>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ProcessExecutor(pub(crate) Process);
@@ -32,31 +32,31 @@ where
 /// hyper does not expose the connection's future. It is the first task that the handshake spawns, and all
 /// later tasks belong to requests.
 #[derive(Clone)]
-pub(crate) struct CallerExecutor {
+pub(crate) struct ClientExecutor {
     tasks: ProcessExecutor,
-    turns: Arc<Mutex<Option<SocketTurns>>>,
+    coalescer: Arc<Mutex<Option<SocketCoalescer>>>,
     has_new_request: Arc<AtomicBool>,
 }
 
-impl CallerExecutor {
-    pub(crate) fn new(process: Process, turns: SocketTurns) -> Self {
-        let turns = Arc::new(Mutex::new(Some(turns)));
-        Self { tasks: ProcessExecutor(process), turns, has_new_request: Arc::default() }
+impl ClientExecutor {
+    pub(crate) fn new(process: Process, coalescer: SocketCoalescer) -> Self {
+        let coalescer = Arc::new(Mutex::new(Some(coalescer)));
+        Self { tasks: ProcessExecutor(process), coalescer, has_new_request: Arc::default() }
     }
 }
 
-impl<F> Executor<F> for CallerExecutor
+impl<F> Executor<F> for ClientExecutor
 where
     F: Future<Output: Send> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        let Some(turns) = self.turns.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+        let Some(coalescer) = self.coalescer.lock().unwrap_or_else(PoisonError::into_inner).take() else {
             self.has_new_request.store(true, Ordering::Relaxed);
             return self.tasks.execute(task);
         };
         let has_new_request = self.has_new_request.clone();
         // hyper passes a request's body to the connection only after the poll that wrote its headers.
-        let more_comes = move || has_new_request.swap(false, Ordering::Relaxed);
-        self.tasks.execute(async move { turns.run_expecting(pin!(task), more_comes).await });
+        let expects_more = move || has_new_request.swap(false, Ordering::Relaxed);
+        self.tasks.execute(async move { coalescer.run_expecting(pin!(task), expects_more).await });
     }
 }

@@ -24,7 +24,7 @@ use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX};
 use trunkline_wire::{entries, status};
 
 use crate::hosting::too_large;
-use crate::listener::connections::{Accepted, Call, InFlight, counted};
+use crate::listener::connections::{AcceptedConnection, Call, InFlight, counted};
 use crate::read_ahead;
 
 /// A message starts with a compression flag and its length as a big-endian `u32`.
@@ -219,7 +219,7 @@ fn with_headers(mut response: http::Response<Body>) -> http::Response<Body> {
 ///
 /// HTTP/2 flow control does not apply to headers, so h2 queues them, errors included, for a client that does not read its
 /// socket. The reservation is attached to one header value, which h2 drops after encoding.
-pub(crate) fn count_head(response: &mut http::Response<Body>, connection: &Accepted) {
+pub(crate) fn count_head(response: &mut http::Response<Body>, connection: &AcceptedConnection) {
     let bytes = QUEUED_STREAM_BYTES + response.headers().values().map(HeaderValue::len).sum::<usize>();
     let Some(reservation) = connection.reserve_response(bytes) else { return };
     let value = counted(Bytes::from_static(ACCEPT_ENCODING.1.as_bytes()), reservation);

@@ -29,15 +29,15 @@ const CLIENT_STREAM_QUEUE_MAX: usize = 1;
 const TRACEPARENT_BYTES_MAX: usize = 128;
 
 /// The timeout of a stream that has no deadline. It is long enough to never matter.
-pub(crate) const FAR_AWAY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(crate) const NO_DEADLINE_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// The methods that a listener currently serves. They can be replaced while it runs, and clones share the
 /// table.
 #[derive(Clone, Debug, Default)]
-pub struct Routes(Arc<RwLock<Known>>);
+pub struct Routes(Arc<RwLock<RouteTable>>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct RouteTable {
     router: Arc<Router>,
     /// Whether all services have started. Until then, an unknown method is `UNAVAILABLE` instead of
     /// `UNIMPLEMENTED`.
@@ -47,28 +47,28 @@ struct Known {
 impl Routes {
     /// Creates routes for a node that is still starting. Methods outside `router` fail with `UNAVAILABLE`.
     pub fn starting(router: Router) -> Self {
-        Self(Arc::new(RwLock::new(Known { router: Arc::new(router), complete: false })))
+        Self(Arc::new(RwLock::new(RouteTable { router: Arc::new(router), complete: false })))
     }
 
     /// Installs the final set of methods. All others fail with `UNIMPLEMENTED`.
     pub fn replace(&self, router: Router) {
-        self.set(Known { router: Arc::new(router), complete: true });
+        self.set(RouteTable { router: Arc::new(router), complete: true });
     }
 
     /// Installs an incomplete set of methods. All others fail with `UNAVAILABLE`.
-    pub fn replace_part(&self, router: Router) {
-        self.set(Known { router: Arc::new(router), complete: false });
+    pub fn replace_partial(&self, router: Router) {
+        self.set(RouteTable { router: Arc::new(router), complete: false });
     }
 
-    fn set(&self, known: Known) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = known;
+    fn set(&self, table: RouteTable) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = table;
     }
 
     pub(crate) fn find(&self, path: &str) -> Result<Handler, Status> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        match known.router.handler(path) {
+        let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        match table.router.handler(path) {
             Some(handler) => Ok(handler.clone()),
-            None if known.complete => Err(Status::unimplemented(format!("{path} is not served here"))),
+            None if table.complete => Err(Status::unimplemented(format!("{path} is not served here"))),
             None => {
                 let starting = status::unavailable(reason::UNREACHABLE, "the node is starting");
                 Err(status::not_stored(&starting))
@@ -78,13 +78,13 @@ impl Routes {
 
     /// Returns whether any method of `service` is served.
     pub(crate) fn has_service(&self, service: &str) -> bool {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        known.router.paths().any(|path| path.split('/').nth(1) == Some(service))
+        let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        table.router.paths().any(|path| path.split('/').nth(1) == Some(service))
     }
 }
 
 /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
-pub(crate) async fn answer(
+pub(crate) async fn handle_request(
     routes: &Routes,
     in_flight: InFlight,
     head: http::request::Parts,
@@ -100,11 +100,11 @@ pub(crate) async fn answer(
     let messages = match handler {
         Handler::Unary(handler) => {
             let deadline = Instant::now() + timeout.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
-            let answer = async {
+            let handling = async {
                 let (request, _reservation) = reader.unary().await?;
                 handler(CallContext { deadline, trace, meter }, request).await
             };
-            let response = timeout_at(deadline, answer).await.map_err(|_| too_late())??;
+            let response = timeout_at(deadline, handling).await.map_err(|_| deadline_exceeded())??;
             if is_bulk_read {
                 // Many reads can pass admission together, before any of them has a response to count.
                 call.check_headroom()?;
@@ -112,11 +112,11 @@ pub(crate) async fn answer(
             futures::stream::iter([Ok(response)]).boxed()
         }
         Handler::Streaming(handler) => {
-            let deadline = Instant::now() + timeout.unwrap_or(FAR_AWAY).min(FAR_AWAY);
+            let deadline = Instant::now() + timeout.unwrap_or(NO_DEADLINE_TIMEOUT).min(NO_DEADLINE_TIMEOUT);
             let handled =
                 |responder| handler(CallContext { deadline, trace, meter }, reader.stream(), responder);
             let queue_max = if call.is_from_client() { CLIENT_STREAM_QUEUE_MAX } else { STREAM_QUEUE_MAX };
-            Responses::of(handled, timeout.map(|_| deadline), queue_max, call.process()).boxed()
+            ResponseStream::spawn(handled, timeout.map(|_| deadline), queue_max, call.process()).boxed()
         }
     };
     Ok(framing::response(in_flight, messages))
@@ -126,23 +126,23 @@ pub(crate) fn too_large() -> String {
     format!("is too large: one message of a call has at most {FRAME_BYTES_MAX} bytes")
 }
 
-pub(crate) fn too_late() -> Status {
+pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("no answer before the deadline")
 }
 
 /// The output of a streaming handler: its messages, then its error if it returns one. Dropping it aborts the
 /// handler.
-pub(crate) struct Responses {
+pub(crate) struct ResponseStream {
     frames: mpsc::Receiver<Bytes>,
     end: Option<oneshot::Receiver<Result<(), Status>>>,
     outcome: Option<Status>,
     _task: TaskGuard,
 }
 
-impl Responses {
+impl ResponseStream {
     /// Spawns the handler as its own task, so that it keeps reading requests while its responses are not
     /// consumed.
-    pub(crate) fn of(
+    pub(crate) fn spawn(
         handled: impl FnOnce(mpsc::Sender<Bytes>) -> BoxFuture<'static, Result<(), Status>>,
         deadline: Option<Instant>,
         queue_max: usize,
@@ -153,7 +153,9 @@ impl Responses {
         let handled = handled(responder);
         let task = process.spawn("stream", async move {
             let outcome = match deadline {
-                Some(deadline) => timeout_at(deadline, handled).await.unwrap_or_else(|_| Err(too_late())),
+                Some(deadline) => {
+                    timeout_at(deadline, handled).await.unwrap_or_else(|_| Err(deadline_exceeded()))
+                }
                 None => handled.await,
             };
             let _ = ended.send(outcome);
@@ -176,7 +178,7 @@ impl Responses {
     }
 }
 
-impl Stream for Responses {
+impl Stream for ResponseStream {
     type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

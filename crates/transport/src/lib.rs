@@ -16,13 +16,14 @@
 //! This crate never retries a call, because only the caller knows whether that is safe.
 
 mod client;
+mod coalescer;
 mod codec;
 mod connection;
 mod delay_line;
 mod dial;
-mod elsewhere;
 mod executor;
 mod framing;
+mod handler_task;
 mod hosting;
 mod link;
 mod listener;
@@ -30,15 +31,15 @@ mod neighbors;
 mod read_ahead;
 mod socket;
 mod timeout;
-mod turns;
 mod wan;
 
 pub use client::GrpcTransport;
-pub use elsewhere::in_process;
+pub use handler_task::in_process;
 pub use hosting::Routes;
 pub use listener::{
-    BindError, Bound, ClientLimits, ClientOptions, Door, Listener, Page, Pages, raise_open_files_limit,
+    BindError, BoundSocket, ClientLimits, ClientOptions, Listener, ListenerKind, Page, Pages,
+    raise_open_files_limit,
 };
-pub use neighbors::{Joined, Neighbors};
+pub use neighbors::{InProcessRegistration, InProcessTransport};
 pub use socket::{Accept, Dial, Socket};
 pub use wan::{Wan, WanBytes};

@@ -14,7 +14,9 @@ use http::uri::{Authority, Scheme};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-use trunkline_types::limits::{OVERLOAD_RETRY, REDIAL_FIRST, REDIAL_MAX, STREAMS_PER_CONNECTION_MAX};
+use trunkline_types::limits::{
+    OVERLOAD_RETRY, RECONNECT_BACKOFF_MAX, RECONNECT_BACKOFF_MIN, STREAMS_PER_CONNECTION_MAX,
+};
 use trunkline_wire::status;
 
 use crate::connection::{Connection, unreachable};
@@ -24,28 +26,28 @@ use crate::dial::{DialError, Dialer};
 const TIMEOUT_REMEMBERED_FOR: Duration = Duration::from_secs(10);
 
 /// The result of a connection attempt, or `None` while it is running.
-type Outcome = Option<Result<Connection, Status>>;
+type DialOutcome = Option<Result<Connection, Status>>;
 
 #[derive(Debug)]
 enum State {
     Down {
         failures: u32,
-        until: Instant,
-        why: Option<Status>,
+        retry_at: Instant,
+        error: Option<Status>,
     },
-    Dialing(watch::Receiver<Outcome>),
+    Dialing(watch::Receiver<DialOutcome>),
     /// The peer has timed out. `task` is closed once the task that probes the peer has ended.
     Probing {
-        task: watch::Receiver<Outcome>,
+        task: watch::Receiver<DialOutcome>,
         last_call: Instant,
     },
     Up(Connection),
 }
 
 /// The state of the link from a caller's point of view.
-enum Found {
+enum Availability {
     Up(Connection),
-    Dialing(watch::Receiver<Outcome>),
+    Dialing(watch::Receiver<DialOutcome>),
     Down(Status),
 }
 
@@ -61,7 +63,7 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new(address: Arc<str>, dialer: Dialer) -> Self {
-        let state = State::Down { failures: 0, until: Instant::now(), why: None };
+        let state = State::Down { failures: 0, retry_at: Instant::now(), error: None };
         let slots = Arc::new(Semaphore::new(STREAMS_PER_CONNECTION_MAX as usize));
         let authority = address.parse().unwrap_or_else(|_| Authority::from_static("invalid"));
         let origin = Uri::builder().scheme(Scheme::HTTP).authority(authority).path_and_query("/").build();
@@ -83,17 +85,17 @@ impl Link {
 
     /// Returns a connection that is not known to be closed, dialing if necessary.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<Connection, Status> {
-        let mut dialing = match self.find() {
-            Found::Up(connection) => return Ok(connection),
-            Found::Down(why) => return Err(why),
-            Found::Dialing(dialing) => dialing,
+        let mut dialing = match self.availability() {
+            Availability::Up(connection) => return Ok(connection),
+            Availability::Down(error) => return Err(error),
+            Availability::Dialing(dialing) => dialing,
         };
         let outcome = dialing.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
         outcome.unwrap_or_else(|| Err(unreachable(&self.address, "the process is shutting down")))
     }
 
     /// Returns the error for a call whose deadline passed before there was a connection.
-    pub(crate) fn too_late(&self) -> Status {
+    pub(crate) fn connect_timed_out(&self) -> Status {
         unreachable(&self.address, "no connection before the deadline")
     }
 
@@ -101,35 +103,35 @@ impl Link {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(self: &Arc<Self>) -> Found {
+    fn availability(self: &Arc<Self>) -> Availability {
         let mut state = self.state();
         let failures = match &mut *state {
-            State::Up(connection) if !connection.is_closed() => return Found::Up(connection.clone()),
+            State::Up(connection) if !connection.is_closed() => return Availability::Up(connection.clone()),
             State::Up(closed) if closed.timed_out_at().is_some_and(is_remembered) => {
                 *state = self.probe();
-                return Found::Down(self.unresponsive());
+                return Availability::Down(self.unresponsive());
             }
             // A closed channel means that the dialing task has ended together with its process.
             State::Dialing(dialing) if dialing.has_changed().is_ok() => {
-                return Found::Dialing(dialing.clone());
+                return Availability::Dialing(dialing.clone());
             }
             State::Probing { task, last_call } if task.has_changed().is_ok() => {
                 *last_call = Instant::now();
-                return Found::Down(self.unresponsive());
+                return Availability::Down(self.unresponsive());
             }
-            State::Down { until, why: Some(why), .. } if Instant::now() < *until => {
-                return Found::Down(why.clone());
+            State::Down { retry_at, error: Some(error), .. } if Instant::now() < *retry_at => {
+                return Availability::Down(error.clone());
             }
             State::Down { failures, .. } => *failures,
             State::Up(_) | State::Dialing(_) | State::Probing { .. } => 0,
         };
         let dialing = self.dial(failures);
         *state = State::Dialing(dialing.clone());
-        Found::Dialing(dialing)
+        Availability::Dialing(dialing)
     }
 
-    fn dial(self: &Arc<Self>, failures: u32) -> watch::Receiver<Outcome> {
-        let (told, dialing) = watch::channel(None);
+    fn dial(self: &Arc<Self>, failures: u32) -> watch::Receiver<DialOutcome> {
+        let (outcome_tx, dialing) = watch::channel(None);
         let link = self.clone();
         self.dialer.process.spawn("dial", async move {
             let result = link.dialer.connect(&link.address, false).await;
@@ -137,11 +139,11 @@ impl Link {
             let (next, outcome) = match result {
                 Ok(connection) => (State::Up(connection.clone()), Ok(connection)),
                 Err(DialError::TimedOut) => (link.probe(), Err(link.unresponsive())),
-                Err(DialError::Failed(why)) => (link.down(failures, why.clone()), Err(why)),
+                Err(DialError::Failed(error)) => (link.down(failures, error.clone()), Err(error)),
             };
             *state = next;
             drop(state);
-            told.send_replace(Some(outcome));
+            outcome_tx.send_replace(Some(outcome));
         });
         dialing
     }
@@ -155,8 +157,8 @@ impl Link {
             let next = loop {
                 match link.dialer.connect(&link.address, true).await {
                     Ok(connection) => break State::Up(connection),
-                    Err(DialError::Failed(why)) => break link.down(0, why),
-                    Err(DialError::TimedOut) if link.is_in_use() => sleep(link.pause(0)).await,
+                    Err(DialError::Failed(error)) => break link.down(0, error),
+                    Err(DialError::TimedOut) if link.is_in_use() => sleep(link.backoff(0)).await,
                     Err(DialError::TimedOut) => return,
                 }
             };
@@ -169,9 +171,9 @@ impl Link {
         matches!(*self.state(), State::Probing { last_call, .. } if is_remembered(last_call))
     }
 
-    fn down(&self, failures: u32, why: Status) -> State {
-        let until = Instant::now() + self.pause(failures);
-        State::Down { failures: failures.saturating_add(1), until, why: Some(why) }
+    fn down(&self, failures: u32, error: Status) -> State {
+        let retry_at = Instant::now() + self.backoff(failures);
+        State::Down { failures: failures.saturating_add(1), retry_at, error: Some(error) }
     }
 
     fn unresponsive(&self) -> Status {
@@ -179,8 +181,8 @@ impl Link {
     }
 
     /// Returns an exponential backoff delay whose upper half is random.
-    fn pause(&self, failures: u32) -> Duration {
-        let half = REDIAL_FIRST.saturating_mul(1 << failures.min(10)).min(REDIAL_MAX) / 2;
+    fn backoff(&self, failures: u32) -> Duration {
+        let half = RECONNECT_BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(RECONNECT_BACKOFF_MAX) / 2;
         let jitter =
             self.dialer.process.random() % u64::try_from(half.as_micros()).unwrap_or(u64::MAX).max(1);
         half + Duration::from_micros(jitter)
@@ -199,7 +201,7 @@ mod tests {
     use futures::future::BoxFuture;
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
     use trunkline_runtime::OsProcess;
-    use trunkline_types::limits::{CONNECT_TIMEOUT, SILENCE_MAX};
+    use trunkline_types::limits::{CONNECT_TIMEOUT, DEFAULT_FAILURE_TIMEOUT};
 
     use super::*;
     use crate::socket::{Dial, Socket};
@@ -244,7 +246,7 @@ mod tests {
         let peer = Arc::new(Paused::default());
         let link = link(peer.clone());
         link.connection().await.unwrap();
-        sleep(SILENCE_MAX + Duration::from_millis(10)).await;
+        sleep(DEFAULT_FAILURE_TIMEOUT + Duration::from_millis(10)).await;
         assert_fails_fast(&link).await;
 
         let dials = peer.0.lock().unwrap().len();

@@ -18,14 +18,14 @@ use trunkline_types::limits::CONNECTIONS_PER_LISTENER_MAX;
 
 use crate::hosting::Routes;
 use crate::listener::connections::Connections;
-use crate::listener::door::Entrance;
+use crate::listener::dispatch::RequestDispatcher;
 use crate::socket::{Accept, Socket};
 
 pub(crate) mod connections;
-mod door;
+mod dispatch;
 mod health;
 pub(crate) mod limits;
-mod opening;
+mod preface_timeout;
 mod serving;
 
 pub use limits::{ClientLimits, ClientOptions};
@@ -35,7 +35,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kind of traffic that a listener accepts. Selects reflection, the limits and the HTTP pages.
 #[derive(Clone, Debug)]
-pub enum Door {
+pub enum ListenerKind {
     /// Calls from other nodes.
     Internal,
     /// Calls from clients, with server reflection and limits on calls and memory.
@@ -94,14 +94,14 @@ pub struct Listener {
 
 /// A TCP socket that is bound but not served yet. Incoming connections wait in its backlog.
 #[derive(Debug)]
-pub struct Bound(TcpListener);
+pub struct BoundSocket(TcpListener);
 
-impl Bound {
+impl BoundSocket {
     /// Binds `address`, given as `HOST:PORT`. Port 0 selects a free port.
     ///
     /// # Errors
     /// Returns [`BindError`] if binding fails, for example because the port is in use.
-    pub async fn to(address: &str) -> Result<Self, BindError> {
+    pub async fn bind(address: &str) -> Result<Self, BindError> {
         let bound = TcpListener::bind(address).await;
         bound.map(Self).map_err(|source| BindError { address: address.to_owned(), source })
     }
@@ -115,7 +115,7 @@ impl Bound {
     }
 }
 
-impl Accept for Bound {
+impl Accept for BoundSocket {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>> {
         Box::pin(async {
             let (stream, _) = self.0.accept().await?;
@@ -144,18 +144,18 @@ impl Listener {
     /// run as tasks of `process`.
     pub fn serve(
         bound: impl Accept,
-        door: Door,
+        kind: ListenerKind,
         routes: Routes,
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         process: &Process,
     ) -> Self {
         let connections = Arc::new(Semaphore::new(CONNECTIONS_PER_LISTENER_MAX as usize));
         let draining = watch::Sender::new(false);
-        let limits = if let Door::Clients(limits) = &door { Some(limits.clone()) } else { None };
+        let limits = if let ListenerKind::Clients(limits) = &kind { Some(limits.clone()) } else { None };
         let open = Connections::new(process.clone(), limits);
-        let entrance = Arc::new(Entrance::new(door, routes, healthy, process.clone()));
+        let dispatcher = Arc::new(RequestDispatcher::new(kind, routes, healthy, process.clone()));
         let accepting =
-            accept(bound, entrance, open, connections.clone(), draining.subscribe(), process.clone());
+            accept(bound, dispatcher, open, connections.clone(), draining.subscribe(), process.clone());
         let accepting = Some(process.spawn("listener", accepting).abort_on_drop());
         Self { draining, connections, accepting }
     }
@@ -171,7 +171,7 @@ impl Listener {
 
 async fn accept(
     mut listener: impl Accept,
-    entrance: Arc<Entrance>,
+    dispatcher: Arc<RequestDispatcher>,
     open: Arc<Connections>,
     connections: Arc<Semaphore>,
     draining: watch::Receiver<bool>,
@@ -192,7 +192,7 @@ async fn accept(
             continue;
         };
         let served =
-            serving::serve(socket, entrance.clone(), registration.connection.clone(), draining.clone());
+            serving::serve(socket, dispatcher.clone(), registration.connection.clone(), draining.clone());
         process.spawn("served connection", async move {
             tokio::select! {
                 biased;

@@ -21,20 +21,20 @@ use trunkline_types::limits::{
 };
 use trunkline_wire::{Status, status};
 
-use crate::elsewhere::elsewhere;
-use crate::hosting::{FAR_AWAY, Responses, Routes, too_large, too_late};
+use crate::handler_task::run_in_process;
+use crate::hosting::{NO_DEADLINE_TIMEOUT, ResponseStream, Routes, deadline_exceeded, too_large};
 
 const SLOTS: u32 = STREAMS_PER_CONNECTION_MAX;
 
-type Known = Arc<RwLock<BTreeMap<Arc<str>, Neighbor>>>;
+type NodeRegistry = Arc<RwLock<BTreeMap<Arc<str>, LocalNode>>>;
 
 /// The nodes of this OS process that can be called in memory, by the address of their internal listener.
 /// Clones share the registry.
 #[derive(Clone, Debug, Default)]
-pub struct Neighbors(Known);
+pub struct InProcessTransport(NodeRegistry);
 
 #[derive(Clone, Debug)]
-struct Neighbor {
+struct LocalNode {
     datacenter: DatacenterName,
     routes: Routes,
     process: Process,
@@ -44,13 +44,13 @@ struct Neighbor {
 
 /// Keeps a node reachable through [`InProcessTransport`] until it is dropped.
 #[derive(Debug)]
-pub struct Joined {
-    known: Known,
+pub struct InProcessRegistration {
+    registry: NodeRegistry,
     address: Arc<str>,
     slots: Arc<Semaphore>,
 }
 
-impl Neighbors {
+impl InProcessTransport {
     /// Registers a node under `address`. Calls to `routes` run as tasks of `process`.
     pub fn join(
         &self,
@@ -58,26 +58,26 @@ impl Neighbors {
         address: &str,
         routes: Routes,
         process: Process,
-    ) -> Joined {
+    ) -> InProcessRegistration {
         let (address, slots) = (Arc::from(address), Arc::new(Semaphore::new(SLOTS as usize)));
-        let neighbor = Neighbor { datacenter, routes, process, slots: slots.clone() };
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(Arc::clone(&address), neighbor);
-        Joined { known: self.0.clone(), address, slots }
+        let node = LocalNode { datacenter, routes, process, slots: slots.clone() };
+        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(Arc::clone(&address), node);
+        InProcessRegistration { registry: self.0.clone(), address, slots }
     }
 
     /// Returns the transport for a node in `datacenter`. It calls the registered nodes of that datacenter in
     /// memory, and uses `fallback` for all others.
-    pub fn transport(&self, datacenter: DatacenterName, far: impl Transport) -> impl Transport {
-        Near { neighbors: self.clone(), datacenter, far }
+    pub fn transport(&self, datacenter: DatacenterName, fallback: impl Transport) -> impl Transport {
+        LocalFirstTransport { local: self.clone(), datacenter, fallback }
     }
 
-    fn find(&self, datacenter: &DatacenterName, address: &str) -> Option<Neighbor> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        known.get(address).filter(|neighbor| neighbor.datacenter == *datacenter).cloned()
+    fn find(&self, datacenter: &DatacenterName, address: &str) -> Option<LocalNode> {
+        let registry = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        registry.get(address).filter(|node| node.datacenter == *datacenter).cloned()
     }
 }
 
-impl Joined {
+impl InProcessRegistration {
     /// Stops accepting calls, and waits until `deadline` for those in flight.
     pub async fn leave(self, deadline: Instant) {
         let slots = self.slots.clone();
@@ -86,23 +86,23 @@ impl Joined {
     }
 }
 
-impl Drop for Joined {
+impl Drop for InProcessRegistration {
     fn drop(&mut self) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut registry = self.registry.write().unwrap_or_else(PoisonError::into_inner);
         // Another node may have registered the same address in the meantime.
-        if known.get(&self.address).is_some_and(|there| Arc::ptr_eq(&there.slots, &self.slots)) {
-            known.remove(&self.address);
+        if registry.get(&self.address).is_some_and(|node| Arc::ptr_eq(&node.slots, &self.slots)) {
+            registry.remove(&self.address);
         }
     }
 }
 
-struct Near<T> {
-    neighbors: Neighbors,
+struct LocalFirstTransport<T> {
+    local: InProcessTransport,
     datacenter: DatacenterName,
-    far: T,
+    fallback: T,
 }
 
-impl<T: Transport> Transport for Near<T> {
+impl<T: Transport> Transport for LocalFirstTransport<T> {
     fn call(
         &self,
         to: &Peer,
@@ -110,9 +110,9 @@ impl<T: Transport> Transport for Near<T> {
         request: Bytes,
         options: CallOptions,
     ) -> BoxFuture<'static, Result<Bytes, Status>> {
-        match self.neighbors.find(&self.datacenter, &to.address) {
-            Some(neighbor) => Box::pin(neighbor.call(path, request, options)),
-            None => self.far.call(to, path, request, options),
+        match self.local.find(&self.datacenter, &to.address) {
+            Some(node) => Box::pin(node.call(path, request, options)),
+            None => self.fallback.call(to, path, request, options),
         }
     }
 
@@ -122,14 +122,14 @@ impl<T: Transport> Transport for Near<T> {
         path: &'static str,
         options: CallOptions,
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
-        match self.neighbors.find(&self.datacenter, &to.address) {
-            Some(neighbor) => Box::pin(std::future::ready(neighbor.open(path, options))),
-            None => self.far.open(to, path, options),
+        match self.local.find(&self.datacenter, &to.address) {
+            Some(node) => Box::pin(std::future::ready(node.open(path, options))),
+            None => self.fallback.open(to, path, options),
         }
     }
 }
 
-impl Neighbor {
+impl LocalNode {
     fn slot(&self) -> Result<OwnedSemaphorePermit, Status> {
         let slot = self.slots.clone().try_acquire_owned();
         slot.map_err(|_| status::overloaded("too many calls to this node are in flight", OVERLOAD_RETRY))
@@ -139,22 +139,24 @@ impl Neighbor {
         let now = Instant::now();
         let deadline = options.deadline.unwrap_or(now + DEADLINE_DEFAULT).min(now + DEADLINE_MAX);
         if deadline <= now {
-            return Err(too_late());
+            return Err(deadline_exceeded());
         }
         let _slot = self.slot()?;
-        let Handler::Unary(handler) = self.routes.find(path)? else { return Err(of_another_kind(path)) };
+        let Handler::Unary(handler) = self.routes.find(path)? else { return Err(wrong_method_kind(path)) };
         let context = CallContext { deadline, trace: options.trace, meter: None };
-        let answer = elsewhere(handler(context, fitting(request)?), self.process);
-        timeout_at(deadline, answer).await.unwrap_or_else(|_| Err(too_late())).and_then(fitting)
+        let response = run_in_process(handler(context, check_size(request)?), self.process);
+        timeout_at(deadline, response).await.unwrap_or_else(|_| Err(deadline_exceeded())).and_then(check_size)
     }
 
     fn open(self, path: &'static str, options: CallOptions) -> Result<RawStream, Status> {
         let slot = self.slot()?;
-        let Handler::Streaming(handler) = self.routes.find(path)? else { return Err(of_another_kind(path)) };
-        let deadline = options.deadline.unwrap_or_else(|| Instant::now() + FAR_AWAY);
+        let Handler::Streaming(handler) = self.routes.find(path)? else {
+            return Err(wrong_method_kind(path));
+        };
+        let deadline = options.deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT);
         let context = CallContext { deadline, trace: options.trace, meter: None };
         let (sender, requests) = mpsc::channel(STREAM_QUEUE_MAX);
-        let requests = ReceiverStream::new(requests).map(fitting).boxed();
+        let requests = ReceiverStream::new(requests).map(check_size).boxed();
         let handled = |responder| -> BoxFuture<'static, _> {
             let handled = handler(context, requests, responder);
             Box::pin(async move {
@@ -162,16 +164,16 @@ impl Neighbor {
                 handled.await
             })
         };
-        let responses = Responses::of(handled, options.deadline, STREAM_QUEUE_MAX, &self.process);
-        Ok(RawStream { sender, receiver: responses.map(|frame| frame.and_then(fitting)).boxed() })
+        let responses = ResponseStream::spawn(handled, options.deadline, STREAM_QUEUE_MAX, &self.process);
+        Ok(RawStream { sender, receiver: responses.map(|frame| frame.and_then(check_size)).boxed() })
     }
 }
 
 /// Enforces the same size limit as gRPC.
-fn fitting(frame: Bytes) -> Result<Bytes, Status> {
+fn check_size(frame: Bytes) -> Result<Bytes, Status> {
     if frame.len() <= FRAME_BYTES_MAX { Ok(frame) } else { Err(Status::out_of_range(too_large())) }
 }
 
-fn of_another_kind(path: &str) -> Status {
+fn wrong_method_kind(path: &str) -> Status {
     Status::internal(format!("{path} is a unary method called as a stream, or the reverse"))
 }

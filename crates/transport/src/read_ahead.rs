@@ -66,8 +66,8 @@ async fn forward(call: &Call, body: &mut Incoming, frames: &Frames) -> Result<()
         if window.is_none() && queue.available_permits() < bytes as usize {
             window = Some(call.reserve_unread(CLIENT_STREAM_WINDOW_BYTES as usize)?);
         }
-        let place = queue.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+        let permit = queue.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
         // A slice would keep the connection's whole read buffer allocated.
-        let _ = frames.try_send(Ok(counted(Bytes::copy_from_slice(&data), (reservation, place))));
+        let _ = frames.try_send(Ok(counted(Bytes::copy_from_slice(&data), (reservation, permit))));
     }
 }

@@ -25,8 +25,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_eight_digits_and_a_unit() {
-        for (text, wanted) in [
+    fn parses_digits_and_unit() {
+        for (text, expected) in [
             ("250m", Some(Duration::from_millis(250))),
             ("99999999n", Some(Duration::from_nanos(99_999_999))),
             ("2H", Some(Duration::from_secs(7_200))),
@@ -40,7 +40,7 @@ mod tests {
             ("-1S", None),
             ("1é", None),
         ] {
-            assert_eq!(parse(text), wanted, "{text:?}");
+            assert_eq!(parse(text), expected, "{text:?}");
         }
     }
 }

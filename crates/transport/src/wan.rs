@@ -12,7 +12,7 @@ use trunkline_types::DatacenterName;
 
 /// One direction of the link between two datacenters.
 #[derive(Debug)]
-pub(crate) struct Way {
+pub(crate) struct WanLink {
     /// Half of the round trip.
     delay: Duration,
     /// The bandwidth of each connection in bytes per second, or `None` for unlimited.
@@ -21,7 +21,7 @@ pub(crate) struct Way {
     bytes: AtomicU64,
 }
 
-impl Way {
+impl WanLink {
     pub(crate) fn new(delay: Duration, rate: Option<u64>) -> Self {
         Self { delay, rate, cut: watch::Sender::new(false), bytes: AtomicU64::new(0) }
     }
@@ -36,13 +36,13 @@ impl Way {
     }
 
     /// Resolves once the link is not partitioned.
-    pub(crate) async fn whole(&self) {
+    pub(crate) async fn wait_until_up(&self) {
         let mut cut = self.cut.subscribe();
         // This cannot fail, because `self` owns the sender.
         let _ = cut.wait_for(|cut| !cut).await;
     }
 
-    pub(crate) fn count(&self, bytes: usize) {
+    pub(crate) fn record_bytes(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -51,16 +51,16 @@ impl Way {
     }
 
     /// Waits for one round trip, like a TCP handshake. Stalls while either direction is partitioned.
-    pub(crate) async fn handshake(&self, back: &Self) {
-        self.whole().await;
+    pub(crate) async fn handshake(&self, inbound: &Self) {
+        self.wait_until_up().await;
         sleep(self.delay).await;
-        back.whole().await;
-        sleep(back.delay).await;
+        inbound.wait_until_up().await;
+        sleep(inbound.delay).await;
     }
 }
 
 /// The outbound and the inbound direction.
-pub(crate) type Ways = (Arc<Way>, Arc<Way>);
+pub(crate) type WanLinkPair = (Arc<WanLink>, Arc<WanLink>);
 
 /// The traffic from one datacenter to another since the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,8 +78,8 @@ pub struct WanBytes {
 /// An emulated WAN: the links between datacenters, and the datacenter of each address.
 #[derive(Debug)]
 pub struct Wan {
-    ways: BTreeMap<(DatacenterName, DatacenterName), Arc<Way>>,
-    places: RwLock<BTreeMap<String, DatacenterName>>,
+    links: BTreeMap<(DatacenterName, DatacenterName), Arc<WanLink>>,
+    datacenter_of: RwLock<BTreeMap<String, DatacenterName>>,
     cut: Mutex<BTreeSet<DatacenterName>>,
 }
 
@@ -90,26 +90,26 @@ impl Wan {
         round_trips: impl IntoIterator<Item = (DatacenterName, DatacenterName, Duration)>,
         bytes_per_second: Option<u64>,
     ) -> Self {
-        let mut ways = BTreeMap::new();
+        let mut links = BTreeMap::new();
         for (a, b, round_trip) in round_trips {
             for pair in [(a.clone(), b.clone()), (b, a)] {
-                ways.insert(pair, Arc::new(Way::new(round_trip / 2, bytes_per_second)));
+                links.insert(pair, Arc::new(WanLink::new(round_trip / 2, bytes_per_second)));
             }
         }
-        Self { ways, places: RwLock::default(), cut: Mutex::default() }
+        Self { links, datacenter_of: RwLock::default(), cut: Mutex::default() }
     }
 
     /// Records that `address` is in `datacenter`.
-    pub fn place(&self, address: impl Into<String>, datacenter: DatacenterName) {
-        self.places.write().unwrap_or_else(PoisonError::into_inner).insert(address.into(), datacenter);
+    pub fn add_address(&self, address: impl Into<String>, datacenter: DatacenterName) {
+        self.datacenter_of.write().unwrap_or_else(PoisonError::into_inner).insert(address.into(), datacenter);
     }
 
     /// Returns the links to and from `address`, or `None` if it is in the same datacenter or unknown.
-    pub(crate) fn ways(&self, from: &DatacenterName, address: &str) -> Option<Ways> {
-        let to = self.places.read().unwrap_or_else(PoisonError::into_inner).get(address)?.clone();
-        let there = self.ways.get(&(from.clone(), to.clone()))?;
-        let back = self.ways.get(&(to, from.clone()))?;
-        Some((there.clone(), back.clone()))
+    pub(crate) fn links(&self, from: &DatacenterName, address: &str) -> Option<WanLinkPair> {
+        let to = self.datacenter_of.read().unwrap_or_else(PoisonError::into_inner).get(address)?.clone();
+        let outbound = self.links.get(&(from.clone(), to.clone()))?;
+        let inbound = self.links.get(&(to, from.clone()))?;
+        Some((outbound.clone(), inbound.clone()))
     }
 
     /// Partitions a datacenter from all others, which also stalls the bytes in flight. Returns false if the
@@ -133,13 +133,13 @@ impl Wan {
         datacenter: &DatacenterName,
         change: impl FnOnce(&mut BTreeSet<DatacenterName>),
     ) -> bool {
-        if !self.ways.keys().any(|(from, _)| from == datacenter) {
+        if !self.links.keys().any(|(from, _)| from == datacenter) {
             return false;
         }
         let mut cut = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut cut);
-        for ((from, to), way) in &self.ways {
-            way.set_cut(cut.contains(from) || cut.contains(to));
+        for ((from, to), link) in &self.links {
+            link.set_cut(cut.contains(from) || cut.contains(to));
         }
         true
     }
@@ -151,13 +151,13 @@ impl Wan {
 
     /// Returns the traffic of each direction, sorted by sending and receiving datacenter.
     pub fn bytes(&self) -> Vec<WanBytes> {
-        let row = |((from, to), way): (&(DatacenterName, DatacenterName), &Arc<Way>)| WanBytes {
+        let row = |((from, to), link): (&(DatacenterName, DatacenterName), &Arc<WanLink>)| WanBytes {
             from: from.clone(),
             to: to.clone(),
-            bytes: way.bytes.load(Ordering::Relaxed),
-            delay: way.delay,
+            bytes: link.bytes.load(Ordering::Relaxed),
+            delay: link.delay,
         };
-        self.ways.iter().map(row).collect()
+        self.links.iter().map(row).collect()
     }
 }
 
@@ -168,26 +168,27 @@ mod tests {
     fn wan() -> Wan {
         let pair = |a: &str, b: &str, ms| (a.into(), b.into(), Duration::from_millis(ms));
         let wan = Wan::new([pair("nyc", "mci", 33), pair("nyc", "sea", 70), pair("mci", "sea", 72)], None);
-        wan.place("127.0.0.1:7304", "sea".into());
-        wan.place("127.0.0.1:7204", "mci".into());
+        wan.add_address("127.0.0.1:7304", "sea".into());
+        wan.add_address("127.0.0.1:7204", "mci".into());
         wan
     }
 
     fn is_cut(wan: &Wan, from: &str, to: &str) -> bool {
-        *wan.ways[&(from.into(), to.into())].cut.borrow()
+        *wan.links[&(from.into(), to.into())].cut.borrow()
     }
 
     #[test]
-    fn each_way_takes_half_of_the_round_trip_and_none_lies_within_a_datacenter() {
+    fn delay_is_half_the_round_trip() {
         let wan = wan();
-        let (there, back) = wan.ways(&"nyc".into(), "127.0.0.1:7304").expect("sea is another datacenter");
-        assert_eq!((there.delay, back.delay), (Duration::from_millis(35), Duration::from_millis(35)));
-        assert!(wan.ways(&"sea".into(), "127.0.0.1:7304").is_none());
-        assert!(wan.ways(&"nyc".into(), "127.0.0.1:9").is_none());
+        let (outbound, inbound) =
+            wan.links(&"nyc".into(), "127.0.0.1:7304").expect("sea is another datacenter");
+        assert_eq!((outbound.delay, inbound.delay), (Duration::from_millis(35), Duration::from_millis(35)));
+        assert!(wan.links(&"sea".into(), "127.0.0.1:7304").is_none());
+        assert!(wan.links(&"nyc".into(), "127.0.0.1:9").is_none());
     }
 
     #[test]
-    fn healing_one_of_two_leaves_the_link_between_them_cut() {
+    fn heal_keeps_other_partitions() {
         let wan = wan();
         assert!(wan.cut(&"sea".into()) && wan.cut(&"mci".into()) && wan.heal(&"sea".into()));
         assert!(is_cut(&wan, "sea", "mci") && is_cut(&wan, "mci", "nyc"));
@@ -196,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_spreads_bytes_over_time() {
+    fn rate_spreads_bytes_over_time() {
         let now = Instant::now();
-        let way = Way::new(Duration::from_millis(10), Some(1_000));
-        let first = way.due(now, now, 100);
+        let link = WanLink::new(Duration::from_millis(10), Some(1_000));
+        let first = link.due(now, now, 100);
         assert_eq!(first - now, Duration::from_millis(110));
-        assert_eq!(way.due(now, first, 50) - now, Duration::from_millis(160));
-        let fast = Way::new(Duration::from_millis(10), None);
+        assert_eq!(link.due(now, first, 50) - now, Duration::from_millis(160));
+        let fast = WanLink::new(Duration::from_millis(10), None);
         assert_eq!(fast.due(now, now, 1_000_000) - now, Duration::from_millis(10));
     }
 }

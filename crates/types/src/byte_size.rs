@@ -51,16 +51,16 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let refused = || format!("{text:?} is not a size; write for example 5000, 64MiB or 1GB");
+        let invalid = || format!("{text:?} is not a size; write for example 5000, 64MiB or 1GB");
         let trimmed = text.trim();
         let digits = trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(trimmed.len());
         let (number, unit) = trimmed.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| refused())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let size = match unit.trim_start() {
             "" | "B" => 1,
-            unit => UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(refused)?.1,
+            unit => UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?.1,
         };
-        number.checked_mul(size).map(Self).ok_or_else(refused)
+        number.checked_mul(size).map(Self).ok_or_else(invalid)
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_as_people_write_them() {
+    fn parses_sizes_with_units() {
         for (text, bytes) in [
             ("0", 0),
             ("5000", 5_000),
@@ -119,14 +119,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_size_is_refused() {
+    fn rejects_invalid_sizes() {
         for text in ["", "MiB", "-1", "1.5GiB", "64mib", "99999999999GiB"] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
     }
 
     #[test]
-    fn a_size_is_written_so_that_it_reads_the_same() {
+    fn display_round_trips() {
         for bytes in [0, 1, 1_000, 1 << 10, 3 << 20, (1 << 30) + 1, 5 << 40] {
             assert_eq!(ByteSize(bytes).to_string().parse(), Ok(ByteSize(bytes)));
         }

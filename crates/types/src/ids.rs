@@ -105,14 +105,14 @@ hexadecimal! {
 
 /// Identifies one start of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Boot {
+pub struct Incarnation {
     /// Increases with each start and is fsynced before use, so it shows which of two incarnations is newer.
     pub counter: u32,
     /// A random value that exposes a copied or rolled-back data directory, which would repeat a counter.
     pub random: u64,
 }
 
-impl fmt::Display for Boot {
+impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{:016x}", self.counter, self.random)
     }
@@ -159,22 +159,22 @@ impl Lane {
 ///
 /// The log has a single writer. It never grows after that process has ended or has started the next ordinal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LogName {
+pub struct LogId {
     /// The bucket of all records in the log.
     pub bucket: Bucket,
     /// The store that writes the log.
     pub node: NodeId,
     /// The incarnation of that store.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
     /// Whether the log holds small records or the records of large payloads.
     pub lane: Lane,
     /// The log's position among this incarnation's logs for the bucket and lane.
     pub ordinal: Ordinal,
 }
 
-impl fmt::Display for LogName {
+impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}/{}.{}", self.bucket, self.node, self.boot, self.lane, self.ordinal)
+        write!(f, "{}/{}/{}/{}.{}", self.bucket, self.node, self.incarnation, self.lane, self.ordinal)
     }
 }
 
@@ -259,12 +259,12 @@ pub struct ProducerId(pub [u8; 16]);
 
 impl ProducerId {
     /// The prefix of the IDs that client libraries generate automatically.
-    pub const DRAWN: [u8; 4] = [0xff; 4];
+    pub const GENERATED_PREFIX: [u8; 4] = [0xff; 4];
 
     /// Returns `true` if a client library generated this ID to make its retries idempotent. Such producers
     /// expire sooner.
-    pub fn is_drawn(&self) -> bool {
-        self.0.starts_with(&Self::DRAWN)
+    pub fn is_generated(&self) -> bool {
+        self.0.starts_with(&Self::GENERATED_PREFIX)
     }
 }
 
@@ -283,14 +283,14 @@ impl fmt::Debug for ProducerId {
 /// A message's deduplication key: a producer ID and a sequence number. A later message with the same key in
 /// the same topic is a duplicate. For a run of messages, this is the key of the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Produced {
+pub struct ProducerSeq {
     /// The producer that pushed the message.
     pub producer: ProducerId,
     /// The producer's sequence number, from 1 to `limits::PRODUCER_SEQUENCE_MAX`.
     pub sequence: u64,
 }
 
-impl Produced {
+impl ProducerSeq {
     /// Returns the key that is `count` sequence numbers later.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
@@ -303,13 +303,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_id_tells_its_bucket_and_counter() {
+    fn topic_id_packs_counter_and_bucket() {
         let id = TopicId::new(77, Bucket(65_535));
         assert_eq!((id.counter(), id.bucket()), (77, Bucket(65_535)));
     }
 
     #[test]
-    fn a_group_survives_packing() {
+    fn group_id_packing_round_trips() {
         for group in [GroupId::MAP, GroupId::ordering(63), GroupId::position(65_535)] {
             assert_eq!(GroupId::from_u32(group.to_u32()), Some(group));
         }

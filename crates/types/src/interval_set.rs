@@ -69,20 +69,20 @@ impl IntervalSet {
             return 0;
         }
         let (mut start, mut end) = (range.start, range.end);
-        let mut known = 0;
+        let mut overlap = 0;
         let first = match self.ranges.range(..=start).next_back() {
-            Some((&before, &its_end)) if its_end >= start => before,
+            Some((&before, &before_end)) if before_end >= start => before,
             _ => start,
         };
         let touched: Vec<(u64, u64)> = self.ranges.range(first..=end).map(|(&s, &e)| (s, e)).collect();
         for (s, e) in touched {
             self.ranges.remove(&s);
-            known += e.min(range.end).saturating_sub(s.max(range.start));
+            overlap += e.min(range.end).saturating_sub(s.max(range.start));
             start = start.min(s);
             end = end.max(e);
         }
         self.ranges.insert(start, end);
-        (range.end - range.start) - known
+        (range.end - range.start) - overlap
     }
 
     /// Removes every integer below `bound`.
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_contained_only_as_a_whole() {
+    fn contains_range_requires_whole_range() {
         let set: IntervalSet = [1..4, 6..9].into_iter().collect();
         assert!(set.contains_range(1..4) && set.contains_range(7..9) && set.contains_range(5..5));
         assert!(!set.contains_range(3..7) && !set.contains_range(0..2));

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_invariant_stands_in_the_architecture() {
+    fn architecture_lists_every_invariant() {
         let text = include_str!("../../../ARCHITECTURE.md");
         for invariant in ALL {
             let line = format!("**{}** {}", invariant.id, invariant.name);

@@ -21,12 +21,12 @@ pub mod receipt;
 
 pub use byte_size::ByteSize;
 pub use ids::{
-    Boot, Bucket, ClientId, ClusterId, FencingToken, Generation, GroupId, GroupKind, Lane, LogName,
-    MessageId, NodeId, Ordinal, Produced, ProducerId, Sequence, TopicId,
+    Bucket, ClientId, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId,
+    MessageId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence, TopicId,
 };
 pub use interval_set::IntervalSet;
 pub use map::{
-    Arrival, ClusterMap, Datacenter, DatacenterName, FEWER_DATACENTERS, Node, Replacement, Role, Standing,
+    ClusterMap, Datacenter, DatacenterName, EXPANSION_FENCE, JoinStage, Node, NodeStatus, Replacement, Role,
 };
 pub use names::{ConsumerName, InvalidName, TopicName};
 pub use receipt::Receipt;

@@ -57,7 +57,7 @@ pub const TOKENS_MAX: usize = 1_000;
 pub const REQUEST_ENTRIES_MAX: usize = 100_000;
 /// Maximum number of tokens in a Pop's `previous` field. It is the most that the preceding response can
 /// contain.
-pub const ECHOED_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
+pub const PREVIOUS_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 /// Length of a producer ID.
 pub const PRODUCER_ID_BYTES: usize = 16;
 /// The highest valid producer sequence number.
@@ -92,12 +92,12 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 pub const PEER_NUMBER_MAX: u64 = 1 << 48;
 /// A stream that receives nothing for this long is closed. This is the default and the minimum of
 /// `timeouts.failure`.
-pub const SILENCE_MAX: Duration = Duration::from_secs(2);
+pub const DEFAULT_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If a stream breaks after being idle for this long, its peer is probably paused or unreachable, and another
 /// one is tried first.
 pub const SUSPECT_AFTER: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
 /// Maximum number of aliases in one direction of a stream. Beyond it, the oldest alias is reassigned.
-pub const SHORT_NUMBERS_MAX: u32 = 1 << 16;
+pub const ALIASES_MAX: u32 = 1 << 16;
 /// Timeout for connecting to another node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -113,9 +113,9 @@ pub const LISTENER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A new connection must send its first bytes within this time, because pings cannot start before that.
 pub const LISTENER_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial backoff before reconnecting to a node.
-pub const REDIAL_FIRST: Duration = Duration::from_millis(50);
+pub const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff before reconnecting to a node.
-pub const REDIAL_MAX: Duration = Duration::from_secs(1);
+pub const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum concurrent HTTP/2 streams on one connection. It exceeds the sum of the listener's call limits, so that long
 /// polls cannot block the acks and pushes that share their connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 1 << 18;
@@ -150,7 +150,7 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 // Ordering.
 
 /// The resolution of commit time. Entries within one step share a timestamp, which only the first of them carries.
-pub const ORDER_TIME_STEP: Duration = Duration::from_millis(100);
+pub const COMMIT_TIME_STEP: Duration = Duration::from_millis(100);
 /// Clocks that differ by no more than this are considered to agree.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 /// A larger jump of the voters' clocks is reported to the operator.
@@ -171,26 +171,26 @@ pub const ASSIGNMENTS_IN_FLIGHT_MAX: usize = 256;
 pub const OPEN_LOGS_PER_GROUP_MAX: usize = 1 << 20;
 /// Number of event runs that a group retains after they are durable in stores, so that a lagging store can
 /// catch up.
-pub const FACT_RUNS_KEPT: usize = 1 << 14;
+pub const EVENT_RUNS_KEPT: usize = 1 << 14;
 /// Maximum number of event runs that a group retains. At this limit, the leader stops ordering until stores
 /// have made them durable.
-pub const FACT_RUNS_MAX: usize = 1 << 22;
+pub const EVENT_RUNS_MAX: usize = 1 << 22;
 /// Maximum number of event runs in one message to a store. A message always holds at least one entry's
 /// events.
-pub const FACTS_MESSAGE_RUNS_MAX: usize = 4_096;
+pub const EVENTS_MESSAGE_RUNS_MAX: usize = 4_096;
 /// Maximum size of the events in one message to a store. A message always holds at least one entry's events.
-pub const FACTS_MESSAGE_BYTES_MAX: usize = MIB;
+pub const EVENTS_MESSAGE_BYTES_MAX: usize = MIB;
 /// A batch on a session or forwarding stream is full once it reaches this size.
-pub const WORDS_BYTES_MAX: usize = MIB;
+pub const SESSION_BATCH_BYTES_MAX: usize = MIB;
 /// Maximum size of one message of a topic listing or an index copy. A message always holds at least one item.
 pub const PAGE_BYTES_MAX: usize = MIB;
 /// Maximum number of reports queued for one group's leader or on one forwarding stream. Further reports are
 /// dropped, and the next digest detects the loss.
-pub const RELAY_QUEUE_MAX: usize = 1_024;
+pub const FORWARD_QUEUE_MAX: usize = 1_024;
 /// Maximum number of times that a report is forwarded from voter to voter.
-pub const RELAY_HOPS_MAX: u32 = 2;
+pub const FORWARD_HOPS_MAX: u32 = 2;
 /// The interval between a store's progress reports.
-pub const HELD_INTERVAL: Duration = Duration::from_secs(1);
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// A coordinator assumes an outage if replication of its records to other datacenters makes no progress for
 /// this long. After the outage, new records may overtake the backlog.
 pub const OVERTAKE_AFTER: Duration = Duration::from_secs(5);
@@ -211,19 +211,19 @@ pub const RETENTION_BYTES_MIN: u64 = MIB as u64;
 /// Maximum retention size of a topic.
 pub const RETENTION_BYTES_MAX: u64 = 1 << 50;
 /// Maximum factor by which a topic may extend its retention for unacknowledged messages.
-pub const RETAIN_UNTIL_ACKNOWLEDGED_TIMES_MAX: u32 = 1_000;
+pub const RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX: u32 = 1_000;
 /// Maximum number of topics in one trim entry.
 pub const TRIM_TOPICS_MAX: usize = 1_024;
 /// Maximum number of topics that a leader checks for trimming per second.
-pub const TRIM_TOPICS_LOOKED_AT: usize = 1 << 14;
+pub const TRIM_TOPICS_CHECKED_MAX: usize = 1 << 14;
 /// Maximum number of topics for which a leader requests subscription positions at once.
-pub const POSITIONS_ASKED_MAX: usize = 256;
+pub const POSITION_QUERIES_MAX: usize = 256;
 /// Maximum number of subscriptions whose acknowledgements are committed in one call.
 pub const COMMITS_PER_CALL_MAX: usize = 256;
 /// Maximum number of changed topics in a store's once-per-second progress report.
-pub const HELD_TOPICS_MAX: usize = 512;
+pub const PROGRESS_TOPICS_MAX: usize = 512;
 /// Number of unchanged topics that each progress report repeats, in rotation.
-pub const HELD_TOPICS_AGAIN: usize = 16;
+pub const PROGRESS_TOPICS_REPEATED: usize = 16;
 
 // Producers.
 
@@ -240,14 +240,14 @@ pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
 pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_600);
 /// Like [`PRODUCER_KEPT_MIN`], for generated producer IDs. It is longer than any client retries a push.
 /// Kafka's `producer.id.expiration.ms` is also one day.
-pub const PRODUCER_DRAWN_KEPT_MIN: Duration = Duration::from_secs(24 * 3_600);
+pub const GENERATED_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum number of producers that a leader checks for expiry per second.
-pub const PRODUCERS_LOOKED_AT_MAX: usize = 4_096;
+pub const PRODUCERS_CHECKED_MAX: usize = 4_096;
 /// Maximum number of producers that one entry forgets.
 pub const PRODUCERS_FORGOTTEN_MAX: usize = 256;
 /// Maximum number of event runs that one entry produces. Duplicates split runs, so it exceeds
 /// [`ASSIGNMENT_RUNS_MAX`]. The remaining records are left for a later entry.
-pub const ENTRY_FACT_RUNS_MAX: usize = 2 * ASSIGNMENT_RUNS_MAX;
+pub const ENTRY_EVENT_RUNS_MAX: usize = 2 * ASSIGNMENT_RUNS_MAX;
 
 // Push.
 
@@ -263,7 +263,7 @@ pub const TOPIC_CREATIONS_MAX: usize = 1_024;
 pub const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 /// Records whose topic is still unknown after this long are reported to the operator, because the topic's
 /// creation may have failed.
-pub const UNKNOWN_TOPIC_TOLD_AFTER: Duration = Duration::from_secs(30);
+pub const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 /// Maximum bytes of pushed records that are queued in one store.
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 /// Maximum size of one write batch of a store.
@@ -281,13 +281,13 @@ pub const LOGS_COPIED_LISTED: usize = 1_024;
 /// range.
 pub const COPIED_PAYLOADS_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of one response on a Reads stream, unless a single message is larger.
-pub const READ_ANSWER_BYTES_MAX: u64 = MIB as u64;
+pub const READ_RESPONSE_BYTES_MAX: u64 = MIB as u64;
 /// Maximum bytes of read responses in flight to one pop server. At this limit, the store pauses that server's
 /// reads.
-pub const READS_UNDER_WAY_BYTES_MAX: u64 = 8 * MIB as u64;
+pub const READS_IN_FLIGHT_BYTES_MAX: u64 = 8 * MIB as u64;
 /// Maximum concurrent disk reads of one Reads stream. The rest of the stream's window stays free for recent
 /// messages.
-pub const READS_AT_DISK_MAX: usize = 4;
+pub const DISK_READS_MAX: usize = 4;
 /// Maximum number of reads that wait for a corrupt record to be fetched from another store. Records are
 /// repaired one at a time.
 pub const REPAIRS_WAITING_MAX: usize = 16;
@@ -303,10 +303,10 @@ pub const UPLOAD_CHUNKS_AHEAD: u32 = 4;
 /// A payload transfer is aborted after being idle for this long.
 pub const PAYLOAD_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of payloads that one store replicates from others concurrently.
-pub const PAYLOADS_FOLLOWED_MAX: usize = 4;
+pub const PAYLOADS_REPLICATING_MAX: usize = 4;
 /// Maximum number of requested chunks that are not yet durable, across all payloads that a store replicates.
 /// It bounds their use of memory and bandwidth.
-pub const PAYLOAD_CHUNKS_ASKED_MAX: usize = 16;
+pub const PAYLOAD_CHUNKS_IN_FLIGHT_MAX: usize = 16;
 /// Maximum number of records that wait for their payload in one store. Further records are requested again
 /// later.
 pub const RECORDS_AWAITING_MAX: usize = 1_024;
@@ -322,9 +322,9 @@ pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 // Delivery.
 
 /// A dispatcher starts a commit after this many deliveries since its last successful commit.
-pub const HANDED_OUT_COMMIT_AT: u64 = 500;
+pub const UNCOMMITTED_DELIVERIES_COMMIT_AT: u64 = 500;
 /// Maximum number of deliveries since the last successful commit. At this limit, a Pop waits for the commit.
-pub const HANDED_OUT_MAX: u64 = 1_000;
+pub const UNCOMMITTED_DELIVERIES_MAX: u64 = 1_000;
 /// Maximum distance between the lowest unacknowledged ID and the highest delivered ID.
 pub const DELIVERY_WINDOW_MAX: u64 = 20_000;
 /// A committed message that is still unreadable locally after this long is read from another store.
@@ -342,7 +342,7 @@ pub const READ_AHEAD_MESSAGES_MAX: u64 = 1_000;
 pub const READ_AHEAD_BYTES_MAX: u64 = 4 << 20;
 /// Maximum bytes that a dispatcher caches per subscription: prefetched messages, and delivered ones that may
 /// need redelivery.
-pub const HELD_BYTES_MAX: u64 = 8 << 20;
+pub const CACHED_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of pops that wait on one subscription.
 pub const WAITING_POPS_MAX: usize = 1_000;
 /// Maximum number of acks that wait on one subscription.
@@ -361,7 +361,7 @@ pub const DEAD_LETTERS_AT_ONCE: usize = 16;
 /// Maximum number of expired ranges in one response.
 pub const EXPIRED_RANGES_MAX: usize = 1_000;
 /// Maximum number of key shards into which consumers can split a subscription.
-pub const MEMBERS_MAX: u32 = 1_024;
+pub const KEY_SHARDS_MAX: u32 = 1_024;
 /// Maximum unused credit of one Consume stream, in messages.
 pub const CREDIT_MESSAGES_MAX: u64 = 100_000;
 /// Maximum unused credit of one Consume stream, in bytes.
@@ -386,21 +386,28 @@ const _: () = assert!(PAGE_BYTES_MAX + 2 * (LABELS_BYTES_MAX + LABELS_MAX * KIB)
 // The events of one entry must fit in a frame, with at most two log IDs and one event run for each of its
 // runs.
 const _: () = assert!(
-    WORDS_BYTES_MAX + FACTS_MESSAGE_BYTES_MAX + ASSIGNMENT_RUNS_MAX * 192 + ENTRY_FACT_RUNS_MAX * 80
+    SESSION_BATCH_BYTES_MAX
+        + EVENTS_MESSAGE_BYTES_MAX
+        + ASSIGNMENT_RUNS_MAX * 192
+        + ENTRY_EVENT_RUNS_MAX * 80
         < FRAME_BYTES_MAX
 );
 const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX);
 // In the worst case, every second ID is acknowledged, both in the window and among an earlier dispatcher's
 // deliveries beyond it.
-const _: () = assert!(ACKNOWLEDGED_RANGES_MAX as u64 > (DELIVERY_WINDOW_MAX + 2 * HANDED_OUT_MAX) / 2);
-const _: () = assert!(READ_ANSWER_BYTES_MAX * READS_AT_DISK_MAX as u64 * 2 <= READS_UNDER_WAY_BYTES_MAX);
+const _: () =
+    assert!(ACKNOWLEDGED_RANGES_MAX as u64 > (DELIVERY_WINDOW_MAX + 2 * UNCOMMITTED_DELIVERIES_MAX) / 2);
+const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= READS_IN_FLIGHT_BYTES_MAX);
 // A slow reader must reach this limit before the HTTP/2 window, so that its responses do not block those of
 // other streams.
-const _: () = assert!(READS_UNDER_WAY_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
-const _: () = assert!(READ_AHEAD_BYTES_MAX < HELD_BYTES_MAX);
-const _: () = assert!(HANDED_OUT_COMMIT_AT < HANDED_OUT_MAX && HANDED_OUT_MAX < DELIVERY_WINDOW_MAX);
-const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < SILENCE_MAX.as_millis());
-const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < SILENCE_MAX.as_millis());
+const _: () = assert!(READS_IN_FLIGHT_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
+const _: () = assert!(READ_AHEAD_BYTES_MAX < CACHED_BYTES_MAX);
+const _: () = assert!(
+    UNCOMMITTED_DELIVERIES_COMMIT_AT < UNCOMMITTED_DELIVERIES_MAX
+        && UNCOMMITTED_DELIVERIES_MAX < DELIVERY_WINDOW_MAX
+);
+const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
+const _: () = assert!(KEEPALIVE_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());
 const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);
 const _: () = assert!(CLIENT_POLLS_MAX + 5 * CLIENT_CALLS_MAX < STREAMS_PER_CONNECTION_MAX as usize);

@@ -17,8 +17,8 @@ use thiserror::Error;
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
-pub use growth::{Arrival, FEWER_DATACENTERS};
-pub use replacement::{Replaced, Replacement, Standing};
+pub use growth::{EXPANSION_FENCE, JoinStage};
+pub use replacement::{NodeStatus, Replaced, Replacement};
 
 /// A datacenter's name, for example `nyc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -95,8 +95,8 @@ impl std::str::FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, String> {
         Self::ALL.into_iter().find(|role| role.as_str() == text).ok_or_else(|| {
-            let known: Vec<_> = Self::ALL.iter().map(|role| role.as_str()).collect();
-            format!("{text:?} is not a role; roles are {}", known.join(", "))
+            let names: Vec<_> = Self::ALL.iter().map(|role| role.as_str()).collect();
+            format!("{text:?} is not a role; roles are {}", names.join(", "))
         })
     }
 }
@@ -115,7 +115,7 @@ pub struct Datacenter {
     pub lost: bool,
     /// The datacenter's progress in joining the cluster, or `None` if it was part of the initial map.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub arrival: Option<Arrival>,
+    pub arrival: Option<JoinStage>,
 }
 
 /// A stateful node's entry in the cluster map.
@@ -141,7 +141,7 @@ pub struct Node {
 impl Node {
     /// Returns the ID by which placement ranks this node. A replacement inherits it, and so gets exactly the
     /// old node's buckets and groups.
-    pub fn place(&self) -> NodeId {
+    pub fn slot(&self) -> NodeId {
         self.place.unwrap_or(self.id)
     }
 }
@@ -186,13 +186,13 @@ pub enum InvalidMap {
     NoDatacenter,
     /// Two datacenters have this name.
     #[error("datacenters: {0:?} is named twice")]
-    DatacenterTwice(String),
+    DuplicateDatacenter(String),
     /// The round-trip time between these two datacenters is missing.
     #[error("datacenters: no round-trip-ms between {0:?} and {1:?}")]
     NoRoundTrip(String, String),
     /// This node has the same name, ID or slot as another.
     #[error("nodes: {0:?} is named twice")]
-    NodeTwice(String),
+    DuplicateNode(String),
     /// The node (first field) is in a datacenter (second field) that the map does not list.
     #[error("nodes: {0:?} is in {1:?}, which is not a datacenter of this map")]
     UnknownDatacenter(String, String),
@@ -210,7 +210,7 @@ pub enum InvalidMap {
     Replacement(String),
     /// A numeric setting is out of range. The fields are its key, its value and the rule that it violates.
     #[error("{0}: {1} is not {2}")]
-    Number(&'static str, u64, &'static str),
+    OutOfRange(&'static str, u64, &'static str),
 }
 
 impl ClusterMap {
@@ -225,30 +225,30 @@ impl ClusterMap {
         for (index, a) in self.datacenters.iter().enumerate() {
             for b in &self.datacenters[index + 1..] {
                 if a.name == b.name {
-                    return Err(InvalidMap::DatacenterTwice(a.name.0.clone()));
+                    return Err(InvalidMap::DuplicateDatacenter(a.name.0.clone()));
                 }
-                if self.round_trip_said(&a.name, &b.name).is_none() {
+                if self.configured_round_trip(&a.name, &b.name).is_none() {
                     return Err(InvalidMap::NoRoundTrip(a.name.0.clone(), b.name.0.clone()));
                 }
             }
         }
-        number("version", self.version, self.version <= PEER_NUMBER_MAX, "at most 2^48")?;
-        let power = self.buckets.is_power_of_two() && self.buckets <= BUCKETS_MAX;
-        number("buckets", self.buckets.into(), power, "a power of two of at most 65536")?;
-        number(
+        check_number("version", self.version, self.version <= PEER_NUMBER_MAX, "at most 2^48")?;
+        let buckets_valid = self.buckets.is_power_of_two() && self.buckets <= BUCKETS_MAX;
+        check_number("buckets", self.buckets.into(), buckets_valid, "a power of two of at most 65536")?;
+        check_number(
             "replicas-per-datacenter",
             self.replicas_per_datacenter.into(),
             self.replicas_per_datacenter > 0,
             "at least 1",
         )?;
-        number(
+        check_number(
             "voters-per-datacenter",
             self.voters_per_datacenter.into(),
             self.voters_per_datacenter > 0,
             "at least 1",
         )?;
-        number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
-        number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
+        check_number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
+        check_number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
         self.validate_nodes()
     }
 
@@ -260,11 +260,10 @@ impl ClusterMap {
             if self.datacenter(&node.datacenter).is_none() {
                 return Err(InvalidMap::UnknownDatacenter(node.name.clone(), node.datacenter.0.clone()));
             }
-            let clash = |other: &Node| {
-                other.name == node.name || other.id == node.id || other.place() == node.place()
-            };
+            let clash =
+                |other: &Node| other.name == node.name || other.id == node.id || other.slot() == node.slot();
             if self.nodes[index + 1..].iter().any(clash) {
-                return Err(InvalidMap::NodeTwice(node.name.clone()));
+                return Err(InvalidMap::DuplicateNode(node.name.clone()));
             }
         }
         self.validate_replacements()?;
@@ -296,13 +295,13 @@ impl ClusterMap {
     /// Returns the round-trip time between two datacenters. It is zero if they are the same or if either is
     /// unknown.
     pub fn round_trip(&self, a: &DatacenterName, b: &DatacenterName) -> Duration {
-        let said = if a == b { None } else { self.round_trip_said(a, b) };
-        Duration::from_millis(said.unwrap_or(0).into())
+        let configured = if a == b { None } else { self.configured_round_trip(a, b) };
+        Duration::from_millis(configured.unwrap_or(0).into())
     }
 
-    fn round_trip_said(&self, a: &DatacenterName, b: &DatacenterName) -> Option<u32> {
-        let said = |from: &DatacenterName, to| self.datacenter(from)?.round_trip_ms.get(to).copied();
-        said(a, b).or_else(|| said(b, a))
+    fn configured_round_trip(&self, a: &DatacenterName, b: &DatacenterName) -> Option<u32> {
+        let configured = |from: &DatacenterName, to| self.datacenter(from)?.round_trip_ms.get(to).copied();
+        configured(a, b).or_else(|| configured(b, a))
     }
 
     /// Returns the longest round-trip time between any two datacenters. All Raft timeouts are derived from
@@ -328,7 +327,7 @@ impl ClusterMap {
     /// Returns the number of datacenters in which a record must be durable before it gets an ID: two, or one
     /// if only one is active.
     pub fn datacenters_needed(&self) -> usize {
-        self.counting().count().min(2)
+        self.active_datacenters().count().min(2)
     }
 
     /// Returns the number of stores on which a record must be durable before it gets an ID, given its
@@ -338,8 +337,13 @@ impl ClusterMap {
     }
 }
 
-fn number(field: &'static str, value: u64, holds: bool, rule: &'static str) -> Result<(), InvalidMap> {
-    if holds { Ok(()) } else { Err(InvalidMap::Number(field, value, rule)) }
+fn check_number(
+    field: &'static str,
+    value: u64,
+    is_valid: bool,
+    rule: &'static str,
+) -> Result<(), InvalidMap> {
+    if is_valid { Ok(()) } else { Err(InvalidMap::OutOfRange(field, value, rule)) }
 }
 
 #[cfg(test)]
@@ -347,7 +351,7 @@ mod tests {
     use super::*;
 
     /// Returns a valid map with three datacenters.
-    pub(crate) fn three() -> ClusterMap {
+    pub(crate) fn three_datacenters() -> ClusterMap {
         let datacenter = |name: &str, trips: &[(&str, u32)]| Datacenter {
             name: name.into(),
             round_trip_ms: trips.iter().map(|&(to, ms)| (to.into(), ms)).collect(),
@@ -390,8 +394,8 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_are_symmetric_and_the_worst_is_found() {
-        let map = three();
+    fn round_trips_are_symmetric() {
+        let map = three_datacenters();
         assert_eq!(map.validate(), Ok(()));
         assert_eq!(map.round_trip(&"sea".into(), &"mci".into()), Duration::from_millis(72));
         assert_eq!(map.round_trip(&"sea".into(), &"sea".into()), Duration::ZERO);
@@ -399,9 +403,9 @@ mod tests {
     }
 
     #[test]
-    fn a_map_that_cannot_work_is_refused_in_the_words_of_the_file() {
+    fn validation_errors_name_the_key() {
         let broken = |change: fn(&mut ClusterMap)| {
-            let mut map = three();
+            let mut map = three_datacenters();
             change(&mut map);
             map.validate().expect_err("broken").to_string()
         };
@@ -416,8 +420,8 @@ mod tests {
     }
 
     #[test]
-    fn a_map_survives_its_file_format() {
-        let map = three();
+    fn node_id_text_round_trips() {
+        let map = three_datacenters();
         let node = &map.nodes[0];
         assert_eq!(NodeId::try_from(String::from(node.id)), Ok(node.id));
     }

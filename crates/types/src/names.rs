@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_outside_the_alphabet_is_refused_in_words() {
+    fn invalid_names_are_rejected() {
         assert_eq!(TopicName::new(""), Err(InvalidName::Empty));
         assert_eq!(TopicName::new("a/b"), Err(InvalidName::Character('/')));
         assert_eq!(TopicName::new("x".repeat(256)), Err(InvalidName::TooLong(256)));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_are_fixed_for_ever() {
+    fn bucket_hash_is_stable() {
         let bucket = TopicName::new("orders").expect("a valid name").bucket(256);
         assert_eq!(bucket, Bucket(u16::try_from(crate::hash64(b"orders") % 256).expect("below 256")));
         assert_eq!(

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use thiserror::Error;
 
-use crate::ids::{Boot, ClusterId, Lane, LogName, NodeId, Ordinal, Sequence, TopicId};
+use crate::ids::{ClusterId, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 
 const FORMAT: u8 = 1;
 const BYTES: usize = 1 + 8 + 8 + 8 + 4 + 8 + 1 + 4 + 8 + 8;
@@ -19,7 +19,7 @@ pub struct Receipt {
     /// The topic to which the record was pushed.
     pub topic: TopicId,
     /// The origin log that holds the record. Its bucket is the topic's bucket.
-    pub log: LogName,
+    pub log: LogId,
     /// The record's position in the log.
     pub sequence: Sequence,
     /// The checksum of the record's body.
@@ -39,8 +39,8 @@ impl Receipt {
         bytes.extend(self.cluster.0.to_be_bytes());
         bytes.extend(self.topic.0.to_be_bytes());
         bytes.extend(self.log.node.0.to_be_bytes());
-        bytes.extend(self.log.boot.counter.to_be_bytes());
-        bytes.extend(self.log.boot.random.to_be_bytes());
+        bytes.extend(self.log.incarnation.counter.to_be_bytes());
+        bytes.extend(self.log.incarnation.random.to_be_bytes());
         bytes.push(self.log.lane.0);
         bytes.extend(self.log.ordinal.0.to_be_bytes());
         bytes.extend(self.sequence.0.to_be_bytes());
@@ -54,24 +54,24 @@ impl Receipt {
     /// Returns [`InvalidReceipt`] if the encoding, length or format version is wrong.
     pub fn from_text(text: &str) -> Result<Self, InvalidReceipt> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| InvalidReceipt)?;
-        let mut fields = Fields(&bytes);
+        let mut fields = FieldReader(&bytes);
         if bytes.len() != BYTES || fields.u8()? != FORMAT {
             return Err(InvalidReceipt);
         }
         let cluster = ClusterId(fields.u64()?);
         let topic = TopicId(fields.u64()?);
         let node = NodeId(fields.u64()?);
-        let boot = Boot { counter: fields.u32()?, random: fields.u64()? };
+        let incarnation = Incarnation { counter: fields.u32()?, random: fields.u64()? };
         let (lane, ordinal) = (Lane(fields.u8()?), Ordinal(fields.u32()?));
-        let log = LogName { bucket: topic.bucket(), node, boot, lane, ordinal };
+        let log = LogId { bucket: topic.bucket(), node, incarnation, lane, ordinal };
         Ok(Self { cluster, topic, log, sequence: Sequence(fields.u64()?), checksum: fields.u64()? })
     }
 }
 
 /// Reads big-endian fields from the front of a byte slice.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], InvalidReceipt> {
         let (head, rest) = self.0.split_first_chunk::<N>().ok_or(InvalidReceipt)?;
         self.0 = rest;
@@ -103,8 +103,8 @@ mod tests {
             words in prop::array::uniform6(any::<u64>()), counter: u32, lane: u8, ordinal: u32,
         ) {
             let topic = TopicId(words[1]);
-            let log = LogName {
-                bucket: topic.bucket(), node: NodeId(words[2]), boot: Boot { counter, random: words[3] },
+            let log = LogId {
+                bucket: topic.bucket(), node: NodeId(words[2]), incarnation: Incarnation { counter, random: words[3] },
                 lane: Lane(lane), ordinal: Ordinal(ordinal),
             };
             let receipt = Receipt {
@@ -121,10 +121,10 @@ mod tests {
 
     #[test]
     fn golden_text() {
-        let log = LogName {
+        let log = LogId {
             bucket: TopicId(3 << 16 | 5).bucket(),
             node: NodeId(2),
-            boot: Boot { counter: 1, random: 9 },
+            incarnation: Incarnation { counter: 1, random: 9 },
             lane: Lane(0),
             ordinal: Ordinal(1),
         };

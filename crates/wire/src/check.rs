@@ -8,7 +8,7 @@ use tonic::Status;
 use trunkline_types::limits::{
     ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX,
     LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
-    PRODUCER_SEQUENCE_MAX, RETAIN_UNTIL_ACKNOWLEDGED_TIMES_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
+    PRODUCER_SEQUENCE_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
     RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
 };
 
@@ -28,7 +28,7 @@ pub fn batch(messages: &[Message]) -> Result<(), Status> {
     let bytes: usize = messages.iter().map(size).sum();
     if bytes > BATCH_BYTES_MAX {
         // If a single message is too large, report that message instead of the total.
-        messages.iter().enumerate().try_for_each(|(index, one)| inline(index, one))?;
+        messages.iter().enumerate().try_for_each(|(index, entry)| inline(index, entry))?;
         return Err(invalid("messages", format!("has {bytes} bytes, at most {BATCH_BYTES_MAX} are allowed")));
     }
     Ok(())
@@ -44,7 +44,7 @@ pub fn messages(messages: &[Message]) -> Result<(), Status> {
         return Err(invalid("messages", "must not be empty"));
     }
     batch(messages)?;
-    messages.iter().enumerate().try_for_each(|(index, one)| message(index, one))
+    messages.iter().enumerate().try_for_each(|(index, entry)| message(index, entry))
 }
 
 /// Checks one message. `index` is its position in the request, for the error message.
@@ -57,29 +57,31 @@ pub fn message(index: usize, message: &Message) -> Result<(), Status> {
 }
 
 /// Checks all fields except the payload. `path` names the message in errors.
-fn fields(message: &Message, of: impl std::fmt::Display) -> Result<(), Status> {
+fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status> {
     let key = message.key.len();
     if key > KEY_BYTES_MAX {
         let problem = format!("is {key} bytes long, at most {KEY_BYTES_MAX} are allowed");
-        return Err(invalid(format!("{of}.key"), problem));
+        return Err(invalid(format!("{path}.key"), problem));
     }
-    pairs(|| format!("{of}.attributes"), &message.attributes, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
-    producer(message, of)
+    pairs(|| format!("{path}.attributes"), &message.attributes, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
+    producer(message, path)
 }
 
-fn producer(message: &Message, of: impl std::fmt::Display) -> Result<(), Status> {
+fn producer(message: &Message, path: impl std::fmt::Display) -> Result<(), Status> {
     let (bytes, sequence) = (message.producer_id.len(), message.producer_sequence);
-    let of = |field: &str| format!("{of}.{field}");
+    let field_path = |field: &str| format!("{path}.{field}");
     match (bytes, sequence) {
         (0, 0) | (PRODUCER_ID_BYTES, 1..=PRODUCER_SEQUENCE_MAX) => Ok(()),
-        (0, _) => Err(invalid(of("producer_id"), "must not be empty where there is a producer_sequence")),
+        (0, _) => {
+            Err(invalid(field_path("producer_id"), "must not be empty where there is a producer_sequence"))
+        }
         (PRODUCER_ID_BYTES, _) => {
             let problem = format!("is {sequence}, 1 to {PRODUCER_SEQUENCE_MAX} are allowed");
-            Err(invalid(of("producer_sequence"), problem))
+            Err(invalid(field_path("producer_sequence"), problem))
         }
         _ => {
             let problem = format!("is {bytes} bytes long, it must be {PRODUCER_ID_BYTES} or empty");
-            Err(invalid(of("producer_id"), problem))
+            Err(invalid(field_path("producer_id"), problem))
         }
     }
 }
@@ -89,10 +91,10 @@ fn producer(message: &Message, of: impl std::fmt::Display) -> Result<(), Status>
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
-pub fn large(large: &LargeMessage, inline: u64) -> Result<(), Status> {
+pub fn large(large: &LargeMessage, inline_max: u64) -> Result<(), Status> {
     payload_bytes(large.payload_bytes, PAYLOAD_BYTES_MAX, "are allowed")?;
-    if large.payload_bytes <= inline {
-        let problem = format!("is {}, up to {inline} bytes come with the message", large.payload_bytes);
+    if large.payload_bytes <= inline_max {
+        let problem = format!("is {}, up to {inline_max} bytes come with the message", large.payload_bytes);
         return Err(invalid("large.payload_bytes", problem));
     }
     let message = large.message.as_ref().ok_or_else(|| invalid("large.message", "must not be empty"))?;
@@ -107,9 +109,9 @@ pub fn large(large: &LargeMessage, inline: u64) -> Result<(), Status> {
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
-pub fn payload_bytes(bytes: u64, max: u64, allowed: &str) -> Result<(), Status> {
+pub fn payload_bytes(bytes: u64, max: u64, suffix: &str) -> Result<(), Status> {
     if bytes > max {
-        return Err(invalid("large.payload_bytes", format!("is {bytes}, at most {max} {allowed}")));
+        return Err(invalid("large.payload_bytes", format!("is {bytes}, at most {max} {suffix}")));
     }
     Ok(())
 }
@@ -123,10 +125,10 @@ fn inline(index: usize, message: &Message) -> Result<(), Status> {
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
-pub fn payload(index: usize, message: &Message, max: u64, allowed: &str) -> Result<(), Status> {
+pub fn payload(index: usize, message: &Message, max: u64, suffix: &str) -> Result<(), Status> {
     let bytes = message.payload.len();
     if bytes as u64 > max {
-        let problem = format!("is {bytes} bytes long, at most {max} {allowed}");
+        let problem = format!("is {bytes} bytes long, at most {max} {suffix}");
         return Err(invalid(format!("messages[{index}].payload"), problem));
     }
     Ok(())
@@ -190,8 +192,8 @@ fn retention(options: &TopicOptions) -> Result<(), Status> {
         return Err(invalid("options.retention_bytes", problem));
     }
     if let Some(until) = options.retain_until_acknowledged {
-        let most = (age * RETAIN_UNTIL_ACKNOWLEDGED_TIMES_MAX).min(RETENTION_AGE_MAX);
-        within("options.retain_until_acknowledged", until, age, most)?;
+        let max = (age * RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX).min(RETENTION_AGE_MAX);
+        within("options.retain_until_acknowledged", until, age, max)?;
     }
     Ok(())
 }
@@ -199,16 +201,16 @@ fn retention(options: &TopicOptions) -> Result<(), Status> {
 fn within(
     field: &str,
     duration: prost_types::Duration,
-    least: Duration,
-    most: Duration,
+    min: Duration,
+    max: Duration,
 ) -> Result<Duration, Status> {
     let value = match to_std(duration) {
-        Some(duration) if (least..=most).contains(&duration) => return Ok(duration),
+        Some(duration) if (min..=max).contains(&duration) => return Ok(duration),
         Some(_) => duration.to_string(),
         // Formatting a negative duration can overflow.
         None => "negative".to_owned(),
     };
-    Err(invalid(field, format!("is {value}, from {} s to {} s are allowed", least.as_secs(), most.as_secs())))
+    Err(invalid(field, format!("is {value}, from {} s to {} s are allowed", min.as_secs(), max.as_secs())))
 }
 
 fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
@@ -220,7 +222,7 @@ mod tests {
     use super::*;
     use crate::status::is_not_stored;
 
-    fn of(payload: usize) -> Message {
+    fn with_payload(payload: usize) -> Message {
         Message { payload: vec![7; payload].into(), ..Message::default() }
     }
 
@@ -230,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_of_a_topic_is_named_with_its_field() {
+    fn topic_errors_name_field_and_limit() {
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let labels = |count| (0..count).map(|n: usize| (n.to_string(), String::new())).collect();
         let none = TopicOptions::default;
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn every_limit_of_a_push_is_named_with_its_field() {
+    fn push_errors_name_field_and_limit() {
         let produced = |bytes, producer_sequence| {
             let producer_id = vec![7; bytes].into();
             vec![Message { producer_id, producer_sequence, ..Message::default() }]
@@ -297,22 +299,22 @@ mod tests {
         let keyed = |bytes| Message { key: "k".repeat(bytes), ..Message::default() };
         let table: [(Vec<Message>, &str); 12] = [
             (vec![], "messages must not be empty"),
-            (vec![of(0); 1_001], "messages has 1001 messages, at most 1000 are allowed"),
-            (vec![of(1 << 20); 5], "messages has 5242880 bytes, at most 4194304 are allowed"),
+            (vec![with_payload(0); 1_001], "messages has 1001 messages, at most 1000 are allowed"),
+            (vec![with_payload(1 << 20); 5], "messages has 5242880 bytes, at most 4194304 are allowed"),
             (
-                vec![of(1), of(9 << 20)],
+                vec![with_payload(1), with_payload(9 << 20)],
                 "messages[1].payload is 9437184 bytes long, at most 1048576 are allowed",
             ),
             (
-                vec![of(1), of((1 << 20) + 1)],
+                vec![with_payload(1), with_payload((1 << 20) + 1)],
                 "messages[1].payload is 1048577 bytes long, at most 1048576 are allowed",
             ),
             (
-                vec![of(0), of(0), keyed(1_025)],
+                vec![with_payload(0), with_payload(0), keyed(1_025)],
                 "messages[2].key is 1025 bytes long, at most 1024 are allowed",
             ),
             (
-                vec![of(0), of(0), of(0), with_attributes(65, 0)],
+                vec![with_payload(0), with_payload(0), with_payload(0), with_attributes(65, 0)],
                 "messages[3].attributes has 65 entries, at most 64 are allowed",
             ),
             (
@@ -335,13 +337,13 @@ mod tests {
     }
 
     #[test]
-    fn a_large_message_is_refused_by_what_it_announces() {
+    fn rejects_invalid_large_message_headers() {
         let message = || Some(Message::default());
         let table = [
             (100_000_001, message(), "large.payload_bytes is 100000001, at most 100000000 are allowed"),
             (1 << 20, message(), "large.payload_bytes is 1048576, up to 1048576 bytes come with the message"),
             (1 << 21, None, "large.message must not be empty"),
-            (1 << 21, Some(of(1)), "large.message.payload must be empty: it follows in chunks"),
+            (1 << 21, Some(with_payload(1)), "large.message.payload must be empty: it follows in chunks"),
             (
                 1 << 21,
                 Some(Message { key: "k".repeat(1_025), ..Message::default() }),
@@ -358,11 +360,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_just_within_the_limits_is_taken() {
-        let largest = Message { key: "k".repeat(1_024), ..of(1 << 20) };
+    fn accepts_messages_at_the_limits() {
+        let largest = Message { key: "k".repeat(1_024), ..with_payload(1 << 20) };
         assert!(messages(&[largest]).is_ok());
         assert!(messages(&[with_attributes(64, 252)]).is_ok());
-        assert!(messages(&vec![of(0); 1_000]).is_ok());
-        assert!(messages(&vec![of(1 << 20); 4]).is_ok());
+        assert!(messages(&vec![with_payload(0); 1_000]).is_ok());
+        assert!(messages(&vec![with_payload(1 << 20); 4]).is_ok());
     }
 }

@@ -4,15 +4,15 @@
 //! error ends the call or stream, and never the process.
 
 pub mod chunked_payload;
+mod dead_letter_keys;
 pub mod duration;
 mod envelope;
-mod letter_names;
-mod log_name;
-mod produced;
+mod log_id;
+mod producer_seq;
 pub mod timestamp;
 
-pub use letter_names::{from_letter_names, letter_names};
-pub use produced::{from_produced, produced, produced_run, producer};
+pub use dead_letter_keys::{dead_letter_keys, from_dead_letter_keys};
+pub use producer_seq::{from_producer_seq, producer, producer_seq, producer_seq_run};
 use thiserror::Error;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
@@ -31,6 +31,6 @@ impl From<Malformed> for tonic::Status {
 ///
 /// # Errors
 /// [`Malformed`] with the name `field` if the number exceeds [`PEER_NUMBER_MAX`].
-pub fn number(number: u64, what: &'static str) -> Result<u64, Malformed> {
-    if number <= PEER_NUMBER_MAX { Ok(number) } else { Err(Malformed(what)) }
+pub fn number(number: u64, field: &'static str) -> Result<u64, Malformed> {
+    if number <= PEER_NUMBER_MAX { Ok(number) } else { Err(Malformed(field)) }
 }

@@ -9,11 +9,11 @@
 //! - [`convert`]: conversions between messages and the types of `trunkline_types`.
 //! - [`alias`]: short aliases for the log IDs that a stream repeats.
 
+pub mod alias;
 pub mod check;
 pub mod convert;
 pub mod entries;
 pub mod method;
-pub mod short;
 pub mod status;
 
 pub use prost::Message;
@@ -21,7 +21,13 @@ pub use tonic::{Code, Status};
 
 /// The generated code. Its modules mirror the protobuf packages, because it refers to other packages through
 /// `super`.
-#[allow(missing_debug_implementations, unused_qualifications, unreachable_pub, reason = "generated")]
+#[allow(
+    missing_docs,
+    missing_debug_implementations,
+    unused_qualifications,
+    unreachable_pub,
+    reason = "generated"
+)]
 #[allow(clippy::all, clippy::disallowed_types, clippy::allow_attributes_without_reason, reason = "generated")]
 mod trunkline {
     pub mod v1 {

@@ -110,7 +110,7 @@ pub fn producer_limit(message: impl Into<String>) -> Status {
     with_info(Code::ResourceExhausted, message, reason::PRODUCER_LIMIT)
 }
 
-/// Returns a copy of the error with `stored = "no"`. An error without a reason gets the reason `REFUSED`.
+/// Returns a copy of the error with `stored = "no"`. An error without a reason gets the reason `STARTUP_ERROR_EXIT_CODE`.
 pub fn not_stored(status: &Status) -> Status {
     let mut details = status.get_error_details();
     let mut metadata = details.error_info().map(|info| info.metadata.clone()).unwrap_or_default();
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_refusal_says_that_nothing_was_stored() {
+    fn only_rejections_are_not_stored() {
         let plain = unavailable(reason::UNREACHABLE, "no store answers");
         assert!(!is_not_stored(&plain));
         assert!(is_not_stored(&not_stored(&plain)));
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_survives_being_a_field() {
+    fn status_round_trips_through_message() {
         let error = overloaded("64 MiB of appends are waiting", Duration::from_millis(250));
         let back = from_message(&to_message(&error));
         assert_eq!((back.code(), back.message()), (error.code(), error.message()));

@@ -14,10 +14,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use trunkline_client::api::{AckLevel, AckMode, Earliest, Message, Start, SubscriptionOptions, start};
 use trunkline_client::{ConsumeOptions, Event, StreamOptions};
-use trunkline_examples::{client, whole};
+use trunkline_examples::{client, message_with_payload};
 
 /// The first half of the producer ID. Each program that pushes to the output topic needs its own prefix.
-const PROGRAM: [u8; 8] = *b"capitals";
+const PRODUCER_PREFIX: [u8; 8] = *b"capitals";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
@@ -35,12 +35,12 @@ async fn main() -> anyhow::Result<()> {
     // Message IDs start at 1 in every topic, including a recreated one, so the producer ID includes the topic
     // ID.
     let topic = client.topic(&from).await?.topic.context("the response contains no topic")?;
-    let producer = [PROGRAM, topic.topic_id.to_be_bytes()].concat();
+    let producer = [PRODUCER_PREFIX, topic.topic_id.to_be_bytes()].concat();
     let mut sources = client.consume(&from, &name, ConsumeOptions::default());
     // At ORDERED, acknowledged outputs stay ahead of later ones even after a failover to another datacenter.
     let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
-    let made = client.push_stream(&to, options);
-    let mut under_way = FuturesOrdered::new();
+    let output = client.push_stream(&to, options);
+    let mut in_flight = FuturesOrdered::new();
     loop {
         tokio::select! {
             event = sources.next() => match event {
@@ -48,16 +48,16 @@ async fn main() -> anyhow::Result<()> {
                     let message = Message {
                         producer_id: producer.clone().into(),
                         producer_sequence: source.id(),
-                        ..transform(&whole(&client, &from, &source).await?)
+                        ..transform(&message_with_payload(&client, &from, &source).await?)
                     };
-                    let pending = made.send(message).await?;
-                    under_way.push_back(async { (source, pending.outcome().await) });
+                    let pending = output.send(message).await?;
+                    in_flight.push_back(async { (source, pending.outcome().await) });
                 }
                 Some(Ok(Event::Expired { from, to })) => bail!("messages {from} to {} have expired", to - 1),
                 Some(Err(error)) => return Err(error.into()),
                 None => return Ok(()),
             },
-            Some((source, outcome)) = under_way.next() => {
+            Some((source, outcome)) = in_flight.next() => {
                 outcome.map_err(|failure| failure.status)?;
                 // There is no need to await the ack. If it is lost, the input is redelivered and its output
                 // is deduplicated.

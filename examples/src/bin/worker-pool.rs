@@ -20,10 +20,10 @@ use trunkline_client::api::{
     AckMode, DeadLetter, Earliest, Message, Retry, Start, SubscriptionOptions, start,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
-use trunkline_examples::{client, whole};
+use trunkline_examples::{client, message_with_payload};
 
 /// The consumer name. Pools with the same name share the work.
-const NAME: &str = "worker-pool";
+const CONSUMER: &str = "worker-pool";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
         bail!("COMMAND is missing");
     }
     let client = client()?;
-    client.subscribe(&topic, NAME, options(&topic)).await?;
+    client.subscribe(&topic, CONSUMER, options(&topic)).await?;
     let mut pool = JoinSet::new();
     for _ in 0_usize..workers {
         pool.spawn(work(client.clone(), topic.clone(), command.clone()));
@@ -61,8 +61,8 @@ fn options(topic: &str) -> SubscriptionOptions {
 async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Result<()> {
     // Take one message at a time, so that no worker has the next message of a key before the previous one is
     // done.
-    let one = ConsumeOptions { messages_max: 1, ..ConsumeOptions::default() };
-    let mut messages = client.consume(&topic, NAME, one);
+    let options = ConsumeOptions { messages_max: 1, ..ConsumeOptions::default() };
+    let mut messages = client.consume(&topic, CONSUMER, options);
     while let Some(event) = messages.next().await {
         let delivery = match event? {
             Event::Message(delivery) => delivery,
@@ -72,15 +72,16 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
             }
         };
         let id = delivery.id();
-        let outcome = async { run(command.clone(), whole(&client, &topic, &delivery).await?).await };
+        let outcome =
+            async { run(command.clone(), message_with_payload(&client, &topic, &delivery).await?).await };
         match outcome.await {
             Ok(()) => {
-                if let Err(why) = delivery.ack().await {
-                    eprintln!("message {id} is done, but may be delivered again: {}", why.message());
+                if let Err(error) = delivery.ack().await {
+                    eprintln!("message {id} is done, but may be delivered again: {}", error.message());
                 }
             }
-            Err(why) => {
-                eprintln!("message {id}, attempt {}: {why:#}", delivery.attempt());
+            Err(error) => {
+                eprintln!("message {id}, attempt {}: {error:#}", delivery.attempt());
                 delivery.nack();
             }
         }

@@ -26,14 +26,14 @@ fn start(dev: &Dev, database: &Path) -> Child {
 }
 
 /// Returns the first value that `query` yields, or `None` if there is none yet.
-fn number(database: &Path, query: &str) -> Option<i64> {
+fn query_number(database: &Path, query: &str) -> Option<i64> {
     let connection = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_WRITE).ok()?;
     connection.busy_timeout(Duration::from_secs(5)).ok()?;
     connection.query_row(query, [], |row| row.get(0)).ok()
 }
 
 #[tokio::test]
-async fn whenever_it_is_killed_each_message_counts_once() {
+async fn balances_are_exact_despite_kills() {
     let mut dev = Dev::start("none").await;
     push(&dev).await;
     let database = dev.directory().join("balances.db");
@@ -42,17 +42,17 @@ async fn whenever_it_is_killed_each_message_counts_once() {
         let mut child = start(&dev, &database);
         let wanted = kill * MESSAGES / (KILLS + 2);
         eventually(Duration::from_secs(60), "the example to make progress", async || {
-            number(&database, "SELECT next FROM places").filter(|next| *next > wanted)
+            query_number(&database, "SELECT next FROM places").filter(|next| *next > wanted)
         })
         .await;
         child.kill().expect("killed");
         child.wait().expect("it has ended");
-        killed_at.extend(number(&database, "SELECT next FROM places"));
+        killed_at.extend(query_number(&database, "SELECT next FROM places"));
     }
     assert!(killed_at.iter().any(|next| *next <= MESSAGES), "no kill interrupted processing: {killed_at:?}");
     let mut child = start(&dev, &database);
     eventually(Duration::from_secs(60), "everything to be read", async || {
-        number(&database, "SELECT next FROM places").filter(|next| *next == MESSAGES + 1)
+        query_number(&database, "SELECT next FROM places").filter(|next| *next == MESSAGES + 1)
     })
     .await;
     child.kill().expect("killed");
@@ -60,7 +60,7 @@ async fn whenever_it_is_killed_each_message_counts_once() {
     for account in 0..ACCOUNTS {
         let expected: i64 = (1..=MESSAGES).filter(|n| n % ACCOUNTS == account).sum();
         let query = format!("SELECT amount FROM balances WHERE account = 'account-{account}'");
-        assert_eq!(number(&database, &query), Some(expected), "account {account}");
+        assert_eq!(query_number(&database, &query), Some(expected), "account {account}");
     }
     dev.stop().await;
 }

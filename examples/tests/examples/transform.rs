@@ -50,7 +50,7 @@ async fn headlines(client: &Client, wanted: u64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn whenever_it_is_killed_each_message_makes_one_in_the_same_order() {
+async fn output_is_exact_despite_kills() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
     push(&client).await;
@@ -61,18 +61,21 @@ async fn whenever_it_is_killed_each_message_makes_one_in_the_same_order() {
         child.kill().expect("killed");
         child.wait().expect("it has ended");
     }
-    assert!(killed_at.iter().any(|made| *made < MESSAGES), "no kill interrupted processing: {killed_at:?}");
+    assert!(
+        killed_at.iter().any(|output| *output < MESSAGES),
+        "no kill interrupted processing: {killed_at:?}"
+    );
     let mut child = start(&dev, "sentences");
-    let made = headlines(&client, MESSAGES).await;
+    let output = headlines(&client, MESSAGES).await;
     let expected: Vec<String> = (1..=MESSAGES).map(|n| format!("IT IS {n}")).collect();
-    assert_eq!(made, expected);
+    assert_eq!(output, expected);
     child.kill().expect("killed");
     child.wait().expect("it has ended");
     dev.stop().await;
 }
 
 #[tokio::test]
-async fn large_messages_of_two_topics_are_made_whole_and_not_taken_for_each_other() {
+async fn large_inputs_from_two_topics_survive() {
     const BYTES: usize = 2 << 20;
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
@@ -83,8 +86,8 @@ async fn large_messages_of_two_topics_are_made_whole_and_not_taken_for_each_othe
         headlines(&client, id).await;
         child.kill().expect("killed");
         child.wait().expect("it has ended");
-        let made = client.fetch("headlines", id).all().await.expect("it is a large one");
-        assert!(made == from.to_uppercase().repeat(BYTES));
+        let output = client.fetch("headlines", id).all().await.expect("it is a large one");
+        assert!(output == from.to_uppercase().repeat(BYTES));
     }
     dev.stop().await;
 }

@@ -40,7 +40,7 @@ async fn push(client: &Client, text: String, key: String) {
 }
 
 #[tokio::test]
-async fn each_message_is_worked_on_in_the_order_of_its_key_and_what_fails_is_set_aside() {
+async fn pools_keep_key_order_and_dead_letter() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
     let mut pools = [start(&dev), start(&dev)];

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_client::{Code, Status};
-use trunkline_ports::{CallOptions, Class, Network, Peer};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_wire::Message;
 use trunkline_wire::internal::{CutRequest, HealRequest, StartNodeRequest, StopNodeRequest, admin_service};
 use trunkline_wire::method::Unary;
@@ -23,7 +23,7 @@ pub(crate) const STOP_EXAMPLES: &str = "Examples:
   trunkline start nyc-store-1";
 
 /// Timeout of a call to one admin address, after which the next address is tried.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The arguments of a command that acts on one datacenter.
 #[derive(Clone, Debug, clap::Args)]
@@ -46,38 +46,38 @@ pub struct NodeArgs {
 pub(crate) async fn cut(args: DatacenterArgs, context: &mut Context) -> Result<(), Failure> {
     let request = CutRequest { datacenter: args.datacenter.clone() };
     call(context, &args.connection, admin_service::CUT, &request).await?;
-    said(context, &args.connection, "cut", &args.datacenter, "is cut off from the others")
+    print_result(context, &args.connection, "cut", &args.datacenter, "is cut off from the others")
 }
 
 pub(crate) async fn heal(args: DatacenterArgs, context: &mut Context) -> Result<(), Failure> {
     let request = HealRequest { datacenter: args.datacenter.clone() };
     call(context, &args.connection, admin_service::HEAL, &request).await?;
-    said(context, &args.connection, "healed", &args.datacenter, "reaches the others again")
+    print_result(context, &args.connection, "healed", &args.datacenter, "reaches the others again")
 }
 
 pub(crate) async fn stop(args: NodeArgs, context: &mut Context) -> Result<(), Failure> {
     let request = StopNodeRequest { node: args.node.clone() };
     call(context, &args.connection, admin_service::STOP_NODE, &request).await?;
-    said(context, &args.connection, "stopped", &args.node, "is stopped")
+    print_result(context, &args.connection, "stopped", &args.node, "is stopped")
 }
 
 pub(crate) async fn start(args: NodeArgs, context: &mut Context) -> Result<(), Failure> {
     let request = StartNodeRequest { node: args.node.clone() };
     call(context, &args.connection, admin_service::START_NODE, &request).await?;
-    said(context, &args.connection, "started", &args.node, "is started")
+    print_result(context, &args.connection, "started", &args.node, "is started")
 }
 
-fn said(
+fn print_result(
     context: &mut Context,
     connection: &AdminConnection,
-    done: &str,
+    json_key: &str,
     name: &str,
-    words: &str,
+    description: &str,
 ) -> Result<(), Failure> {
     if connection.json {
-        crate::output::json(context, &serde_json::json!({ done: name }))?;
+        crate::output::json(context, &serde_json::json!({ json_key: name }))?;
     } else {
-        writeln!(context.stdout, "{name} {words}")?;
+        writeln!(context.stdout, "{name} {description}")?;
     }
     Ok(())
 }
@@ -99,14 +99,17 @@ pub(crate) async fn call_first<Q: Message, A: Message + Default>(
     method: Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Failure> {
-    let mut last = Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
+    let mut last_error =
+        Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
     for address in addresses {
-        let peer = Peer::new(address.trim(), Class::Calls);
-        let options = CallOptions::until(Instant::now() + ANSWER_MAX);
+        let peer = Peer::new(address.trim(), TrafficClass::Calls);
+        let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
         match network.call(&peer, method, request, options).await {
-            Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => last = error,
-            answer => return Ok(answer?),
+            Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => {
+                last_error = error
+            }
+            result => return Ok(result?),
         }
     }
-    Err(last.into())
+    Err(last_error.into())
 }

@@ -15,7 +15,7 @@ use crate::failure::Failure;
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
     /// Client addresses of the datacenters [default: those of `trunkline dev`]
-    #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "nyc=HOST:PORT,…", default_value_t = Endpoints::of_dev(), hide_default_value = true)]
+    #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "nyc=HOST:PORT,…", default_value_t = Endpoints::dev(), hide_default_value = true)]
     pub endpoints: Endpoints,
     /// Use only this datacenter, without failover
     #[arg(long = "dc", value_name = "DATACENTER")]
@@ -30,10 +30,10 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the selected datacenter has no endpoint.
-    pub fn chosen(&self) -> Result<Endpoints, String> {
+    pub fn selected_endpoints(&self) -> Result<Endpoints, String> {
         let Some(datacenter) = &self.datacenter else { return Ok(self.endpoints.clone()) };
-        let one = self.endpoints.iter().filter(|endpoint| endpoint.datacenter == *datacenter);
-        Endpoints::new(one.cloned().collect())
+        let matching = self.endpoints.iter().filter(|endpoint| endpoint.datacenter == *datacenter);
+        Endpoints::new(matching.cloned().collect())
             .map_err(|_| format!("there is no endpoint of datacenter {datacenter:?}"))
     }
 }
@@ -76,14 +76,14 @@ pub struct Admin {
 impl Admin {
     /// Returns the admin addresses of the cluster that `connection` selects, or an empty list if they are
     /// unknown.
-    pub fn of(&self, connection: &Connection) -> Vec<String> {
-        self.addresses(connection.endpoints != Endpoints::of_dev()).unwrap_or_default()
+    pub fn addresses_for(&self, connection: &Connection) -> Vec<String> {
+        self.addresses(connection.endpoints != Endpoints::dev()).unwrap_or_default()
     }
 
     /// Returns the given addresses, or by default those of `trunkline dev`. There is no default if the
     /// command targets another cluster.
-    pub(crate) fn addresses(&self, is_elsewhere: bool) -> Option<Vec<String>> {
-        match (self.admin.is_empty(), is_elsewhere) {
+    pub(crate) fn addresses(&self, is_other_cluster: bool) -> Option<Vec<String>> {
+        match (self.admin.is_empty(), is_other_cluster) {
             (false, _) => Some(self.admin.clone()),
             (true, false) => Some(["7120", "7220", "7320"].map(|port| format!("127.0.0.1:{port}")).to_vec()),
             (true, true) => None,
@@ -93,7 +93,7 @@ impl Admin {
 
 /// The ack level: how durable a message must be before its push is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Level {
+pub enum AckLevelArg {
     /// In the memory of one store: can be lost in any failure
     None,
     /// On disk on two stores: survives the loss of a machine
@@ -104,26 +104,26 @@ pub enum Level {
     Everywhere,
 }
 
-impl From<Level> for AckLevel {
-    fn from(level: Level) -> Self {
+impl From<AckLevelArg> for AckLevel {
+    fn from(level: AckLevelArg) -> Self {
         match level {
-            Level::None => Self::None,
-            Level::Local => Self::Local,
-            Level::Ordered => Self::Ordered,
-            Level::Everywhere => Self::Everywhere,
+            AckLevelArg::None => Self::None,
+            AckLevelArg::Local => Self::Local,
+            AckLevelArg::Ordered => Self::Ordered,
+            AckLevelArg::Everywhere => Self::Everywhere,
         }
     }
 }
 
 /// The ack level of a command that pushes.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct Acks {
+pub struct AckArgs {
     /// The durability that each push waits for [default: the topic's setting, or local]
     #[arg(long, value_enum, value_name = "LEVEL")]
-    pub ack: Option<Level>,
+    pub ack: Option<AckLevelArg>,
 }
 
-impl Acks {
+impl AckArgs {
     pub(crate) fn level(self) -> AckLevel {
         self.ack.map_or(AckLevel::Unspecified, AckLevel::from)
     }
@@ -137,7 +137,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 
 /// Parses a producer ID: a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
 pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
-    let digits: String = text.chars().filter(|letter| *letter != '-').collect();
+    let digits: String = text.chars().filter(|character| *character != '-').collect();
     if digits.len() == 2 * PRODUCER_ID_BYTES
         && let Ok(id) = u128::from_str_radix(&digits, 16)
     {
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_write_is_read() {
+    fn argument_values_are_parsed() {
         assert_eq!(duration("5"), Ok(Duration::from_secs(5)));
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
         assert!(duration("soon").is_err() && duration(&u64::MAX.to_string()).is_err());

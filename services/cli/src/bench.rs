@@ -15,30 +15,30 @@
 //! - `report`: the results and their plausibility checks.
 //! - `suite`: the fixed list of cases behind the table in the README.
 
-mod board;
 mod disk;
-mod figures;
-mod light;
 mod load;
+mod lower_bound;
 mod memory;
 mod metronome;
 mod payload;
 mod poppers;
 mod processor;
 mod readers;
+mod recorder;
 mod report;
 mod senders;
 mod subscribers;
 mod suite;
+mod usage;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::args::{Acks, Admin, Connection, duration};
+use crate::args::{AckArgs, Admin, Connection, duration};
 use crate::context::Context;
 use crate::failure::Failure;
-use load::Load;
-use payload::{HEADER_BYTES, Sizes};
+use load::LoadSpec;
+use payload::{HEADER_BYTES, PayloadSizes};
 use subscribers::Subscribers;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -87,7 +87,7 @@ struct LoadArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     duration: Duration,
     #[command(flatten)]
-    acks: Acks,
+    acks: AckArgs,
     /// Number of topics
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     topics: u32,
@@ -123,17 +123,17 @@ fn size(text: &str) -> Result<usize, String> {
 }
 
 impl LoadArgs {
-    fn load(self) -> Load {
-        Load {
+    fn load(self) -> LoadSpec {
+        LoadSpec {
             rate: self.rate,
-            sizes: Sizes::All(self.size),
+            sizes: PayloadSizes::Fixed(self.size),
             duration: self.duration,
             level: self.acks.level(),
             topics: self.topics,
-            subscribers: Subscribers::Prompt(self.subscribers),
-            stragglers: self.stragglers,
+            subscribers: Subscribers::Eager(self.subscribers),
+            settle_timeout: self.stragglers,
             probe_dir: self.probe_dir.unwrap_or_else(disk::directory),
-            admin: self.admin.of(&self.connection),
+            admin: self.admin.addresses_for(&self.connection),
             connection: self.connection,
             failover: self.failover,
             acked_max: None,
@@ -153,8 +153,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let mut interrupted = (context.interrupted)();
     let report = load::run(&args.load.load(), context, &mut interrupted).await?;
     report.print(context, json)?;
-    match report.complaints() {
-        complaints if complaints.is_empty() => Ok(()),
-        complaints => Err(Failure::Failed(complaints.join("; "))),
+    match report.problems() {
+        problems if problems.is_empty() => Ok(()),
+        problems => Err(Failure::Failed(problems.join("; "))),
     }
 }

@@ -20,7 +20,7 @@ Processes that use the same consumer name share its messages. Each key goes to o
 /// Maximum number of acknowledgements in flight. Printing pauses at this limit.
 const ACKS_MAX: usize = 1_000;
 /// Maximum number of messages that are prefetched but not yet printed.
-const AHEAD: u32 = 100;
+const PREFETCH_MAX: u32 = 100;
 
 /// The arguments of `trunkline consume`.
 #[derive(Clone, Debug, clap::Args)]
@@ -33,13 +33,13 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
     /// Receive only key shard I of N, counted from 0
-    #[arg(long, value_name = "I/N", value_parser = share)]
+    #[arg(long, value_name = "I/N", value_parser = parse_shard)]
     share: Option<Share>,
     #[command(flatten)]
     connection: Connection,
 }
 
-fn share(text: &str) -> Result<Share, String> {
+fn parse_shard(text: &str) -> Result<Share, String> {
     let numbers = text.split_once('/').and_then(|(i, n)| Some((i.parse().ok()?, n.parse().ok()?)));
     match numbers {
         Some((member, members)) if member < members => Ok(Share { member, members }),
@@ -51,14 +51,14 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let mut interrupted = (context.interrupted)();
     let client = context.client(&args.connection)?;
     let options = ConsumeOptions {
-        messages_max: ahead(&client, &args).await,
+        messages_max: prefetch_limit(&client, &args).await,
         total_max: args.max,
         share: args.share,
         ..ConsumeOptions::default()
     };
     let mut consumer = client.consume(&args.topic, &args.consumer, options);
     let (mut printed, mut acks, mut all_acked) = (0, Vec::new(), true);
-    let done = loop {
+    let result = loop {
         if args.max.is_some_and(|max| printed >= max) {
             break Ok(());
         }
@@ -84,24 +84,24 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             break Err(failure);
         }
         if acks.len() >= ACKS_MAX {
-            all_acked &= settle(context, std::mem::take(&mut acks)).await;
+            all_acked &= wait_for_acks(context, std::mem::take(&mut acks)).await;
         }
     };
     // After a timeout, the prefetched messages are redelivered at their ack deadline.
     let close = tokio::time::timeout(trunkline_types::limits::DEADLINE_DEFAULT, consumer.close());
-    let (_, last_acked) = tokio::join!(close, settle(context, acks));
-    match done {
-        Ok(()) | Err(Failure::Closed) if !(all_acked && last_acked) => Err(Failure::Told),
-        done => done,
+    let (_, last_acked) = tokio::join!(close, wait_for_acks(context, acks));
+    match result {
+        Ok(()) | Err(Failure::OutputClosed) if !(all_acked && last_acked) => Err(Failure::AlreadyReported),
+        result => result,
     }
 }
 
 /// Returns how many messages to prefetch. In IMMEDIATE mode, prefetched messages are lost on exit, so this is
 /// 1 if the mode is IMMEDIATE or unknown.
-async fn ahead(client: &Client, args: &Args) -> u32 {
-    let answer = client.subscription(&args.topic, &args.consumer).await;
-    let options = answer.ok().and_then(|answer| answer.subscription?.options);
-    if options.is_some_and(|options| options.ack_mode() != AckMode::Immediate) { AHEAD } else { 1 }
+async fn prefetch_limit(client: &Client, args: &Args) -> u32 {
+    let response = client.subscription(&args.topic, &args.consumer).await;
+    let options = response.ok().and_then(|response| response.subscription?.options);
+    if options.is_some_and(|options| options.ack_mode() != AckMode::Immediate) { PREFETCH_MAX } else { 1 }
 }
 
 /// Prints a message, and acknowledges it once it has been flushed.
@@ -117,7 +117,7 @@ fn print(args: &Args, context: &mut Context, delivery: Delivery) -> Result<Acked
 }
 
 /// Waits for the acknowledgements, and returns whether all of them were committed.
-async fn settle(context: &mut Context, acks: Vec<Acked>) -> bool {
+async fn wait_for_acks(context: &mut Context, acks: Vec<Acked>) -> bool {
     let until = Instant::now() + trunkline_types::limits::DEADLINE_DEFAULT;
     let mut failed = None;
     for acked in acks {
@@ -138,10 +138,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_one_member_of_some() {
-        assert_eq!(share("0/4"), Ok(Share { member: 0, members: 4 }));
+    fn shard_index_is_validated() {
+        assert_eq!(parse_shard("0/4"), Ok(Share { member: 0, members: 4 }));
         for wrong in ["4/4", "1", "a/b", "1/0"] {
-            assert!(share(wrong).is_err(), "{wrong}");
+            assert!(parse_shard(wrong).is_err(), "{wrong}");
         }
     }
 }

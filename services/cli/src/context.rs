@@ -88,7 +88,7 @@ impl Context {
 
     /// Returns a progress bar for a task of length `duration`. Its position is in milliseconds. It is hidden
     /// unless standard error is a terminal.
-    pub fn bar(&self, duration: Duration) -> ProgressBar {
+    pub fn progress_bar(&self, duration: Duration) -> ProgressBar {
         let target =
             if self.interactive { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -105,16 +105,16 @@ impl Context {
     }
 
     /// Flushes the output, prints the error if there is one, and returns the exit code.
-    pub(crate) fn finish(&mut self, done: Result<(), Failure>) -> Exit {
-        let flushed = done.and_then(|()| self.stdout.flush().map_err(Failure::from));
-        let (exit, told) = match flushed {
-            Ok(()) | Err(Failure::Closed) => return Exit::Done,
-            Err(Failure::Told) => return Exit::Failed,
+    pub(crate) fn finish(&mut self, result: Result<(), Failure>) -> Exit {
+        let flushed = result.and_then(|()| self.stdout.flush().map_err(Failure::from));
+        let (exit, message) = match flushed {
+            Ok(()) | Err(Failure::OutputClosed) => return Exit::Done,
+            Err(Failure::AlreadyReported) => return Exit::Failed,
             Err(Failure::Interrupted) => return Exit::Interrupted,
-            Err(Failure::Usage(told)) => (Exit::Usage, told),
-            Err(Failure::Failed(told)) => (Exit::Failed, told),
+            Err(Failure::Usage(message)) => (Exit::Usage, message),
+            Err(Failure::Failed(message)) => (Exit::Failed, message),
         };
-        self.note(&format!("trunkline: {told}"));
+        self.note(&format!("trunkline: {message}"));
         exit
     }
 }

@@ -16,13 +16,13 @@ pub(crate) enum Failure {
     Failed(String),
     /// The operation failed in whole or in part, and the details have already been printed.
     #[error("some operations failed")]
-    Told,
+    AlreadyReported,
     /// The user pressed Ctrl-C, or the process received SIGTERM. No message is printed.
     #[error("interrupted")]
     Interrupted,
     /// The reader of standard output has closed it. No message is printed.
     #[error("standard output is closed")]
-    Closed,
+    OutputClosed,
 }
 
 impl From<Status> for Failure {
@@ -37,16 +37,20 @@ impl From<Status> for Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        if error.kind() == io::ErrorKind::BrokenPipe { Self::Closed } else { Self::Failed(error.to_string()) }
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            Self::OutputClosed
+        } else {
+            Self::Failed(error.to_string())
+        }
     }
 }
 
-impl From<trunkline_capacity::Failure> for Failure {
-    fn from(error: trunkline_capacity::Failure) -> Self {
+impl From<trunkline_capacity::PlanError> for Failure {
+    fn from(error: trunkline_capacity::PlanError) -> Self {
         match error {
-            trunkline_capacity::Failure::Input(text) => Self::Usage(text),
-            trunkline_capacity::Failure::Failed(text) => Self::Failed(text),
-            trunkline_capacity::Failure::Output(error) => error.into(),
+            trunkline_capacity::PlanError::Input(text) => Self::Usage(text),
+            trunkline_capacity::PlanError::Failed(text) => Self::Failed(text),
+            trunkline_capacity::PlanError::Output(error) => error.into(),
         }
     }
 }
@@ -64,7 +68,7 @@ pub(crate) fn describe(status: &Status) -> String {
 }
 
 /// Formats a push failure like [`describe`], and adds whether the message was stored.
-pub(crate) fn describe_push(failure: &trunkline_client::Failure) -> String {
+pub(crate) fn describe_push(failure: &trunkline_client::PushError) -> String {
     let stored = match &failure.receipt {
         Some(_) => "stored",
         None if is_not_stored(&failure.status) => "not stored",

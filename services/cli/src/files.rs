@@ -54,22 +54,22 @@ pub(crate) async fn save(
         return fetch(client, topic, received.message_id, path).await;
     }
     let payload = received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default();
-    let told = |error| told(path, &error);
-    let mut output = Output::create(path).map_err(told)?;
-    output.file.write_all(&payload).and_then(|()| output.finish()).map_err(told)?;
+    let to_failure = |error| file_error(path, &error);
+    let mut output = Output::create(path).map_err(to_failure)?;
+    output.file.write_all(&payload).and_then(|()| output.finish()).map_err(to_failure)?;
     Ok(payload.len() as u64)
 }
 
 /// Like [`save`], but downloads the payload with the Fetch call.
 pub(crate) async fn fetch(client: &Client, topic: &str, id: u64, path: &Path) -> Result<u64, Failure> {
-    let told = |error| told(path, &error);
-    let mut output = Output::create(path).map_err(told)?;
+    let to_failure = |error| file_error(path, &error);
+    let mut output = Output::create(path).map_err(to_failure)?;
     let (mut fetch, mut bytes) = (client.fetch(topic, id), 0);
     while let Some(chunk) = fetch.next().await? {
-        output.file.write_all(&chunk).map_err(told)?;
+        output.file.write_all(&chunk).map_err(to_failure)?;
         bytes += chunk.len() as u64;
     }
-    output.finish().map_err(told)?;
+    output.finish().map_err(to_failure)?;
     Ok(bytes)
 }
 
@@ -106,6 +106,6 @@ impl Drop for Output<'_> {
     }
 }
 
-fn told(path: &Path, error: &io::Error) -> Failure {
+fn file_error(path: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("{}: {error}", path.display()))
 }

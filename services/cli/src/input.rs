@@ -5,15 +5,15 @@ use std::io::{self, BufRead};
 use tokio::sync::mpsc;
 
 /// Maximum number of lines to read ahead.
-const AHEAD_MAX: usize = 256;
+const READ_AHEAD_LINES_MAX: usize = 256;
 
 /// Reads lines and strips their newlines. Uses a thread, because reading from a terminal or pipe blocks.
 #[allow(clippy::disallowed_methods, reason = "reading standard input blocks; this is its adapter")]
 pub(crate) fn lines(mut input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
-    let (lines, read) = mpsc::channel(AHEAD_MAX);
+    let (lines, receiver) = mpsc::channel(READ_AHEAD_LINES_MAX);
     std::thread::spawn(move || {
         loop {
-            let line = match next(&mut input) {
+            let line = match read_line(&mut input) {
                 Ok(None) => return,
                 Ok(Some(line)) => Ok(line),
                 Err(error) => Err(error),
@@ -24,10 +24,10 @@ pub(crate) fn lines(mut input: Box<dyn BufRead + Send>) -> mpsc::Receiver<io::Re
             }
         }
     });
-    read
+    receiver
 }
 
-fn next(input: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
+fn read_line(input: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     if input.read_until(b'\n', &mut line)? == 0 {
         return Ok(None);

@@ -55,10 +55,19 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                 output::json(context, &detail)?;
                 continue;
             }
-            let (lag, at) = (detail.lag(), detail.dispatching_datacenter.unwrap_or_else(|| "-".to_owned()));
+            let (lag, dispatcher_datacenter) =
+                (detail.lag(), detail.dispatching_datacenter.unwrap_or_else(|| "-".to_owned()));
             let numbers = [detail.position, detail.outstanding, detail.lag_messages].map(|n| n.to_string());
             let [position, outstanding, messages] = numbers;
-            table.add_row([detail.topic, detail.consumer, position, outstanding, messages, lag, at]);
+            table.add_row([
+                detail.topic,
+                detail.consumer,
+                position,
+                outstanding,
+                messages,
+                lag,
+                dispatcher_datacenter,
+            ]);
         }
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
@@ -66,16 +75,16 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         }
     }
     if !found {
-        is_there(&client, &args).await?;
+        ensure_exists(&client, &args).await?;
     }
     if !args.connection.json {
         output::print(context, &table)?;
     }
-    if failed { Err(Failure::Told) } else { Ok(()) }
+    if failed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }
 
 /// Fails if the given topic or consumer does not exist, so that a typo does not look like an empty table.
-async fn is_there(client: &Client, args: &Args) -> Result<(), Failure> {
+async fn ensure_exists(client: &Client, args: &Args) -> Result<(), Failure> {
     match (args.topic.as_str(), args.consumer.as_str()) {
         ("", "") => {}
         ("", consumer) => {

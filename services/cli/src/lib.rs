@@ -35,7 +35,7 @@ mod topics;
 
 use clap::Subcommand;
 
-pub use args::{Acks, Admin, Connection, Level};
+pub use args::{AckArgs, AckLevelArg, Admin, Connection};
 pub use context::{Context, Exit};
 
 /// A client command.
@@ -94,10 +94,10 @@ pub enum Command {
     Start(admin::NodeArgs),
     /// Handle a jump of the message-id nodes' clocks
     #[command(subcommand)]
-    OrderTime(operator::OrderTime),
+    OrderTime(operator::CommitTimeCommand),
     /// Declare a datacenter lost or recovered
     #[command(subcommand)]
-    Datacenters(operator::Datacenters),
+    Datacenters(operator::DatacentersCommand),
     /// Measure push, pop and end-to-end latency under load
     #[command(after_help = bench::EXAMPLES)]
     Bench(Box<bench::Args>),
@@ -108,7 +108,7 @@ pub enum Command {
 
 /// Runs `command` and returns its exit code. Errors are printed to standard error.
 pub async fn run(command: Command, mut context: Context) -> Exit {
-    let done = match command {
+    let result = match command {
         Command::Push(args) => push::run(args, &mut context).await,
         Command::Pop(args) => pop::run(args, &mut context).await,
         Command::Consume(args) => consume::run(args, &mut context).await,
@@ -126,10 +126,10 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Heal(args) => admin::heal(args, &mut context).await,
         Command::Stop(args) => admin::stop(args, &mut context).await,
         Command::Start(args) => admin::start(args, &mut context).await,
-        Command::OrderTime(command) => operator::order_time(command, &mut context).await,
+        Command::OrderTime(command) => operator::commit_time(command, &mut context).await,
         Command::Datacenters(command) => operator::datacenters(command, &mut context).await,
         Command::Bench(args) => bench::run(*args, &mut context).await,
         Command::Plan(args) => trunkline_capacity::run(&args, &mut context.stdout).map_err(Into::into),
     };
-    context.finish(done)
+    context.finish(result)
 }

@@ -77,15 +77,15 @@ pub(crate) fn print(
     }
     let payload = match (&received.large, text) {
         (Some(large), _) => format!("<{} bytes, by trunkline fetch>", large.bytes).into(),
-        (None, Some(text)) => output::visible(text),
+        (None, Some(text)) => output::escape(text),
         (None, None) => format!("<{} bytes>", message.payload.len()).into(),
     };
     write!(context.stdout, "{:>8}  {push_time}  {payload}", received.message_id)?;
     if !message.key.is_empty() {
-        write!(context.stdout, "  key={}", output::visible(&message.key))?;
+        write!(context.stdout, "  key={}", output::escape(&message.key))?;
     }
     for (name, value) in &message.attributes {
-        write!(context.stdout, "  {}={}", output::visible(name), output::visible(value))?;
+        write!(context.stdout, "  {}={}", output::escape(name), output::escape(value))?;
     }
     if let Some(attempt) = attempt.filter(|&attempt| attempt > 1) {
         write!(context.stdout, "  (attempt {attempt})")?;
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn json_has_exactly_the_fields_that_are_promised() {
+    async fn json_has_documented_fields() {
         let (mut context, out) = buffered();
         print(&mut context, true, "orders", &received(b"hello"), None).expect("printed");
         print(&mut context, true, "orders", &received(&[0xff, 0]), Some(2)).expect("printed");
@@ -162,14 +162,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn people_see_one_line_per_message() {
+    async fn text_is_one_line_per_message() {
         let (mut context, out) = buffered();
         print(&mut context, false, "orders", &received(b"hello"), Some(1)).expect("printed");
         assert_eq!(text(&out), "       7  2027-01-15T08:00:00.25Z  hello  key=order-1  k=v\n");
     }
 
     #[tokio::test]
-    async fn a_large_payload_is_named_and_not_printed() {
+    async fn large_payload_prints_placeholder() {
         let (mut context, out) = buffered();
         let large = Some(trunkline_client::api::LargePayload { bytes: 5_000_000, checksum: 255 });
         let received = ReceivedMessage { large, ..received(b"") };
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_others_wrote_stays_on_its_line_and_json_has_it_as_it_is() {
+    async fn only_text_output_escapes_controls() {
         let (mut context, out) = buffered();
         let mut hostile = received(b"a\x1b[2Jb\n       8  2027-01-15T08:00:00Z  forged");
         let message = hostile.message.as_mut().expect("it has one");

@@ -15,7 +15,7 @@ pub(crate) const REPLACE_EXAMPLES: &str = "Examples:
   trunkline nodes replace nyc-store-1 nyc-store-1       # the new node runs where the old one did
   trunkline nodes replace nyc-store-1 10.0.0.9:7106     # it runs elsewhere";
 
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
@@ -43,24 +43,28 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     let until = Instant::now() + args.timeout;
     let request = ReplaceRequest { old: args.old.clone(), new: args.new.clone() };
     loop {
-        let answer: ReplaceResponse =
+        let response: ReplaceResponse =
             admin::call(context, &args.connection, admin_service::REPLACE, &request).await?;
-        if answer.done {
-            return said(context, &args, &answer);
+        if response.done {
+            return print_result(context, &args, &response);
         }
         if Instant::now() >= until {
-            let what = "the replacement continues in the background; repeat the command to wait for it";
-            return Err(Failure::Failed(format!("{} has not joined yet: {what}", NodeId(answer.new))));
+            let hint = "the replacement continues in the background; repeat the command to wait for it";
+            return Err(Failure::Failed(format!("{} has not joined yet: {hint}", NodeId(response.new))));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-fn said(context: &mut Context, args: &ReplaceArgs, answer: &ReplaceResponse) -> Result<(), Failure> {
-    let (new, version) = (NodeId(answer.new), answer.map_version);
+fn print_result(
+    context: &mut Context,
+    args: &ReplaceArgs,
+    response: &ReplaceResponse,
+) -> Result<(), Failure> {
+    let (new, version) = (NodeId(response.new), response.map_version);
     if args.connection.json {
-        let said = serde_json::json!({ "replaced": args.old, "by": new.to_string(), "map_version": version });
-        return Ok(crate::output::json(context, &said)?);
+        let line = serde_json::json!({ "replaced": args.old, "by": new.to_string(), "map_version": version });
+        return Ok(crate::output::json(context, &line)?);
     }
     writeln!(
         context.stdout,

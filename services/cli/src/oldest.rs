@@ -27,8 +27,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let client = context.client(&args.connection)?;
     let mut from = 0;
     if let Some(consumer) = &args.consumer {
-        let answer = client.subscription(&args.topic, consumer).await?;
-        from = answer.status.unwrap_or_default().oldest_unacknowledged;
+        let response = client.subscription(&args.topic, consumer).await?;
+        from = response.status.unwrap_or_default().oldest_unacknowledged;
         if from == 0 {
             context.note(&format!("{consumer} has acknowledged every message of {}", args.topic));
             return Ok(());

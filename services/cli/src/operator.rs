@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// The subcommands of `trunkline order-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum OrderTime {
+pub enum CommitTimeCommand {
     /// Confirm that the clocks are correct after a jump, so that commit timestamps follow them again
     #[command(
         after_help = "Examples:\n  trunkline order-time confirm      # once `date` is right on every message-id machine"
@@ -25,7 +25,7 @@ pub struct ConfirmArgs {
 
 /// The subcommands of `trunkline datacenters`.
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum Datacenters {
+pub enum DatacentersCommand {
     /// Declare that a datacenter's disks are destroyed or unavailable for a long time, so that retention
     /// stops waiting for it
     #[command(
@@ -37,29 +37,29 @@ pub enum Datacenters {
     DeclareFound(DatacenterArgs),
 }
 
-pub(crate) async fn order_time(command: OrderTime, context: &mut Context) -> Result<(), Failure> {
-    let OrderTime::Confirm(ConfirmArgs { connection }) = command;
+pub(crate) async fn commit_time(command: CommitTimeCommand, context: &mut Context) -> Result<(), Failure> {
+    let CommitTimeCommand::Confirm(ConfirmArgs { connection }) = command;
     let request = AdminConfirmOrderTimeRequest {};
-    let answer = call(context, &connection, admin_service::CONFIRM_ORDER_TIME, &request).await?;
+    let response = call(context, &connection, admin_service::CONFIRM_ORDER_TIME, &request).await?;
     if connection.json {
-        let line = serde_json::json!({ "groups": answer.groups, "silent": answer.silent });
+        let line = serde_json::json!({ "groups": response.groups, "silent": response.silent });
         crate::output::json(context, &line)?;
     } else {
-        writeln!(context.stdout, "accepted a clock jump in {} groups", answer.groups)?;
+        writeln!(context.stdout, "accepted a clock jump in {} groups", response.groups)?;
     }
-    if answer.silent.is_empty() {
+    if response.silent.is_empty() {
         return Ok(());
     }
     Err(Failure::Failed(format!(
         "no response from {}; the groups that they lead are not confirmed, so repeat the command",
-        answer.silent.join(", ")
+        response.silent.join(", ")
     )))
 }
 
-pub(crate) async fn datacenters(command: Datacenters, context: &mut Context) -> Result<(), Failure> {
+pub(crate) async fn datacenters(command: DatacentersCommand, context: &mut Context) -> Result<(), Failure> {
     let (DatacenterArgs { datacenter, connection }, lost) = match command {
-        Datacenters::DeclareLost(args) => (args, true),
-        Datacenters::DeclareFound(args) => (args, false),
+        DatacentersCommand::DeclareLost(args) => (args, true),
+        DatacentersCommand::DeclareFound(args) => (args, false),
     };
     let request = DeclareDatacenterRequest { datacenter: datacenter.clone(), lost };
     call(context, &connection, admin_service::DECLARE_DATACENTER, &request).await?;

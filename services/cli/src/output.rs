@@ -38,28 +38,28 @@ pub(crate) fn print(context: &mut Context, table: &Table) -> io::Result<()> {
 
 /// Escapes untrusted text for a terminal, so that it cannot move the cursor, change colors or reverse the
 /// text direction.
-pub(crate) fn visible(text: &str) -> Cow<'_, str> {
-    if !text.chars().any(is_command) {
+pub(crate) fn escape(text: &str) -> Cow<'_, str> {
+    if !text.chars().any(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let mut seen = String::with_capacity(text.len() + 16);
-    for letter in text.chars() {
-        let _ = match letter {
-            '\n' => seen.write_str("\\n"),
-            '\r' => seen.write_str("\\r"),
-            '\t' => seen.write_str("\\t"),
-            _ if letter.is_ascii_control() => write!(seen, "\\x{:02x}", u32::from(letter)),
-            _ if is_command(letter) => write!(seen, "\\u{{{:x}}}", u32::from(letter)),
-            _ => seen.write_char(letter),
+    let mut escaped = String::with_capacity(text.len() + 16);
+    for character in text.chars() {
+        let _ = match character {
+            '\n' => escaped.write_str("\\n"),
+            '\r' => escaped.write_str("\\r"),
+            '\t' => escaped.write_str("\\t"),
+            _ if character.is_ascii_control() => write!(escaped, "\\x{:02x}", u32::from(character)),
+            _ if needs_escape(character) => write!(escaped, "\\u{{{:x}}}", u32::from(character)),
+            _ => escaped.write_char(character),
         };
     }
-    Cow::Owned(seen)
+    Cow::Owned(escaped)
 }
 
 /// Returns whether `character` is a control character, a Unicode line separator or a bidirectional mark.
-fn is_command(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+fn needs_escape(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Rounds to three decimal places.
@@ -72,14 +72,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_shows_what_others_wrote_and_does_not_obey_it() {
+    fn control_characters_are_escaped() {
         for (written, shown) in [
             ("plain text, ünïcode, \\x", "plain text, ünïcode, \\x"),
             ("\x1b[31mred\x1b[0m", "\\x1b[31mred\\x1b[0m"),
             ("one\r\ntwo\tthree\x7f", "one\\r\\ntwo\\tthree\\x7f"),
             ("\u{9b}2J \u{202e}drow", "\\u{9b}2J \\u{202e}drow"),
         ] {
-            assert_eq!(visible(written), shown);
+            assert_eq!(escape(written), shown);
         }
     }
 }

@@ -67,9 +67,9 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let mut subscriber = context.client(&args.connection)?.subscriber(&args.topic, &args.consumer);
     let mut interrupted = (context.interrupted)();
     let mut progress = Progress::default();
-    let mut done = tokio::select! {
+    let mut result = tokio::select! {
         biased;
-        done = pop(&args, context, &mut subscriber, &mut progress) => done,
+        result = pop(&args, context, &mut subscriber, &mut progress) => result,
         () = &mut interrupted => Err(Failure::Interrupted),
     };
     if !args.no_ack {
@@ -81,22 +81,23 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         let acked = tokio::select! {
             biased;
             acked = &mut acking => acked,
-            () = &mut interrupted, if !matches!(done, Err(Failure::Interrupted)) => {
-                done = done.and(Err(Failure::Interrupted));
+            () = &mut interrupted, if !matches!(result, Err(Failure::Interrupted)) => {
+                result = result.and(Err(Failure::Interrupted));
                 acking.await
             }
         };
-        done = match (done, acked) {
-            (Ok(()) | Err(Failure::Closed), Err(error)) => Err(error.into()),
+        result = match (result, acked) {
+            (Ok(()) | Err(Failure::OutputClosed), Err(error)) => Err(error.into()),
             (Err(failure), Err(error)) => {
                 // Return the first failure, and print this one as a note.
-                context.note(&format!("trunkline: printed messages may be redelivered: {}", describe(&error)));
+                context
+                    .note(&format!("trunkline: printed messages may be redelivered: {}", describe(&error)));
                 Err(failure)
             }
-            (done, Ok(())) => done,
+            (result, Ok(())) => result,
         };
     }
-    done?;
+    result?;
     if progress.popped == 0 && !args.connection.json {
         context.note("nothing to deliver");
     }
@@ -113,11 +114,11 @@ async fn pop(
 ) -> Result<(), Failure> {
     let until = Instant::now() + args.wait;
     while progress.popped < args.max {
-        let most = (args.max - progress.popped).min(POP_MESSAGES_MAX as u64);
+        let batch_max = (args.max - progress.popped).min(POP_MESSAGES_MAX as u64);
         // Wait only for the first message. A wait that exceeds the limit of one call takes several calls.
         let is_first = progress.popped == 0;
         let wait = if is_first { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
-        let response = subscriber.pop(u32::try_from(most).unwrap_or(u32::MAX), wait).await?;
+        let response = subscriber.pop(u32::try_from(batch_max).unwrap_or(u32::MAX), wait).await?;
         let is_empty = response.deliveries.is_empty();
         progress.popped += response.deliveries.len() as u64;
         if let (Some(path), Some(delivery)) = (&args.output, response.deliveries.first()) {
@@ -142,7 +143,7 @@ async fn pop(
 fn print(args: &Args, context: &mut Context, response: &PopResponse) -> (usize, Option<io::Error>) {
     let json = args.connection.json;
     let mut printed = 0;
-    let mut all = || {
+    let mut print_all = || {
         for range in &response.expired {
             if args.raw {
                 context.note(&messages::describe_expired(range));
@@ -162,7 +163,7 @@ fn print(args: &Args, context: &mut Context, response: &PopResponse) -> (usize, 
         }
         Ok(())
     };
-    let failed = all().err();
+    let failed = print_all().err();
     match context.stdout.flush() {
         Ok(()) => (printed, failed),
         // The flush failed, so none of this batch is known to have been printed.

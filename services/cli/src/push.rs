@@ -7,12 +7,12 @@ use clap::ArgGroup;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use trunkline_client::api::Message;
-use trunkline_client::{Client, Outcome, Pending, StreamOptions};
+use trunkline_client::{Client, PendingPush, PushOutcome, StreamOptions};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
 use trunkline_wire::status::is_not_stored;
 
-use crate::args::{Acks, Connection, pair, producer};
+use crate::args::{AckArgs, Connection, pair, producer};
 use crate::context::Context;
 use crate::failure::{Failure, code_name, describe_push};
 use crate::files::FileSource;
@@ -27,7 +27,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   seq 1000 | trunkline push numbers --lines";
 
 /// Maximum number of failures that are printed individually.
-const FAILURES_TOLD_MAX: u64 = 10;
+const FAILURES_PRINTED_MAX: u64 = 10;
 
 /// The arguments of `trunkline push`.
 #[derive(Clone, Debug, clap::Args)]
@@ -59,7 +59,7 @@ pub struct Args {
     #[arg(long, value_name = "N", requires = "producer", value_parser = clap::value_parser!(u64).range(1..))]
     sequence: Option<u64>,
     #[command(flatten)]
-    acks: Acks,
+    acks: AckArgs,
     #[command(flatten)]
     connection: Connection,
 }
@@ -94,23 +94,23 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let level = args.acks.level();
     let outcome = match (&args.message, &args.file) {
         (Some(text), _) => {
-            client.push_one(&args.topic, args.message_of(text.clone().into_bytes(), 0), level).await
+            client.push_one(&args.topic, args.build_message(text.clone().into_bytes(), 0), level).await
         }
         (None, Some(file)) => {
-            let unread = |error| Failure::Usage(format!("{}: {error}", file.display()));
-            match FileSource::open(file, PAYLOAD_INLINE_BYTES_MAX as u64).map_err(unread)? {
+            let read_error = |error| Failure::Usage(format!("{}: {error}", file.display()));
+            match FileSource::open(file, PAYLOAD_INLINE_BYTES_MAX as u64).map_err(read_error)? {
                 Some(source) => {
-                    client.push_large(&args.topic, args.message_of(Vec::new(), 0), source, level).await
+                    client.push_large(&args.topic, args.build_message(Vec::new(), 0), source, level).await
                 }
                 None => {
-                    let payload = std::fs::read(file).map_err(unread)?;
-                    client.push_one(&args.topic, args.message_of(payload, 0), level).await
+                    let payload = std::fs::read(file).map_err(read_error)?;
+                    client.push_one(&args.topic, args.build_message(payload, 0), level).await
                 }
             }
         }
         (None, None) => return Err(Failure::Usage("a message is missing".to_owned())),
     };
-    let printed = tell(context, &args, &outcome);
+    let printed = print_outcome(context, &args, &outcome);
     let Err(failure) = outcome else { return printed };
     Err(match Failure::from(failure.status.clone()) {
         usage @ Failure::Usage(_) => usage,
@@ -120,7 +120,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
 
 impl Args {
     /// Builds a message. `number` is its zero-based index, which is added to `--sequence`.
-    fn message_of(&self, payload: Vec<u8>, number: u64) -> Message {
+    fn build_message(&self, payload: Vec<u8>, number: u64) -> Message {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
         let message =
             Message { payload: payload.into(), key: self.key.clone(), attributes, ..Message::default() };
@@ -132,7 +132,7 @@ impl Args {
 
 /// Prints the result of one push. For a failure in text mode, it prints only the receipt; the caller reports
 /// the error.
-fn tell(context: &mut Context, args: &Args, outcome: &Outcome) -> Result<(), Failure> {
+fn print_outcome(context: &mut Context, args: &Args, outcome: &PushOutcome) -> Result<(), Failure> {
     let topic = args.topic.as_str();
     match outcome {
         Ok(pushed) if args.connection.json => {
@@ -150,8 +150,8 @@ fn tell(context: &mut Context, args: &Args, outcome: &Outcome) -> Result<(), Fai
         Ok(_) if args.lines => {}
         Ok(pushed) => {
             let id = pushed.message_id.map(|id| format!(" as message {id}")).unwrap_or_default();
-            let before = if pushed.duplicate { " (a duplicate of an earlier push)" } else { "" };
-            writeln!(context.stdout, "pushed to {topic}{id}{before}")?;
+            let duplicate_note = if pushed.duplicate { " (a duplicate of an earlier push)" } else { "" };
+            writeln!(context.stdout, "pushed to {topic}{id}{duplicate_note}")?;
             if !pushed.receipt.is_empty() {
                 writeln!(context.stdout, "receipt {}", pushed.receipt)?;
             }
@@ -177,34 +177,34 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
         context.stdin.take().ok_or_else(|| Failure::Usage("standard input is not available".to_owned()))?;
     let options = StreamOptions { level: args.acks.level(), reopen: true, ..StreamOptions::default() };
     let stream = client.push_stream(&args.topic, options);
-    let (sent, mut pending) = mpsc::channel::<Pending>(options.window);
+    let (sent, mut pending) = mpsc::channel::<PendingPush>(options.window);
     let mut lines = input::lines(input);
     let sending = async move {
         let mut numbers = 0..;
         while let Some(line) = lines.recv().await {
             let (line, number) = (line?, numbers.next().unwrap_or(u64::MAX));
-            let one = stream.send(args.message_of(line, number)).await?;
-            if sent.send(one).await.is_err() {
+            let push = stream.send(args.build_message(line, number)).await?;
+            if sent.send(push).await.is_err() {
                 break;
             }
         }
         Ok::<_, Failure>(())
     };
     let (mut pushed, mut failed, mut duplicates) = (0u64, 0u64, 0u64);
-    let telling = async {
+    let printing = async {
         // The remaining lines are pushed even if the output fails, because a closed output ends with exit code 0.
         let mut printed = Ok(());
-        while let Some(one) = pending.recv().await {
-            let outcome = one.outcome().await;
-            printed = printed.and_then(|()| tell(context, args, &outcome));
+        while let Some(push) = pending.recv().await {
+            let outcome = push.outcome().await;
+            printed = printed.and_then(|()| print_outcome(context, args, &outcome));
             match outcome {
-                Ok(one) => {
+                Ok(push) => {
                     pushed += 1;
-                    duplicates += u64::from(one.duplicate);
+                    duplicates += u64::from(push.duplicate);
                 }
                 Err(failure) => {
                     failed += 1;
-                    if failed <= FAILURES_TOLD_MAX {
+                    if failed <= FAILURES_PRINTED_MAX {
                         let line = pushed + failed;
                         context.note(&format!("trunkline: line {line}: {}", describe_push(&failure)));
                     }
@@ -214,17 +214,17 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
         printed
     };
     // Run both to completion, so that messages sent before a failure still get their results.
-    let (sending, mut printed) = futures::join!(sending, telling);
+    let (sending, mut printed) = futures::join!(sending, printing);
     if !args.connection.json {
-        let of_them =
+        let duplicates_note =
             if duplicates > 0 { format!(", {duplicates} of them duplicates") } else { String::new() };
-        let summary = writeln!(context.stdout, "pushed {pushed} messages to {}{of_them}", args.topic);
+        let summary = writeln!(context.stdout, "pushed {pushed} messages to {}{duplicates_note}", args.topic);
         printed = printed.and(summary.map_err(Failure::from));
     }
     sending?;
     if failed > 0 {
         context.note(&format!("trunkline: {failed} of {} messages failed", pushed + failed));
-        return Err(Failure::Told);
+        return Err(Failure::AlreadyReported);
     }
     printed
 }

@@ -40,9 +40,9 @@ struct Line<'a> {
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let to = args.to.start(context.process.wall_clock_ms());
     let client = context.client(&args.connection)?;
-    let sought = client.seek(&args.topic, &args.consumer, to).await?;
+    let subscription = client.seek(&args.topic, &args.consumer, to).await?;
     let (topic, consumer) = (args.topic.as_str(), args.consumer.as_str());
-    let (position, generation) = (sought.position, sought.generation);
+    let (position, generation) = (subscription.position, subscription.generation);
     if args.connection.json {
         output::json(context, &Line { topic, consumer, position, generation })?;
     } else {

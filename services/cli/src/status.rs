@@ -88,10 +88,10 @@ struct View {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let answer = admin::call(context, &args.connection, admin_service::STATUS, &StatusRequest {}).await?;
-    let (cluster, map_version) = (answer.cluster.clone(), answer.map_version);
-    let cut_off = answer.cut_off.clone();
-    let view = view(&answer);
+    let response = admin::call(context, &args.connection, admin_service::STATUS, &StatusRequest {}).await?;
+    let (cluster, map_version) = (response.cluster.clone(), response.map_version);
+    let cut_off = response.cut_off.clone();
+    let view = view(&response);
     let failed = view.nodes.iter().any(|node| node.error.is_some());
     if args.connection.json {
         output::json(context, &Line::Cluster { cluster, map_version, cut_off })?;
@@ -112,7 +112,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         writeln!(context.stdout)?;
         print(&view, context)?;
     }
-    if failed { Err(Failure::Told) } else { Ok(()) }
+    if failed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }
 
 fn print(view: &View, context: &mut Context) -> Result<(), Failure> {
@@ -149,9 +149,9 @@ fn print(view: &View, context: &mut Context) -> Result<(), Failure> {
 }
 
 /// Formats the estimated time until the node's disk is full. Empty for a node without a disk.
-fn disk_left(figures: &BTreeMap<String, f64>) -> String {
-    let of = |name: &str| figures.get(name);
-    match (of("storage_days_left"), of("storage_growth_bytes_per_day"), of("storage_free_bytes")) {
+fn disk_left(stats: &BTreeMap<String, f64>) -> String {
+    let stat = |name: &str| stats.get(name);
+    match (stat("storage_days_left"), stat("storage_growth_bytes_per_day"), stat("storage_free_bytes")) {
         (Some(days), ..) if *days < 10.0 => format!("{days:.1} days"),
         (Some(days), ..) => format!("{days:.0} days"),
         (None, Some(_), _) => "steady".to_owned(),
@@ -160,14 +160,14 @@ fn disk_left(figures: &BTreeMap<String, f64>) -> String {
     }
 }
 
-fn view(answer: &StatusResponse) -> View {
-    let names: BTreeMap<u64, &str> = answer
+fn view(response: &StatusResponse) -> View {
+    let names: BTreeMap<u64, &str> = response
         .nodes
         .iter()
         .filter_map(|node| node.status.as_ref().map(|status| (status.node, node.name.as_str())))
         .collect();
     let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
-    for status in answer.nodes.iter().filter_map(|node| node.status.as_ref()) {
+    for status in response.nodes.iter().filter_map(|node| node.status.as_ref()) {
         for group in &status.groups {
             let name =
                 GroupId::from_u32(group.group).map_or_else(|| group.group.to_string(), |id| id.to_string());
@@ -176,26 +176,26 @@ fn view(answer: &StatusResponse) -> View {
                     .get(&group.leader)
                     .map_or_else(|| format!("{:016x}", group.leader), |&name| name.to_owned())
             });
-            let seen =
+            let reported =
                 Group { group: name, leader, term: group.term, applied: group.applied, voters: group.voters };
             // Prefer the report of the voter with the newest term.
-            let newest = groups.get(&group.group).is_none_or(|known| {
-                (known.term, known.leader.is_some(), known.applied)
-                    < (seen.term, seen.leader.is_some(), seen.applied)
+            let newest = groups.get(&group.group).is_none_or(|current| {
+                (current.term, current.leader.is_some(), current.applied)
+                    < (reported.term, reported.leader.is_some(), reported.applied)
             });
             if newest {
-                groups.insert(group.group, seen);
+                groups.insert(group.group, reported);
             }
         }
     }
-    let nodes = answer.nodes.iter().map(node).collect();
-    View { nodes, groups: groups.into_values().collect(), replication: replication(answer) }
+    let nodes = response.nodes.iter().map(node).collect();
+    View { nodes, groups: groups.into_values().collect(), replication: replication(response) }
 }
 
 /// Returns the replication status of every pair of datacenters that have stores, including unreachable ones.
-fn replication(answer: &StatusResponse) -> Vec<Replication> {
+fn replication(response: &StatusResponse) -> Vec<Replication> {
     let is_store = |status: &GetStatusResponse| status.role == Role::MessageStore.as_str();
-    let stores: Vec<(&NodeStatus, &GetStatusResponse)> = answer
+    let stores: Vec<(&NodeStatus, &GetStatusResponse)> = response
         .nodes
         .iter()
         .filter_map(|node| Some((node, node.status.as_ref().filter(|status| is_store(status))?)))
@@ -219,7 +219,7 @@ fn replication(answer: &StatusResponse) -> Vec<Replication> {
             pairs.entry((from, to)).or_insert_with(|| Replication::between(from, to)).add(Some(stream));
         }
     }
-    pairs.into_values().map(Replication::honest).collect()
+    pairs.into_values().map(Replication::finish).collect()
 }
 
 impl Replication {
@@ -237,7 +237,7 @@ impl Replication {
     }
 
     /// Sets `connected`, and clears `records_behind` unless every stream is up.
-    fn honest(self) -> Self {
+    fn finish(self) -> Self {
         let connected = self.streams > 0 && self.streams_up == self.streams;
         let records_behind = self.records_behind.filter(|_| connected);
         Self { connected, records_behind, ..self }
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_voter_with_the_newest_term_says_who_leads() {
+    fn newest_term_determines_leader() {
         let nodes = vec![voter("a", 1, 3, 1), voter("b", 2, 4, 2), voter("c", 3, 4, 0)];
         let view = view(&StatusResponse { nodes, ..StatusResponse::default() });
         let [group] = &view.groups[..] else { panic!("one group") };
@@ -279,9 +279,9 @@ mod tests {
     }
 
     #[test]
-    fn how_long_a_disk_will_do_is_said_in_days() {
+    fn disk_left_is_shown_in_days() {
         let (free, growth) = (("storage_free_bytes", 9e9), ("storage_growth_bytes_per_day", 5.0));
-        for (figures, said) in [
+        for (figures, expected) in [
             (&[free, growth, ("storage_days_left", 34.4)][..], "34 days"),
             (&[free, growth, ("storage_days_left", 1.5)], "1.5 days"),
             (&[free, ("storage_days_left", 0.0)], "0.0 days"),
@@ -290,7 +290,7 @@ mod tests {
             (&[], ""),
         ] {
             let figures = figures.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
-            assert_eq!(disk_left(&figures), said);
+            assert_eq!(disk_left(&figures), expected);
         }
     }
 
@@ -304,31 +304,31 @@ mod tests {
         NodeStatus { status: Some(status), error: error.to_owned(), ..NodeStatus::default() }
     }
 
-    fn told(nodes: Vec<NodeStatus>) -> Vec<String> {
+    fn replication_lines(nodes: Vec<NodeStatus>) -> Vec<String> {
         let view = view(&StatusResponse { nodes, ..StatusResponse::default() });
         let line = |pair| serde_json::to_string(&Line::Replication(pair)).expect("serializable");
         view.replication.into_iter().map(line).collect()
     }
 
     #[test]
-    fn replication_is_told_per_pair_of_datacenters() {
+    fn replication_is_aggregated_per_pair() {
         let nodes = vec![
             store("nyc", "", vec![stream("sea", true, 0, 0)]),
             store("sea", "", vec![stream("nyc", true, 3, 40), stream("nyc", true, 4, 90)]),
         ];
         let nyc_to_sea = "{\"kind\":\"replication\",\"from\":\"nyc\",\"to\":\"sea\",\"connected\":true,\
                           \"streams_up\":2,\"streams\":2,\"records_behind\":7,\"behind_ms\":90}";
-        let lines = told(nodes);
+        let lines = replication_lines(nodes);
         assert_eq!((lines.len(), lines[0].as_str()), (2, nyc_to_sea));
     }
 
     #[test]
-    fn of_a_datacenter_that_is_cut_off_nobody_claims_to_know_the_lag() {
+    fn partitioned_datacenter_has_unknown_lag() {
         let nodes = vec![
             store("nyc", "", vec![stream("sea", false, 0, 5_000)]),
             store("sea", "does not answer", Vec::new()),
         ];
-        let [nyc_to_sea, sea_to_nyc] = &told(nodes)[..] else { panic!("both ways") };
+        let [nyc_to_sea, sea_to_nyc] = &replication_lines(nodes)[..] else { panic!("both ways") };
         let unknown = "\"connected\":false,\"streams_up\":0,\"streams\":1,\"records_behind\":null";
         assert!(nyc_to_sea.ends_with(&format!("{unknown},\"behind_ms\":null}}")), "{nyc_to_sea}");
         assert!(sea_to_nyc.ends_with(&format!("{unknown},\"behind_ms\":5000}}")), "{sea_to_nyc}");

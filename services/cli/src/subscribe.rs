@@ -32,7 +32,7 @@ pub struct Args {
     ack_deadline: Option<Duration>,
     /// How messages are acknowledged
     #[arg(long, value_enum, value_name = "MODE", default_value = "on-next-pop")]
-    ack_mode: Mode,
+    ack_mode: AckModeArg,
     /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX [default: no delay]
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
     retry: Option<Retry>,
@@ -47,7 +47,7 @@ pub struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Mode {
+pub(crate) enum AckModeArg {
     /// Each pop acknowledges the messages that the previous pop returned
     OnNextPop,
     /// Only an explicit Ack call acknowledges messages
@@ -56,12 +56,12 @@ pub(crate) enum Mode {
     Immediate,
 }
 
-impl From<Mode> for AckMode {
-    fn from(mode: Mode) -> Self {
+impl From<AckModeArg> for AckMode {
+    fn from(mode: AckModeArg) -> Self {
         match mode {
-            Mode::OnNextPop => Self::OnNextPop,
-            Mode::Explicit => Self::Explicit,
-            Mode::Immediate => Self::Immediate,
+            AckModeArg::OnNextPop => Self::OnNextPop,
+            AckModeArg::Explicit => Self::Explicit,
+            AckModeArg::Immediate => Self::Immediate,
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::args::{Connection, duration};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output;
-use crate::subscribe::{self, Mode, retry};
+use crate::subscribe::{self, AckModeArg, retry};
 
 /// The subcommands of `trunkline subscriptions`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -74,7 +74,7 @@ pub struct Changes {
     ack_deadline: Option<Duration>,
     /// How messages are acknowledged
     #[arg(long, value_enum, value_name = "MODE")]
-    ack_mode: Option<Mode>,
+    ack_mode: Option<AckModeArg>,
     /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
     retry: Option<Retry>,
@@ -152,9 +152,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     match command {
         Command::List { topic, consumer, connection } => {
             let client = context.client(&connection)?;
-            let all = all(&client, &topic, &consumer).await?;
+            let subscriptions = list_all(&client, &topic, &consumer).await?;
             let mut table = output::table(&["topic", "consumer", "position"], &[2]);
-            for subscription in &all {
+            for subscription in &subscriptions {
                 if connection.json {
                     output::json(context, &subscribe::Line::new(subscription))?;
                 } else {
@@ -169,8 +169,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         }
         Command::Describe { topic, consumer, connection } => {
             let client = context.client(&connection)?;
-            let answer = client.subscription(&topic, &consumer).await?;
-            let (subscription, status) = (answer.subscription.unwrap_or_default(), answer.status);
+            let response = client.subscription(&topic, &consumer).await?;
+            let (subscription, status) = (response.subscription.unwrap_or_default(), response.status);
             let options = subscription.options.clone().unwrap_or_default();
             let detail = Detail::new(subscription, status.unwrap_or_default());
             describe(context, connection.json, &detail, &options)
@@ -203,7 +203,8 @@ async fn update(
 ) -> Result<(), Failure> {
     let options = changes.options()?;
     if options == SubscriptionOptions::default() {
-        let problem = "give at least one option to change: --ack-deadline, --ack-mode, --retry or --dead-letter";
+        let problem =
+            "give at least one option to change: --ack-deadline, --ack-mode, --retry or --dead-letter";
         return Err(Failure::Usage(problem.to_owned()));
     }
     let request = UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask: None };
@@ -212,29 +213,29 @@ async fn update(
         output::json(context, &subscribe::Line::new(&updated))?;
     } else {
         let options = updated.options.unwrap_or_default();
-        writeln!(context.stdout, "{} of {}: {}", updated.consumer, updated.topic, in_words(&options))?;
+        writeln!(context.stdout, "{} of {}: {}", updated.consumer, updated.topic, format_options(&options))?;
     }
     Ok(())
 }
 
-fn in_words(options: &SubscriptionOptions) -> String {
-    let time = |said: Option<prost_types::Duration>| {
-        let said = said.and_then(|said| Duration::try_from(said).ok());
-        humantime::format_duration(said.unwrap_or_default()).to_string()
+fn format_options(options: &SubscriptionOptions) -> String {
+    let time = |value: Option<prost_types::Duration>| {
+        let value = value.and_then(|value| Duration::try_from(value).ok());
+        humantime::format_duration(value.unwrap_or_default()).to_string()
     };
     let mode = match options.ack_mode() {
         AckMode::Unspecified | AckMode::OnNextPop => "on next pop",
         AckMode::Explicit => "explicit",
         AckMode::Immediate => "immediate",
     };
-    let mut words = format!("ack deadline {}, ack mode {mode}", time(options.ack_deadline));
+    let mut text = format!("ack deadline {}, ack mode {mode}", time(options.ack_deadline));
     if let Some(retry) = options.retry {
-        words += &format!(", retry {}..{}", time(retry.min), time(retry.max));
+        text += &format!(", retry {}..{}", time(retry.min), time(retry.max));
     }
     if let Some(DeadLetter { topic, attempts }) = &options.dead_letter {
-        words += &format!(", dead letters to {topic} after {attempts} attempts");
+        text += &format!(", dead letters to {topic} after {attempts} attempts");
     }
-    words
+    text
 }
 
 fn describe(
@@ -258,7 +259,7 @@ fn describe(
         ("oldest unacknowledged", detail.oldest_unacknowledged.map_or_else(none, |id| id.to_string())),
         ("dispatched in", detail.dispatching_datacenter.clone().unwrap_or_else(none)),
         ("seeks", detail.generation.to_string()),
-        ("options", in_words(options)),
+        ("options", format_options(options)),
     ] {
         writeln!(context.stdout, "{name:<24}{value}")?;
     }
@@ -266,16 +267,16 @@ fn describe(
 }
 
 /// Returns the matching subscriptions from all pages.
-async fn all(client: &Client, topic: &str, consumer: &str) -> Result<Vec<Subscription>, Failure> {
+async fn list_all(client: &Client, topic: &str, consumer: &str) -> Result<Vec<Subscription>, Failure> {
     let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
     let mut request = ListSubscriptionsRequest { topic, consumer, ..ListSubscriptionsRequest::default() };
-    let mut all = Vec::new();
+    let mut subscriptions = Vec::new();
     loop {
         let page = client.list_subscriptions(&request).await?;
-        all.extend(page.subscriptions);
+        subscriptions.extend(page.subscriptions);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
-            return Ok(all);
+            return Ok(subscriptions);
         }
     }
 }

@@ -44,12 +44,12 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         StartAt::Time(_) | StartAt::Ago(_) => 0,
     };
     let mut from_time = args.from.at_ms(context.process.wall_clock_ms()).map(timestamp::from_ms);
-    let mut left = args.max.unwrap_or(u64::MAX);
-    while left > 0 {
-        let most = u32::try_from(left.min(READ_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
+    let mut remaining = args.max.unwrap_or(u64::MAX);
+    while remaining > 0 {
+        let batch_max = u32::try_from(remaining.min(READ_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
         let page = match from_time {
-            Some(time) => client.read_from_time(&args.topic, time, most, WAIT).await?,
-            None => client.read(&args.topic, next, most, WAIT).await?,
+            Some(time) => client.read_from_time(&args.topic, time, batch_max, WAIT).await?,
+            None => client.read(&args.topic, next, batch_max, WAIT).await?,
         };
         from_time = None;
         for range in &page.expired {
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             messages::print(context, args.connection.json, &args.topic, message, None)?;
         }
         context.stdout.flush()?;
-        left = left.saturating_sub(page.messages.len() as u64);
+        remaining = remaining.saturating_sub(page.messages.len() as u64);
         next = page.next.max(next);
     }
     Ok(())

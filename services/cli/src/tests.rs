@@ -1,10 +1,10 @@
 //! Runs commands from their arguments to their output, against a fake server.
 
 mod outcomes;
+mod parsing;
 mod popping;
 mod positions;
 mod pushing;
-mod words;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,14 +27,14 @@ use crate::context::testing::{Buffer, on, text};
 use crate::{Command, Context, Exit, run};
 
 #[derive(Debug, Parser)]
-struct Words {
+struct TestCli {
     #[command(subcommand)]
     command: Command,
 }
 
-fn parse(words: &str) -> Result<Command, clap::Error> {
-    let words = std::iter::once("trunkline").chain(words.split_whitespace());
-    Words::try_parse_from(words).map(|words| words.command)
+fn parse(args: &str) -> Result<Command, clap::Error> {
+    let args = std::iter::once("trunkline").chain(args.split_whitespace());
+    TestCli::try_parse_from(args).map(|args| args.command)
 }
 
 #[derive(Debug, Default)]
@@ -46,12 +46,12 @@ struct State {
 }
 
 /// A fake nyc endpoint and an admin listener, at the default addresses of `trunkline dev`.
-struct World {
+struct Fixture {
     network: SimulatedNetwork,
     state: Arc<Mutex<State>>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let network = SimulatedNetwork::new(&Random::new(5));
         let process = network.process("server", &"nyc".into());
@@ -71,22 +71,22 @@ impl World {
         Self { network, state }
     }
 
-    async fn run(&self, words: &str) -> (Exit, String, String) {
-        self.run_with(words, |_| {}).await
+    async fn run(&self, args: &str) -> (Exit, String, String) {
+        self.run_with(args, |_| {}).await
     }
 
-    async fn run_with(&self, words: &str, prepare: impl FnOnce(&mut Context)) -> (Exit, String, String) {
+    async fn run_with(&self, args: &str, prepare: impl FnOnce(&mut Context)) -> (Exit, String, String) {
         let (mut context, out, err): (_, Buffer, Buffer) = on(&self.network);
         prepare(&mut context);
-        let exit = run(parse(words).expect(words), context).await;
+        let exit = run(parse(args).expect(args), context).await;
         (exit, text(&out), text(&err))
     }
 }
 
 /// Standard output that its reader closes after this many lines.
-struct Closing(usize);
+struct ClosingOutput(usize);
 
-impl std::io::Write for Closing {
+impl std::io::Write for ClosingOutput {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         let lines = bytes.iter().filter(|&&byte| byte == b'\n').count();
         if self.0 == 0 {
@@ -130,18 +130,18 @@ fn router(state: &Arc<Mutex<State>>) -> Router {
     Router::new()
         .unary(push_service::GET_RECEIPT, |_, _| async { Err(invalid("receipt", "is not a receipt")) })
         .unary(push_service::PUSH, move |_, request| {
-            let answer = pushed(&push, request);
-            async move { answer }
+            let response = pushed(&push, request);
+            async move { response }
         })
         .streaming(push_service::PUSH_STREAM, move |_, requests, responses| {
-            stream_of(stream.clone(), requests, responses)
+            push_stream(stream.clone(), requests, responses)
         })
         .unary(pop_service::POP, move |_, request| {
             let mut state = pop.lock().expect("not poisoned");
             if request.consumer == "stuck" && !request.previous.is_empty() {
                 return futures::future::Either::Left(std::future::pending());
             }
-            let answer = if request.consumer == "nobody" {
+            let response = if request.consumer == "nobody" {
                 Err(failed_precondition(reason::NOT_SUBSCRIBED, "call Subscribe first"))
             } else {
                 let count = if state.pops < 5 { request.max_messages.min(2) } else { 0 };
@@ -152,7 +152,7 @@ fn router(state: &Arc<Mutex<State>>) -> Router {
                 Ok(PopResponse { deliveries: deliveries.collect(), ..PopResponse::default() })
             };
             state.acked.extend(request.previous);
-            futures::future::Either::Right(async move { answer })
+            futures::future::Either::Right(async move { response })
         })
         .unary(pop_service::ACK, move |_, request| {
             let acked = ack.clone();
@@ -229,7 +229,7 @@ fn delivery(id: u64) -> Delivery {
     Delivery { message: Some(received), attempt: 1, token, nacks: 0 }
 }
 
-async fn stream_of(
+async fn push_stream(
     state: Arc<Mutex<State>>,
     mut requests: Receiver<PushStreamRequest>,
     responses: Responder<PushStreamResponse>,
@@ -238,11 +238,12 @@ async fn stream_of(
     while let Some(request) = requests.next().await? {
         let mut results = Vec::new();
         for message in request.messages {
-            let refused = message.payload == "bad";
+            let rejected = message.payload == "bad";
             let why = invalid("messages[0].payload", "is bad");
-            let error = refused.then(|| to_message(&why));
-            let one = if refused { PushResult { error, ..PushResult::default() } } else { result(index) };
-            results.push(PushStreamResult { index, result: Some(one) });
+            let error = rejected.then(|| to_message(&why));
+            let push_result =
+                if rejected { PushResult { error, ..PushResult::default() } } else { result(index) };
+            results.push(PushStreamResult { index, result: Some(push_result) });
             index += 1;
             state.lock().expect("not poisoned").pushed.push(message);
         }

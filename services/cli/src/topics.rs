@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use trunkline_client::api::{AckLevel, ListTopicsRequest, Topic, TopicOptions};
 
-use crate::args::{Acks, Connection, duration, pair};
+use crate::args::{AckArgs, Connection, duration, pair};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output;
@@ -36,7 +36,7 @@ pub enum Command {
         /// The topic's name, [A-Za-z0-9._-]{1,255}
         topic: String,
         #[command(flatten)]
-        acks: Acks,
+        acks: AckArgs,
         /// Maximum payload size in bytes [default: 100000000]
         #[arg(long, value_name = "BYTES", default_value_t = 0, hide_default_value = true)]
         message_bytes_max: u64,
@@ -44,7 +44,7 @@ pub enum Command {
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
         #[command(flatten)]
-        kept: Kept,
+        retention: RetentionArgs,
         #[command(flatten)]
         connection: Connection,
     },
@@ -56,7 +56,7 @@ pub enum Command {
         /// The topic's name
         topic: String,
         #[command(flatten)]
-        acks: Acks,
+        acks: AckArgs,
         /// Maximum payload size in bytes; 0 selects the system maximum
         #[arg(long, value_name = "BYTES")]
         message_bytes_max: Option<u64>,
@@ -68,7 +68,7 @@ pub enum Command {
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
         #[command(flatten)]
-        kept: Kept,
+        retention: RetentionArgs,
         #[command(flatten)]
         connection: Connection,
     },
@@ -94,7 +94,7 @@ pub enum Command {
 
 /// The retention flags.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Kept {
+pub struct RetentionArgs {
     /// How long to keep messages, such as 12h or 30d [default: 100d]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention_age: Option<Duration>,
@@ -106,9 +106,9 @@ pub struct Kept {
     retain_until_acknowledged: Option<Duration>,
 }
 
-impl Kept {
+impl RetentionArgs {
     /// Copies the given flags into `options`, and appends their field names to the update mask `paths`.
-    fn put(&self, options: &mut TopicOptions, paths: &mut Vec<&str>) {
+    fn apply(&self, options: &mut TopicOptions, paths: &mut Vec<&str>) {
         let proto = |time: Duration| prost_types::Duration::try_from(time).ok();
         if let Some(age) = self.retention_age {
             options.retention_age = proto(age);
@@ -152,18 +152,26 @@ struct Deleted<'a> {
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List { prefix, connection } => list(prefix, &connection, context).await,
-        Command::Create { topic, acks, message_bytes_max, labels, kept, connection } => {
+        Command::Create { topic, acks, message_bytes_max, labels, retention, connection } => {
             let mut options = TopicOptions {
                 default_ack_level: acks.level().into(),
                 message_bytes_max,
                 labels: labels.into_iter().collect(),
                 ..TopicOptions::default()
             };
-            kept.put(&mut options, &mut Vec::new());
+            retention.apply(&mut options, &mut Vec::new());
             let topic = context.client(&connection)?.create_topic(&topic, options).await?;
             describe(context, &connection, &topic, None)
         }
-        Command::Update { topic, acks, message_bytes_max, declare_lost_below, labels, kept, connection } => {
+        Command::Update {
+            topic,
+            acks,
+            message_bytes_max,
+            declare_lost_below,
+            labels,
+            retention,
+            connection,
+        } => {
             let (mut options, mut paths) = (TopicOptions::default(), Vec::new());
             if acks.ack.is_some() {
                 options.default_ack_level = acks.level().into();
@@ -181,7 +189,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 options.labels = labels.into_iter().collect();
                 paths.push("labels");
             }
-            kept.put(&mut options, &mut paths);
+            retention.apply(&mut options, &mut paths);
             if paths.is_empty() {
                 return Err(Failure::Usage("name at least one option to change".to_owned()));
             }
@@ -189,9 +197,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             describe(context, &connection, &topic, None)
         }
         Command::Describe { topic, connection } => {
-            let answer = context.client(&connection)?.topic(&topic).await?;
-            let found = answer.topic.unwrap_or_default();
-            describe(context, &connection, &found, Some((answer.earliest, answer.watermark)))
+            let response = context.client(&connection)?.topic(&topic).await?;
+            let found = response.topic.unwrap_or_default();
+            describe(context, &connection, &found, Some((response.earliest, response.watermark)))
         }
         Command::Delete { topic, connection } => {
             if !context.client(&connection)?.delete_topic(&topic).await? {
@@ -238,10 +246,10 @@ fn describe(
     context: &mut Context,
     connection: &Connection,
     topic: &Topic,
-    ends: Option<(u64, u64)>,
+    readable_range: Option<(u64, u64)>,
 ) -> Result<(), Failure> {
     let options = topic.options.clone().unwrap_or_default();
-    let line = line(topic, &options, ends);
+    let line = line(topic, &options, readable_range);
     if connection.json {
         output::json(context, &line)?;
         return Ok(());
@@ -268,7 +276,7 @@ fn describe(
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
-    if let Some((earliest, watermark)) = ends {
+    if let Some((earliest, watermark)) = readable_range {
         rows.push(("readable from message", earliest.to_string()));
         rows.push(("readable up to message", watermark.to_string()));
     }
@@ -276,13 +284,13 @@ fn describe(
         writeln!(context.stdout, "{name:<24}{value}")?;
     }
     for (name, value) in line.labels {
-        let (name, value) = (output::visible(name), output::visible(value));
+        let (name, value) = (output::escape(name), output::escape(value));
         writeln!(context.stdout, "{:<24}{name}={value}", "label")?;
     }
     Ok(())
 }
 
-fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, ends: Option<(u64, u64)>) -> Line<'a> {
+fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, readable_range: Option<(u64, u64)>) -> Line<'a> {
     let seconds = |time: Option<prost_types::Duration>| {
         time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or_default()
     };
@@ -303,8 +311,8 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, ends: Option<(u64, u64)
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
         labels: &options.labels,
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
-        earliest: ends.map(|(earliest, _)| earliest),
-        watermark: ends.map(|(_, watermark)| watermark),
+        earliest: readable_range.map(|(earliest, _)| earliest),
+        watermark: readable_range.map(|(_, watermark)| watermark),
     }
 }
 

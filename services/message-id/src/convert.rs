@@ -6,15 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use trunkline_ordering::group::{
-    Fact, FactsAt, HeldTopic, HeldVector, LogReport, OrderedRun, Predecessor, Report, Retention, Run, Topic,
+    EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report, Retention, Run, StoreProgress,
+    Topic, TopicProgress,
 };
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
-use trunkline_types::{Bucket, LogName, TopicId};
-use trunkline_wire::convert::{Malformed, from_produced, number, produced_run};
-use trunkline_wire::internal::{self, fact};
+use trunkline_types::{Bucket, LogId, TopicId};
+use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
+use trunkline_wire::internal::{self, order_event};
 use trunkline_wire::v1;
 
-fn name(log: Option<internal::LogName>) -> Result<LogName, Malformed> {
+fn log_id(log: Option<internal::LogId>) -> Result<LogId, Malformed> {
     log.ok_or(Malformed("log"))?.try_into()
 }
 
@@ -27,19 +28,19 @@ pub(crate) fn report(report: internal::Report) -> Result<Report, Malformed> {
 fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
     let run = |run: internal::Run| {
         let count = number(run.count, "run.count")?;
-        let produced = produced_run(&run.producer_id, run.producer_sequence, count)?;
+        let producer_seq = producer_seq_run(&run.producer_id, run.producer_sequence, count)?;
         let topic = TopicId(run.topic_id);
         // Topic counters start at 1. An entry cannot encode 0, so the voters would fail to decode it.
         if topic.counter() == 0 {
             return Err(Malformed("run.topic_id"));
         }
-        Ok(Run { topic, count, produced })
+        Ok(Run { topic, count, producer_seq })
     };
     Ok(LogReport {
-        log: name(report.log)?,
+        log: log_id(report.log)?,
         predecessor: report.predecessor.map(predecessor).transpose()?,
         from: number(report.from, "report.from")?,
-        held: number(report.held, "report.held")?,
+        durable_end: number(report.durable_end, "report.held")?,
         runs: report.runs.into_iter().map(run).collect::<Result<_, Malformed>>()?,
     })
 }
@@ -50,42 +51,55 @@ fn predecessor(predecessor: internal::Predecessor) -> Result<Predecessor, Malfor
 }
 
 /// Decodes and validates a store's progress report.
-pub(crate) fn held(progress: internal::Held) -> Result<HeldVector, Malformed> {
-    let ended = progress.ended.into_iter().map(|log| Ok((name(log.log)?, number(log.held, "ended.held")?)));
-    Ok(HeldVector {
-        facts_index: number(progress.facts_index, "held.facts_index")?,
+pub(crate) fn store_progress(progress: internal::StoreProgress) -> Result<StoreProgress, Malformed> {
+    let ended =
+        progress.ended.into_iter().map(|log| Ok((log_id(log.log)?, number(log.durable_end, "ended.held")?)));
+    Ok(StoreProgress {
+        event_index: number(progress.event_index, "held.facts_index")?,
         ended: ended.collect::<Result<_, Malformed>>()?,
-        lacking: progress.lacking.into_iter().map(|log| name(log.log)).collect::<Result<_, Malformed>>()?,
-        topics: progress.topics.into_iter().map(held_topic).collect::<Result<_, Malformed>>()?,
+        incomplete: progress
+            .incomplete
+            .into_iter()
+            .map(|log| log_id(log.log))
+            .collect::<Result<_, Malformed>>()?,
+        topics: progress.topics.into_iter().map(topic_progress).collect::<Result<_, Malformed>>()?,
     })
 }
 
-fn held_topic(held: internal::TopicHeld) -> Result<(TopicId, HeldTopic), Malformed> {
-    let readable = number(held.readable, "topics.readable")?;
-    let beyond = number(held.beyond, "topics.beyond")?;
-    Ok((TopicId(held.topic_id), HeldTopic { readable, beyond, bytes_limit: held.bytes_limit }))
+fn topic_progress(progress: internal::TopicProgress) -> Result<(TopicId, TopicProgress), Malformed> {
+    let readable = number(progress.readable_end, "topics.readable")?;
+    let beyond = number(progress.excess_below, "topics.beyond")?;
+    Ok((
+        TopicId(progress.topic_id),
+        TopicProgress { readable_end: readable, excess_below: beyond, bytes_limit: progress.bytes_limit },
+    ))
 }
 
 /// Encodes the events of one entry for a store. Events of a bucket are included only if `is_relevant` accepts
 /// it. Returns `None` if no event remains.
-pub(crate) fn facts_at(at: &FactsAt, concerns: impl Fn(Bucket) -> bool) -> Option<internal::FactsAt> {
-    let concerned = at.facts.iter().filter(|fact| fact.bucket().is_none_or(&concerns));
-    let facts: Vec<internal::Fact> = concerned.map(told).collect();
-    let FactsAt { index, order_time_ms, .. } = *at;
-    (!facts.is_empty()).then_some(internal::FactsAt { index, facts, order_time_ms })
+pub(crate) fn entry_events(
+    at: &EntryEvents,
+    is_relevant: impl Fn(Bucket) -> bool,
+) -> Option<internal::EntryEvents> {
+    let relevant = at.events.iter().filter(|event| event.bucket().is_none_or(&is_relevant));
+    let events: Vec<internal::OrderEvent> = relevant.map(encode_event).collect();
+    let EntryEvents { index, commit_time_ms: order_time_ms, .. } = *at;
+    (!events.is_empty()).then_some(internal::EntryEvents { index, events, commit_time_ms: order_time_ms })
 }
 
 /// Encodes one order event.
-pub(crate) fn told(source: &Fact) -> internal::Fact {
-    let what = match source {
-        Fact::TopicCreated { topic, name, options, .. } => fact::What::TopicCreated(internal::TopicCreated {
-            topic: Some(topic_message(*topic, name, options)),
-        }),
-        Fact::TopicDeleted { topic } => {
-            fact::What::TopicDeleted(internal::TopicDeleted { topic_id: topic.0 })
+pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
+    let kind = match source {
+        OrderEvent::TopicCreated { topic, name, options, .. } => {
+            order_event::Kind::TopicCreated(internal::TopicCreated {
+                topic: Some(topic_message(*topic, name, options)),
+            })
         }
-        Fact::LogOpened { number, log, predecessor } => {
-            fact::What::LogOpened(internal::LogOpened {
+        OrderEvent::TopicDeleted { topic } => {
+            order_event::Kind::TopicDeleted(internal::TopicDeleted { topic_id: topic.0 })
+        }
+        OrderEvent::LogOpened { number, log, predecessor } => {
+            order_event::Kind::LogOpened(internal::LogOpened {
                 number: *number,
                 log: Some((*log).into()),
                 predecessor: predecessor.map(|Predecessor { ordinal, end, overtaking }| {
@@ -93,38 +107,55 @@ pub(crate) fn told(source: &Fact) -> internal::Fact {
                 }),
             })
         }
-        Fact::Ordered { number, from, runs, .. } => fact::What::Ordered(internal::RecordsOrdered {
-            number: *number,
-            from: *from,
-            runs: runs.iter().map(ordered_run).collect(),
-        }),
-        Fact::BootsEnded { node, counter } => {
-            fact::What::BootEnded(internal::BootEnded { node: node.0, counter: *counter })
+        OrderEvent::Ordered { number, from, runs, .. } => {
+            order_event::Kind::Ordered(internal::RecordsOrdered {
+                number: *number,
+                from: *from,
+                runs: runs.iter().map(ordered_run).collect(),
+            })
         }
-        Fact::LogClosed { number, end, .. } => {
-            fact::What::LogClosed(internal::LogClosed { number: *number, end: *end })
+        OrderEvent::IncarnationsEnded { node, counter } => {
+            order_event::Kind::IncarnationsEnded(internal::IncarnationsEnded {
+                node: node.0,
+                counter: *counter,
+            })
         }
-        Fact::TopicConfigured { topic, options, .. } => {
+        OrderEvent::LogClosed { number, end, .. } => {
+            order_event::Kind::LogClosed(internal::LogClosed { number: *number, end: *end })
+        }
+        OrderEvent::TopicConfigured { topic, options, .. } => {
             let options = v1::TopicOptions::decode(&options[..]).unwrap_or_default();
             let (topic_id, options) = (topic.0, Some(options));
-            fact::What::TopicConfigured(internal::TopicConfigured { topic_id, options })
+            order_event::Kind::TopicConfigured(internal::TopicConfigured { topic_id, options })
         }
-        Fact::Trimmed { topic, below } => {
-            fact::What::Trimmed(internal::Trimmed { topic_id: topic.0, below: *below })
+        OrderEvent::Trimmed { topic, below } => {
+            order_event::Kind::Trimmed(internal::Trimmed { topic_id: topic.0, below: *below })
         }
-        Fact::Everywhere { index } => fact::What::Everywhere(internal::KnownEverywhere { index: *index }),
-        Fact::ProducersForgotten { topic, producers } => {
+        OrderEvent::DurableEverywhere { index } => {
+            order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })
+        }
+        OrderEvent::ProducersForgotten { topic, producers } => {
             let producer_ids = producers.iter().map(|id| Bytes::copy_from_slice(&id.0)).collect();
-            fact::What::ProducersForgotten(internal::ProducersForgotten { topic_id: topic.0, producer_ids })
+            order_event::Kind::ProducersForgotten(internal::ProducersForgotten {
+                topic_id: topic.0,
+                producer_ids,
+            })
         }
     };
-    internal::Fact { what: Some(what) }
+    internal::OrderEvent { kind: Some(kind) }
 }
 
 fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
-    let OrderedRun { topic, first_id, count, produced } = *run;
-    let (producer_id, producer_sequence) = from_produced(produced);
-    internal::OrderedRun { topic_id: topic.0, first_id, count, producer_id, producer_sequence, void_index: 0 }
+    let OrderedRun { topic, first_id, count, producer_seq } = *run;
+    let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
+    internal::OrderedRun {
+        topic_id: topic.0,
+        first_id,
+        count,
+        producer_id,
+        producer_sequence,
+        discard_index: 0,
+    }
 }
 
 /// Encodes topic options in the canonical form in which they are committed, so that equal options have equal
@@ -165,66 +196,84 @@ pub(crate) fn topic_message(id: TopicId, name: &str, options: &[u8]) -> v1::Topi
 #[cfg(test)]
 mod tests {
     use trunkline_types::limits::PEER_NUMBER_MAX;
-    use trunkline_types::{Boot, Lane, NodeId, Ordinal};
+    use trunkline_types::{Incarnation, Lane, NodeId, Ordinal};
 
     use super::*;
 
-    fn log() -> Option<internal::LogName> {
-        let boot = Boot { counter: 1, random: 2 };
-        let name = LogName { bucket: Bucket(1), node: NodeId(3), boot, lane: Lane(0), ordinal: Ordinal(1) };
-        Some(name.into())
+    fn log() -> Option<internal::LogId> {
+        let incarnation = Incarnation { counter: 1, random: 2 };
+        let id =
+            LogId { bucket: Bucket(1), node: NodeId(3), incarnation, lane: Lane(0), ordinal: Ordinal(1) };
+        Some(id.into())
     }
 
     fn run(topic: TopicId, count: u64) -> internal::Run {
         internal::Run { topic_id: topic.0, count, ..internal::Run::default() }
     }
 
-    fn refused(log: internal::LogReport) -> Option<Malformed> {
+    fn decode_error(log: internal::LogReport) -> Option<Malformed> {
         report(internal::Report { group: 1, session: u64::MAX, first: true, logs: vec![log] }).err()
     }
 
     #[test]
-    fn a_record_of_no_topic_is_refused_and_not_committed() {
-        let of = |counter| {
+    fn topic_counter_zero_is_rejected() {
+        let error_for = |counter| {
             let runs = vec![run(TopicId::new(counter, Bucket(1)), 1)];
-            refused(internal::LogReport { log: log(), from: 1, held: 2, runs, predecessor: None })
+            decode_error(internal::LogReport { log: log(), from: 1, durable_end: 2, runs, predecessor: None })
         };
-        assert_eq!((of(0), of(1)), (Some(Malformed("run.topic_id")), None));
+        assert_eq!((error_for(0), error_for(1)), (Some(Malformed("run.topic_id")), None));
     }
 
     #[test]
-    fn a_report_or_held_vector_with_a_number_that_nobody_can_have_counted_to_is_refused() {
-        let of = |from, held, count, end| {
+    fn oversized_numbers_are_rejected() {
+        let report_error = |from, durable_end, count, end| {
             let predecessor = internal::Predecessor { ordinal: 1, end, overtaking: false };
             let runs = vec![run(TopicId::new(1, Bucket(1)), count)];
-            refused(internal::LogReport { log: log(), from, held, runs, predecessor: Some(predecessor) })
+            decode_error(internal::LogReport {
+                log: log(),
+                from,
+                durable_end,
+                runs,
+                predecessor: Some(predecessor),
+            })
         };
-        let of_held = |facts_index, at| {
-            let logs = vec![internal::LogHeld { log: log(), held: at }];
-            held(internal::Held { group: 1, facts_index, ended: logs, ..internal::Held::default() }).err()
+        let progress_error = |event_index, at| {
+            let logs = vec![internal::LogProgress { log: log(), durable_end: at }];
+            store_progress(internal::StoreProgress {
+                group: 1,
+                event_index,
+                ended: logs,
+                ..internal::StoreProgress::default()
+            })
+            .err()
         };
         let max = PEER_NUMBER_MAX;
-        assert_eq!((of(max, max, max, max), of_held(max, max)), (None, None));
-        for beyond in [max + 1, u64::MAX] {
-            let refused = [
-                (of(beyond, 1, 1, 1), "report.from"),
-                (of(1, beyond, 1, 1), "report.held"),
-                (of(1, 1, beyond, 1), "run.count"),
-                (of(1, 1, 1, beyond), "predecessor.end"),
-                (of_held(beyond, 1), "held.facts_index"),
-                (of_held(1, beyond), "ended.held"),
+        assert_eq!((report_error(max, max, max, max), progress_error(max, max)), (None, None));
+        for oversized in [max + 1, u64::MAX] {
+            let cases = [
+                (report_error(oversized, 1, 1, 1), "report.from"),
+                (report_error(1, oversized, 1, 1), "report.held"),
+                (report_error(1, 1, oversized, 1), "run.count"),
+                (report_error(1, 1, 1, oversized), "predecessor.end"),
+                (progress_error(oversized, 1), "held.facts_index"),
+                (progress_error(1, oversized), "ended.held"),
             ];
-            for (error, what) in refused {
-                assert_eq!(error, Some(Malformed(what)), "{beyond}");
+            for (error, field) in cases {
+                assert_eq!(error, Some(Malformed(field)), "{oversized}");
             }
         }
     }
 
     #[test]
-    fn what_a_store_lacks_is_taken() {
-        let logs = vec![internal::LogHeld { log: log(), held: 2 }];
-        let lacking = internal::Held { group: 1, facts_index: 5, lacking: logs, ..internal::Held::default() };
-        let name = name(log()).unwrap();
-        assert_eq!(held(lacking).unwrap().lacking.into_iter().collect::<Vec<_>>(), [name]);
+    fn incomplete_logs_are_decoded() {
+        let logs = vec![internal::LogProgress { log: log(), durable_end: 2 }];
+        let lacking = internal::StoreProgress {
+            group: 1,
+            event_index: 5,
+            incomplete: logs,
+            ..internal::StoreProgress::default()
+        };
+        let id = log_id(log()).unwrap();
+        assert_eq!(store_progress(lacking).unwrap().incomplete.into_iter().collect::<Vec<_>>(), [id]);
     }
 }

@@ -6,7 +6,7 @@
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Class, Peer};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::node_service::GET_STATUS;
@@ -14,12 +14,12 @@ use trunkline_wire::internal::{AddDatacentersRequest, AddDatacentersResponse, Ge
 use trunkline_wire::status;
 
 use crate::map_group::{MapGroup, check_cluster};
-use crate::replacement::{ANSWER_MAX, has_joined};
+use crate::replacement::{QUERY_TIMEOUT, has_joined};
 use crate::voter::Voter;
 
 /// Maximum number of records that a new store may lack and still count as caught up. Ordering waits for these
 /// records once.
-const UNDER_WAY_MAX: f64 = 10_000.0;
+const LAG_RECORDS_MAX: f64 = 10_000.0;
 
 /// Handles `AddDatacenters`: starts the expansion unless it has already started, and reports whether it is
 /// complete.
@@ -29,14 +29,14 @@ pub(crate) async fn add(
     request: &AddDatacentersRequest,
     deadline: Instant,
 ) -> Result<AddDatacentersResponse, Status> {
-    let wanted: ClusterMap =
+    let desired: ClusterMap =
         serde_json::from_slice(&request.map).map_err(|error| status::invalid("map", error.to_string()))?;
     let next = |map: &ClusterMap| {
         check_cluster(map, request.cluster)?;
-        map.grow(&wanted).map_err(|why| status::failed_precondition("REFUSED", why.to_string()))
+        map.grow(&desired).map_err(|reason| status::failed_precondition("REFUSED", reason.to_string()))
     };
-    let (map, begun) = group.change(deadline, next).await?;
-    if begun {
+    let (map, started) = group.change(deadline, next).await?;
+    if started {
         tracing::info!(version = map.version, "started adding datacenters");
     }
     let done = !map.is_growing() && have_copied(voter, &map, map.grown_since().unwrap_or(0), 0.0).await;
@@ -46,35 +46,35 @@ pub(crate) async fn add(
 /// Returns whether the expansion can advance to its next step: the new stores have caught up, and every group
 /// has the voters that `map` requires.
 pub(crate) async fn is_prepared(voter: &Voter, map: &ClusterMap) -> bool {
-    let target = map.electing();
+    let target = map.voting_map();
     let ordering = (0..map.ordering_groups).map(GroupId::ordering);
     let positions = (0..map.position_groups).map(GroupId::position);
     let groups = [GroupId::MAP].into_iter().chain(ordering).chain(positions);
     let joined = join_all(groups.map(|group| has_joined(voter, &target, group))).await;
-    joined.into_iter().all(|joined| joined) && have_copied(voter, map, 0, UNDER_WAY_MAX).await
+    joined.into_iter().all(|joined| joined) && have_copied(voter, map, 0, LAG_RECORDS_MAX).await
 }
 
 /// Returns whether every store of an added datacenter has caught up, as defined by [`has_copied`].
-async fn have_copied(voter: &Voter, map: &ClusterMap, since: u64, under_way: f64) -> bool {
-    let came_later = |node: &&Node| {
+async fn have_copied(voter: &Voter, map: &ClusterMap, fence_version: u64, lag_max: f64) -> bool {
+    let is_added = |node: &&Node| {
         map.datacenter(&node.datacenter).is_some_and(|datacenter| datacenter.arrival.is_some())
     };
-    let stores = map.nodes_of(Role::MessageStore).filter(came_later);
-    let copied = join_all(stores.map(|store| has_copied(voter, store, since, under_way))).await;
+    let stores = map.nodes_of(Role::MessageStore).filter(is_added);
+    let copied = join_all(stores.map(|store| has_copied(voter, store, fence_version, lag_max))).await;
     copied.into_iter().all(|copied| copied)
 }
 
 /// Returns whether `store` has the complete index, has seen the fence of map version `fence_version`, and
 /// lacks at most `lag_max` ordered records. Returns `false` if it does not respond.
 #[allow(clippy::cast_precision_loss, reason = "versions of a map fit a double")]
-async fn has_copied(voter: &Voter, store: &Node, since: u64, under_way: f64) -> bool {
-    let peer = Peer::new(store.address.as_str(), Class::Calls);
-    let options = CallOptions::until(Instant::now() + ANSWER_MAX);
-    let answer = voter.host.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
-    answer.is_ok_and(|status| {
-        let figure = |name: &str| status.figures.get(name).copied();
-        let lacks_no_index =
-            figure("groups_lacking") == Some(0.0) && figure("counted_since") >= Some(since as f64);
-        lacks_no_index && figure("records_lacking").is_some_and(|records| records <= under_way)
+async fn has_copied(voter: &Voter, store: &Node, fence_version: u64, lag_max: f64) -> bool {
+    let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
+    let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
+    let response = voter.ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
+    response.is_ok_and(|status| {
+        let metric = |name: &str| status.figures.get(name).copied();
+        let has_index =
+            metric("groups_lacking") == Some(0.0) && metric("counted_since") >= Some(fence_version as f64);
+        has_index && metric("records_lacking").is_some_and(|records| records <= lag_max)
     })
 }

@@ -10,19 +10,21 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
-use trunkline_ordering::group::{Leader, Proposal, ProposalId, Shape, Source, State, Verdict};
+use trunkline_ordering::group::{
+    GroupLayout, GroupState, Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
+};
 use trunkline_ports::{Committed, Leadership, ProposeError};
-use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, HELD_INTERVAL};
-use trunkline_types::{Boot, ClusterMap, NodeId, TopicId};
+use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, PROGRESS_INTERVAL};
+use trunkline_types::{ClusterMap, Incarnation, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::internal::relayed_frame::What;
+use trunkline_wire::internal::forwarded_report::Kind;
 
+use crate::commit_clock::GroupClock;
 use crate::convert;
+use crate::forward::{RestartRequest, RoutedReport};
 use crate::member::Member;
-use crate::metrics::Share;
-use crate::order_time::GroupTime;
+use crate::metrics::GaugeContribution;
 use crate::positions;
-use crate::relay::{Relayed, Restart};
 use crate::voter::{Voter, replicas};
 
 /// Timeout of a proposal, after which it is proposed again. A late commit of the original is harmless,
@@ -30,36 +32,36 @@ use crate::voter::{Voter, replicas};
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 /// Interval between queries of subscription positions, for topics that retain messages until they are
 /// acknowledged.
-const ASK_INTERVAL: Duration = Duration::from_secs(5);
+const POSITION_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of reports that are processed before checking for something to propose.
-const REPORTS_AT_ONCE: usize = 256;
+const REPORT_BATCH_MAX: usize = 256;
 
 /// The result of a proposal, with the term in which it was made and its ID.
-type Ended = (u64, ProposalId, Result<Committed, ProposeError>);
+type ProposalResult = (u64, ProposalId, Result<Committed, ProposeError>);
 
 /// Runs the driver of one group until shutdown. It runs on every voter, but only proposes on the leader.
-pub(crate) async fn run(voter: Arc<Voter>, member: Arc<Member>, reports: mpsc::Receiver<Relayed>) {
-    Driver::new(voter, member).run(reports).await;
+pub(crate) async fn run(voter: Arc<Voter>, member: Arc<Member>, reports: mpsc::Receiver<RoutedReport>) {
+    LeaderDriver::new(voter, member).run(reports).await;
 }
 
 /// An input that wakes up the driver.
 enum Event {
-    Leadership,
-    DutiesDue,
-    Ended(Ended),
+    LeadershipChanged,
+    PeriodicTasksDue,
+    ProposalCompleted(ProposalResult),
     /// A position query has completed. For each topic, all IDs below the value are acknowledged.
-    Acknowledged(BTreeMap<TopicId, u64>),
+    PositionsReceived(BTreeMap<TopicId, u64>),
     /// An operator has confirmed the clocks.
-    Confirmed,
-    Map,
+    ClocksConfirmed,
+    MapChanged,
     Applied,
-    Reported(Relayed),
+    Report(RoutedReport),
     ProposalDue,
 }
 
 /// Connects the pure [`Leader`] state machine to reports, timers and Raft.
-struct Driver {
-    shape: Shape,
+struct LeaderDriver {
+    layout: GroupLayout,
     voter: Arc<Voter>,
     member: Arc<Member>,
     leadership: watch::Receiver<Leadership>,
@@ -70,63 +72,63 @@ struct Driver {
     map_version: u64,
     /// The term and the leader state, or `None` if this node is not the leader.
     leading: Option<(u64, Leader)>,
-    time: GroupTime,
+    clock: GroupClock,
     /// This group's contribution to the gauge `message_id_logs_lacking`.
-    lacking: Share,
-    in_flight: FuturesUnordered<BoxFuture<'static, Ended>>,
+    incomplete_logs: GaugeContribution,
+    in_flight: FuturesUnordered<BoxFuture<'static, ProposalResult>>,
     /// The tick at which the next assignment is proposed, if records are waiting.
-    next_at: Option<Instant>,
-    duties_at: Instant,
+    propose_at: Option<Instant>,
+    periodic_tasks_at: Instant,
     confirmations: watch::Receiver<u64>,
     /// The query of subscription positions that is in flight, if any.
-    asking: Option<BoxFuture<'static, BTreeMap<TopicId, u64>>>,
-    ask_at: Instant,
+    position_query: Option<BoxFuture<'static, BTreeMap<TopicId, u64>>>,
+    position_query_at: Instant,
 }
 
-impl Driver {
+impl LeaderDriver {
     fn new(voter: Arc<Voter>, member: Arc<Member>) -> Self {
         Self {
-            shape: member.read(State::shape),
+            layout: member.read(GroupState::layout),
             leadership: member.group.leadership(),
             applied: member.view.applied.clone(),
-            map: voter.host.map.clone(),
+            map: voter.ctx.map.clone(),
             map_version: 0,
-            time: GroupTime::new(voter.clone(), member.id()),
+            clock: GroupClock::new(voter.clone(), member.id()),
             confirmations: voter.confirmations.subscribe(),
-            asking: None,
-            ask_at: Instant::now(),
-            lacking: Share::of(&voter.figures.logs_lacking),
+            position_query: None,
+            position_query_at: Instant::now(),
+            incomplete_logs: GaugeContribution::new(&voter.metrics.incomplete_logs),
             voter,
             member,
             leading: None,
             in_flight: FuturesUnordered::new(),
-            next_at: None,
-            duties_at: Instant::now(),
+            propose_at: None,
+            periodic_tasks_at: Instant::now(),
         }
     }
 
-    async fn run(mut self, mut reports: mpsc::Receiver<Relayed>) {
-        self.advanced();
+    async fn run(mut self, mut reports: mpsc::Receiver<RoutedReport>) {
+        self.on_applied();
         self.leadership_changed();
-        while let Some(event) = self.next(&mut reports).await {
+        while let Some(event) = self.next_event(&mut reports).await {
             match event {
-                Event::Leadership => self.leadership_changed(),
-                Event::DutiesDue => self.duties(),
-                Event::Ended(ended) => self.ended(ended),
-                Event::Acknowledged(below) => {
-                    self.asking = None;
+                Event::LeadershipChanged => self.leadership_changed(),
+                Event::PeriodicTasksDue => self.run_periodic_tasks(),
+                Event::ProposalCompleted(completion) => self.on_proposal_completed(completion),
+                Event::PositionsReceived(below) => {
+                    self.position_query = None;
                     if let Some((_, leader)) = &mut self.leading {
-                        leader.acknowledged(below);
+                        leader.record_acknowledged(below);
                     }
                 }
-                Event::Confirmed => self.time.confirm(),
-                Event::Map => self.map_changed(),
-                Event::Applied => self.advanced(),
-                Event::Reported(first) => {
-                    self.relayed(first);
-                    for _ in 1..REPORTS_AT_ONCE {
-                        let Ok(relayed) = reports.try_recv() else { break };
-                        self.relayed(relayed);
+                Event::ClocksConfirmed => self.clock.confirm(),
+                Event::MapChanged => self.map_changed(),
+                Event::Applied => self.on_applied(),
+                Event::Report(first) => {
+                    self.on_report(first);
+                    for _ in 1..REPORT_BATCH_MAX {
+                        let Ok(report) = reports.try_recv() else { break };
+                        self.on_report(report);
                     }
                 }
                 Event::ProposalDue => {}
@@ -139,19 +141,19 @@ impl Driver {
     ///
     /// Reports have a lower priority than occasional events, because under load one is always ready. The
     /// proposal timer cannot starve, because `run` tries to propose after every event.
-    async fn next(&mut self, reports: &mut mpsc::Receiver<Relayed>) -> Option<Event> {
+    async fn next_event(&mut self, reports: &mut mpsc::Receiver<RoutedReport>) -> Option<Event> {
         tokio::select! {
             biased;
             () = self.voter.shutdown.stopped() => None,
-            changed = self.leadership.changed() => changed.is_ok().then_some(Event::Leadership),
-            () = sleep_until(self.duties_at), if self.leading.is_some() => Some(Event::DutiesDue),
-            Some(ended) = self.in_flight.next() => Some(Event::Ended(ended)),
-            Some(below) = OptionFuture::from(self.asking.as_mut()) => Some(Event::Acknowledged(below)),
-            Ok(()) = self.confirmations.changed() => Some(Event::Confirmed),
-            Ok(()) = self.map.changed() => Some(Event::Map),
+            changed = self.leadership.changed() => changed.is_ok().then_some(Event::LeadershipChanged),
+            () = sleep_until(self.periodic_tasks_at), if self.leading.is_some() => Some(Event::PeriodicTasksDue),
+            Some(completion) = self.in_flight.next() => Some(Event::ProposalCompleted(completion)),
+            Some(below) = OptionFuture::from(self.position_query.as_mut()) => Some(Event::PositionsReceived(below)),
+            Ok(()) = self.confirmations.changed() => Some(Event::ClocksConfirmed),
+            Ok(()) = self.map.changed() => Some(Event::MapChanged),
             changed = self.applied.changed() => changed.is_ok().then_some(Event::Applied),
-            relayed = reports.recv() => relayed.map(Event::Reported),
-            Some(()) = OptionFuture::from(self.next_at.map(sleep_until)) => Some(Event::ProposalDue),
+            report = reports.recv() => report.map(Event::Report),
+            Some(()) = OptionFuture::from(self.propose_at.map(sleep_until)) => Some(Event::ProposalDue),
         }
     }
 
@@ -159,22 +161,25 @@ impl Driver {
     /// be committed.
     fn leadership_changed(&mut self) {
         let Leadership { term, leader, .. } = *self.leadership.borrow_and_update();
-        let leads = leader == Some(self.voter.host.identity.node);
-        if let Some((led, _)) = self.leading.as_ref().filter(|(led, _)| !leads || *led != term) {
+        let is_leader = leader == Some(self.voter.ctx.identity.node);
+        if let Some((leader_term, _)) =
+            self.leading.as_ref().filter(|(leader_term, _)| !is_leader || *leader_term != term)
+        {
             let in_flight = self.in_flight.len();
-            tracing::debug!(group = %self.member.id(), term = led, in_flight, "stepped down as leader");
+            tracing::debug!(group = %self.member.id(), term = leader_term, in_flight, "stepped down as leader");
         }
-        if !leads {
+        if !is_leader {
             self.leading = None;
-            self.time.resign();
-            self.lacking.set(0);
-        } else if self.leading.as_ref().is_none_or(|(led, _)| *led != term) {
-            let map = self.voter.host.map();
+            self.clock.resign();
+            self.incomplete_logs.set(0);
+        } else if self.leading.as_ref().is_none_or(|(leader_term, _)| *leader_term != term) {
+            let map = self.voter.ctx.map();
             self.map_version = map.version;
-            let leader = Leader::new(replicas(&map, self.shape)).keeping(self.voter.options.fact_runs_kept);
+            let leader = Leader::new(replicas(&map, self.layout))
+                .with_event_runs_kept(self.voter.options.fact_runs_kept);
             self.leading = Some((term, leader));
-            self.time.resign();
-            self.duties_at = Instant::now() + HELD_INTERVAL;
+            self.clock.resign();
+            self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
             tracing::debug!(group = %self.member.id(), term, "became leader");
         }
     }
@@ -183,41 +188,47 @@ impl Driver {
         let map = self.map.borrow_and_update().clone();
         self.map_version = map.version;
         if let Some((_, leader)) = &mut self.leading {
-            leader.set_replicas(replicas(&map, self.shape));
-            self.time.forget(); // A fence may reject the assignment that carried the time.
-            self.duties_at = Instant::now(); // A fence may be due.
+            leader.set_replicas(replicas(&map, self.layout));
+            self.clock.forget(); // A fence may reject the assignment that carried the time.
+            self.periodic_tasks_at = Instant::now(); // A fence may be due.
         }
     }
 
     /// Updates the clock and the leader state after entries were applied.
-    fn advanced(&mut self) {
-        self.time.applied(self.member.read(State::time));
+    fn on_applied(&mut self) {
+        self.clock.applied(self.member.read(GroupState::time));
         if let Some((_, leader)) = &mut self.leading {
-            leader.advanced();
+            leader.state_advanced();
         }
     }
 
     /// Passes a store's message to the leader state, and asks the store to restart its reports if necessary.
-    fn relayed(&mut self, Relayed { path, frame }: Relayed) {
+    fn on_report(&mut self, RoutedReport { path, frame }: RoutedReport) {
         let Some((_, leader)) = &mut self.leading else { return };
-        let source =
-            Source { store: NodeId(frame.store), boot: frame.boot.map(Boot::from).unwrap_or_default() };
-        let Some(what) = frame.what else { return };
-        match take(&self.member, leader, source, what) {
-            Ok(Verdict::Restart) => path.restart(Restart { group: self.shape.group, store: source.store }),
-            Ok(Verdict::Taken | Verdict::Ignored) => {}
-            Err(error) => tracing::warn!(store = %source.store, %error, "rejected a malformed report from a store"),
+        let source = ReportSource {
+            store: NodeId(frame.store),
+            incarnation: frame.incarnation.map(Incarnation::from).unwrap_or_default(),
+        };
+        let Some(kind) = frame.kind else { return };
+        match apply_message(&self.member, leader, source, kind) {
+            Ok(ReportOutcome::Restart) => {
+                path.restart(RestartRequest { group: self.layout.group, store: source.store })
+            }
+            Ok(ReportOutcome::Accepted | ReportOutcome::Ignored) => {}
+            Err(error) => {
+                tracing::warn!(store = %source.store, %error, "rejected a malformed report from a store")
+            }
         }
     }
 
-    fn ended(&mut self, (term, id, outcome): Ended) {
+    fn on_proposal_completed(&mut self, (term, id, outcome): ProposalResult) {
         if let Err(error) = &outcome {
-            self.voter.figures.proposals_failed.inc();
-            self.time.forget();
+            self.voter.metrics.proposals_failed.inc();
+            self.clock.forget();
             tracing::debug!(group = %self.member.id(), %error, "a proposal failed or its outcome is unknown");
         }
-        if let Some((led, leader)) = &mut self.leading
-            && *led == term
+        if let Some((leader_term, leader)) = &mut self.leading
+            && *leader_term == term
         {
             self.member.read(|state| leader.completed(state, id, outcome.is_ok()));
         }
@@ -226,55 +237,58 @@ impl Driver {
     /// Returns whether a quorum confirms this leader and the number of proposals in flight is below the
     /// limit.
     fn may_propose(&self) -> bool {
-        self.leadership.borrow().is_here && self.in_flight.len() < ASSIGNMENTS_IN_FLIGHT_MAX
+        self.leadership.borrow().is_leader && self.in_flight.len() < ASSIGNMENTS_IN_FLIGHT_MAX
     }
 
     /// Proposes an assignment if records are waiting and the batch interval's tick has arrived.
     fn propose(&mut self) {
         let now = Instant::now();
-        while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.is_waiting()) {
-            if now < *self.next_at.get_or_insert_with(|| self.voter.ticks.after(now)) {
+        while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.has_queued_logs())
+        {
+            if now < *self.propose_at.get_or_insert_with(|| self.voter.ticks.after(now)) {
                 return;
             }
-            self.next_at = None;
+            self.propose_at = None;
             let version = self.map_version;
             let Some((_, leader)) = &mut self.leading else { return };
-            let proposal = self.member.read(|state| leader.assign(state, version, || self.time.propose()));
+            let proposal = self.member.read(|state| leader.assign(state, version, || self.clock.propose()));
             let Some(proposal) = proposal else { return };
-            self.voter.figures.assignments.inc();
+            self.voter.metrics.assignments.inc();
             self.submit(proposal);
         }
-        self.next_at = None;
+        self.propose_at = None;
     }
 
     /// Runs the leader's periodic tasks, such as trimming, and proposes the resulting entries.
-    fn duties(&mut self) {
-        self.duties_at = Instant::now() + HELD_INTERVAL;
-        let now = self.time.now();
+    fn run_periodic_tasks(&mut self) {
+        self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
+        let now = self.clock.now();
         let may_propose = self.may_propose();
         let version = self.map_version;
         let Some((_, leader)) = &mut self.leading else { return };
-        self.lacking.set(i64::try_from(leader.lacking()).unwrap_or(i64::MAX));
+        self.incomplete_logs.set(i64::try_from(leader.incomplete_logs()).unwrap_or(i64::MAX));
         if !may_propose {
             return;
         }
-        let proposals = self.member.read(|state| leader.duties(state, version, || self.time.propose()));
-        let trim =
-            self.member.read(|state| leader.trims(state, now).or_else(|| leader.checkpoint_time(state, now)));
-        self.ask_positions(now.retention_ms);
+        let proposals =
+            self.member.read(|state| leader.periodic_tasks(state, version, || self.clock.propose()));
+        let trim = self
+            .member
+            .read(|state| leader.propose_trim(state, now).or_else(|| leader.checkpoint_time(state, now)));
+        self.query_positions(now.retention_ms);
         proposals.into_iter().chain(trim).for_each(|proposal| self.submit(proposal));
     }
 
     /// Starts a query of subscription positions if one is due and some topic is waiting for acknowledgements.
-    fn ask_positions(&mut self, now_ms: u64) {
+    fn query_positions(&mut self, now_ms: u64) {
         let Some((_, leader)) = &mut self.leading else { return };
-        if self.asking.is_some() || Instant::now() < self.ask_at {
+        if self.position_query.is_some() || Instant::now() < self.position_query_at {
             return;
         }
-        self.ask_at = Instant::now() + ASK_INTERVAL;
-        let topics = self.member.read(|state| leader.waited_for(state, now_ms));
+        self.position_query_at = Instant::now() + POSITION_QUERY_INTERVAL;
+        let topics = self.member.read(|state| leader.topics_awaiting_acks(state, now_ms));
         if !topics.is_empty() {
-            self.asking = Some(positions::acknowledged(self.voter.host.clone(), topics).boxed());
+            self.position_query = Some(positions::acknowledged(self.voter.ctx.clone(), topics).boxed());
         }
     }
 
@@ -283,30 +297,35 @@ impl Driver {
     fn submit(&mut self, Proposal { id, entry }: Proposal) {
         let Some((term, _)) = self.leading else { return };
         let entry = entry.encode();
-        self.voter.figures.entry_bytes.inc_by(entry.len() as u64);
+        self.voter.metrics.entry_bytes.inc_by(entry.len() as u64);
         let proposed = self.member.group.propose(entry.into(), Instant::now() + PROPOSAL_DEADLINE);
-        let mut ended = proposed.map(move |outcome| (term, id, outcome)).boxed();
-        match (&mut ended).now_or_never() {
-            Some(ended) => self.ended(ended),
-            None => self.in_flight.push(ended),
+        let mut completion = proposed.map(move |outcome| (term, id, outcome)).boxed();
+        match (&mut completion).now_or_never() {
+            Some(completion) => self.on_proposal_completed(completion),
+            None => self.in_flight.push(completion),
         }
     }
 }
 
 /// Decodes a store's message and applies it to `leader`.
-fn take(member: &Member, leader: &mut Leader, source: Source, what: What) -> Result<Verdict, Malformed> {
-    Ok(match what {
-        What::Report(report) => {
+fn apply_message(
+    member: &Member,
+    leader: &mut Leader,
+    source: ReportSource,
+    kind: Kind,
+) -> Result<ReportOutcome, Malformed> {
+    Ok(match kind {
+        Kind::Report(report) => {
             let report = convert::report(report)?;
             member.read(|state| leader.report(state, source, report))
         }
-        What::Held(held) => leader.held(source, convert::held(held)?),
-        What::Digest(digest) => {
+        Kind::Progress(progress) => leader.progress(source, convert::store_progress(progress)?),
+        Kind::Digest(digest) => {
             member.read(|state| leader.digest(state, source, digest.session, digest.digest))
         }
-        What::Gone(gone) => {
-            leader.gone(source, gone.session);
-            Verdict::Taken
+        Kind::Disconnected(gone) => {
+            leader.disconnected(source, gone.session);
+            ReportOutcome::Accepted
         }
     })
 }

@@ -18,9 +18,11 @@
 //!   datacenters.
 
 mod clocks;
+mod commit_clock;
 mod convert;
 mod error;
-mod facts;
+mod events;
+mod forward;
 mod growth;
 mod grpc;
 mod leader;
@@ -30,10 +32,9 @@ mod map_group;
 mod member;
 mod metrics;
 mod options;
-mod order_time;
 mod positions;
-mod relay;
 mod replacement;
+mod responses;
 mod route;
 mod session;
 mod shared_state;
@@ -41,8 +42,7 @@ mod start;
 mod status;
 mod topics;
 mod voter;
-mod words;
 
 pub use error::StartError;
 pub use options::Options;
-pub use start::{Started, start};
+pub use start::{RunningService, start};

@@ -8,33 +8,33 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::consensus::EntryValidator;
-use trunkline_ports::{Group, Host, Process, StateMachine};
+use trunkline_ports::{Group, NodeContext, Process, StateMachine};
 use trunkline_runtime::{Backoff, Shutdown};
 use trunkline_types::{ClusterMap, DatacenterName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse};
 use trunkline_wire::status::{self, reason};
 
-use crate::member::refused;
+use crate::member::propose_status;
 
 /// The committed cluster map, or `None` until group 0 has one.
-pub(crate) type Known = Option<Arc<ClusterMap>>;
+pub(crate) type CommittedMap = Option<Arc<ClusterMap>>;
 
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 /// Number of attempts at a map change, which can lose a race against another change.
-const ATTEMPTS: usize = 5;
+const CHANGE_ATTEMPTS: usize = 5;
 
 /// A handle to group 0 on one of its voters.
 #[derive(Clone)]
 pub(crate) struct MapGroup {
     pub(crate) group: Arc<dyn Group>,
-    pub(crate) known: watch::Receiver<Known>,
+    pub(crate) committed_map: watch::Receiver<CommittedMap>,
 }
 
 impl MapGroup {
     /// Returns the latest map that this voter has applied.
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
-        self.known.borrow().clone()
+        self.committed_map.borrow().clone()
     }
 
     /// Updates the cluster map by compare-and-swap. `next` derives the new map from the current one, or
@@ -52,62 +52,63 @@ impl MapGroup {
         deadline: Instant,
         next: impl Fn(&ClusterMap) -> Result<Option<ClusterMap>, Status>,
     ) -> Result<(Arc<ClusterMap>, bool), Status> {
-        for _ in 0..ATTEMPTS {
-            self.group.confirm(deadline).await.map_err(|error| refused(&error))?;
-            let map = self.map().ok_or_else(|| no_map("group 0 has no map yet"))?;
+        for _ in 0..CHANGE_ATTEMPTS {
+            self.group.confirm(deadline).await.map_err(|error| propose_status(&error))?;
+            let map = self.map().ok_or_else(|| stale("group 0 has no map yet"))?;
             let Some(newer) = next(&map)? else { return Ok((map, false)) };
             if self.commit(&newer, deadline).await? {
                 return Ok((Arc::new(newer), true));
             }
         }
-        Err(no_map("the cluster map is being changed concurrently; try again"))
+        Err(stale("the cluster map is being changed concurrently; try again"))
     }
 
     /// Commits `next`. Returns `false` if it had no effect because another map was committed first.
     pub(crate) async fn commit(&self, next: &ClusterMap, deadline: Instant) -> Result<bool, Status> {
         let entry = serde_json::to_vec(next).expect("a cluster map always serializes");
-        let committed = self.group.propose(entry.into(), deadline).await.map_err(|error| refused(&error))?;
-        Ok(committed.answer[..] == [1])
+        let committed =
+            self.group.propose(entry.into(), deadline).await.map_err(|error| propose_status(&error))?;
+        Ok(committed.result[..] == [1])
     }
 }
 
-fn no_map(why: &str) -> Status {
-    status::not_stored(&status::failed_precondition(reason::STALE, why))
+fn stale(message: &str) -> Status {
+    status::not_stored(&status::failed_precondition(reason::STALE, message))
 }
 
 /// Checks that `map` belongs to the cluster with the ID `expected`.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` with reason `STALE` if it does not.
-pub(crate) fn check_cluster(map: &ClusterMap, wanted: u64) -> Result<(), Status> {
-    let other = || no_map(&format!("this node belongs to cluster {}", map.cluster));
-    if map.cluster.0 == wanted { Ok(()) } else { Err(other()) }
+pub(crate) fn check_cluster(map: &ClusterMap, expected: u64) -> Result<(), Status> {
+    let wrong_cluster = || stale(&format!("this node belongs to cluster {}", map.cluster));
+    if map.cluster.0 == expected { Ok(()) } else { Err(wrong_cluster()) }
 }
 
 /// The Raft state machine of group 0.
 pub(crate) struct MapMachine {
-    map: watch::Sender<Known>,
+    map: watch::Sender<CommittedMap>,
     process: Process,
 }
 
 impl MapMachine {
-    pub(crate) fn new(process: Process) -> (Self, watch::Receiver<Known>) {
-        let (map, known) = watch::channel(None);
-        (Self { map, process }, known)
+    pub(crate) fn new(process: Process) -> (Self, watch::Receiver<CommittedMap>) {
+        let (map, committed_map) = watch::channel(None);
+        (Self { map, process }, committed_map)
     }
 
     /// Adopts `newer` if it is the first map, or a later version for the same cluster. Returns whether it
     /// did.
-    fn take(&mut self, newer: ClusterMap) -> bool {
-        let taken = self
+    fn adopt(&mut self, newer: ClusterMap) -> bool {
+        let adopted = self
             .map
             .borrow()
             .as_ref()
-            .is_none_or(|known| known.version < newer.version && known.cluster == newer.cluster);
-        if taken {
+            .is_none_or(|current| current.version < newer.version && current.cluster == newer.cluster);
+        if adopted {
             self.map.send_replace(Some(Arc::new(newer)));
         }
-        taken
+        adopted
     }
 }
 
@@ -120,14 +121,14 @@ impl StateMachine for MapMachine {
     }
 
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
-        let taken = match serde_json::from_slice(entry) {
-            Ok(map) => self.take(map),
+        let adopted = match serde_json::from_slice(entry) {
+            Ok(map) => self.adopt(map),
             Err(error) => {
                 self.process.refuse(&format!("entry {index} of the map group cannot be applied: {error}"));
                 false
             }
         };
-        Bytes::copy_from_slice(&[u8::from(taken)])
+        Bytes::copy_from_slice(&[u8::from(adopted)])
     }
 
     fn snapshot(&self) -> Bytes {
@@ -145,26 +146,26 @@ impl StateMachine for MapMachine {
 /// Proposes the map that this node was started with, whenever this node leads group 0, until the group has a
 /// map.
 pub(crate) async fn seed(
-    host: Host,
+    ctx: NodeContext,
     group: Arc<dyn Group>,
-    mut known: watch::Receiver<Known>,
+    mut committed_map: watch::Receiver<CommittedMap>,
     shutdown: Shutdown,
 ) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     let mut leadership = group.leadership();
     let seeding = async {
         loop {
-            if leadership.wait_for(|leadership| leadership.is_here).await.is_err() {
+            if leadership.wait_for(|leadership| leadership.is_leader).await.is_err() {
                 return;
             }
-            let map = serde_json::to_vec(host.map().as_ref()).expect("a cluster map always serializes");
+            let map = serde_json::to_vec(ctx.map().as_ref()).expect("a cluster map always serializes");
             if group.propose(map.into(), Instant::now() + PROPOSAL_DEADLINE).await.is_ok() {
                 return;
             }
-            backoff.wait(&host.process).await;
+            backoff.wait(&ctx.process).await;
         }
     };
-    let seeded = known.wait_for(Option::is_some);
+    let seeded = committed_map.wait_for(Option::is_some);
     tokio::select! {
         biased;
         () = shutdown.stopped() => {}
@@ -184,17 +185,17 @@ pub(crate) async fn declare(
     deadline: Instant,
     request: OrderDeclareDatacenterRequest,
 ) -> Result<OrderDeclareDatacenterResponse, Status> {
-    let map_group = map_group.ok_or_else(|| no_map("this node is not a voter of group 0"))?;
+    let map_group = map_group.ok_or_else(|| stale("this node is not a voter of group 0"))?;
     let name = DatacenterName(request.datacenter);
-    let (map, news) = map_group.change(deadline, |map| declared(map, &name, request.lost)).await?;
-    if news {
+    let (map, changed) = map_group.change(deadline, |map| with_lost_flag(map, &name, request.lost)).await?;
+    if changed {
         tracing::info!(datacenter = %name, lost = request.lost, "changed whether a datacenter is declared lost");
     }
     Ok(OrderDeclareDatacenterResponse { map_version: map.version })
 }
 
 /// Returns the map with the datacenter's `lost` flag changed, or `None` if it already has that value.
-fn declared(map: &ClusterMap, name: &DatacenterName, lost: bool) -> Result<Option<ClusterMap>, Status> {
+fn with_lost_flag(map: &ClusterMap, name: &DatacenterName, lost: bool) -> Result<Option<ClusterMap>, Status> {
     let mut newer = map.clone();
     let Some(datacenter) = newer.datacenters.iter_mut().find(|datacenter| datacenter.name == *name) else {
         return Err(status::invalid("datacenter", format!("is {:?}, which is not in the map", name.0)));
@@ -222,55 +223,55 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_newer_map_of_the_same_cluster_replaces_the_one_in_force() {
-        let process = SimulatedProcess::alone(1);
-        let (mut machine, known) = MapMachine::new(process.process());
+    async fn adopts_only_newer_same_cluster_map() {
+        let process = SimulatedProcess::standalone(1);
+        let (mut machine, committed_map) = MapMachine::new(process.process());
         let cases = [(2, 7, true), (2, 7, false), (1, 7, false), (3, 8, false), (3, 7, true)];
-        for (index, (version, cluster, taken)) in (1..).zip(cases) {
+        for (index, (version, cluster, adopted)) in (1..).zip(cases) {
             let entry = serde_json::to_vec(&map(version, cluster)).unwrap();
-            assert_eq!(machine.apply(index, &entry).as_ref(), [u8::from(taken)], "{version} of {cluster}");
+            assert_eq!(machine.apply(index, &entry).as_ref(), [u8::from(adopted)], "{version} of {cluster}");
         }
-        assert_eq!(known.borrow().as_deref(), Some(&map(3, 7)));
-        let (mut restored, again) = MapMachine::new(process.process());
+        assert_eq!(committed_map.borrow().as_deref(), Some(&map(3, 7)));
+        let (mut restored, restored_map) = MapMachine::new(process.process());
         restored.restore(5, &machine.snapshot()).unwrap();
-        assert_eq!(again.borrow().as_deref(), Some(&map(3, 7)));
+        assert_eq!(restored_map.borrow().as_deref(), Some(&map(3, 7)));
         assert!(restored.restore(6, b"{\"of\": \"a later version\"}").is_err());
     }
 
     #[test]
-    fn a_datacenter_is_declared_lost_and_found_again_and_never_the_last_one() {
+    fn last_datacenter_cannot_be_lost() {
         let before = map(1, 7);
         let name = |name: &str| DatacenterName(name.to_owned());
-        let lost = declared(&before, &name("sea"), true).unwrap().unwrap();
+        let lost = with_lost_flag(&before, &name("sea"), true).unwrap().unwrap();
         assert_eq!((lost.version, lost.datacenters[2].lost), (2, true));
-        assert_eq!(declared(&lost, &name("sea"), true).unwrap(), None, "already declared lost");
-        let found = declared(&lost, &name("sea"), false).unwrap().unwrap();
+        assert_eq!(with_lost_flag(&lost, &name("sea"), true).unwrap(), None, "already declared lost");
+        let found = with_lost_flag(&lost, &name("sea"), false).unwrap().unwrap();
         assert_eq!(found, ClusterMap { version: 3, ..before });
-        let two = declared(&lost, &name("nyc"), true).unwrap().unwrap();
+        let two = with_lost_flag(&lost, &name("nyc"), true).unwrap().unwrap();
         for (name, problem) in [("mci", "the last one"), ("lax", "not in the map")] {
-            let refused = declared(&two, &DatacenterName(name.to_owned()), true).unwrap_err();
-            assert!(refused.message().contains(problem), "{refused}");
+            let error = with_lost_flag(&two, &DatacenterName(name.to_owned()), true).unwrap_err();
+            assert!(error.message().contains(problem), "{error}");
         }
     }
 
     #[tokio::test]
-    async fn a_replacement_survives_the_form_in_which_it_is_committed() {
-        let process = SimulatedProcess::alone(1);
-        let (mut machine, known) = MapMachine::new(process.process());
+    async fn replacement_round_trips_through_json() {
+        let process = SimulatedProcess::standalone(1);
+        let (mut machine, committed_map) = MapMachine::new(process.process());
         let first = map(1, 7);
         let old = first.nodes[0].clone();
         let new = trunkline_types::Node { id: trunkline_types::NodeId(5), ..old.clone() };
-        let begun = first.replace(old.id, new).unwrap().unwrap();
-        let done = begun.replacement_done().unwrap();
-        for (index, map) in (1..).zip([first, begun, done]) {
+        let started = first.replace(old.id, new).unwrap().unwrap();
+        let done = started.finish_replacement().unwrap();
+        for (index, map) in (1..).zip([first, started, done]) {
             machine.apply(index, &serde_json::to_vec(&map).unwrap());
-            assert_eq!(known.borrow().as_deref(), Some(&map));
+            assert_eq!(committed_map.borrow().as_deref(), Some(&map));
         }
     }
 
     #[tokio::test]
     async fn validator_rejects_unusable_maps() {
-        let validate = MapMachine::new(SimulatedProcess::alone(1).process()).0.validator();
+        let validate = MapMachine::new(SimulatedProcess::standalone(1).process()).0.validator();
         let encode = |map: &ClusterMap| serde_json::to_vec(map).unwrap();
         assert_eq!(validate(&encode(&map(1, 7))), Ok(()));
         assert!(validate(&encode(&ClusterMap { datacenters: Vec::new(), ..map(1, 7) })).is_err());
@@ -278,11 +279,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_map_of_a_later_version_ends_the_process() {
-        let process = SimulatedProcess::alone(1);
-        let (mut machine, known) = MapMachine::new(process.process());
+    async fn undecodable_map_stops_the_process() {
+        let process = SimulatedProcess::standalone(1);
+        let (mut machine, committed_map) = MapMachine::new(process.process());
         machine.apply(1, b"{\"of\": \"a later version\"}");
-        assert!(known.borrow().is_none());
-        assert!(process.why_ended().is_some_and(|why| why.contains("entry 1 of the map group")));
+        assert!(committed_map.borrow().is_none());
+        assert!(process.exit_reason().is_some_and(|message| message.contains("entry 1 of the map group")));
     }
 }

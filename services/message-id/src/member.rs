@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use trunkline_ordering::group::{Answer, Entry, State};
+use trunkline_ordering::group::{ApplyResult, Entry, GroupState};
 use trunkline_ports::{Group, Leadership, ProposeError};
 use trunkline_types::GroupId;
 use trunkline_wire::Status;
 use trunkline_wire::status::{self, reason};
 
-use crate::machine::View;
-use crate::relay::Relayed;
+use crate::forward::RoutedReport;
+use crate::machine::MachineView;
 
 /// One ordering group on this voter: its Raft handle, its applied state and its leader task's queue.
 pub(crate) struct Member {
     /// The number of the ordering group.
     pub(crate) number: u16,
     pub(crate) group: Arc<dyn Group>,
-    pub(crate) view: View,
+    pub(crate) view: MachineView,
     /// The queue of the task that processes reports while this node leads the group.
-    pub(crate) reports: mpsc::Sender<Relayed>,
+    pub(crate) reports: mpsc::Sender<RoutedReport>,
 }
 
 impl fmt::Debug for Member {
@@ -36,8 +36,8 @@ impl Member {
     }
 
     /// Calls `f` with the applied state, under a read lock.
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        self.view.state.read(look)
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&GroupState) -> R) -> R {
+        self.view.state.read(f)
     }
 
     pub(crate) fn leadership(&self) -> Leadership {
@@ -69,12 +69,19 @@ impl Member {
     ///
     /// # Errors
     /// The failure of the proposal, converted by [`propose_status`].
-    pub(crate) async fn commit(&self, entry: &Entry, deadline: Instant) -> Result<(u64, Answer), Status> {
-        let committed =
-            self.group.propose(entry.encode().into(), deadline).await.map_err(|error| refused(&error))?;
-        let answer =
-            Answer::decode(&committed.answer).map_err(|error| Status::internal(error.to_string()))?;
-        Ok((committed.index, answer))
+    pub(crate) async fn commit(
+        &self,
+        entry: &Entry,
+        deadline: Instant,
+    ) -> Result<(u64, ApplyResult), Status> {
+        let committed = self
+            .group
+            .propose(entry.encode().into(), deadline)
+            .await
+            .map_err(|error| propose_status(&error))?;
+        let result =
+            ApplyResult::decode(&committed.result).map_err(|error| Status::internal(error.to_string()))?;
+        Ok((committed.index, result))
     }
 
     /// Waits until this voter has applied everything that was committed before the call, and returns the
@@ -83,13 +90,13 @@ impl Member {
     /// # Errors
     /// The failure of the read index request, converted by [`propose_status`].
     pub(crate) async fn confirm(&self, deadline: Instant) -> Result<u64, Status> {
-        self.group.confirm(deadline).await.map_err(|error| refused(&error))
+        self.group.confirm(deadline).await.map_err(|error| propose_status(&error))
     }
 }
 
 /// Converts a failed proposal to a gRPC status. A failure that is known to have had no effect is marked as
 /// such.
-pub(crate) fn refused(error: &ProposeError) -> Status {
+pub(crate) fn propose_status(error: &ProposeError) -> Status {
     match error {
         ProposeError::NoQuorum(_) => {
             status::not_stored(&status::unavailable(reason::NO_QUORUM, error.to_string()))

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 
 /// Metrics summed over all groups of this node. Clones share the values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     /// Assignments proposed as leader.
     pub(crate) assignments: Counter,
     /// Encoded bytes of the entries proposed as leader, each counted once.
@@ -21,43 +21,43 @@ pub(crate) struct Figures {
     /// Reports dropped because a queue was full or no leader could be reached.
     pub(crate) reports_dropped: Counter,
     /// Groups led here whose clocks have jumped, until the jump is undone or accepted.
-    pub(crate) order_time_held: Gauge,
+    pub(crate) commit_clock_stalled: Gauge,
     /// This node's wall clock minus the one that the voters agree on, in whole seconds.
     pub(crate) clock_offset_seconds: Gauge,
     /// Number of (store, closed log) pairs for which the store lacks records, in the groups led here.
-    pub(crate) logs_lacking: Gauge,
+    pub(crate) incomplete_logs: Gauge,
 }
 
 /// One group's contribution to a gauge that sums over all groups.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct GaugeContribution {
     gauge: Gauge,
-    mine: i64,
+    value: i64,
 }
 
-impl Share {
-    pub(crate) fn of(gauge: &Gauge) -> Self {
-        Self { gauge: gauge.clone(), mine: 0 }
+impl GaugeContribution {
+    pub(crate) fn new(gauge: &Gauge) -> Self {
+        Self { gauge: gauge.clone(), value: 0 }
     }
 
     /// Replaces this contribution, and adjusts the gauge by the difference.
-    pub(crate) fn set(&mut self, mine: i64) {
-        self.gauge.inc_by(mine - self.mine);
-        self.mine = mine;
+    pub(crate) fn set(&mut self, value: i64) {
+        self.gauge.inc_by(value - self.value);
+        self.value = value;
     }
 }
 
-impl Figures {
+impl Metrics {
     /// Creates the metrics and adds them to `registry`.
-    pub(crate) fn register(metrics: &mut Registry) -> Self {
-        let figures = Self::default();
-        for (name, help, counter) in figures.counters() {
-            metrics.register(name, help, counter);
+    pub(crate) fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        for (name, help, counter) in metrics.counters() {
+            registry.register(name, help, counter);
         }
-        for (name, help, gauge) in figures.gauges() {
-            metrics.register(name, help, gauge);
+        for (name, help, gauge) in metrics.gauges() {
+            registry.register(name, help, gauge);
         }
-        figures
+        metrics
     }
 
     /// Returns the current values by metric name, for `trunkline status`.
@@ -73,7 +73,11 @@ impl Figures {
         [
             ("message_id_assignments", "Assignments proposed as leader", self.assignments.clone()),
             ("message_id_entry_bytes", "Bytes of entries proposed as leader", self.entry_bytes.clone()),
-            ("message_id_records_ordered", "Records sequenced by applied entries", self.records_ordered.clone()),
+            (
+                "message_id_records_ordered",
+                "Records sequenced by applied entries",
+                self.records_ordered.clone(),
+            ),
             (
                 "message_id_proposals_failed",
                 "Proposals that failed or whose outcome is unknown",
@@ -97,12 +101,12 @@ impl Figures {
             (
                 "message_id_order_time_held",
                 "Groups led here with a clock jump that is not accepted yet",
-                self.order_time_held.clone(),
+                self.commit_clock_stalled.clone(),
             ),
             (
                 "message_id_logs_lacking",
                 "Closed logs that are incomplete on a store, counted per store",
-                self.logs_lacking.clone(),
+                self.incomplete_logs.clone(),
             ),
         ]
     }

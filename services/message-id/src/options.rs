@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::limits::{FACT_RUNS_KEPT, FACT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
+use trunkline_types::limits::{EVENT_RUNS_KEPT, EVENT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
 
 /// The `message-id` section of a node's configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ impl Default for Options {
         Self {
             assignment_interval: Duration::from_millis(16),
             topics_per_group_max: TOPICS_PER_GROUP_MAX,
-            fact_runs_kept: FACT_RUNS_KEPT,
+            fact_runs_kept: EVENT_RUNS_KEPT,
         }
     }
 }
@@ -44,8 +44,8 @@ impl Options {
         if !(1..=TOPICS_PER_GROUP_MAX).contains(&self.topics_per_group_max) {
             return Err(format!("topics-per-group-max must be from 1 to {TOPICS_PER_GROUP_MAX}"));
         }
-        if self.fact_runs_kept >= FACT_RUNS_MAX {
-            return Err(format!("fact-runs-kept must be below {FACT_RUNS_MAX}"));
+        if self.fact_runs_kept >= EVENT_RUNS_MAX {
+            return Err(format!("fact-runs-kept must be below {EVENT_RUNS_MAX}"));
         }
         Ok(())
     }
@@ -56,13 +56,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_that_cannot_work_are_refused_in_the_words_of_the_file() {
+    fn errors_name_the_config_key() {
         assert_eq!(Options::default().validate(), Ok(()));
         let slow = Options { assignment_interval: Duration::from_secs(1), ..Options::default() };
         assert_eq!(slow.validate().unwrap_err(), "assignment-interval must be from 1ms to 100ms");
         let none = Options { topics_per_group_max: 0, ..Options::default() };
         assert_eq!(none.validate().unwrap_err(), "topics-per-group-max must be from 1 to 1048576");
-        let all = Options { fact_runs_kept: FACT_RUNS_MAX, ..Options::default() };
+        let all = Options { fact_runs_kept: EVENT_RUNS_MAX, ..Options::default() };
         assert_eq!(all.validate().unwrap_err(), "fact-runs-kept must be below 4194304");
     }
 }

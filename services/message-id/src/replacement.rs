@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
-use trunkline_placement::{voters, voters_by_nearness};
-use trunkline_ports::{CallOptions, Class, Peer};
-use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Replacement, Role, Standing};
+use trunkline_placement::{voters, voters_by_distance};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_types::{ClusterMap, GroupId, Node, NodeId, NodeStatus, Replacement, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::map_service::GET_FENCES;
 use trunkline_wire::internal::raft_service::KNOWS;
@@ -20,12 +20,12 @@ use trunkline_wire::internal::{GetFencesRequest, RaftKnowsRequest, ReplaceNodeRe
 use trunkline_wire::status;
 
 use crate::growth;
-use crate::map_group::{Known, MapGroup, check_cluster};
+use crate::map_group::{CommittedMap, MapGroup, check_cluster};
 use crate::voter::Voter;
 
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of a progress query to one node.
-pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(1);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Handles `ReplaceNode`: starts the replacement unless it has already started, and reports whether it is
@@ -39,18 +39,18 @@ pub(crate) async fn replace(
     let next = |map: &ClusterMap| {
         check_cluster(map, request.cluster)?;
         let next = map.replace(NodeId(request.old), new.clone());
-        next.map_err(|why| status::failed_precondition("REFUSED", why.to_string()))
+        next.map_err(|reason| status::failed_precondition("REFUSED", reason.to_string()))
     };
-    let (map, begun) = group.change(deadline, next).await?;
-    if begun {
+    let (map, started) = group.change(deadline, next).await?;
+    if started {
         tracing::info!(old = %NodeId(request.old), new = %new.id, "started replacing a node");
     }
-    let done = map.standing(new.id) == Standing::Member;
+    let done = map.node_status(new.id) == NodeStatus::Member;
     Ok(ReplaceNodeResponse { map_version: map.version, done })
 }
 
 fn new_node(request: &ReplaceNodeRequest) -> Result<Node, Status> {
-    let role: Role = request.role.parse().map_err(|why: String| status::invalid("role", why))?;
+    let role: Role = request.role.parse().map_err(|reason: String| status::invalid("role", reason))?;
     for (field, text) in [("name", &request.name), ("address", &request.address)] {
         if text.is_empty() {
             return Err(status::invalid(field, "must not be empty"));
@@ -73,18 +73,19 @@ fn new_node(request: &ReplaceNodeRequest) -> Result<Node, Status> {
 pub(crate) async fn drive(voter: Arc<Voter>, group: MapGroup) {
     let shutdown = voter.shutdown.clone();
     let driving = async {
-        let (mut known, mut leadership) = (group.known.clone(), group.group.leadership());
+        let (mut committed_map, mut leadership) = (group.committed_map.clone(), group.group.leadership());
         loop {
-            let begun =
-                |map: &Known| map.as_ref().is_some_and(|map| map.replacing.is_some() || map.is_growing());
-            if known.wait_for(begun).await.is_err() {
+            let is_changing = |map: &CommittedMap| {
+                map.as_ref().is_some_and(|map| map.replacing.is_some() || map.is_growing())
+            };
+            if committed_map.wait_for(is_changing).await.is_err() {
                 return;
             }
-            if leadership.wait_for(|leadership| leadership.is_here).await.is_err() {
+            if leadership.wait_for(|leadership| leadership.is_leader).await.is_err() {
                 return;
             }
             step(&voter, &group).await;
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -98,8 +99,8 @@ pub(crate) async fn drive(voter: Arc<Voter>, group: MapGroup) {
 async fn step(voter: &Voter, group: &MapGroup) {
     let Some(map) = group.map() else { return };
     let next = match &map.replacing {
-        Some(replacement) if is_prepared(voter, &map, replacement).await => map.replacement_done(),
-        None if map.is_growing() && growth::is_prepared(voter, &map).await => map.growth_goes_on(),
+        Some(replacement) if is_prepared(voter, &map, replacement).await => map.finish_replacement(),
+        None if map.is_growing() && growth::is_prepared(voter, &map).await => map.advance_growth(),
         Some(_) | None => None,
     };
     let Some(next) = next else { return };
@@ -111,7 +112,9 @@ async fn step(voter: &Voter, group: &MapGroup) {
             None if next.is_growing() => {
                 tracing::info!("the new datacenters have copied all data")
             }
-            None => tracing::info!(version = next.version, "the new datacenters now count towards durability"),
+            None => {
+                tracing::info!(version = next.version, "the new datacenters now count towards durability")
+            }
         },
         Ok(false) => {}
         Err(status) => tracing::debug!(%status, "the map proposal failed or its outcome is unknown"),
@@ -120,7 +123,7 @@ async fn step(voter: &Voter, group: &MapGroup) {
 
 /// Returns whether all affected groups are ready for the new node to take over the slot.
 async fn is_prepared(voter: &Voter, map: &ClusterMap, replacement: &Replacement) -> bool {
-    let target = map.electing();
+    let target = map.voting_map();
     let ordering = (0..map.ordering_groups).map(GroupId::ordering);
     let groups: Vec<GroupId> = match replacement.new.role {
         Role::MessageStore => {
@@ -132,22 +135,22 @@ async fn is_prepared(voter: &Voter, map: &ClusterMap, replacement: &Replacement)
         Role::Push | Role::Pop | Role::Probe => return false, // These roles are not in the map.
     };
     let new = replacement.new.id;
-    let votes = |group: &GroupId| voters(&target, *group).iter().any(|node| node.id == new);
-    let joined = groups.into_iter().filter(votes).map(|group| has_joined(voter, &target, group));
+    let is_voter = |group: &GroupId| voters(&target, *group).iter().any(|node| node.id == new);
+    let joined = groups.into_iter().filter(is_voter).map(|group| has_joined(voter, &target, group));
     join_all(joined).await.into_iter().all(|joined| joined)
 }
 
 /// Returns whether any voter of `group` has applied the fence against the replaced store.
 async fn is_fenced(voter: &Voter, map: &ClusterMap, group: GroupId, replacement: &Replacement) -> bool {
-    let request = GetFencesRequest { envelope: Some(voter.host.envelope()), group: group.to_u32() };
-    for node in voters_by_nearness(map, group, &voter.host.identity.datacenter) {
-        let peer = Peer::new(node.address.as_str(), Class::Calls);
-        let options = CallOptions::until(Instant::now() + ANSWER_MAX);
-        let Ok(answer) = voter.host.network.call(&peer, GET_FENCES, &request, options).await else {
+    let request = GetFencesRequest { envelope: Some(voter.ctx.envelope()), group: group.to_u32() };
+    for node in voters_by_distance(map, group, &voter.ctx.identity.datacenter) {
+        let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+        let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
+        let Ok(response) = voter.ctx.network.call(&peer, GET_FENCES, &request, options).await else {
             continue;
         };
-        let stands = |store: u64, version| store == replacement.old.0 && version >= replacement.since;
-        if answer.fences.iter().any(|fence| stands(fence.store, fence.map_version)) {
+        let is_match = |store: u64, version| store == replacement.old.0 && version >= replacement.since;
+        if response.fences.iter().any(|fence| is_match(fence.store, fence.map_version)) {
             return true;
         }
     }
@@ -156,17 +159,17 @@ async fn is_fenced(voter: &Voter, map: &ClusterMap, group: GroupId, replacement:
 
 /// Returns whether any voter of `group` reports that the committed voters are those in `target`.
 pub(crate) async fn has_joined(voter: &Voter, target: &ClusterMap, group: GroupId) -> bool {
-    let voters = voters_by_nearness(target, group, &voter.host.identity.datacenter);
-    let mut wanted: Vec<u64> = voters.iter().map(|node| node.id.0).collect();
-    wanted.sort_unstable();
-    let request = RaftKnowsRequest { envelope: Some(voter.host.envelope()), group: group.to_u32() };
+    let voters = voters_by_distance(target, group, &voter.ctx.identity.datacenter);
+    let mut desired: Vec<u64> = voters.iter().map(|node| node.id.0).collect();
+    desired.sort_unstable();
+    let request = RaftKnowsRequest { envelope: Some(voter.ctx.envelope()), group: group.to_u32() };
     for node in voters {
-        let peer = Peer::new(node.address.as_str(), Class::Consensus);
-        let options = CallOptions::until(Instant::now() + ANSWER_MAX);
-        let Ok(answer) = voter.host.network.call(&peer, KNOWS, &request, options).await else { continue };
-        let mut agreed = answer.voters;
-        agreed.sort_unstable();
-        if agreed == wanted {
+        let peer = Peer::new(node.address.as_str(), TrafficClass::Consensus);
+        let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
+        let Ok(response) = voter.ctx.network.call(&peer, KNOWS, &request, options).await else { continue };
+        let mut committed = response.voters;
+        committed.sort_unstable();
+        if committed == desired {
             return true;
         }
     }

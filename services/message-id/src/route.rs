@@ -13,9 +13,9 @@ use crate::voter::{Voter, peers};
 
 /// The next hop of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextHop {
     /// This voter is the leader.
-    Here,
+    Local,
     /// The forwarding stream to this voter.
     Link(NodeId),
 }
@@ -27,7 +27,7 @@ pub(crate) struct Route {
     term: u64,
     leader: Option<NodeId>,
     /// `None` if the leader is unreachable.
-    pub(crate) next: Option<Next>,
+    pub(crate) next: Option<NextHop>,
     /// The connection epoch of the next hop's stream.
     epoch: u64,
 }
@@ -37,40 +37,40 @@ pub(crate) type Routes = BTreeMap<u16, Route>;
 
 impl Route {
     /// Returns whether the route goes through a voter other than the leader.
-    fn goes_around(&self) -> bool {
-        matches!(self.next, Some(Next::Link(peer)) if Some(peer) != self.leader)
+    fn is_indirect(&self) -> bool {
+        matches!(self.next, Some(NextHop::Link(peer)) if Some(peer) != self.leader)
     }
 
     /// Returns whether other voters may forward reports through this one, because it leads or reaches the
     /// leader directly.
-    pub(crate) fn reaches(&self) -> bool {
+    pub(crate) fn is_direct(&self) -> bool {
         match self.next {
-            Some(Next::Here) => true,
-            Some(Next::Link(peer)) => Some(peer) == self.leader,
+            Some(NextHop::Local) => true,
+            Some(NextHop::Link(peer)) => Some(peer) == self.leader,
             None => false,
         }
     }
 }
 
 /// Returns the packed IDs of the groups for which other voters may forward reports through this one.
-pub(crate) fn reached(voter: &Voter) -> Vec<u32> {
+pub(crate) fn reachable_groups(voter: &Voter) -> Vec<u32> {
     let routes = voter.routes.borrow();
-    let reached =
-        voter.members.values().filter(|member| routes.get(&member.number).is_some_and(Route::reaches));
-    reached.map(|member| member.id().to_u32()).collect()
+    let reachable =
+        voter.members.values().filter(|member| routes.get(&member.number).is_some_and(Route::is_direct));
+    reachable.map(|member| member.id().to_u32()).collect()
 }
 
 /// Updates the route of one group whenever its leadership or a link changes. Runs until shutdown.
-pub(crate) async fn keep(voter: Arc<Voter>, member: Arc<Member>) {
+pub(crate) async fn maintain(voter: Arc<Voter>, member: Arc<Member>) {
     let mut leadership = member.group.leadership();
     let mut links = voter.links.subscribe();
     loop {
-        let now = *leadership.borrow_and_update();
-        let nearest = peers(&voter.host, member.group.as_ref());
-        let route = choose(&member, voter.host.identity.node, now, &links.borrow_and_update(), &nearest);
+        let current = *leadership.borrow_and_update();
+        let nearest = peers(&voter.ctx, member.group.as_ref());
+        let route = choose(&member, voter.ctx.identity.node, current, &links.borrow_and_update(), &nearest);
         let changed =
             voter.routes.send_if_modified(|routes| routes.insert(member.number, route) != Some(route));
-        if let (true, Some(Next::Link(via))) = (changed && route.goes_around(), route.next) {
+        if let (true, Some(NextHop::Link(via))) = (changed && route.is_indirect(), route.next) {
             let leader = route.leader;
             tracing::debug!(group = %member.id(), %via, ?leader, "reports go through another voter");
         }
@@ -87,25 +87,25 @@ pub(crate) async fn keep(voter: Arc<Voter>, member: Arc<Member>) {
 /// leader.
 fn choose(
     member: &Member,
-    here: NodeId,
+    node_id: NodeId,
     Leadership { term, leader, .. }: Leadership,
     links: &LinkStates,
     nearest: &[NodeId],
 ) -> Route {
-    let none = Route { term, leader, next: None, epoch: 0 };
-    if leader == Some(here) {
-        return Route { next: Some(Next::Here), ..none };
+    let no_route = Route { term, leader, next: None, epoch: 0 };
+    if leader == Some(node_id) {
+        return Route { next: Some(NextHop::Local), ..no_route };
     }
     let group = member.id().to_u32();
     let direct =
-        leader.and_then(|leader| links.get(&leader).filter(|link| link.up).map(|link| (leader, link)));
+        leader.and_then(|leader| links.get(&leader).filter(|link| link.is_up).map(|link| (leader, link)));
     // This also applies if this voter has no leader, because another voter may have one.
-    let around = || {
+    let indirect = || {
         let up = nearest.iter().filter_map(|peer| links.get(peer).map(|link| (*peer, link)));
-        up.into_iter().find(|(_, link)| link.up && link.reaches.contains(&group))
+        up.into_iter().find(|(_, link)| link.is_up && link.reachable_groups.contains(&group))
     };
-    match direct.or_else(around) {
-        Some((peer, link)) => Route { next: Some(Next::Link(peer)), epoch: link.epoch, ..none },
-        None => none,
+    match direct.or_else(indirect) {
+        Some((peer, link)) => Route { next: Some(NextHop::Link(peer)), epoch: link.epoch, ..no_route },
+        None => no_route,
     }
 }

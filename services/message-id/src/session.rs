@@ -11,21 +11,22 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_types::{Boot, GroupId, NodeId, Role};
+use trunkline_types::{GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::Status;
+use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    Digest, GroupCursor, Heartbeat, Held, RelayedFrame, Report, RestartReports, SessionHello, SessionRequest,
-    SessionRequests, SessionResponses, SessionWelcome, relayed_frame, session_request, session_response,
+    Digest, ForwardedReport, GroupCursor, Heartbeat, Report, RestartReports, SessionHello, SessionRequest,
+    SessionRequests, SessionResponses, SessionWelcome, StoreProgress, forwarded_report, session_request,
+    session_response,
 };
-use trunkline_wire::short::Restoring;
 use trunkline_wire::status::{self, reason};
 
-use crate::facts;
+use crate::events;
+use crate::forward::{RestartRequest, ReturnPath, RoutedReport, requires_restart, session_ended_frame};
 use crate::member::Member;
-use crate::relay::{Path, Relayed, Restart, gone, is_new_way};
+use crate::responses::ResponseBatcher;
 use crate::route::Route;
 use crate::voter::{Voter, unpack};
-use crate::words::Words;
 
 /// Serves one store's session.
 ///
@@ -37,13 +38,13 @@ pub(crate) async fn serve(
     responses: Responder<SessionResponses>,
 ) -> Result<(), Status> {
     let first =
-        timeout_at(Instant::now() + failure_timeout(), requests.next()).await.map_err(|_| silent())??;
+        timeout_at(Instant::now() + failure_timeout(), requests.next()).await.map_err(|_| timed_out())??;
     let mut first = first.unwrap_or_default().requests.into_iter();
-    let Some(session_request::What::Hello(hello)) = first.next().and_then(|request| request.what) else {
+    let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
         return Err(Status::invalid_argument("malformed message: the first message must be a hello"));
     };
-    voter.host.check(hello.envelope.as_ref())?;
-    let map = voter.host.map();
+    voter.ctx.check_envelope(hello.envelope.as_ref())?;
+    let map = voter.ctx.map();
     if hello.envelope.as_ref().is_some_and(|envelope| envelope.map_version != map.version) {
         // This voter would filter events by an older map than the one that the store uses.
         return Err(status::unavailable(reason::STALE, "the store knows a newer cluster map"));
@@ -51,228 +52,236 @@ pub(crate) async fn serve(
     let envelope = hello.envelope.unwrap_or_default();
     let store = NodeId(envelope.node);
     voter.check_role(store, Role::MessageStore)?;
-    let wanted = wanted(&voter, &hello)?;
-    let welcome = SessionWelcome { envelope: Some(voter.host.envelope()) };
-    let (words, written) = Words::to(responses);
-    words.say(session_response::What::Welcome(welcome)).await?;
+    let requested = requested_groups(&voter, &hello)?;
+    let welcome = SessionWelcome { envelope: Some(voter.ctx.envelope()) };
+    let (sender, sending) = ResponseBatcher::new(responses);
+    sender.send(session_response::Kind::Welcome(welcome)).await?;
     let (path, restarts) = voter.new_path();
-    let groups = wanted.iter().map(|(member, _)| (member.number, Reporting::default())).collect();
-    let reports =
-        Reports { voter: voter.clone(), store, boot: envelope.boot(), path, groups, words: words.clone() };
-    let pumps: FuturesUnordered<_> = wanted
+    let groups = requested.iter().map(|(member, _)| (member.number, GroupReporting::default())).collect();
+    let reports = ReportReceiver {
+        voter: voter.clone(),
+        store,
+        incarnation: envelope.incarnation(),
+        path,
+        groups,
+        sender: sender.clone(),
+    };
+    let streams: FuturesUnordered<_> = requested
         .into_iter()
-        .map(|(member, cursor)| facts::pump(member, map.clone(), store, cursor, words.clone()))
+        .map(|(member, cursor)| events::stream(member, map.clone(), store, cursor, sender.clone()))
         .collect();
-    let mut map_changes = voter.host.map.clone();
-    let changed = map_changes.wait_for(|now| now.version != map.version);
+    let mut map_changes = voter.ctx.map.clone();
+    let changed = map_changes.wait_for(|current| current.version != map.version);
     tokio::select! {
         biased;
         () = voter.shutdown.draining() => Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
         Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
         ended = reports.run(first, requests, restarts) => ended,
-        ended = pumped(pumps) => ended,
+        ended = first_stream_error(streams) => ended,
         // Polled last, so that one batch includes all output of the other branches.
-        ended = written => ended,
+        ended = sending => ended,
     }
 }
 
 /// Returns the members of the groups that `hello` lists, each with the store's cursor.
-fn wanted(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, GroupCursor)>, Status> {
-    let mut wanted: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
+fn requested_groups(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, GroupCursor)>, Status> {
+    let mut requested: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
     for cursor in &hello.groups {
         // A diverged group must not end the session for the store's other groups.
         let member = voter.any_member(unpack(cursor.group)?)?;
-        if wanted.iter().any(|(other, _)| other.number == member.number) {
+        if requested.iter().any(|(other, _)| other.number == member.number) {
             return Err(status::invalid("groups", "names a group twice"));
         }
-        wanted.push((member.clone(), *cursor));
+        requested.push((member.clone(), *cursor));
     }
-    Ok(wanted)
+    Ok(requested)
 }
 
 /// Waits for the first event stream to fail. Never completes if there are none.
-async fn pumped<F: Future<Output = Result<(), Status>>>(
-    mut pumps: FuturesUnordered<F>,
+async fn first_stream_error<F: Future<Output = Result<(), Status>>>(
+    mut streams: FuturesUnordered<F>,
 ) -> Result<(), Status> {
-    match pumps.next().await {
+    match streams.next().await {
         Some(ended) => ended,
         None => std::future::pending().await,
     }
 }
 
-pub(crate) fn silent() -> Status {
+pub(crate) fn timed_out() -> Status {
     status::unavailable(reason::UNREACHABLE, "the session timed out")
 }
 
 /// The half of a session that receives the store's reports. Dropping it notifies the leaders that these
 /// report sessions have ended.
-struct Reports {
+struct ReportReceiver {
     voter: Arc<Voter>,
     store: NodeId,
-    boot: Boot,
-    path: Path,
-    groups: BTreeMap<u16, Reporting>,
-    words: Words,
+    incarnation: Incarnation,
+    path: ReturnPath,
+    groups: BTreeMap<u16, GroupReporting>,
+    sender: ResponseBatcher,
 }
 
 /// The reporting state of one group in a session.
 #[derive(Clone, Copy, Debug, Default)]
-struct Reporting {
+struct GroupReporting {
     route: Route,
     /// The number of the latest report session, or 0 if there was none yet.
     session: u64,
     /// Whether the store was asked to restart its reports. Until it does, the rest of the old report session
     /// is dropped.
-    asked: bool,
+    restart_requested: bool,
 }
 
-impl Reports {
+impl ReportReceiver {
     async fn run(
         mut self,
         first: impl Iterator<Item = SessionRequest>,
         mut requests: Receiver<SessionRequests>,
-        mut restarts: mpsc::Receiver<Restart>,
+        mut restarts: mpsc::Receiver<RestartRequest>,
     ) -> Result<(), Status> {
         let mut routes = self.voter.routes.subscribe();
-        self.follow_routes(&routes.borrow_and_update().clone());
+        self.update_routes(&routes.borrow_and_update().clone());
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut silent_at = Instant::now() + failure_timeout();
+        let mut idle_deadline = Instant::now() + failure_timeout();
         let mut was_stalled = false;
-        let mut names = Restoring::default();
-        self.all_said(first, &mut names)?;
+        let mut aliases = AliasDecoder::default();
+        self.handle_requests(first, &mut aliases)?;
         loop {
             tokio::select! {
                 biased;
                 _ = routes.changed() => {
-                    let now = routes.borrow_and_update().clone();
-                    for group in self.follow_routes(&now) {
-                        self.ask(group).await?;
+                    let current = routes.borrow_and_update().clone();
+                    for group in self.update_routes(&current) {
+                        self.request_restart(group).await?;
                     }
                 }
-                Some(restart) = restarts.recv() => self.ask(restart.group).await?,
+                Some(restart) = restarts.recv() => self.request_restart(restart.group).await?,
                 _ = heartbeat.tick() => {
                     let mut members = self.groups.keys().filter_map(|group| self.voter.members.get(group));
                     let is_stalled = members.any(|member| !member.keeps_up());
                     // Report a stall only at the second consecutive heartbeat, so that an election does not
                     // make the store switch voters.
-                    let what = if std::mem::replace(&mut was_stalled, is_stalled) && is_stalled {
-                        session_response::What::Stalled(Heartbeat {})
+                    let kind = if std::mem::replace(&mut was_stalled, is_stalled) && is_stalled {
+                        session_response::Kind::Stalled(Heartbeat {})
                     } else {
-                        session_response::What::Heartbeat(Heartbeat {})
+                        session_response::Kind::Heartbeat(Heartbeat {})
                     };
-                    self.words.say(what).await?;
+                    self.sender.send(kind).await?;
                 }
                 // This branch comes last, except for the timeout, because it may always be ready.
                 request = requests.next() => {
                     let Some(message) = request? else { return Ok(()) };
-                    silent_at = Instant::now() + failure_timeout();
-                    self.all_said(message.requests.into_iter(), &mut names)?;
+                    idle_deadline = Instant::now() + failure_timeout();
+                    self.handle_requests(message.requests.into_iter(), &mut aliases)?;
                 }
-                () = tokio::time::sleep_until(silent_at) => return Err(silent()),
+                () = tokio::time::sleep_until(idle_deadline) => return Err(timed_out()),
             }
         }
     }
 
     /// Stores the new routes, and returns the groups whose reports must restart.
-    fn follow_routes(&mut self, now: &BTreeMap<u16, Route>) -> Vec<u16> {
-        let mut anew = Vec::new();
+    fn update_routes(&mut self, current: &BTreeMap<u16, Route>) -> Vec<u16> {
+        let mut to_restart = Vec::new();
         for (&number, group) in &mut self.groups {
-            let route = now.get(&number).copied().unwrap_or_default();
+            let route = current.get(&number).copied().unwrap_or_default();
             let before = std::mem::replace(&mut group.route, route);
-            if is_new_way(before, route) {
-                anew.push(number);
+            if requires_restart(before, route) {
+                to_restart.push(number);
             }
         }
-        anew
+        to_restart
     }
 
     /// Asks the store to restart the reports of a group, unless it has not reported yet or was already asked.
-    async fn ask(&mut self, number: u16) -> Result<(), Status> {
-        let Some(group) = self.groups.get_mut(&number).filter(|group| group.session > 0 && !group.asked)
+    async fn request_restart(&mut self, number: u16) -> Result<(), Status> {
+        let Some(group) =
+            self.groups.get_mut(&number).filter(|group| group.session > 0 && !group.restart_requested)
         else {
             return Ok(());
         };
-        group.asked = true;
+        group.restart_requested = true;
         let restart = RestartReports { group: GroupId::ordering(number).to_u32() };
-        self.words.say(session_response::What::Restart(restart)).await
+        self.sender.send(session_response::Kind::Restart(restart)).await
     }
 
-    fn all_said(
+    fn handle_requests(
         &mut self,
         requests: impl Iterator<Item = SessionRequest>,
-        names: &mut Restoring,
+        aliases: &mut AliasDecoder,
     ) -> Result<(), Status> {
         for mut request in requests {
-            names.restore(&mut request)?;
-            self.said(request)?;
+            aliases.decode(&mut request)?;
+            self.handle_request(request)?;
         }
         Ok(())
     }
 
-    fn said(&mut self, request: SessionRequest) -> Result<(), Status> {
-        match request.what {
-            Some(session_request::What::Report(report)) => self.report(report),
-            Some(session_request::What::Held(held)) => self.held(held),
-            Some(session_request::What::Digest(digest)) => self.digest(digest),
-            Some(session_request::What::Heartbeat(Heartbeat {})) => Ok(()),
-            Some(session_request::What::Hello(_)) | None => Err(Status::invalid_argument(
-                "malformed message: an empty request or a second hello",
-            )),
+    fn handle_request(&mut self, request: SessionRequest) -> Result<(), Status> {
+        match request.kind {
+            Some(session_request::Kind::Report(report)) => self.report(report),
+            Some(session_request::Kind::Progress(progress)) => self.progress(progress),
+            Some(session_request::Kind::Digest(digest)) => self.digest(digest),
+            Some(session_request::Kind::Heartbeat(Heartbeat {})) => Ok(()),
+            Some(session_request::Kind::Hello(_)) | None => {
+                Err(Status::invalid_argument("malformed message: an empty request or a second hello"))
+            }
         }
     }
 
     fn report(&mut self, report: Report) -> Result<(), Status> {
         let (group, packed) = (self.group(report.group)?, report.group);
         if report.first {
-            group.asked = false;
+            group.restart_requested = false;
             group.session = report.session;
         }
-        if !group.asked && group.session == report.session {
-            self.forward(packed, relayed_frame::What::Report(report));
+        if !group.restart_requested && group.session == report.session {
+            self.forward(packed, forwarded_report::Kind::Report(report));
         }
         Ok(())
     }
 
-    fn held(&mut self, held: Held) -> Result<(), Status> {
-        self.group(held.group)?;
-        self.forward(held.group, relayed_frame::What::Held(held));
+    fn progress(&mut self, progress: StoreProgress) -> Result<(), Status> {
+        self.group(progress.group)?;
+        self.forward(progress.group, forwarded_report::Kind::Progress(progress));
         Ok(())
     }
 
     fn digest(&mut self, digest: Digest) -> Result<(), Status> {
         let group = self.group(digest.group)?;
-        if !group.asked && group.session == digest.session {
-            self.forward(digest.group, relayed_frame::What::Digest(digest));
+        if !group.restart_requested && group.session == digest.session {
+            self.forward(digest.group, forwarded_report::Kind::Digest(digest));
         }
         Ok(())
     }
 
-    fn group(&mut self, packed: u32) -> Result<&mut Reporting, Status> {
+    fn group(&mut self, packed: u32) -> Result<&mut GroupReporting, Status> {
         let number = GroupId::from_u32(packed).map_or(u16::MAX, |group| group.number);
         let group = self.groups.get_mut(&number).filter(|_| packed == GroupId::ordering(number).to_u32());
         group.ok_or_else(|| status::invalid("group", "was not listed in the session's hello"))
     }
 
-    fn forward(&self, packed: u32, what: relayed_frame::What) {
+    fn forward(&self, packed: u32, kind: forwarded_report::Kind) {
         let Ok(member) = self.voter.member_packed(packed) else { return };
-        let frame = RelayedFrame {
+        let frame = ForwardedReport {
             store: self.store.0,
-            boot: Some(self.boot.into()),
-            what: Some(what),
+            incarnation: Some(self.incarnation.into()),
+            kind: Some(kind),
             hops: 0,
-            number: 0,
+            alias: 0,
         };
-        self.voter.forward(member, Relayed { path: self.path.clone(), frame });
+        self.voter.forward(member, RoutedReport { path: self.path.clone(), frame });
     }
 }
 
-impl Drop for Reports {
+impl Drop for ReportReceiver {
     fn drop(&mut self) {
         for (number, group) in self.groups.iter().filter(|(_, group)| group.session > 0) {
             let Some(member) = self.voter.members.get(number) else { continue };
-            let frame = gone(member.id().to_u32(), self.store, self.boot, group.session, 0);
-            self.voter.forward(member, Relayed { path: self.path.clone(), frame });
+            let frame =
+                session_ended_frame(member.id().to_u32(), self.store, self.incarnation, group.session, 0);
+            self.voter.forward(member, RoutedReport { path: self.path.clone(), frame });
         }
     }
 }

@@ -3,22 +3,22 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use trunkline_ordering::group::State;
+use trunkline_ordering::group::GroupState;
 
 /// A group's [`State`] behind a read-write lock. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedState(Arc<RwLock<State>>);
+pub(crate) struct SharedState(Arc<RwLock<GroupState>>);
 
 impl SharedState {
-    pub(crate) fn new(state: State) -> Self {
+    pub(crate) fn new(state: GroupState) -> Self {
         Self(Arc::new(RwLock::new(state)))
     }
 
-    pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        look(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&GroupState) -> R) -> R {
+        f(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(crate) fn write<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
-        change(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn write<R>(&self, f: impl FnOnce(&mut GroupState) -> R) -> R {
+        f(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
     }
 }

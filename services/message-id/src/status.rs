@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trunkline_ordering::group::State;
+use trunkline_ordering::group::GroupState;
 use trunkline_ports::Group;
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
@@ -13,10 +13,12 @@ use crate::voter::Voter;
 /// the map version.
 pub(crate) fn status(voter: &Voter, map_group: Option<&Arc<dyn Group>>) -> GetStatusResponse {
     let groups = map_group.into_iter().chain(voter.members.values().map(|member| &member.group));
-    let led = voter.members.values().filter(|member| member.leadership().is_here).count();
-    let up = voter.links.borrow().values().filter(|link| link.up).count();
-    let mut figures: BTreeMap<String, f64> = voter.figures.values().collect();
-    let total = |of: fn(&State) -> usize| voter.members.values().map(|member| member.read(of)).sum::<usize>();
+    let led = voter.members.values().filter(|member| member.leadership().is_leader).count();
+    let up = voter.links.borrow().values().filter(|link| link.is_up).count();
+    let mut metrics: BTreeMap<String, f64> = voter.metrics.values().collect();
+    let total = |count: fn(&GroupState) -> usize| {
+        voter.members.values().map(|member| member.read(count)).sum::<usize>()
+    };
     let counts = [
         ("message_id_groups_led", led),
         ("message_id_relay_streams_up", up),
@@ -25,14 +27,14 @@ pub(crate) fn status(voter: &Voter, map_group: Option<&Arc<dyn Group>>) -> GetSt
         ("message_id_fact_runs_kept", total(|state| state.history().runs())),
     ];
     for (name, count) in counts {
-        figures.insert(name.to_owned(), f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
+        metrics.insert(name.to_owned(), f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
     }
-    let order_time_ms = voter.members.values().map(|member| member.read(State::time).order_ms).max();
+    let commit_time_ms = voter.members.values().map(|member| member.read(GroupState::time).commit_ms).max();
     #[allow(clippy::cast_precision_loss, reason = "exact for some 280,000 years")]
-    figures.insert("message_id_order_time_ms".to_owned(), order_time_ms.unwrap_or(0) as f64);
+    metrics.insert("message_id_order_time_ms".to_owned(), commit_time_ms.unwrap_or(0) as f64);
     GetStatusResponse {
         groups: groups.map(|group| group_status(group.as_ref())).collect(),
-        figures,
+        figures: metrics,
         ..GetStatusResponse::default()
     }
 }

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ordering::group::{Answer, Entry, Topic, agreed_clock};
-use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX, SILENCE_MAX};
+use trunkline_ordering::group::{ApplyResult, Entry, Topic, agreed_clock};
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_types::{TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
@@ -42,20 +42,20 @@ pub(crate) async fn create(
     deadline: Instant,
     request: OrderCreateTopicRequest,
 ) -> Result<OrderCreateTopicResponse, Status> {
-    let member = by_name(&voter, &request.name)?;
+    let member = member_for_topic(&voter, &request.name)?;
     let options = request.options.unwrap_or_default();
     check_options(&options)?;
     let (retention, options) = (retention(&options), options_bytes(&options));
     // Returns the result that follows from this voter's state, or `None` if an entry must be committed.
     let without_entry = || {
-        member.read(|state| match state.topics().named(&request.name) {
+        member.read(|state| match state.topics().find(&request.name) {
             Some(topic) => {
                 let existing =
-                    Answer::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
+                    ApplyResult::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
                 Some((state.applied(), existing))
             }
             None if state.topics().len() >= voter.options.topics_per_group_max => {
-                Some((state.applied(), Answer::TooManyTopics))
+                Some((state.applied(), ApplyResult::TooManyTopics))
             }
             None => None,
         })
@@ -67,7 +67,7 @@ pub(crate) async fn create(
         known = without_entry();
     }
     let (index, answer) = match known {
-        Some(known) => known,
+        Some(result) => result,
         None => {
             let (name, options) = (request.name.clone(), options.clone());
             member.commit(&Entry::CreateTopic { name, options, retention }, deadline).await?
@@ -77,16 +77,18 @@ pub(crate) async fn create(
     // even if this voter is too far behind.
     let _ = member.wait_applied(index, deadline.min(Instant::now() + APPLY_WAIT)).await;
     match answer {
-        Answer::Topic { options: there, created: false, .. } if !request.automatic && there != options => {
+        ApplyResult::Topic { options: existing_options, created: false, .. }
+            if !request.automatic && existing_options != options =>
+        {
             Err(status::already_exists(format!("topic {:?} exists with other options", request.name)))
         }
-        Answer::Topic { id, options, created } => Ok(OrderCreateTopicResponse {
+        ApplyResult::Topic { id, options, created } => Ok(OrderCreateTopicResponse {
             topic: Some(topic_message(id, &request.name, &options)),
             created,
             group: member.id().to_u32(),
             index,
         }),
-        Answer::TooManyTopics => Err(too_many()),
+        ApplyResult::TooManyTopics => Err(too_many_topics()),
         other => Err(Status::internal(format!("unexpected result of a topic creation: {other:?}"))),
     }
 }
@@ -103,14 +105,14 @@ pub(crate) async fn update(
     deadline: Instant,
     request: OrderUpdateTopicRequest,
 ) -> Result<OrderUpdateTopicResponse, Status> {
-    let member = by_name(&voter, &request.name)?;
-    let asked = request.options.unwrap_or_default();
+    let member = member_for_topic(&voter, &request.name)?;
+    let requested = request.options.unwrap_or_default();
     let find = || {
         member.read(|state| {
-            let found = state.topics().named(&request.name)?;
+            let found = state.topics().find(&request.name)?;
             Some((
                 found.id,
-                found.configured,
+                found.config_index,
                 v1::TopicOptions::decode(&found.options[..]).unwrap_or_default(),
             ))
         })
@@ -119,17 +121,17 @@ pub(crate) async fn update(
         if find().is_none() {
             member.confirm(deadline).await?;
         }
-        let Some((topic, configured, there)) = find() else {
+        let Some((topic, configured, current)) = find() else {
             return Err(status::not_found(format!("there is no topic {}", request.name)));
         };
-        let wanted = update::merge(there, &asked, &request.update_mask)?;
-        check_options(&wanted)?;
-        let (retention, options) = (retention(&wanted), options_bytes(&wanted));
-        let entry = Entry::ConfigureTopic { topic, configured, options, retention };
-        let (index, answer) = member.commit(&entry, deadline).await?;
-        if let Answer::Configured { id, options, taken: true } = answer {
+        let merged = update::merge(current, &requested, &request.update_mask)?;
+        check_options(&merged)?;
+        let (retention, options) = (retention(&merged), options_bytes(&merged));
+        let entry = Entry::ConfigureTopic { topic, config_index: configured, options, retention };
+        let (index, result) = member.commit(&entry, deadline).await?;
+        if let ApplyResult::Configured { id, options, accepted: true } = result {
             let topic = Some(topic_message(id, &request.name, &options));
-            let (age_ms, now_ms) = (retention.age_at_most_ms(), member.view.retention_ms());
+            let (age_ms, now_ms) = (retention.max_age_ms(), member.view.retention_ms());
             let expired = member.read(|state| Some(state.topics().get(id)?.older_than(age_ms, now_ms)));
             let expired_below = expired.filter(|_| update::sets_age(&request.update_mask)).unwrap_or(0);
             return Ok(OrderUpdateTopicResponse { topic, group: member.id().to_u32(), index, expired_below });
@@ -150,9 +152,9 @@ pub(crate) async fn delete(
     deadline: Instant,
     request: OrderDeleteTopicRequest,
 ) -> Result<OrderDeleteTopicResponse, Status> {
-    let member = by_name(&voter, &request.name)?;
+    let member = member_for_topic(&voter, &request.name)?;
     let group = member.id().to_u32();
-    let find = || member.read(|state| state.topics().named(&request.name).map(|topic| topic.id));
+    let find = || member.read(|state| state.topics().find(&request.name).map(|topic| topic.id));
     for _ in 0..DELETE_ATTEMPTS {
         let mut found = find();
         if found.is_none() {
@@ -163,8 +165,8 @@ pub(crate) async fn delete(
             }
         }
         let Some(topic) = found else { continue };
-        let (index, answer) = member.commit(&Entry::DeleteTopic { topic }, deadline).await?;
-        if answer == Answer::Deleted(true) {
+        let (index, result) = member.commit(&Entry::DeleteTopic { topic }, deadline).await?;
+        if result == ApplyResult::Deleted(true) {
             return Ok(OrderDeleteTopicResponse { deleted: true, group, index });
         }
         // The topic was deleted concurrently. Catch up, because it may have been created again.
@@ -186,30 +188,30 @@ pub(crate) async fn find(
 ) -> Result<OrderFindTopicResponse, Status> {
     let id = TopicId(request.topic_id);
     let member = if request.name.is_empty() {
-        voter.member(voter.host.map().ordering_group(id.bucket()))?.clone()
+        voter.member(voter.ctx.map().ordering_group(id.bucket()))?.clone()
     } else {
-        by_name(&voter, &request.name)?
+        member_for_topic(&voter, &request.name)?
     };
     if request.confirmed {
         member.confirm(deadline).await?;
     }
-    let found = |there: Option<&Topic>| OrderFindTopicResponse {
-        found: there.is_some(),
-        topic: there.map(topic),
-        next_id: there.map_or(0, |there| there.next_id),
+    let found = |existing: Option<&Topic>| OrderFindTopicResponse {
+        found: existing.is_some(),
+        topic: existing.map(topic),
+        next_id: existing.map_or(0, |existing| existing.next_id),
         ..OrderFindTopicResponse::default()
     };
-    let clocks = voter.clocks.now(voter.host.process.wall_clock_ms());
+    let clocks = voter.clocks.estimates(voter.ctx.process.wall_clock_ms());
     Ok(member.read(|state| {
-        let order_time_ms = state.time().order_ms.max(agreed_clock(clocks));
-        let answer = match request.name.as_str() {
+        let commit_time_ms = state.time().commit_ms.max(agreed_clock(clocks));
+        let response = match request.name.as_str() {
             "" => {
                 let deleted = state.topics().was_deleted(id);
                 OrderFindTopicResponse { deleted, ..found(state.topics().get(id)) }
             }
-            name => found(state.topics().named(name)),
+            name => found(state.topics().find(name)),
         };
-        OrderFindTopicResponse { order_time_ms, index: state.applied(), ..answer }
+        OrderFindTopicResponse { commit_time_ms, index: state.applied(), ..response }
     }))
 }
 
@@ -249,12 +251,13 @@ pub(crate) async fn list(
 /// voter without a leader, only the time of its last applied entry is known.
 fn as_of_ms(voter: &Voter, member: &Member) -> u64 {
     let applied_at = member.view.applied_at_ms.load(Ordering::Relaxed);
-    let now = voter.host.process.wall_clock_ms();
+    let now = voter.ctx.process.wall_clock_ms();
     let leadership = member.leadership();
-    if leadership.is_here {
+    if leadership.is_leader {
         now
     } else if leadership.leader.is_some() {
-        applied_at.max(now.saturating_sub(u64::try_from(SILENCE_MAX.as_millis()).unwrap_or(u64::MAX)))
+        applied_at
+            .max(now.saturating_sub(u64::try_from(DEFAULT_FAILURE_TIMEOUT.as_millis()).unwrap_or(u64::MAX)))
     } else {
         applied_at
     }
@@ -269,9 +272,9 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
 }
 
 /// Returns the member of the ordering group that owns the topic `name`.
-fn by_name(voter: &Voter, name: &str) -> Result<Arc<Member>, Status> {
+fn member_for_topic(voter: &Voter, name: &str) -> Result<Arc<Member>, Status> {
     let name = TopicName::new(name).map_err(|invalid| status::invalid("topic", invalid.to_string()))?;
-    let map = voter.host.map();
+    let map = voter.ctx.map();
     voter.member(map.ordering_group(name.bucket(map.buckets))).cloned()
 }
 
@@ -280,7 +283,7 @@ fn check_options(options: &v1::TopicOptions) -> Result<(), Status> {
     trunkline_wire::check::topic_options(options)
 }
 
-fn too_many() -> Status {
-    let again_in = Duration::from_secs(60);
-    status::overloaded("the maximum number of topics is reached", again_in)
+fn too_many_topics() -> Status {
+    let retry_after = Duration::from_secs(60);
+    status::overloaded("the maximum number of topics is reached", retry_after)
 }

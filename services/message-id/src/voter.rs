@@ -5,30 +5,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, watch};
-use trunkline_ordering::group::{Replica, Replicas, Shape};
-use trunkline_ports::{Group, Host};
+use trunkline_ordering::group::{GroupLayout, Replica, Replicas};
+use trunkline_ports::{Group, NodeContext};
 use trunkline_runtime::{Shutdown, Ticks};
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::status::{self, reason};
 
-use crate::clocks::Clocks;
-use crate::link::{LinkStates, Outgoing};
+use crate::clocks::VoterClocks;
+use crate::forward::{ReturnPath, RoutedReport};
+use crate::link::{LinkStates, OutgoingReport};
 use crate::member::Member;
-use crate::metrics::Figures;
+use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::relay::{Path, Relayed};
-use crate::route::{Next, Routes};
+use crate::route::{NextHop, Routes};
 
 /// The shared state of a message-id node.
 #[derive(Debug)]
 pub(crate) struct Voter {
-    pub(crate) host: Host,
+    pub(crate) ctx: NodeContext,
     pub(crate) options: Options,
     pub(crate) shutdown: Shutdown,
-    pub(crate) figures: Figures,
+    pub(crate) metrics: Metrics,
     /// The wall clocks of the other voters.
-    pub(crate) clocks: Clocks,
+    pub(crate) clocks: VoterClocks,
     /// This node's members of ordering groups, by group number.
     pub(crate) members: BTreeMap<u16, Arc<Member>>,
     /// The route that reports take to each group's leader.
@@ -36,9 +36,9 @@ pub(crate) struct Voter {
     /// The state of the forwarding streams to other voters.
     pub(crate) links: watch::Sender<LinkStates>,
     /// The queue of each forwarding stream. The set of peers follows the cluster map.
-    pub(crate) outgoing: watch::Sender<BTreeMap<NodeId, mpsc::Sender<Outgoing>>>,
+    pub(crate) outgoing: watch::Sender<BTreeMap<NodeId, mpsc::Sender<OutgoingReport>>>,
     /// The ID of the most recently created return path.
-    pub(crate) last_path: AtomicU64,
+    pub(crate) last_path_id: AtomicU64,
     /// Counts how often an operator has confirmed the clocks.
     pub(crate) confirmations: watch::Sender<u64>,
     /// The ticks at which all groups propose, so that their appends share packets and fsyncs.
@@ -62,7 +62,7 @@ impl Voter {
     pub(crate) fn any_member(&self, group: GroupId) -> Result<&Arc<Member>, Status> {
         let member = self.members.get(&group.number).filter(|member| member.id() == group);
         member.ok_or_else(|| {
-            let message = format!("{} is not a voter of {group}", self.host.identity.name);
+            let message = format!("{} is not a voter of {group}", self.ctx.identity.name);
             status::not_stored(&status::failed_precondition(reason::STALE, message))
         })
     }
@@ -80,7 +80,7 @@ impl Voter {
     /// # Errors
     /// `PERMISSION_DENIED`. A node that has just joined retries until this voter has the new map.
     pub(crate) fn check_role(&self, peer: NodeId, role: Role) -> Result<(), Status> {
-        let map = self.host.map();
+        let map = self.ctx.map();
         if map.member(peer).is_some_and(|node| node.role == role) {
             return Ok(());
         }
@@ -91,27 +91,27 @@ impl Voter {
     }
 
     /// Creates the return path for a new incoming stream, and the receiver of its restart requests.
-    pub(crate) fn new_path(&self) -> (Path, mpsc::Receiver<crate::relay::Restart>) {
-        Path::new(self.last_path.fetch_add(1, Ordering::Relaxed) + 1)
+    pub(crate) fn new_path(&self) -> (ReturnPath, mpsc::Receiver<crate::forward::RestartRequest>) {
+        ReturnPath::new(self.last_path_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     /// Forwards a store's message one hop towards the leader of its group.
     ///
     /// The message is dropped if there is no route or the queue is full. The store is asked to restart its
     /// reports when a route appears, or when the leader receives its next digest.
-    pub(crate) fn forward(&self, member: &Member, mut relayed: Relayed) {
+    pub(crate) fn forward(&self, member: &Member, mut report: RoutedReport) {
         let next = self.routes.borrow().get(&member.number).and_then(|route| route.next);
-        let passed = match next {
-            Some(Next::Here) => member.reports.try_send(relayed).is_ok(),
-            Some(Next::Link(peer)) if relayed.frame.hops < trunkline_types::limits::RELAY_HOPS_MAX => {
-                relayed.frame.hops += 1;
-                let outgoing = Outgoing { group: member.number, relayed };
+        let is_queued = match next {
+            Some(NextHop::Local) => member.reports.try_send(report).is_ok(),
+            Some(NextHop::Link(peer)) if report.frame.hops < trunkline_types::limits::FORWARD_HOPS_MAX => {
+                report.frame.hops += 1;
+                let outgoing = OutgoingReport { group: member.number, report };
                 self.outgoing.borrow().get(&peer).is_some_and(|link| link.try_send(outgoing).is_ok())
             }
-            Some(Next::Link(_)) | None => false,
+            Some(NextHop::Link(_)) | None => false,
         };
-        if !passed {
-            self.figures.reports_dropped.inc();
+        if !is_queued {
+            self.metrics.reports_dropped.inc();
         }
     }
 }
@@ -122,32 +122,37 @@ pub(crate) fn unpack(group: u32) -> Result<GroupId, Status> {
 }
 
 /// Returns the layout of ordering group `group` according to `map`.
-pub(crate) fn shape(map: &ClusterMap, group: u16) -> Shape {
-    Shape { group, groups: map.ordering_groups, buckets: map.buckets }
+pub(crate) fn layout(map: &ClusterMap, group: u16) -> GroupLayout {
+    GroupLayout { group, groups: map.ordering_groups, buckets: map.buckets }
 }
 
 /// Returns the replicas of each bucket of a group whose reports count towards durability. Added datacenters
 /// that are still copying are excluded.
-pub(crate) fn replicas(map: &ClusterMap, shape: Shape) -> Replicas {
-    let datacenter = |name: &DatacenterName| map.counting().position(|datacenter| datacenter.name == *name);
-    let of = |bucket: Bucket| -> Vec<Replica> {
+pub(crate) fn replicas(map: &ClusterMap, layout: GroupLayout) -> Replicas {
+    let datacenter =
+        |name: &DatacenterName| map.active_datacenters().position(|datacenter| datacenter.name == *name);
+    let replicas_of = |bucket: Bucket| -> Vec<Replica> {
         let nodes = trunkline_placement::replicas(map, bucket).into_iter();
         let replica = |node: &Node| {
             datacenter(&node.datacenter).map(|datacenter| Replica { store: node.id, datacenter })
         };
         nodes.filter_map(replica).collect()
     };
-    let buckets = shape.own_buckets().map(|bucket| (bucket, of(bucket))).collect();
-    let lost = map.counting().enumerate().filter(|(_, datacenter)| datacenter.lost).map(|(at, _)| at);
-    Replicas::new(map.counting().count(), buckets)
-        .without_datacenters(lost.collect())
-        .copied_by_others(map.is_growing())
-        .without(map.gone(Role::MessageStore))
+    let buckets = layout.own_buckets().map(|bucket| (bucket, replicas_of(bucket))).collect();
+    let lost = map
+        .active_datacenters()
+        .enumerate()
+        .filter(|(_, datacenter)| datacenter.lost)
+        .map(|(index, _)| index);
+    Replicas::new(map.active_datacenters().count(), buckets)
+        .with_lost_datacenters(lost.collect())
+        .with_copying_stores(map.is_growing())
+        .without_stores(map.retired_nodes(Role::MessageStore))
 }
 
 /// Returns the other voters of `group`, nearest first.
-pub(crate) fn peers(host: &Host, group: &dyn Group) -> Vec<NodeId> {
-    let map = host.map();
-    let voters = trunkline_placement::voters_by_nearness(&map, group.id(), &host.identity.datacenter);
-    voters.into_iter().map(|node| node.id).filter(|id| *id != host.identity.node).collect()
+pub(crate) fn peers(ctx: &NodeContext, group: &dyn Group) -> Vec<NodeId> {
+    let map = ctx.map();
+    let voters = trunkline_placement::voters_by_distance(&map, group.id(), &ctx.identity.datacenter);
+    voters.into_iter().map(|node| node.id).filter(|id| *id != ctx.identity.node).collect()
 }

@@ -12,37 +12,37 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
-use trunkline_ordering::store::{Accepted, LogNo, Run};
+use trunkline_ordering::store::{AcceptResult, LogNo, Run};
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, Class, Host, Peer, Responder, ScanLimit, Storage};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Responder, ScanLimit, Storage, TrafficClass};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::{
     CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE, LOGS_COPIED_LISTED,
 };
-use trunkline_types::{Lane, LogName, TopicId, checksum};
+use trunkline_types::{Lane, LogId, TopicId, checksum};
 use trunkline_wire::convert::{Malformed, number};
-use trunkline_wire::internal::follow_service::COPY_LOG;
+use trunkline_wire::internal::replication_service::COPY_LOG;
 use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};
 use trunkline_wire::{Message as _, Status};
 
-use crate::follow_stream::silent;
-use crate::grpc::Doors;
-use crate::handle::{Handle, Input};
+use crate::grpc::StoreService;
+use crate::handle::{Input, WorkerHandle};
+use crate::replication_stream::peer_timeout;
 use crate::worker::{Worker, load};
 use crate::{cold, convert, keys};
 
 /// The size limit of one message. A single larger record is sent alone.
-const FRAME: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
+const FRAME_LIMIT: ScanLimit = ScanLimit { rows: 512, bytes: 256 << 10 };
 /// The delay after a round in which no source returned any records.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The backoff between checks for pending payloads.
-const LOOK_AGAIN: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
+const PAYLOAD_POLL: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
 
 /// A closed log of which this store lacks the sequences `next..end`.
 #[derive(Debug)]
-pub(crate) struct Lacking {
+pub(crate) struct IncompleteLog {
     log: LogNo,
-    name: LogName,
+    name: LogId,
     next: u64,
     end: u64,
     /// The addresses of the other replicas, nearest first.
@@ -52,14 +52,14 @@ pub(crate) struct Lacking {
 /// Validated consecutive records of a closed log, starting at sequence `from`.
 #[derive(Debug)]
 pub(crate) struct CopiedRecords {
-    log: LogName,
+    log: LogId,
     from: u64,
     records: Vec<Record>,
 }
 
 /// The state of a log after an attempt to skip trimmed records.
 #[derive(Debug)]
-pub(crate) struct Passed {
+pub(crate) struct SkipResult {
     /// The next sequence that the log accepts. It can be lower than the records received, if too many records
     /// were waiting for payloads.
     pub(crate) accepted: u64,
@@ -69,86 +69,98 @@ pub(crate) struct Passed {
 
 impl Worker {
     /// Starts copying incomplete closed logs, unless a copy is already running. Called once a second.
-    pub(crate) fn copy_lacking_logs(&mut self) {
-        if self.dialed.log_copies.as_ref().is_some_and(|task| !task.is_finished()) {
+    pub(crate) fn copy_incomplete_logs(&mut self) {
+        if self.outbound.log_copies.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
-        let lacking: Vec<Lacking> =
-            self.catalog.lacking().take(LOGS_COPIED_LISTED).map(|log| self.lacking(log)).collect();
-        if lacking.is_empty() {
-            self.dialed.log_copies = None;
+        let incomplete: Vec<IncompleteLog> = self
+            .catalog
+            .logs_missing_records()
+            .take(LOGS_COPIED_LISTED)
+            .map(|log| self.incomplete_log(log))
+            .collect();
+        if incomplete.is_empty() {
+            self.outbound.log_copies = None;
             return;
         }
-        tracing::debug!(logs = lacking.len(), "copying closed logs");
-        let task = fetch_all(self.host.clone(), self.handle.clone(), self.loads.storage().clone(), lacking);
-        let guard = self.host.process.spawn("store-copy-logs", task).abort_on_drop();
-        self.dialed.log_copies = Some(guard);
+        tracing::debug!(logs = incomplete.len(), "copying closed logs");
+        let task = fetch_all(self.ctx.clone(), self.handle.clone(), self.loads.storage().clone(), incomplete);
+        let guard = self.ctx.process.spawn("store-copy-logs", task).abort_on_drop();
+        self.outbound.log_copies = Some(guard);
     }
 
-    fn lacking(&self, log: LogNo) -> Lacking {
-        let known = self.catalog.log(log);
+    fn incomplete_log(&self, log: LogNo) -> IncompleteLog {
+        let state = self.catalog.log(log);
         let mut peers: Vec<_> = self
             .layout
             .peers
             .iter()
-            .filter(|peer| self.layout.shares(peer.node, known.name.bucket))
+            .filter(|peer| self.layout.is_replica(peer.node, state.log_id.bucket))
             .collect();
-        peers.sort_by_key(|peer| (!peer.near, peer.round_trip, peer.node));
-        Lacking {
+        peers.sort_by_key(|peer| (!peer.is_local, peer.round_trip, peer.node));
+        IncompleteLog {
             log,
-            name: known.name,
-            next: known.accepted(),
-            end: known.closed.unwrap_or(1),
+            name: state.log_id,
+            next: state.accepted_end(),
+            end: state.closed.unwrap_or(1),
             sources: peers.into_iter().map(|peer| peer.address.clone()).collect(),
         }
     }
 
     /// Writes copied records. They bypass the cache, because they are old and unlikely to be read soon.
-    pub(crate) fn copied_records(&mut self, copied: CopiedRecords, permit: OwnedSemaphorePermit) {
+    pub(crate) fn on_copied_records(&mut self, copied: CopiedRecords, permit: OwnedSemaphorePermit) {
         let CopiedRecords { log, from, records } = copied;
-        let Some(no) = self.catalog.find_log(&log) else { return };
+        let Some(log_no) = self.catalog.find_log(&log) else { return };
         // Ignore a malformed batch as if it had not arrived.
-        let Ok(kinds) = records.iter().map(convert::kind).collect::<Result<Vec<Run>, _>>() else { return };
+        let Ok(runs) = records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>() else {
+            return;
+        };
         // These records have no replication source, so their payloads are requested from all replicas.
         let me = self.me();
-        let Ok(takes) = self.takes_large(me, no, from, &records) else { return };
-        if let Accepted::New(new) = self.catalog.accept(no, from, &kinds[..takes]) {
+        let Ok(admitted) = self.admissible_records(me, log_no, from, &records) else { return };
+        if let AcceptResult::New(new) = self.catalog.accept(log_no, from, &runs[..admitted]) {
             let skip = usize::try_from(new.start - from).unwrap_or(usize::MAX);
-            for (seq, (record, kind)) in new.zip(records.into_iter().zip(kinds).skip(skip)) {
-                self.metrics.followed_in.inc();
+            for (seq, (record, run)) in new.zip(records.into_iter().zip(runs).skip(skip)) {
+                self.metrics.replicated_in.inc();
                 if log.lane == Lane::LARGE {
-                    self.await_payload(me, no, seq, record, kind);
+                    self.await_payload(me, log_no, seq, record, run);
                 } else {
-                    self.commit.record(no, seq, keys::record_value(&record), kind, false);
+                    self.batcher.add_record(log_no, seq, keys::record_value(&record), run, false);
                 }
             }
         }
-        self.commit.hold(permit);
+        self.batcher.hold_permit(permit);
     }
 }
 
 /// Copies as much of these logs as the sources have, a few logs at a time. The next task retries the rest.
-async fn fetch_all(host: Host, handle: Handle, storage: Arc<dyn Storage>, lacking: Vec<Lacking>) {
-    let fetching = Fetching { host, handle, storage };
-    let fetched = futures::stream::iter(lacking.into_iter().map(|log| fetching.log(log)));
-    let came: u64 = fetched.buffer_unordered(LOGS_COPIED_AT_ONCE).fold(0, |all, one| ready(all + one)).await;
-    if came == 0 {
-        tokio::time::sleep(PAUSE).await;
+async fn fetch_all(
+    ctx: NodeContext,
+    handle: WorkerHandle,
+    storage: Arc<dyn Storage>,
+    incomplete: Vec<IncompleteLog>,
+) {
+    let fetcher = LogFetcher { ctx, handle, storage };
+    let fetched = futures::stream::iter(incomplete.into_iter().map(|log| fetcher.fetch_log(log)));
+    let copied: u64 =
+        fetched.buffer_unordered(LOGS_COPIED_AT_ONCE).fold(0, |total, count| ready(total + count)).await;
+    if copied == 0 {
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-struct Fetching {
-    host: Host,
-    handle: Handle,
+struct LogFetcher {
+    ctx: NodeContext,
+    handle: WorkerHandle,
     storage: Arc<dyn Storage>,
 }
 
-impl Fetching {
+impl LogFetcher {
     /// Copies one log, trying each source until it is complete. Returns the number of sequences gained.
-    async fn log(&self, mut log: Lacking) -> u64 {
+    async fn fetch_log(&self, mut log: IncompleteLog) -> u64 {
         let begin = log.next;
         for source in log.sources.clone() {
-            if let Err(status) = self.from(&mut log, source.clone()).await {
+            if let Err(status) = self.fetch_from(&mut log, source.clone()).await {
                 tracing::debug!(log = %log.name, %source, %status, "failed to copy a closed log from this source");
             }
             if log.next >= log.end {
@@ -158,22 +170,26 @@ impl Fetching {
         log.next - begin
     }
 
-    async fn from(&self, log: &mut Lacking, source: Arc<str>) -> Result<(), Status> {
-        let peer = Peer::new(source, Class::Follow);
-        let opening = self.host.network.open(&peer, COPY_LOG, CallOptions::default());
-        let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| silent())??;
-        let envelope = Some(self.host.envelope());
+    async fn fetch_from(&self, log: &mut IncompleteLog, source: Arc<str>) -> Result<(), Status> {
+        let peer = Peer::new(source, TrafficClass::Replication);
+        let opening = self.ctx.network.open(&peer, COPY_LOG, CallOptions::default());
+        let (sender, mut receiver) =
+            timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
+        let envelope = Some(self.ctx.envelope());
         let request = CopyLogRequest { envelope, log: Some(log.name.into()), from: log.next };
-        sender.send(&request).await.map_err(|_| silent())?;
+        sender.send(&request).await.map_err(|_| peer_timeout())?;
         while log.next < log.end {
-            let frame = timeout(failure_timeout() * 2, receiver.next()).await.map_err(|_| silent())??;
-            let Some(frame) = frame else { return Err(Status::unavailable("the source's log is also incomplete")) };
-            let permit = self.handle.follow_room(frame.encoded_len()).await?;
-            let copied = check(log, frame)?;
-            self.pass_over(log, copied.from).await?;
+            let frame =
+                timeout(failure_timeout() * 2, receiver.next()).await.map_err(|_| peer_timeout())??;
+            let Some(frame) = frame else {
+                return Err(Status::unavailable("the source's log is also incomplete"));
+            };
+            let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
+            let copied = validate(log, frame)?;
+            self.skip_trimmed(log, copied.from).await?;
             log.next += copied.records.len() as u64;
             if !copied.records.is_empty() {
-                self.handle.tell(Input::CopiedRecords { copied, permit }).await?;
+                self.handle.send(Input::CopiedRecords { copied, permit }).await?;
             }
         }
         Ok(())
@@ -181,21 +197,21 @@ impl Fetching {
 
     /// Skips to `until`, because the source has trimmed the records before it. Fails unless this store's own
     /// index confirms the trim.
-    async fn pass_over(&self, log: &mut Lacking, until: u64) -> Result<(), Status> {
-        let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, LOOK_AGAIN);
+    async fn skip_trimmed(&self, log: &mut IncompleteLog, until: u64) -> Result<(), Status> {
+        let (deadline, mut backoff) = (Instant::now() + COPIED_PAYLOADS_WAIT_MAX, PAYLOAD_POLL);
         while log.next < until {
             let orders = load::orders(&*self.storage, log.log, log.next, false).await;
-            let orders = orders.map_err(|error| cold::failed(&error))?;
+            let orders = orders.map_err(|error| cold::storage_status(&error))?;
             let (log_no, before) = (log.log, log.next);
-            let passed =
-                self.handle.ask(|reply| Input::PassOver { log: log_no, until, orders, reply }).await?;
+            let result =
+                self.handle.request(|reply| Input::SkipTrimmed { log: log_no, until, orders, reply }).await?;
             // Wait instead of failing, because another source would be blocked in the same way.
-            if passed.awaits_payloads && Instant::now() < deadline {
-                backoff.wait(&self.host.process).await;
+            if result.awaits_payloads && Instant::now() < deadline {
+                backoff.wait(&self.ctx.process).await;
                 continue;
             }
-            log.next = passed.accepted;
-            if passed.awaits_payloads || log.next < before {
+            log.next = result.accepted;
+            if result.awaits_payloads || log.next < before {
                 return Err(Status::unavailable("earlier records are still waiting for payloads"));
             }
             if log.next == before {
@@ -207,17 +223,17 @@ impl Fetching {
 }
 
 /// Checks that the records continue the log, belong to its bucket and match their checksums.
-fn check(log: &Lacking, frame: CopyLogResponse) -> Result<CopiedRecords, Malformed> {
+fn validate(log: &IncompleteLog, frame: CopyLogResponse) -> Result<CopiedRecords, Malformed> {
     let from = number(frame.from, "from")?;
     let end = from.saturating_add(frame.records.len() as u64);
-    let is_news = !frame.records.is_empty() || from > log.next;
-    if from < log.next || end > log.end || !is_news {
+    let makes_progress = !frame.records.is_empty() || from > log.next;
+    if from < log.next || end > log.end || !makes_progress {
         return Err(Malformed("from"));
     }
-    let fits = |record: &Record| {
+    let is_valid = |record: &Record| {
         TopicId(record.topic_id).bucket() == log.name.bucket && checksum(&record.body) == record.checksum
     };
-    if !frame.records.iter().all(fits) {
+    if !frame.records.iter().all(is_valid) {
         return Err(Malformed("record"));
     }
     Ok(CopiedRecords { log: log.name, from, records: frame.records })
@@ -225,24 +241,24 @@ fn check(log: &Lacking, frame: CopyLogResponse) -> Result<CopiedRecords, Malform
 
 /// Handles a `COPY_LOG` call: streams the durable records of a log, whether it is closed or not.
 pub(crate) async fn serve(
-    doors: Doors,
+    service: StoreService,
     request: CopyLogRequest,
     responses: Responder<CopyLogResponse>,
 ) -> Result<(), Status> {
-    doors.host.check(request.envelope.as_ref())?;
-    let (log, mut from) = (convert::log_name(request.log)?, number(request.from, "from")?);
-    let Some(at) = doors.locate(log).await? else { return Ok(()) };
+    service.ctx.check_envelope(request.envelope.as_ref())?;
+    let (log, mut from) = (convert::log_id(request.log)?, number(request.from, "from")?);
+    let Some(location) = service.locate(log).await? else { return Ok(()) };
     let send = async |from, records| {
         let sent = timeout(failure_timeout(), responses.send(&CopyLogResponse { from, records })).await;
-        sent.map_err(|_| silent())?.map_err(|_| Status::unavailable("the stream is closed"))
+        sent.map_err(|_| peer_timeout())?.map_err(|_| Status::unavailable("the stream is closed"))
     };
-    while from < at.durable {
-        let read = load::records(&*doors.storage, at.log, from, at.durable, FRAME).await;
-        let (records, _) = read.map_err(|error| cold::failed(&error))?;
+    while from < location.durable {
+        let read = load::records(&*service.storage, location.log, from, location.durable, FRAME_LIMIT).await;
+        let (records, _) = read.map_err(|error| cold::storage_status(&error))?;
         if records.is_empty() {
-            from = doors.behind_what_is_gone(at.log, from).await?;
+            from = service.trimmed_end(location.log, from).await?;
             // No later record can imply the trimmed range, so send an empty message at the end.
-            if from == at.durable {
+            if from == location.durable {
                 send(from, records).await?;
             }
         } else {
@@ -254,12 +270,13 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-impl Doors {
+impl StoreService {
     /// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
     /// corrupt instead of trimmed, starts a repair and fails.
-    async fn behind_what_is_gone(&self, log: LogNo, from: u64) -> Result<u64, Status> {
-        let orders = load::orders(&*self.storage, log, from, false).await.map_err(|e| cold::failed(&e))?;
-        let next = self.handle.ask(|reply| Input::GoneUntil { from, orders, reply }).await?;
+    async fn trimmed_end(&self, log: LogNo, from: u64) -> Result<u64, Status> {
+        let orders =
+            load::orders(&*self.storage, log, from, false).await.map_err(|e| cold::storage_status(&e))?;
+        let next = self.handle.request(|reply| Input::TrimmedUntil { from, orders, reply }).await?;
         if next == from {
             self.repairs.in_background(log, from);
             return Err(Status::unavailable("a record is unreadable on this store; use another replica"));
@@ -270,15 +287,15 @@ impl Doors {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Boot, Bucket, Lane, NodeId, Ordinal};
+    use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
 
     use super::*;
 
     #[test]
-    fn only_sound_records_that_continue_the_log_are_taken() {
-        let (boot, ordinal) = (Boot { counter: 1, random: 1 }, Ordinal(1));
-        let name = LogName { bucket: Bucket(3), node: NodeId(1), boot, lane: Lane(0), ordinal };
-        let log = Lacking { log: LogNo(1), name, next: 4, end: 6, sources: Vec::new() };
+    fn validate_requires_intact_consecutive_records() {
+        let (incarnation, ordinal) = (Incarnation { counter: 1, random: 1 }, Ordinal(1));
+        let name = LogId { bucket: Bucket(3), node: NodeId(1), incarnation, lane: Lane(0), ordinal };
+        let log = IncompleteLog { log: LogNo(1), name, next: 4, end: 6, sources: Vec::new() };
         let record = |bucket| {
             let body = bytes::Bytes::from_static(b"body");
             let topic_id = TopicId::new(1, Bucket(bucket)).0;
@@ -286,7 +303,7 @@ mod tests {
         };
         let frame = |from, records| CopyLogResponse { from, records };
         let damaged = Record { checksum: 1, ..record(3) };
-        for (name, from, records, taken) in [
+        for (name, from, records, is_accepted) in [
             ("the next record", 4, vec![record(3)], true),
             ("to its end", 4, vec![record(3), record(3)], true),
             ("after a trimmed range", 5, vec![record(3)], true),
@@ -297,7 +314,7 @@ mod tests {
             ("of another bucket", 4, vec![record(3), record(2)], false),
             ("a corrupt one", 4, vec![damaged], false),
         ] {
-            assert_eq!(check(&log, frame(from, records)).is_ok(), taken, "{name}");
+            assert_eq!(validate(&log, frame(from, records)).is_ok(), is_accepted, "{name}");
         }
     }
 }

@@ -9,21 +9,21 @@ use std::collections::BTreeSet;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
-use trunkline_ports::Host;
+use trunkline_ports::NodeContext;
 use trunkline_types::Bucket;
 use trunkline_wire::{Status, status};
 
 /// The set of diverged ordering groups. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Diverged {
-    host: Host,
+pub(crate) struct DivergedGroups {
+    ctx: NodeContext,
     groups: watch::Sender<BTreeSet<u16>>,
     gauge: Gauge,
 }
 
-impl Diverged {
-    pub(crate) fn new(host: Host, gauge: Gauge, groups: &[u16]) -> Self {
-        let diverged = Self { host, groups: watch::Sender::default(), gauge };
+impl DivergedGroups {
+    pub(crate) fn new(ctx: NodeContext, gauge: Gauge, groups: &[u16]) -> Self {
+        let diverged = Self { ctx, groups: watch::Sender::default(), gauge };
         for &group in groups {
             diverged.set(group, true);
         }
@@ -41,7 +41,7 @@ impl Diverged {
         if !self.groups.send_if_modified(update) {
             return false;
         }
-        let node = &self.host.identity.name;
+        let node = &self.ctx.identity.name;
         if is_diverged {
             self.gauge.inc();
             tracing::error!(
@@ -62,7 +62,7 @@ impl Diverged {
     /// # Errors
     /// Returns `UNAVAILABLE` if the bucket's group has diverged.
     pub(crate) fn check(&self, bucket: Bucket) -> Result<(), Status> {
-        let group = self.host.map.borrow().ordering_group(bucket);
+        let group = self.ctx.map.borrow().ordering_group(bucket);
         if self.contains(group.number) { Err(status::diverged(group)) } else { Ok(()) }
     }
 }

@@ -19,13 +19,15 @@ pub enum StartError {
     #[error("the store on disk is corrupt: a row of {0} cannot be read")]
     Corrupt(&'static str),
     /// The store has logs from this or a later incarnation, so its data directory was rolled back or copied.
-#[error("the store has logs of incarnation {found}, but this is {own}: the data directory was rolled back")]
-BootBehind {
-    /// The incarnation that wrote the logs.
-    found: trunkline_types::Boot,
-    /// The incarnation that is starting.
-    own: trunkline_types::Boot,
-},
+    #[error(
+        "the store has logs of incarnation {found}, but this is {own}: the data directory was rolled back"
+    )]
+    StaleIncarnation {
+        /// The incarnation that wrote the logs.
+        found: trunkline_types::Incarnation,
+        /// The incarnation that is starting.
+        own: trunkline_types::Incarnation,
+    },
     /// The cluster map does not contain this node.
     #[error("node {0} is not a message store of the cluster map")]
     NotInMap(trunkline_types::NodeId),

@@ -26,30 +26,30 @@
 //! beyond a log's committed end. Chunks are deleted with their record, or if they never had one.
 
 mod cold;
-mod commit;
 mod convert;
 mod copy_index;
 mod copy_logs;
 mod dial;
 mod diverged;
 mod error;
-mod figures;
-mod follow_stream;
 mod grpc;
 mod handle;
 mod keys;
 mod layout;
 mod metrics;
 mod options;
-mod outlet;
 mod payloads;
 mod read_stream;
 mod recent;
 mod recover;
 mod repair;
+mod replication_stream;
 mod session_stream;
+mod stats;
+mod stream_queue;
 mod times;
 mod worker;
+mod write_batcher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,25 +57,25 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-use trunkline_ports::{Host, Router, Storage};
+use trunkline_ports::{NodeContext, Router, Storage};
 use trunkline_runtime::{Service, Shutdown, replaced};
 
 pub use error::StartError;
-pub use keys::SPACES;
+pub use keys::COLUMN_FAMILIES;
 pub use options::Options;
 
-use diverged::Diverged;
-use figures::Figures;
-use handle::Handle;
+use diverged::DivergedGroups;
+use handle::WorkerHandle;
 use layout::Layout;
 use metrics::Metrics;
 use payloads::ChunkDisk;
-use repair::Repairs;
-use worker::{Beginning, Worker};
+use repair::Repairer;
+use stats::StoreStats;
+use worker::{Worker, WorkerInit};
 
 /// How long draining waits for pending pushes to get their results.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
-const DRAIN_LOOK: Duration = Duration::from_millis(20);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Recovers the state in `storage`, starts the store's tasks and returns its RPC service.
 ///
@@ -85,25 +85,25 @@ const DRAIN_LOOK: Duration = Duration::from_millis(20);
 /// Returns a [`StartError`] if the options are invalid, the cluster map does not contain this node, or the
 /// storage is unreadable, corrupt, rolled back or in another format.
 pub async fn start(
-    host: Host,
+    ctx: NodeContext,
     storage: Arc<dyn Storage>,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate().map_err(StartError::Options)?;
-    let me = host.identity.node;
-    let layout = Layout::new(host.map(), me).ok_or(StartError::NotInMap(me))?;
-    let recovered = recover::recover(&*storage, &layout, me, host.identity.boot).await?;
-    let (handle, inputs, wake) = Handle::new();
+    let me = ctx.identity.node;
+    let layout = Layout::new(ctx.map(), me).ok_or(StartError::NotInMap(me))?;
+    let recovered = recover::recover(&*storage, &layout, me, ctx.identity.incarnation).await?;
+    let (handle, inputs, wake) = WorkerHandle::new();
     let metrics = Metrics::register(metrics);
-    let figures = Arc::new(Figures::default());
-    let repairs = Repairs::new(host.clone(), handle.clone(), storage.clone(), metrics.clone());
+    let stats = Arc::new(StoreStats::default());
+    let repairs = Repairer::new(ctx.clone(), handle.clone(), storage.clone(), metrics.clone());
     let chunk_disk = ChunkDisk::new(storage.clone());
-    let diverged = Diverged::new(host.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
-    let doors = grpc::Doors {
+    let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
+    let service = grpc::StoreService {
         diverged: diverged.clone(),
-        host: host.clone(),
+        ctx: ctx.clone(),
         handle: handle.clone(),
         storage: storage.clone(),
         chunk_disk: chunk_disk.clone(),
@@ -111,9 +111,9 @@ pub async fn start(
         repairs: repairs.clone(),
         metrics: metrics.clone(),
     };
-    let process = host.process.clone();
-    let beginning = Beginning {
-        host,
+    let process = ctx.process.clone();
+    let init = WorkerInit {
+        ctx,
         options,
         shutdown,
         handle,
@@ -122,30 +122,30 @@ pub async fn start(
         layout,
         recovered,
         diverged,
-        repairs,
+        repairer: repairs,
         chunk_disk,
         metrics,
-        figures: figures.clone(),
+        stats: stats.clone(),
     };
-    process.spawn("replaced", replaced::refuse(beginning.host.clone()));
-    let worker = Worker::new(beginning, storage);
+    process.spawn("replaced", replaced::stop_when_replaced(init.ctx.clone()));
+    let worker = Worker::new(init, storage);
     process.spawn("store-worker", worker.run());
-    let (status, ready) = (figures.clone(), figures.clone());
+    let (status, ready) = (stats.clone(), stats.clone());
     Ok(Service {
-        internal: grpc::router(&doors),
+        internal: grpc::router(&service),
         public: Router::new(),
         status: Arc::new(move || status.status()),
         ready: Arc::new(move || ready.is_ready()),
-        drained: Box::pin(drained(figures)),
+        drained: Box::pin(drained(stats)),
     })
 }
 
 /// Completes when no push is waiting for a result, or after [`DRAIN_MAX`].
-async fn drained(figures: Arc<Figures>) {
-    let answered = async {
-        while figures.waiting() > 0 {
-            sleep(DRAIN_LOOK).await;
+async fn drained(stats: Arc<StoreStats>) {
+    let idle = async {
+        while stats.waiting() > 0 {
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     };
-    let _ = timeout(DRAIN_MAX, answered).await;
+    let _ = timeout(DRAIN_MAX, idle).await;
 }

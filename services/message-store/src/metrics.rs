@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use trunkline_wire::internal::ReplicationStatus;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Origin {
+struct OriginLabels {
     from: String,
 }
 
@@ -19,9 +19,9 @@ struct Origin {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     pub(crate) appended: Counter,
-    pub(crate) refused: Counter,
-    pub(crate) followed_in: Counter,
-    pub(crate) followed_out_bytes: Counter,
+    pub(crate) rejected: Counter,
+    pub(crate) replicated_in: Counter,
+    pub(crate) replicated_out_bytes: Counter,
     pub(crate) wan_bytes: Counter,
     pub(crate) writes: Counter,
     pub(crate) written_bytes: Counter,
@@ -32,15 +32,15 @@ pub(crate) struct Metrics {
     pub(crate) purged: Counter,
     pub(crate) skipped: Counter,
     pub(crate) reclaimed_bytes: Counter,
-    pub(crate) payloads_taken: Counter,
-    pub(crate) payloads_followed: Counter,
+    pub(crate) payloads_uploaded: Counter,
+    pub(crate) payloads_replicated: Counter,
     pub(crate) payload_bytes: Counter,
     pub(crate) logs_open: Gauge,
     pub(crate) recent_bytes: Gauge,
     pub(crate) recent_seconds: Gauge,
     pub(crate) unknown_topics: Gauge,
     pub(crate) groups_diverged: Gauge,
-    behind: Family<Origin, Gauge<f64, AtomicU64>>,
+    lag: Family<OriginLabels, Gauge<f64, AtomicU64>>,
 }
 
 impl Metrics {
@@ -51,9 +51,9 @@ impl Metrics {
         let registry = registry.sub_registry_with_prefix("message_store");
         let counters = [
             ("records_appended", "Records appended as coordinator", &metrics.appended),
-            ("records_refused", "Records rejected before anything was written", &metrics.refused),
-            ("records_followed", "Records replicated from other stores", &metrics.followed_in),
-            ("followed_bytes_sent", "Bytes of records sent to followers", &metrics.followed_out_bytes),
+            ("records_refused", "Records rejected before anything was written", &metrics.rejected),
+            ("records_followed", "Records replicated from other stores", &metrics.replicated_in),
+            ("followed_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
             ("writes", "Batches written, each with one fsync at most", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
@@ -64,8 +64,8 @@ impl Metrics {
             ("records_purged", "Trimmed or discarded records deleted from disk", &metrics.purged),
             ("records_skipped", "Records trimmed before they were replicated", &metrics.skipped),
             ("reclaimed_bytes", "Bytes of disk space reclaimed", &metrics.reclaimed_bytes),
-            ("payloads_taken", "Large payloads uploaded to this store", &metrics.payloads_taken),
-            ("payloads_followed", "Large payloads fetched as follower", &metrics.payloads_followed),
+            ("payloads_taken", "Large payloads uploaded to this store", &metrics.payloads_uploaded),
+            ("payloads_followed", "Large payloads fetched as follower", &metrics.payloads_replicated),
             ("payload_bytes_sent", "Bytes of large payloads served", &metrics.payload_bytes),
         ];
         for (name, help, counter) in counters {
@@ -86,33 +86,33 @@ impl Metrics {
         registry.register(
             "behind_seconds",
             "Time since this store was last caught up with all stores of a datacenter",
-            metrics.behind.clone(),
+            metrics.lag.clone(),
         );
         metrics
     }
 
     /// Sets the replication lag of each datacenter to the largest lag among its stores.
     #[allow(clippy::cast_precision_loss, reason = "realistic lags fit an f64")]
-    pub(crate) fn replicated(&self, replication: &[ReplicationStatus]) {
-        let mut behind: BTreeMap<&str, u64> = BTreeMap::new();
+    pub(crate) fn set_replication_lag(&self, replication: &[ReplicationStatus]) {
+        let mut lags: BTreeMap<&str, u64> = BTreeMap::new();
         for peer in replication {
-            let worst = behind.entry(&peer.from_datacenter).or_default();
+            let worst = lags.entry(&peer.from_datacenter).or_default();
             *worst = (*worst).max(peer.behind_ms);
         }
-        for (from, ms) in behind {
-            let origin = Origin { from: from.to_owned() };
-            self.behind.get_or_create(&origin).set(ms as f64 / 1_000.0);
+        for (from, ms) in lags {
+            let origin = OriginLabels { from: from.to_owned() };
+            self.lag.get_or_create(&origin).set(ms as f64 / 1_000.0);
         }
     }
 
     /// Returns the counters by name, for `trunkline status`.
     #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
-    pub(crate) fn figures(&self) -> BTreeMap<String, f64> {
+    pub(crate) fn snapshot(&self) -> BTreeMap<String, f64> {
         let counters = [
             ("records_appended", &self.appended),
-            ("records_refused", &self.refused),
-            ("records_followed", &self.followed_in),
-            ("followed_bytes_sent", &self.followed_out_bytes),
+            ("records_refused", &self.rejected),
+            ("records_followed", &self.replicated_in),
+            ("followed_bytes_sent", &self.replicated_out_bytes),
             ("wan_bytes_sent", &self.wan_bytes),
             ("writes", &self.writes),
             ("written_bytes", &self.written_bytes),
@@ -123,8 +123,8 @@ impl Metrics {
             ("records_purged", &self.purged),
             ("records_skipped", &self.skipped),
             ("reclaimed_bytes", &self.reclaimed_bytes),
-            ("payloads_taken", &self.payloads_taken),
-            ("payloads_followed", &self.payloads_followed),
+            ("payloads_taken", &self.payloads_uploaded),
+            ("payloads_followed", &self.payloads_replicated),
             ("payload_bytes_sent", &self.payload_bytes),
         ];
         let unknown = ("records_of_unknown_topics".to_owned(), self.unknown_topics.get() as f64);

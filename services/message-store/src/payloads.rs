@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, ScanLimit, Storage, StorageError};
-use trunkline_types::limits::{PAYLOAD_CHUNKS_ASKED_MAX, UPLOAD_CHUNKS_AHEAD, UPLOADS_MAX};
+use trunkline_types::limits::{PAYLOAD_CHUNKS_IN_FLIGHT_MAX, UPLOAD_CHUNKS_AHEAD, UPLOADS_MAX};
 use trunkline_wire::internal::ChunkedPayload;
 
 use self::serve::STALLED_AFTER;
@@ -34,71 +34,74 @@ use crate::keys::{self, PayloadNo};
 /// The local number and the description (size and checksums) of a payload that is stored or being stored
 /// here.
 #[derive(Clone, Debug)]
-pub(crate) struct Kept {
+pub(crate) struct PayloadRef {
     pub(crate) number: PayloadNo,
-    pub(crate) what: Arc<ChunkedPayload>,
+    pub(crate) descriptor: Arc<ChunkedPayload>,
 }
 
 /// Returns the payload of a durable record, or `None` if the record has no large payload.
-pub(crate) async fn of_record(
+pub(crate) async fn find_for_record(
     storage: &dyn Storage,
     log: LogNo,
     seq: u64,
-) -> Result<Option<Kept>, StorageError> {
-    let Some(row) = storage.get(keys::PAYLOADS, keys::place(log, seq)).await? else { return Ok(None) };
-    let (number, what) = keys::payload(&row).ok_or_else(|| crate::worker::load::corrupt("payloads"))?;
-    Ok(Some(Kept { number, what: Arc::new(what) }))
+) -> Result<Option<PayloadRef>, StorageError> {
+    let Some(row) = storage.get(keys::PAYLOADS, keys::record_key(log, seq)).await? else { return Ok(None) };
+    let (number, descriptor) =
+        keys::decode_payload(&row).ok_or_else(|| crate::worker::load::corrupt("payloads"))?;
+    Ok(Some(PayloadRef { number, descriptor: Arc::new(descriptor) }))
 }
 
 /// Reads one chunk. Returns `None` if it is missing, unreadable or corrupt.
-pub(crate) async fn chunk(storage: &dyn Storage, kept: &Kept, index: u32) -> Option<Bytes> {
-    let bytes = storage.get(keys::CHUNKS, keys::chunk_key(kept.number, index)).await.ok().flatten()?;
-    kept.what.is_sound(index, &bytes).then_some(bytes)
+pub(crate) async fn read_chunk(storage: &dyn Storage, payload_ref: &PayloadRef, index: u32) -> Option<Bytes> {
+    let bytes = storage.get(keys::CHUNKS, keys::chunk_key(payload_ref.number, index)).await.ok().flatten()?;
+    payload_ref.descriptor.is_valid_chunk(index, &bytes).then_some(bytes)
 }
 
 /// Deletes the chunks of a payload. If the payload has a record, the caller must delete the linking row in
 /// the same batch.
 pub(crate) fn drop_chunks(batch: &mut Batch, payload: PayloadNo) {
-    batch.delete_range(keys::CHUNKS, keys::chunk_key(payload, 0), keys::chunks_end(payload));
+    batch.delete_range(keys::CHUNKS, keys::chunk_key(payload, 0), keys::chunks_end_key(payload));
 }
 
 /// Deletes a payload that has no record on this disk.
-pub(crate) fn drop_begun(batch: &mut Batch, payload: PayloadNo) {
+pub(crate) fn drop_pending(batch: &mut Batch, payload: PayloadNo) {
     drop_chunks(batch, payload);
-    batch.delete(keys::META, keys::begun_key(payload));
+    batch.delete(keys::META, keys::pending_payload_key(payload));
 }
 
 /// Returns the sequence and payload of each record in `seqs` that has a large payload.
-pub(crate) async fn of_places(
+pub(crate) async fn find_in_range(
     storage: &dyn Storage,
     log: LogNo,
-    places: Range<u64>,
-) -> Result<Vec<(u64, Kept)>, StorageError> {
-    let (from, to) = (keys::place(log, places.start), keys::place(log, places.end));
+    seqs: Range<u64>,
+) -> Result<Vec<(u64, PayloadRef)>, StorageError> {
+    let (from, to) = (keys::record_key(log, seqs.start), keys::record_key(log, seqs.end));
     let rows = storage.scan(keys::PAYLOADS, from, to, ScanLimit::rows(usize::MAX)).await?;
     let payload = |(key, value): &Row| {
-        let ((_, seq), (number, what)) = keys::place_of(key).zip(keys::payload(value))?;
-        Some((seq, Kept { number, what: Arc::new(what) }))
+        let ((_, seq), (number, descriptor)) =
+            keys::decode_record_key(key).zip(keys::decode_payload(value))?;
+        Some((seq, PayloadRef { number, descriptor: Arc::new(descriptor) }))
     };
-    let payloads: Option<Vec<(u64, Kept)>> = rows.iter().map(payload).collect();
+    let payloads: Option<Vec<(u64, PayloadRef)>> = rows.iter().map(payload).collect();
     payloads.ok_or_else(|| crate::worker::load::corrupt("payloads"))
 }
 
 /// Deletes the payload of a record. `batch` must also delete the record.
 pub(crate) fn drop_with_record(batch: &mut Batch, log: LogNo, seq: u64, payload: PayloadNo) {
     drop_chunks(batch, payload);
-    batch.delete(keys::PAYLOADS, keys::place(log, seq));
+    batch.delete(keys::PAYLOADS, keys::record_key(log, seq));
 }
 
 /// After a chunk write, the next one waits this many times the write's duration. This leaves the disk, and
 /// the CPU that replication needs, to small records: a 100 MB payload may take seconds, but a concurrent push
 /// may not.
-const REST: u32 = 3;
+const IDLE_FACTOR: u32 = 3;
 /// The maximum interval between chunk writes, however slow the disk is.
-const APART_MAX: Duration = Duration::from_millis(16);
+const CHUNK_INTERVAL_MAX: Duration = Duration::from_millis(16);
 /// Even the last chunk in a full queue must be written before its readers consider the payload stalled.
 const _: () = assert!(
-    (UPLOADS_MAX * UPLOAD_CHUNKS_AHEAD as usize + PAYLOAD_CHUNKS_ASKED_MAX) as u128 * APART_MAX.as_millis()
+    (UPLOADS_MAX * UPLOAD_CHUNKS_AHEAD as usize + PAYLOAD_CHUNKS_IN_FLIGHT_MAX) as u128
+        * CHUNK_INTERVAL_MAX.as_millis()
         < STALLED_AFTER.as_millis()
 );
 
@@ -112,7 +115,7 @@ pub(crate) struct ChunkDisk {
 struct ChunkPace {
     next_at: Instant,
     /// The interval between chunk writes, derived from the duration of the last one.
-    apart: Duration,
+    interval: Duration,
 }
 
 impl fmt::Debug for ChunkDisk {
@@ -123,28 +126,28 @@ impl fmt::Debug for ChunkDisk {
 
 impl ChunkDisk {
     pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
-        let pace = ChunkPace { next_at: Instant::now(), apart: Duration::ZERO };
+        let pace = ChunkPace { next_at: Instant::now(), interval: Duration::ZERO };
         Self { storage, pace: Arc::new(Mutex::new(pace)) }
     }
 
     async fn write(self, batch: Batch) -> Result<(), StorageError> {
-        while let Some(next_at) = self.take_turn() {
+        while let Some(next_at) = self.try_claim_slot() {
             sleep_until(next_at).await;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let written = self.storage.write(batch).await;
-        self.pace().apart = (begun.elapsed() * (1 + REST)).min(APART_MAX);
+        self.pace().interval = (started.elapsed() * (1 + IDLE_FACTOR)).min(CHUNK_INTERVAL_MAX);
         written
     }
 
     /// Claims the next write slot and returns `None`, or returns the time at which to try again. A waiter
     /// that is cancelled has therefore not used up a slot.
-    fn take_turn(&self) -> Option<Instant> {
+    fn try_claim_slot(&self) -> Option<Instant> {
         let (mut pace, now) = (self.pace(), Instant::now());
         if now < pace.next_at {
             return Some(pace.next_at);
         }
-        pace.next_at = now + pace.apart;
+        pace.next_at = now + pace.interval;
         None
     }
 
@@ -154,7 +157,7 @@ impl ChunkDisk {
 }
 
 /// Writes the chunks of one payload and reports their completion in order.
-pub(crate) struct Chunks {
+pub(crate) struct ChunkWriter {
     disk: ChunkDisk,
     payload: PayloadNo,
     next: u32,
@@ -162,7 +165,7 @@ pub(crate) struct Chunks {
     writes: FuturesOrdered<BoxFuture<'static, Result<(), StorageError>>>,
 }
 
-impl Chunks {
+impl ChunkWriter {
     /// Creates a writer that starts at chunk `next`. Earlier chunks must already be durable.
     pub(crate) fn new(disk: ChunkDisk, payload: PayloadNo, next: u32) -> Self {
         Self { disk, payload, next, written: next, writes: FuturesOrdered::new() }
@@ -180,7 +183,7 @@ impl Chunks {
     pub(crate) fn push(&mut self, bytes: Bytes) {
         let mut batch = Batch::new();
         // Write the pending marker with every chunk, because a later chunk may reach the disk first.
-        batch.put(keys::META, keys::begun_key(self.payload), Bytes::new());
+        batch.put(keys::META, keys::pending_payload_key(self.payload), Bytes::new());
         batch.put(keys::CHUNKS, keys::chunk_key(self.payload, self.next), bytes);
         self.next += 1;
         self.writes.push_back(self.disk.clone().write(batch).boxed());
@@ -188,7 +191,7 @@ impl Chunks {
 
     /// Waits for the next chunk write and returns the number of durable chunks. Stays pending if no write is
     /// in flight. Cancel safe.
-    pub(crate) async fn one_written(&mut self) -> Result<u32, StorageError> {
+    pub(crate) async fn next_written(&mut self) -> Result<u32, StorageError> {
         match self.writes.next().await {
             None => futures::future::pending().await,
             Some(Err(error)) => Err(error),
@@ -209,37 +212,37 @@ mod tests {
     const SYNC: Duration = Duration::from_millis(10);
 
     async fn write(disk: &ChunkDisk, payload: u64) {
-        let mut chunks = Chunks::new(disk.clone(), PayloadNo(payload), 0);
+        let mut chunks = ChunkWriter::new(disk.clone(), PayloadNo(payload), 0);
         chunks.push(Bytes::from_static(b"a chunk"));
-        assert_eq!(chunks.one_written().await, Ok(1));
+        assert_eq!(chunks.next_written().await, Ok(1));
     }
 
     /// Returns a disk whose last chunk write took [`SYNC`], and the current time.
-    async fn used() -> (ChunkDisk, Instant) {
+    async fn used_disk() -> (ChunkDisk, Instant) {
         let disk = ChunkDisk::new(Arc::new(MemoryStorage::new().with_sync_latency(SYNC)));
         write(&disk, 1).await;
         (disk, Instant::now())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn between_two_chunks_the_disk_belongs_to_records() {
-        let (disk, begun) = used().await;
+    async fn chunk_writes_are_paced() {
+        let (disk, started) = used_disk().await;
         for payload in 2..5 {
             write(&disk, payload).await;
         }
-        let apart = (SYNC * (1 + REST)).min(APART_MAX);
-        assert_eq!(begun.elapsed(), 2 * apart + SYNC);
+        let interval = (SYNC * (1 + IDLE_FACTOR)).min(CHUNK_INTERVAL_MAX);
+        assert_eq!(started.elapsed(), 2 * interval + SYNC);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_gives_up_waiting_has_taken_no_turn() {
-        let (disk, begun) = used().await;
+    async fn cancelled_write_uses_no_slot() {
+        let (disk, started) = used_disk().await;
         write(&disk, 2).await;
-        let mut given_up = Chunks::new(disk.clone(), PayloadNo(3), 0);
-        (0..9).for_each(|_| given_up.push(Bytes::from_static(b"a chunk")));
-        assert_eq!(given_up.one_written().now_or_never(), None);
-        drop(given_up);
+        let mut cancelled = ChunkWriter::new(disk.clone(), PayloadNo(3), 0);
+        (0..9).for_each(|_| cancelled.push(Bytes::from_static(b"a chunk")));
+        assert_eq!(cancelled.next_written().now_or_never(), None);
+        drop(cancelled);
         write(&disk, 4).await;
-        assert_eq!(begun.elapsed(), APART_MAX + SYNC);
+        assert_eq!(started.elapsed(), CHUNK_INTERVAL_MAX + SYNC);
     }
 }

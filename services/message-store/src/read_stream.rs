@@ -9,61 +9,61 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{ReadAnswered, ReadsRequest, ReadsResponse, read_answered};
+use trunkline_wire::internal::{ReadResult, ReadsRequest, ReadsResponse, read_result};
 use trunkline_wire::status::{self, reason};
 
-use crate::follow_stream::silent;
-use crate::grpc::Doors;
-use crate::handle::{Input, ReadAnswer, ReadReady};
-use crate::outlet::Inlet;
+use crate::grpc::StoreService;
+use crate::handle::{Input, PreparedRead, ReadLookup};
+use crate::replication_stream::peer_timeout;
+use crate::stream_queue::StreamRx;
 
 /// Serves one pop server's stream.
 pub(crate) async fn serve(
-    doors: Doors,
+    service: StoreService,
     mut requests: Receiver<ReadsRequest>,
     responses: Responder<ReadsResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| silent())??;
-    let first = first.ok_or_else(silent)?;
-    let mut map = doors.host.map.clone();
+    let first = timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| peer_timeout())??;
+    let first = first.ok_or_else(peer_timeout)?;
+    let mut map = service.ctx.map.clone();
     let version = map.borrow().version;
-    doors.host.check(first.hello.as_ref())?;
-    let welcome = ReadsResponse { hello: Some(doors.host.envelope()), answers: Vec::new() };
-    send(&responses, &welcome).await?;
-    let (outlet, mut inlet) = doors.handle.outlet();
-    let stream = doors.handle.stream();
-    doors.handle.tell(Input::ReadsUp { stream, outlet }).await?;
+    service.ctx.check_envelope(first.hello.as_ref())?;
+    let hello_response = ReadsResponse { hello: Some(service.ctx.envelope()), results: Vec::new() };
+    send(&responses, &hello_response).await?;
+    let (tx, mut rx) = service.handle.stream_queue();
+    let stream = service.handle.next_stream_id();
+    service.handle.send(Input::ReadsOpened { stream, tx }).await?;
     let changed = map.wait_for(|now| now.version != version);
     tokio::select! {
         biased;
         // This store's buckets may have changed, so make the pop server reconnect using the new map.
         Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
-        ended = take(&doors, stream, first, &mut requests) => ended,
-        ended = answer(&doors, &mut inlet, &responses) => ended,
+        ended = receive_requests(&service, stream, first, &mut requests) => ended,
+        ended = send_results(&service, &mut rx, &responses) => ended,
     }
 }
 
-async fn take(
-    doors: &Doors,
+async fn receive_requests(
+    service: &StoreService,
     stream: u64,
     first: ReadsRequest,
     requests: &mut Receiver<ReadsRequest>,
 ) -> Result<(), Status> {
     let mut request = first;
     loop {
-        let ReadsRequest { asked, abandoned, taken_bytes, .. } = request;
-        if !asked.is_empty() || !abandoned.is_empty() || taken_bytes > 0 {
-            doors.handle.tell(Input::Reads { stream, asked, abandoned, taken_bytes }).await?;
+        let ReadsRequest { reads, cancelled, received_bytes, .. } = request;
+        if !reads.is_empty() || !cancelled.is_empty() || received_bytes > 0 {
+            service.handle.send(Input::Reads { stream, reads, cancelled, received_bytes }).await?;
         }
-        let next = timeout(failure_timeout(), requests.next()).await.map_err(|_| silent())??;
+        let next = timeout(failure_timeout(), requests.next()).await.map_err(|_| peer_timeout())??;
         let Some(next) = next else { return Ok(()) };
         request = next;
     }
 }
 
-async fn answer(
-    doors: &Doors,
-    inlet: &mut Inlet<Vec<ReadReady>>,
+async fn send_results(
+    service: &StoreService,
+    rx: &mut StreamRx<Vec<PreparedRead>>,
     responses: &Responder<ReadsResponse>,
 ) -> Result<(), Status> {
     // The flow-control window bounds the number of these reads.
@@ -73,22 +73,22 @@ async fn answer(
         let mut response = ReadsResponse::default();
         tokio::select! {
             biased;
-            Some(answered) = from_disk.next() => response.answers.push(answered),
-            ready = inlet.next() => {
+            Some(result) = from_disk.next() => response.results.push(result),
+            ready = rx.next() => {
                 let Some(ready) = ready else { return Ok(()) };
                 for read in ready {
-                    match read.answer {
-                        Ok(ReadAnswer::Cold { .. }) => from_disk.push(cold(doors, read)),
-                        Ok(ReadAnswer::Ready(found)) => {
-                            response.answers.push(answered(read.tag, read.counted_bytes, Ok(found)));
+                    match read.lookup {
+                        Ok(ReadLookup::Cold { .. }) => from_disk.push(read_from_disk(service, read)),
+                        Ok(ReadLookup::Ready(found)) => {
+                            response.results.push(read_result(read.tag, read.counted_bytes, Ok(found)));
                         }
-                        Err(failed) => response.answers.push(answered(read.tag, 0, Err(failed))),
+                        Err(error) => response.results.push(read_result(read.tag, 0, Err(error))),
                     }
                 }
             }
             () = sleep_until(heartbeat_at) => {}
         }
-        if response.answers.is_empty() && Instant::now() < heartbeat_at {
+        if response.results.is_empty() && Instant::now() < heartbeat_at {
             continue;
         }
         send(responses, &response).await?;
@@ -96,28 +96,28 @@ async fn answer(
     }
 }
 
-async fn cold(doors: &Doors, read: ReadReady) -> ReadAnswered {
-    let ReadReady { tag, request, counted_bytes, answer, turn: _turn, span: _span } = read;
-    let found = match answer {
-        Ok(answer) => doors.found(&request, answer).await,
-        Err(failed) => Err(failed),
+async fn read_from_disk(service: &StoreService, read: PreparedRead) -> ReadResult {
+    let PreparedRead { tag, request, counted_bytes, lookup, disk_permit: _permit, span: _span } = read;
+    let found = match lookup {
+        Ok(lookup) => service.complete_read(&request, lookup).await,
+        Err(error) => Err(error),
     };
-    answered(tag, counted_bytes, found)
+    read_result(tag, counted_bytes, found)
 }
 
-fn answered(
+fn read_result(
     tag: u64,
     counted_bytes: u64,
     found: Result<trunkline_wire::internal::ReadResponse, Status>,
-) -> ReadAnswered {
-    let what = match found {
-        Ok(found) => read_answered::What::Read(found),
-        Err(failed) => read_answered::What::Failed(status::to_message(&failed)),
+) -> ReadResult {
+    let kind = match found {
+        Ok(found) => read_result::Kind::Read(found),
+        Err(error) => read_result::Kind::Failed(status::to_message(&error)),
     };
-    ReadAnswered { tag, counted_bytes, what: Some(what) }
+    ReadResult { tag, counted_bytes, kind: Some(kind) }
 }
 
 async fn send(responses: &Responder<ReadsResponse>, response: &ReadsResponse) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -13,13 +13,13 @@ use crate::keys;
 
 /// The memory overhead of a cached record: its slot in the log's cache, at worst one eviction unit, and the
 /// reference count of its buffer.
-const RECORD_BYTES: usize = size_of::<Record>() + size_of::<Slice>() + 32;
+const RECORD_OVERHEAD_BYTES: usize = size_of::<Record>() + size_of::<EvictionUnit>() + 32;
 /// The maximum size of an eviction unit.
-const SLICE_BYTES_MAX: usize = 256 << 10;
+const UNIT_BYTES_MAX: usize = 256 << 10;
 
 /// The cached consecutive records of one log.
 #[derive(Debug, Default)]
-struct Shelf {
+struct LogCache {
     /// The sequence of the first record.
     base: u64,
     records: VecDeque<Record>,
@@ -27,29 +27,29 @@ struct Shelf {
 
 /// Consecutive records of one log that are evicted together.
 #[derive(Debug)]
-struct Slice {
+struct EvictionUnit {
     log: LogNo,
     /// The exclusive end sequence.
     end: u64,
     bytes: usize,
     /// When the first record was added.
-    since: Duration,
+    added_at: Duration,
 }
 
 /// A FIFO cache of records. A record is never evicted before it is durable.
 #[derive(Debug)]
 pub(crate) struct RecentRecords {
     /// Contains only logs that have cached records.
-    shelves: BTreeMap<LogNo, Shelf>,
+    logs: BTreeMap<LogNo, LogCache>,
     /// Eviction units, oldest first.
-    slices: VecDeque<Slice>,
+    units: VecDeque<EvictionUnit>,
     bytes: usize,
-    max: usize,
+    max_bytes: usize,
 }
 
 impl RecentRecords {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { shelves: BTreeMap::new(), slices: VecDeque::new(), bytes: 0, max }
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self { logs: BTreeMap::new(), units: VecDeque::new(), bytes: 0, max_bytes }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -57,8 +57,8 @@ impl RecentRecords {
     }
 
     /// Returns when the oldest cached record was added.
-    pub(crate) fn since(&self) -> Option<Duration> {
-        self.slices.front().map(|slice| slice.since)
+    pub(crate) fn oldest_added_at(&self) -> Option<Duration> {
+        self.units.front().map(|unit| unit.added_at)
     }
 
     /// Adds the next record of a log, and returns its on-disk encoding.
@@ -67,38 +67,38 @@ impl RecentRecords {
     /// caching it would keep the whole buffer alive without accounting for it.
     pub(crate) fn push(&mut self, log: LogNo, seq: u64, record: &Record, now: Duration) -> Bytes {
         let value = keys::record_value(record);
-        let record = keys::record(value.clone()).expect("it has just been encoded");
-        let bytes = value.len() + RECORD_BYTES;
-        let shelf = self.shelves.entry(log).or_default();
-        if shelf.base + shelf.records.len() as u64 != seq {
-            shelf.records.clear();
+        let record = keys::decode_record(value.clone()).expect("it has just been encoded");
+        let bytes = value.len() + RECORD_OVERHEAD_BYTES;
+        let cache = self.logs.entry(log).or_default();
+        if cache.base + cache.records.len() as u64 != seq {
+            cache.records.clear();
         }
-        if shelf.records.is_empty() {
-            shelf.base = seq;
+        if cache.records.is_empty() {
+            cache.base = seq;
         }
-        shelf.records.push_back(record);
+        cache.records.push_back(record);
         self.bytes += bytes;
-        match self.slices.back_mut() {
-            Some(slice) if slice.log == log && slice.bytes + bytes <= SLICE_BYTES_MAX => {
-                slice.end = seq + 1;
-                slice.bytes += bytes;
+        match self.units.back_mut() {
+            Some(unit) if unit.log == log && unit.bytes + bytes <= UNIT_BYTES_MAX => {
+                unit.end = seq + 1;
+                unit.bytes += bytes;
             }
-            _ => self.slices.push_back(Slice { log, end: seq + 1, bytes, since: now }),
+            _ => self.units.push_back(EvictionUnit { log, end: seq + 1, bytes, added_at: now }),
         }
         value
     }
 
     pub(crate) fn get(&self, log: LogNo, seq: u64) -> Option<&Record> {
-        let shelf = self.shelves.get(&log)?;
-        let at = usize::try_from(seq.checked_sub(shelf.base)?).ok()?;
-        shelf.records.get(at)
+        let cache = self.logs.get(&log)?;
+        let at = usize::try_from(seq.checked_sub(cache.base)?).ok()?;
+        cache.records.get(at)
     }
 
     /// Removes a log's records from the sequence `end` on.
     pub(crate) fn drop_from(&mut self, log: LogNo, end: u64) {
-        if let Some(shelf) = self.shelves.get_mut(&log) {
-            let keep = end.saturating_sub(shelf.base);
-            shelf.records.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+        if let Some(cache) = self.logs.get_mut(&log) {
+            let keep = end.saturating_sub(cache.base);
+            cache.records.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
         }
     }
 
@@ -106,24 +106,24 @@ impl RecentRecords {
     /// evicted records.
     pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> u64) -> Vec<TopicId> {
         let mut topics = Vec::new();
-        while self.bytes > self.max {
-            let Some(slice) = self.slices.front().filter(|slice| durable(slice.log) >= slice.end) else {
+        while self.bytes > self.max_bytes {
+            let Some(unit) = self.units.front().filter(|unit| durable(unit.log) >= unit.end) else {
                 break;
             };
-            if let Entry::Occupied(mut shelf) = self.shelves.entry(slice.log) {
-                let records = shelf.get_mut();
-                while records.base < slice.end
+            if let Entry::Occupied(mut cache) = self.logs.entry(unit.log) {
+                let records = cache.get_mut();
+                while records.base < unit.end
                     && let Some(record) = records.records.pop_front()
                 {
                     topics.push(TopicId(record.topic_id));
                     records.base += 1;
                 }
                 if records.records.is_empty() {
-                    shelf.remove();
+                    cache.remove();
                 }
             }
-            self.bytes -= slice.bytes;
-            self.slices.pop_front();
+            self.bytes -= unit.bytes;
+            self.units.pop_front();
         }
         topics.dedup();
         topics
@@ -139,38 +139,38 @@ mod tests {
     }
 
     #[test]
-    fn a_record_does_not_keep_the_buffer_in_which_it_came() {
+    fn cached_record_releases_receive_buffer() {
         let buffer = Bytes::from(vec![7; 64 << 10]);
-        let came = Record { producer_id: buffer.slice(..16), body: buffer.slice(16..100), ..record(0) };
+        let received = Record { producer_id: buffer.slice(..16), body: buffer.slice(16..100), ..record(0) };
         let mut recent = RecentRecords::new(1 << 20);
-        let value = recent.push(LogNo(1), 1, &came, Duration::ZERO);
-        assert_eq!((recent.get(LogNo(1), 1), keys::record(value).as_ref()), (Some(&came), Some(&came)));
-        drop(came);
+        let value = recent.push(LogNo(1), 1, &received, Duration::ZERO);
+        assert_eq!(
+            (recent.get(LogNo(1), 1), keys::decode_record(value).as_ref()),
+            (Some(&received), Some(&received))
+        );
+        drop(received);
         assert!(buffer.is_unique());
     }
 
     #[test]
-    fn the_oldest_go_first_and_nothing_goes_before_it_is_on_disk() {
+    fn evicts_oldest_durable_records_first() {
         let mut recent = RecentRecords::new(3 * (100 << 10));
         for seq in 1..=4 {
             recent.push(LogNo(1), seq, &record(100 << 10), Duration::from_secs(seq));
             recent.push(LogNo(2), seq + 10, &record(10), Duration::from_secs(seq));
         }
         assert_eq!(recent.evict(|_| 1), []);
-        assert_eq!(recent.since(), Some(Duration::from_secs(1)));
+        assert_eq!(recent.oldest_added_at(), Some(Duration::from_secs(1)));
         assert!(recent.get(LogNo(1), 1).is_some(), "not on disk");
         assert_eq!(recent.evict(|_| 99), [TopicId(1)]);
         assert!(recent.get(LogNo(1), 1).is_none() && recent.get(LogNo(1), 2).is_none());
-        assert!(recent.since() > Some(Duration::from_secs(1)));
+        assert!(recent.oldest_added_at() > Some(Duration::from_secs(1)));
         assert_eq!(recent.get(LogNo(1), 4).map(|record| record.body.len()), Some(100 << 10));
         assert_eq!(recent.get(LogNo(2), 14).map(|record| record.body.len()), Some(10));
         recent.drop_from(LogNo(2), 14);
         assert!(recent.get(LogNo(2), 14).is_none());
         recent.push(LogNo(3), 1, &record(4 * (100 << 10)), Duration::from_secs(9));
         recent.evict(|_| 99);
-        assert!(
-            (recent.shelves.is_empty(), recent.bytes()) == (true, 0),
-            "an evicted log leaves no state"
-        );
+        assert!((recent.logs.is_empty(), recent.bytes()) == (true, 0), "an evicted log leaves no state");
     }
 }

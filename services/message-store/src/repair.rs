@@ -10,13 +10,13 @@ use thiserror::Error;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{CallOptions, Class, Host, Peer, ScanLimit, Storage, StorageError};
-use trunkline_types::limits::{REPAIRS_WAITING_MAX, SILENCE_MAX};
-use trunkline_types::{LogName, TopicId, checksum};
-use trunkline_wire::internal::follow_service::FETCH_RECORD;
+use trunkline_ports::{CallOptions, NodeContext, Peer, ScanLimit, Storage, StorageError, TrafficClass};
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, REPAIRS_WAITING_MAX};
+use trunkline_types::{LogId, TopicId, checksum};
+use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, Record};
 
-use crate::handle::{Handle, Input};
+use crate::handle::{Input, WorkerHandle};
 use crate::keys::{self, LogRow};
 use crate::metrics::Metrics;
 use crate::worker::load;
@@ -31,7 +31,7 @@ pub(crate) enum RepairError {
     #[error("too many records are waiting for repair")]
     Busy,
     #[error("it is no longer stored here")]
-    Gone,
+    Deleted,
     /// No intact copy was found, but some replicas were unreachable.
     #[error("it cannot be read here, and not all other replicas can be reached")]
     Unreachable,
@@ -41,11 +41,11 @@ pub(crate) enum RepairError {
 
 /// Repairs records and payload chunks. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Repairs(Arc<Inner>);
+pub(crate) struct Repairer(Arc<Inner>);
 
 struct Inner {
-    host: Host,
-    handle: Handle,
+    ctx: NodeContext,
+    handle: WorkerHandle,
     storage: Arc<dyn Storage>,
     metrics: Metrics,
     waiting: Semaphore,
@@ -53,35 +53,40 @@ struct Inner {
     lost: Mutex<BTreeSet<(LogNo, u64)>>,
 }
 
-impl std::fmt::Debug for Repairs {
+impl std::fmt::Debug for Repairer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Repairer")
     }
 }
 
-impl Repairs {
-    pub(crate) fn new(host: Host, handle: Handle, storage: Arc<dyn Storage>, metrics: Metrics) -> Self {
+impl Repairer {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        handle: WorkerHandle,
+        storage: Arc<dyn Storage>,
+        metrics: Metrics,
+    ) -> Self {
         let (waiting, lost) = (Semaphore::new(REPAIRS_WAITING_MAX), Mutex::default());
-        Self(Arc::new(Inner { host, handle, storage, metrics, waiting, lost }))
+        Self(Arc::new(Inner { ctx, handle, storage, metrics, waiting, lost }))
     }
 
     /// Repairs a record, and returns it once it is durable again.
     pub(crate) async fn repair(&self, log: LogNo, seq: u64) -> Result<Record, RepairError> {
         let inner = &*self.0;
-        let _room = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
+        let _permit = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let mut lost = inner.lost.lock().await;
         // Another task may have repaired the record while this one waited for the lock.
-        if let Ok(Some(record)) = on_disk(&*inner.storage, log, seq).await {
+        if let Ok(Some(record)) = read_intact(&*inner.storage, log, seq).await {
             return Ok(record);
         }
-        let name = inner.name(log).await.ok_or(RepairError::Gone)?;
-        let replicas = inner.handle.ask(|reply| Input::Replicas { log: name, seq, reply }).await;
-        let replicas = replicas.ok().flatten().ok_or(RepairError::Gone)?;
+        let name = inner.log_id(log).await.ok_or(RepairError::Deleted)?;
+        let replicas = inner.handle.request(|reply| Input::Replicas { log: name, seq, reply }).await;
+        let replicas = replicas.ok().flatten().ok_or(RepairError::Deleted)?;
         match inner.fetch(name, seq, &replicas).await {
             Ok((record, from)) => {
                 let at = (log, seq);
                 let rewritten = |reply| Input::Rewrite { log: name, at, record: record.clone(), reply };
-                inner.handle.ask(rewritten).await.map_err(|_| RepairError::Gone)?;
+                inner.handle.request(rewritten).await.map_err(|_| RepairError::Deleted)?;
                 tracing::warn!(log = %name, seq, %from, "repaired an unreadable record from another replica");
                 inner.metrics.repaired.inc();
                 lost.remove(&(log, seq));
@@ -104,29 +109,29 @@ impl Repairs {
 
     /// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
     pub(crate) async fn earliest(&self, topic: TopicId) -> Option<u64> {
-        self.0.handle.ask(|reply| Input::Earliest { topic, reply }).await.ok().flatten()
+        self.0.handle.request(|reply| Input::Earliest { topic, reply }).await.ok().flatten()
     }
 
     /// Returns whether an operator has allowed readers to skip this message if no replica has an intact copy.
     pub(crate) async fn is_declared_lost(&self, topic: TopicId, id: u64) -> bool {
-        let below = self.0.handle.ask(|reply| Input::DeclaredLostBelow { topic, reply }).await;
+        let below = self.0.handle.request(|reply| Input::DeclaredLostBelow { topic, reply }).await;
         below.is_ok_and(|below| id < below)
     }
 
     /// Starts repairing a record in a background task.
     pub(crate) fn in_background(&self, log: LogNo, seq: u64) {
-        let repairs = self.clone();
+        let repairer = self.clone();
         let repair = async move {
-            if let Err(error) = repairs.repair(log, seq).await {
+            if let Err(error) = repairer.repair(log, seq).await {
                 tracing::debug!(log = log.0, seq, %error, "failed to repair a record");
             }
         };
-        self.0.host.process.spawn("store-repair", repair);
+        self.0.ctx.process.spawn("store-repair", repair);
     }
 }
 
 impl Inner {
-    async fn name(&self, log: LogNo) -> Option<LogName> {
+    async fn log_id(&self, log: LogNo) -> Option<LogId> {
         let row = self.storage.get(keys::LOGS, keys::log_key(log)).await.ok().flatten()?;
         keys::decode(&row).map(|row: LogRow| row.name())
     }
@@ -134,19 +139,19 @@ impl Inner {
     /// Returns an intact copy of a record and the address of the replica that provided it.
     async fn fetch(
         &self,
-        log: LogName,
+        log: LogId,
         sequence: u64,
         replicas: &[Arc<str>],
     ) -> Result<(Record, Arc<str>), RepairError> {
         let mut unreachable = false;
         for address in replicas {
-            let envelope = Some(self.host.envelope());
+            let envelope = Some(self.ctx.envelope());
             let request = FetchRecordRequest { envelope, log: Some(log.into()), sequence };
-            let peer = Peer::new(address.clone(), Class::Calls);
-            let until = CallOptions::until(Instant::now() + SILENCE_MAX);
-            match self.host.network.call(&peer, FETCH_RECORD, &request, until).await {
+            let peer = Peer::new(address.clone(), TrafficClass::Calls);
+            let until = CallOptions::until(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
+            match self.ctx.network.call(&peer, FETCH_RECORD, &request, until).await {
                 Ok(response) => {
-                    if let Some(record) = response.record.filter(|record| is_sound(record, log)) {
+                    if let Some(record) = response.record.filter(|record| is_intact(record, log)) {
                         return Ok((record, address.clone()));
                     }
                 }
@@ -160,13 +165,13 @@ impl Inner {
     }
 }
 
-fn is_sound(record: &Record, log: LogName) -> bool {
+fn is_intact(record: &Record, log: LogId) -> bool {
     checksum(&record.body) == record.checksum && TopicId(record.topic_id).bucket() == log.bucket
 }
 
 /// Reads a record from disk. Returns `None` if it is missing or corrupt. An I/O failure is an error, because
 /// it does not prove corruption.
-pub(crate) async fn on_disk(
+pub(crate) async fn read_intact(
     storage: &dyn Storage,
     log: LogNo,
     seq: u64,

@@ -12,13 +12,13 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
 use trunkline_wire::status::{self, reason};
 
-use crate::handle::{Gone, Handle, Input};
+use crate::handle::{Input, WorkerHandle, WorkerStopped};
 use crate::worker::{Worker, load};
 use crate::{cold, keys};
 
 /// A request for the in-memory state that a time lookup needs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TimesAsked {
+pub(crate) struct TimesQuery {
     pub(crate) topic: TopicId,
     /// The ID whose commit time is requested, or 0.
     id: u64,
@@ -35,39 +35,42 @@ pub(crate) struct TopicTimes {
     /// The next ID, according to the order events applied so far.
     next: u64,
     /// The commit time of the requested ID, if it is recent enough to be in memory.
-    order_time_ms: Option<u64>,
+    commit_time_ms: Option<u64>,
     /// Resolves when the rows of all IDs below `next` are on disk.
     on_disk: Option<oneshot::Receiver<()>>,
 }
 
 impl Worker {
     /// Returns the state for a time lookup, or `None` if the topic is unknown here.
-    pub(crate) fn times(&mut self, asked: TimesAsked) -> Result<Option<TopicTimes>, Status> {
-        if self.copying.contains_key(&self.catalog.group_of(asked.topic.bucket())) {
-            return Err(status::unavailable(reason::STALE, "this store is copying its index; use another replica"));
+    pub(crate) fn times(&mut self, query: TimesQuery) -> Result<Option<TopicTimes>, Status> {
+        if self.index_copies.contains_key(&self.catalog.group_of(query.topic.bucket())) {
+            return Err(status::unavailable(
+                reason::STALE,
+                "this store is copying its index; use another replica",
+            ));
         }
-        let Some(topic) = self.catalog.topic(asked.topic) else { return Ok(None) };
+        let Some(topic) = self.catalog.topic(query.topic) else { return Ok(None) };
         let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
-        let order_time_ms = topic.recent_order_time(asked.id.max(earliest));
-        let on_disk = asked.all_rows.then(|| {
-            let (told, on_disk) = oneshot::channel();
-            self.commit.when_on_disk(told);
+        let commit_time_ms = topic.recent_commit_time(query.id.max(earliest));
+        let on_disk = query.all_rows.then(|| {
+            let (waiter, on_disk) = oneshot::channel();
+            self.batcher.notify_when_durable(waiter);
             on_disk
         });
-        Ok(Some(TopicTimes { deleted, earliest, next, order_time_ms, on_disk }))
+        Ok(Some(TopicTimes { deleted, earliest, next, commit_time_ms, on_disk }))
     }
 }
 
 /// Handles a `FIND_TIME` call.
 pub(crate) async fn find(
     storage: &dyn Storage,
-    handle: &Handle,
+    handle: &WorkerHandle,
     request: &StoreFindTimeRequest,
 ) -> Result<StoreFindTimeResponse, Status> {
     let (topic, id, at_ms) = (TopicId(request.topic_id), request.id, request.at_ms);
-    let asked = TimesAsked { topic, id, all_rows: at_ms > 0 };
+    let query = TimesQuery { topic, id, all_rows: at_ms > 0 };
     let mut response = StoreFindTimeResponse::default();
-    let Some(times) = handle.ask(|reply| Input::Times { asked, reply }).await?? else {
+    let Some(times) = handle.request(|reply| Input::Times { query, reply }).await?? else {
         response.unknown_topic = true;
         return Ok(response);
     };
@@ -77,18 +80,21 @@ pub(crate) async fn find(
     }
     response.first_id = times.next;
     if let Some(on_disk) = times.on_disk {
-        on_disk.await.map_err(|_| Gone)?;
+        on_disk.await.map_err(|_| WorkerStopped)?;
         let first = first_at(storage, topic, at_ms, times.earliest..times.next).await;
-        response.first_id = first.map_err(|error| cold::failed(&error))?;
+        response.first_id = first.map_err(|error| cold::storage_status(&error))?;
     }
     if id > 0 && id < times.next {
         // For a trimmed ID, return the time of the oldest retained message.
         let id = id.max(times.earliest);
-        let known = match times.order_time_ms {
+        let commit_time = match times.commit_time_ms {
             Some(ms) => Some(ms),
-            None => row_of(storage, topic, id).await.map_err(|error| cold::failed(&error))?.map(|row| row.1),
+            None => find_row(storage, topic, id)
+                .await
+                .map_err(|error| cold::storage_status(&error))?
+                .map(|row| row.1),
         };
-        response.order_time_ms = known.unwrap_or(0);
+        response.commit_time_ms = commit_time.unwrap_or(0);
     }
     Ok(response)
 }
@@ -104,7 +110,7 @@ async fn first_at(
     at_ms: u64,
     ids: Range<u64>,
 ) -> Result<u64, StorageError> {
-    let time_of = async |id| row_of(storage, topic, id).await.map(|row| row.map_or(0, |(_, ms)| ms));
+    let time_of = async |id| find_row(storage, topic, id).await.map(|row| row.map_or(0, |(_, ms)| ms));
     let last_ms = time_of(ids.end.saturating_sub(1)).await?;
     let mut from = ids.start;
     loop {
@@ -130,7 +136,7 @@ async fn bisect(
     let (mut low, mut high) = (ids.start, ids.end.max(ids.start));
     while low < high {
         let middle = low + (high - low) / 2;
-        match row_of(storage, topic, middle).await? {
+        match find_row(storage, topic, middle).await? {
             Some((first, ms)) if matches(ms) => high = first.max(low),
             // An ID without a row is older than every ID that has one.
             Some(_) | None => low = middle + 1,
@@ -140,16 +146,16 @@ async fn bisect(
 }
 
 /// Returns the first ID and the commit time of the row that covers `id`.
-pub(crate) async fn row_of(
+pub(crate) async fn find_row(
     storage: &dyn Storage,
     topic: TopicId,
     id: u64,
 ) -> Result<Option<(u64, u64)>, StorageError> {
     let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, id.saturating_add(1)));
-    let rows = storage.scan_back(keys::TIMES, from, to, ScanLimit::rows(1)).await?;
+    let rows = storage.scan_reverse(keys::TIMES, from, to, ScanLimit::rows(1)).await?;
     let row = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
-        let (_, first) = keys::id_of(key).ok_or_else(|| load::corrupt("times"))?;
-        Ok((first, keys::time(value).ok_or_else(|| load::corrupt("times"))?))
+        let (_, first) = keys::decode_id_key(key).ok_or_else(|| load::corrupt("times"))?;
+        Ok((first, keys::decode_time(value).ok_or_else(|| load::corrupt("times"))?))
     };
     rows.first().map(row).transpose()
 }
@@ -163,7 +169,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn search_passes_over_rows_from_wrong_clocks() {
+    async fn search_ignores_rows_from_wrong_clocks() {
         let (storage, topic) = (MemoryStorage::new(), TopicId::new(2, Bucket(0)));
         let mut batch = Batch::new();
         for (id, ms) in (1..).zip([100, 9_200, 9_300, 9_400, 9_500, 600, 700]) {
@@ -176,14 +182,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_id_at_a_time_is_found_wherever_rows_begin_and_end() {
+    async fn first_at_handles_row_boundaries() {
         let storage = MemoryStorage::new();
-        let (topic, beside) = (TopicId::new(2, Bucket(0)), [1, 3].map(|n| TopicId::new(n, Bucket(0))));
+        let (topic, neighbors) = (TopicId::new(2, Bucket(0)), [1, 3].map(|n| TopicId::new(n, Bucket(0))));
         let mut batch = Batch::new();
         // IDs 1 to 3 have no row. IDs 4 to 9 were committed at 500, 10 to 99 at 700, and the rest at 900.
         for (id, ms) in [(4, 500), (10, 700), (100, 900)] {
             batch.put(keys::TIMES, keys::id_key(topic, id), keys::time_value(ms));
-            for other in beside {
+            for other in neighbors {
                 batch.put(keys::TIMES, keys::id_key(other, id - 1), keys::time_value(ms + 1));
             }
         }
@@ -202,7 +208,7 @@ mod tests {
         );
         for (id, expected) in [(3, None), (4, Some((4, 500))), (99, Some((10, 700))), (100, Some((100, 900)))]
         {
-            assert_eq!(row_of(&storage, topic, id).await, Ok(expected), "{id}");
+            assert_eq!(find_row(&storage, topic, id).await, Ok(expected), "{id}");
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::{Network, Router};
 use trunkline_runtime::OsProcess;
-use trunkline_transport::{BindError, Bound, Door, Listener, Routes, Wan};
+use trunkline_transport::{BindError, BoundSocket, Listener, ListenerKind, Routes, Wan};
 use trunkline_types::{ClusterMap, DatacenterName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
@@ -24,35 +24,35 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::failed_precondition;
 
 use crate::metrics::Metrics;
-use crate::refusal::Refusal;
+use crate::startup_error::StartupError;
 
-pub(crate) use fan_out::Known;
+pub(crate) use fan_out::NodeInfo;
 
 /// Stops and starts individual nodes. Only `trunkline dev` implements this.
-pub(crate) trait Controls: Send + Sync + 'static {
+pub(crate) trait NodeControls: Send + Sync + 'static {
     /// Stops a node abruptly, like `kill -9`.
-    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), Refusal>>;
+    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
     /// Restarts a stopped node from its data directory.
-    fn start(&self, node: String) -> BoxFuture<'static, Result<(), Refusal>>;
+    fn start(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>>;
 }
 
 /// The state that the admin handlers of one process use.
 #[derive(Clone)]
-pub(crate) struct Subject {
+pub(crate) struct AdminState {
     pub(crate) network: Network,
     pub(crate) map: watch::Receiver<Arc<ClusterMap>>,
     /// Nodes of this process. Status reports include them even if the cluster map does not list them.
-    pub(crate) nodes: Arc<[Known]>,
+    pub(crate) nodes: Arc<[NodeInfo]>,
     pub(crate) metrics: Arc<Metrics>,
     /// The listener's datacenter. Selects the status page that is served at `/`.
     pub(crate) datacenter: DatacenterName,
     pub(crate) healthy: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The simulated WAN. Set only in `trunkline dev`.
     pub(crate) wan: Option<Arc<Wan>>,
-    pub(crate) controls: Option<Arc<dyn Controls>>,
+    pub(crate) controls: Option<Arc<dyn NodeControls>>,
 }
 
-impl std::fmt::Debug for Subject {
+impl std::fmt::Debug for AdminState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("AdminState")
     }
@@ -60,90 +60,96 @@ impl std::fmt::Debug for Subject {
 
 /// A running admin listener.
 #[derive(Debug)]
-pub(crate) struct Admin {
+pub(crate) struct AdminListener {
     listener: Listener,
-    own: OsProcess,
+    os_process: OsProcess,
 }
 
-impl Admin {
-    pub(crate) async fn open(address: &str, subject: Subject, own: OsProcess) -> Result<Self, BindError> {
-        let bound = Bound::to(address).await?;
+impl AdminListener {
+    pub(crate) async fn open(
+        address: &str,
+        state: AdminState,
+        os_process: OsProcess,
+    ) -> Result<Self, BindError> {
+        let bound = BoundSocket::bind(address).await?;
         let routes = Routes::default();
-        let healthy = subject.healthy.clone();
-        let door = Door::Admin(pages::pages(&subject));
-        routes.replace(router(subject));
-        let listener = Listener::serve(bound, door, routes, healthy, &own.process());
-        Ok(Self { listener, own })
+        let healthy = state.healthy.clone();
+        let kind = ListenerKind::Admin(pages::pages(&state));
+        routes.replace(router(state));
+        let listener = Listener::serve(bound, kind, routes, healthy, &os_process.process());
+        Ok(Self { listener, os_process })
     }
 
     pub(crate) async fn close(self, deadline: Instant) {
         self.listener.drain(deadline).await;
-        self.own.kill().await;
+        self.os_process.kill().await;
     }
 }
 
-pub(crate) fn router(subject: Subject) -> Router {
+pub(crate) fn router(state: AdminState) -> Router {
     let (status, cut, heal, stop, start) =
-        (subject.clone(), subject.clone(), subject.clone(), subject.clone(), subject.clone());
-    let (confirm, declare) = (subject.clone(), subject.clone());
+        (state.clone(), state.clone(), state.clone(), state.clone(), state.clone());
+    let (confirm, declare) = (state.clone(), state.clone());
     Router::new()
         .unary(admin_service::REPLACE, move |context, request: ReplaceRequest| {
-            let subject = subject.clone();
-            async move { replace::replace(&subject, &request, context.deadline).await }
+            let state = state.clone();
+            async move { replace::replace(&state, &request, context.deadline).await }
         })
         .unary(admin_service::STATUS, move |context, _: StatusRequest| {
-            let subject = status.clone();
-            async move { Ok(fan_out::status(&subject, context.deadline).await) }
+            let state = status.clone();
+            async move { Ok(fan_out::status(&state, context.deadline).await) }
         })
         .unary(admin_service::CUT, move |_, request: CutRequest| {
-            let done = link(&cut, request.datacenter, Wan::cut);
+            let done = change_link(&cut, request.datacenter, Wan::cut);
             async move { done.map(|()| CutResponse {}) }
         })
         .unary(admin_service::HEAL, move |_, request: HealRequest| {
-            let done = link(&heal, request.datacenter, Wan::heal);
+            let done = change_link(&heal, request.datacenter, Wan::heal);
             async move { done.map(|()| HealResponse {}) }
         })
         .unary(admin_service::STOP_NODE, move |_, request: StopNodeRequest| {
             let controls = controls(&stop);
-            async move { controls?.stop(request.node).await.map(|()| StopNodeResponse {}).map_err(refused) }
+            async move { controls?.stop(request.node).await.map(|()| StopNodeResponse {}).map_err(rejected) }
         })
         .unary(admin_service::START_NODE, move |_, request: StartNodeRequest| {
             let controls = controls(&start);
-            async move { controls?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(refused) }
+            async move { controls?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(rejected) }
         })
         .unary(admin_service::CONFIRM_ORDER_TIME, move |_, _: AdminConfirmOrderTimeRequest| {
-            let subject = confirm.clone();
-            async move { Ok(operator::confirm_order_time(&subject).await) }
+            let state = confirm.clone();
+            async move { Ok(operator::confirm_commit_time(&state).await) }
         })
         .unary(admin_service::DECLARE_DATACENTER, move |_, request: DeclareDatacenterRequest| {
-            let subject = declare.clone();
-            async move { operator::declare_datacenter(&subject, request).await }
+            let state = declare.clone();
+            async move { operator::declare_datacenter(&state, request).await }
         })
 }
 
 /// Applies `change` (cut or heal) to the simulated WAN links of `datacenter`.
-fn link(
-    subject: &Subject,
+fn change_link(
+    state: &AdminState,
     datacenter: String,
     change: fn(&Wan, &DatacenterName) -> bool,
 ) -> Result<(), Status> {
-    let wan = subject.wan.as_ref().ok_or_else(not_dev)?;
+    let wan = state.wan.as_ref().ok_or_else(not_dev)?;
     if change(wan, &DatacenterName(datacenter.clone())) {
         return Ok(());
     }
-    let known: Vec<String> =
-        subject.map.borrow().datacenters.iter().map(|known| known.name.0.clone()).collect();
-    Err(refused(format!("{datacenter:?} is not a datacenter; choose one of {}", known.join(", "))))
+    let names: Vec<String> =
+        state.map.borrow().datacenters.iter().map(|listed| listed.name.0.clone()).collect();
+    Err(rejected(format!("{datacenter:?} is not a datacenter; choose one of {}", names.join(", "))))
 }
 
-fn controls(subject: &Subject) -> Result<Arc<dyn Controls>, Status> {
-    subject.controls.clone().ok_or_else(not_dev)
+fn controls(state: &AdminState) -> Result<Arc<dyn NodeControls>, Status> {
+    state.controls.clone().ok_or_else(not_dev)
 }
 
 fn not_dev() -> Status {
-    refused("only `trunkline dev` supports this command; in a real cluster, stop the process or block its network")
+    rejected(
+        "only `trunkline dev` supports this command; in a real cluster, stop the process or block its network",
+    )
 }
 
-fn refused(why: impl std::fmt::Display) -> Status {
+fn rejected(why: impl std::fmt::Display) -> Status {
     failed_precondition("REFUSED", why.to_string())
 }

@@ -2,14 +2,14 @@
 //! first cluster map.
 
 use futures::future::try_join_all;
-use trunkline_ports::{CallContext, Class, Host, Peer};
+use trunkline_ports::{CallContext, NodeContext, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, Node, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{BootstrapRequest, BootstrapResponse, GetMapRequest, node_service};
 use trunkline_wire::status::{self, reason};
 
-use crate::follow_map::{decode, encode};
-use crate::known_map::KnownMap;
+use crate::map_cache::MapCache;
+use crate::map_poller::{decode, encode};
 
 /// Installs the map from the request, unless this node or a peer already has a map, which then takes
 /// precedence. Idempotent.
@@ -18,48 +18,53 @@ use crate::known_map::KnownMap;
 /// - `FAILED_PRECONDITION` if the map belongs to another cluster or does not list this node.
 /// - `UNAVAILABLE` if a peer is unreachable, because that peer might have a map.
 pub(crate) async fn bootstrap(
-    host: &Host,
-    known: &KnownMap,
+    ctx: &NodeContext,
+    cache: &MapCache,
     context: CallContext,
     request: BootstrapRequest,
 ) -> Result<BootstrapResponse, Status> {
-    let given = decode(&request.map)?.ok_or_else(|| status::invalid("map", "must not be empty"))?;
-    if host.identity.role != Role::MessageId {
-        let what = format!("this is a {} node: only message-id nodes can initialize a cluster", host.identity.role);
-        return Err(refused(what));
+    let proposed = decode(&request.map)?.ok_or_else(|| status::invalid("map", "must not be empty"))?;
+    if ctx.identity.role != Role::MessageId {
+        let message =
+            format!("this is a {} node: only message-id nodes can initialize a cluster", ctx.identity.role);
+        return Err(rejected(message));
     }
-    let here = known.get();
-    if here.version == 0 {
-        if given.node(host.identity.node).is_none() {
-            return Err(refused(format!("the map does not name this node, {}", host.identity.node)));
+    let local = cache.get();
+    if local.version == 0 {
+        if proposed.node(ctx.identity.node).is_none() {
+            return Err(rejected(format!("the map does not name this node, {}", ctx.identity.node)));
         }
-        let peers = peers_map(host, &given, &context).await?;
-        known.offer(peers.unwrap_or(given.clone())).await.map_err(refused)?;
+        let peers = newest_peer_map(ctx, &proposed, &context).await?;
+        cache.offer(peers.unwrap_or(proposed.clone())).await.map_err(rejected)?;
     }
-    let in_force = known.get();
-    if in_force.cluster != given.cluster {
-        return Err(refused(format!("this node belongs to cluster {}", in_force.cluster)));
+    let current = cache.get();
+    if current.cluster != proposed.cluster {
+        return Err(rejected(format!("this node belongs to cluster {}", current.cluster)));
     }
-    Ok(BootstrapResponse { map: encode(&in_force).into() })
+    Ok(BootstrapResponse { map: encode(&current).into() })
 }
 
 /// Returns the newest map that any other message-id node has.
-async fn peers_map(
-    host: &Host,
-    given: &ClusterMap,
+async fn newest_peer_map(
+    ctx: &NodeContext,
+    proposed: &ClusterMap,
     context: &CallContext,
 ) -> Result<Option<ClusterMap>, Status> {
-    let others = given.nodes_of(Role::MessageId).filter(|node| node.id != host.identity.node);
-    let known = try_join_all(others.map(|node| map_of(host, node, context))).await?;
-    Ok(known.into_iter().flatten().max_by_key(|map| map.version))
+    let others = proposed.nodes_of(Role::MessageId).filter(|node| node.id != ctx.identity.node);
+    let maps = try_join_all(others.map(|node| fetch_map(ctx, node, context))).await?;
+    Ok(maps.into_iter().flatten().max_by_key(|map| map.version))
 }
 
-async fn map_of(host: &Host, node: &Node, context: &CallContext) -> Result<Option<ClusterMap>, Status> {
-    let peer = Peer::new(node.address.as_str(), Class::Calls);
-    let answer =
-        host.network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), context.onward()).await;
-    match answer {
-        Ok(answer) => decode(&answer.map),
+async fn fetch_map(
+    ctx: &NodeContext,
+    node: &Node,
+    context: &CallContext,
+) -> Result<Option<ClusterMap>, Status> {
+    let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+    let response =
+        ctx.network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), context.downstream()).await;
+    match response {
+        Ok(response) => decode(&response.map),
         Err(error) => {
             let why = format!("{} is unreachable: {}", node.name, error.message());
             Err(status::unavailable(reason::UNREACHABLE, why))
@@ -67,6 +72,6 @@ async fn map_of(host: &Host, node: &Node, context: &CallContext) -> Result<Optio
     }
 }
 
-fn refused(why: impl std::fmt::Display) -> Status {
+fn rejected(why: impl std::fmt::Display) -> Status {
     status::failed_precondition("CLUSTER", why.to_string())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::{CallOptions, Class, Network, Peer, Process};
+use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::Backoff;
 use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
 use trunkline_wire::internal::{
@@ -19,16 +19,16 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Code, Status};
 
-use crate::follow_map::{decode, encode};
-use crate::map_file::{FirstNode, MapFile};
-use crate::refusal::Refusal;
+use crate::map_file::{MapFile, NodeEntry};
+use crate::map_poller::{decode, encode};
+use crate::startup_error::StartupError;
 
 /// Timeout of one call to one node. Calls are retried until the overall deadline.
-const QUESTION: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A client that initializes a cluster or adds datacenters to it.
 #[derive(Clone, Debug)]
-pub struct Founder {
+pub struct Bootstrapper {
     /// The network over which nodes are called.
     pub network: Network,
     /// The source of randomness for retry backoff.
@@ -37,17 +37,17 @@ pub struct Founder {
     pub deadline: Instant,
 }
 
-impl Founder {
+impl Bootstrapper {
     /// Like [`Bootstrapper::ensure_cluster`], but fails if the cluster exists already and differs from
     /// `file`.
     ///
     /// # Errors
     /// Fails if `file` differs from the cluster, or for any reason that `ensure_cluster` fails.
-    pub async fn init(&self, file: &MapFile) -> Result<ClusterMap, Refusal> {
-        let map = self.found(file).await?;
+    pub async fn init(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
+        let map = self.ensure_cluster(file).await?;
         if let Some(new) = file.datacenters.iter().find(|listed| map.datacenter(&listed.name).is_none()) {
             let name = &new.name;
-            return Err(Refusal::new(format!(
+            return Err(StartupError::new(format!(
                 "the cluster exists without {name}; use `trunkline cluster add`"
             )));
         }
@@ -60,27 +60,27 @@ impl Founder {
     /// # Errors
     /// Fails if a node does not match `file`, belongs to another cluster, or is unreachable until the
     /// deadline.
-    pub async fn found(&self, file: &MapFile) -> Result<ClusterMap, Refusal> {
-        let map = match self.known_map(file).await? {
+    pub async fn ensure_cluster(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
+        let map = match self.existing_map(file).await? {
             Some(map) => map,
             None => self.first_map(file, ClusterId(0)).await?,
         };
-        let founders: Vec<&Node> = map.nodes_of(Role::MessageId).collect();
-        for outcome in join_all(founders.iter().map(|node| self.bootstrap(node, &map))).await {
+        let voters: Vec<&Node> = map.nodes_of(Role::MessageId).collect();
+        for outcome in join_all(voters.iter().map(|node| self.bootstrap(node, &map))).await {
             outcome?;
         }
-        self.committed(&founders).await?;
+        self.wait_for_commit(&voters).await?;
         Ok(map)
     }
 
     /// Returns the newest map that any message-id node in `file` already has.
-    async fn known_map(&self, file: &MapFile) -> Result<Option<ClusterMap>, Refusal> {
-        let founders = file.nodes.iter().filter(|node| node.role == Role::MessageId);
-        let known = join_all(founders.map(|node| self.map_of(node))).await;
-        let known: Result<Vec<_>, _> = known.into_iter().collect();
-        let newest = known?.into_iter().flatten().max_by_key(|map| map.version);
+    async fn existing_map(&self, file: &MapFile) -> Result<Option<ClusterMap>, StartupError> {
+        let voters = file.nodes.iter().filter(|node| node.role == Role::MessageId);
+        let maps = join_all(voters.map(|node| self.fetch_map(node))).await;
+        let maps: Result<Vec<_>, _> = maps.into_iter().collect();
+        let newest = maps?.into_iter().flatten().max_by_key(|map| map.version);
         match newest {
-            Some(map) if map.name != file.name => Err(Refusal::new(format!(
+            Some(map) if map.name != file.name => Err(StartupError::new(format!(
                 "these nodes belong to cluster {:?}, not to {:?}",
                 map.name, file.name
             ))),
@@ -88,68 +88,75 @@ impl Founder {
         }
     }
 
-    async fn map_of(&self, node: &FirstNode) -> Result<Option<ClusterMap>, Refusal> {
-        let ask = async |options| {
-            let peer = Peer::new(node.address.as_str(), Class::Calls);
-            let answer =
+    async fn fetch_map(&self, node: &NodeEntry) -> Result<Option<ClusterMap>, StartupError> {
+        let call = async |options| {
+            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+            let response =
                 self.network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), options).await?;
-            decode(&answer.map)
+            decode(&response.map)
         };
-        self.insist(&node.name, &node.address, ask).await
+        self.retry(&node.name, &node.address, call).await
     }
 
     /// Collects the node IDs and builds version 1 of the map. Fails if a node belongs to a cluster other than
     /// `cluster`.
-    async fn first_map(&self, file: &MapFile, cluster: ClusterId) -> Result<ClusterMap, Refusal> {
+    async fn first_map(&self, file: &MapFile, cluster: ClusterId) -> Result<ClusterMap, StartupError> {
         let identified =
             join_all(file.nodes.iter().map(|node| self.identify(node, &file.name, cluster))).await;
-        let ids: Result<Vec<NodeId>, Refusal> = identified.into_iter().collect();
+        let ids: Result<Vec<NodeId>, StartupError> = identified.into_iter().collect();
         let map = file.map(&ids?);
         map.validate()?;
         Ok(map)
     }
 
-    async fn identify(&self, node: &FirstNode, name: &str, cluster: ClusterId) -> Result<NodeId, Refusal> {
-        let ask = async |options| {
-            let peer = Peer::new(node.address.as_str(), Class::Calls);
+    async fn identify(
+        &self,
+        node: &NodeEntry,
+        name: &str,
+        cluster: ClusterId,
+    ) -> Result<NodeId, StartupError> {
+        let call = async |options| {
+            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
             self.network.call(&peer, node_service::IDENTIFY, &IdentifyRequest {}, options).await
         };
-        let said = self.insist(&node.name, &node.address, ask).await?;
-        fits(node, name, &said)?;
-        if said.cluster != 0 && said.cluster != cluster.0 {
-            let (other, address) = (ClusterId(said.cluster), &node.address);
-            let what = format!("{} ({address}): it belongs to cluster {other}", node.name);
-            return Err(Refusal::new(format!("{what}: empty its data directory to reuse it as a new node")));
+        let identity = self.retry(&node.name, &node.address, call).await?;
+        check_identity(node, name, &identity)?;
+        if identity.cluster != 0 && identity.cluster != cluster.0 {
+            let (other, address) = (ClusterId(identity.cluster), &node.address);
+            let label = format!("{} ({address}): it belongs to cluster {other}", node.name);
+            return Err(StartupError::new(format!(
+                "{label}: empty its data directory to reuse it as a new node"
+            )));
         }
-        Ok(NodeId(said.node))
+        Ok(NodeId(identity.node))
     }
 
-    async fn bootstrap(&self, node: &Node, map: &ClusterMap) -> Result<(), Refusal> {
+    async fn bootstrap(&self, node: &Node, map: &ClusterMap) -> Result<(), StartupError> {
         let request = BootstrapRequest { map: encode(map).into() };
-        let ask = async |options| {
-            let peer = Peer::new(node.address.as_str(), Class::Calls);
+        let call = async |options| {
+            let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
             self.network.call(&peer, node_service::BOOTSTRAP, &request, options).await
         };
-        self.insist(&node.name, &node.address, ask).await.map(|_| ())
+        self.retry(&node.name, &node.address, call).await.map(|_| ())
     }
 
     /// Waits until any of the given nodes reports that group 0 has committed a map.
-    async fn committed(&self, founders: &[&Node]) -> Result<(), Refusal> {
+    async fn wait_for_commit(&self, voters: &[&Node]) -> Result<(), StartupError> {
         let mut backoff = self.backoff();
         loop {
-            let asked = founders.iter().map(|node| async {
-                let peer = Peer::new(node.address.as_str(), Class::Calls);
-                let answer = self
+            let calls = voters.iter().map(|node| async {
+                let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
+                let response = self
                     .network
-                    .call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, self.question())
+                    .call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, self.call_options())
                     .await;
-                answer.is_ok_and(|status| status.map_committed > 0)
+                response.is_ok_and(|status| status.map_committed > 0)
             });
-            if join_all(asked).await.contains(&true) {
+            if join_all(calls).await.contains(&true) {
                 return Ok(());
             }
             self.pause(&mut backoff).await.map_err(|()| {
-                Refusal::new(
+                StartupError::new(
                     "all message-id nodes received the map, but did not commit it in time; check that a majority \
  of them is running, then repeat this command",
                 )
@@ -158,28 +165,28 @@ impl Founder {
     }
 
     /// Retries a call until it succeeds, fails permanently, or the deadline passes.
-    async fn insist<T>(
+    async fn retry<T>(
         &self,
         name: &str,
         address: &str,
-        ask: impl AsyncFn(CallOptions) -> Result<T, Status>,
-    ) -> Result<T, Refusal> {
+        call: impl AsyncFn(CallOptions) -> Result<T, Status>,
+    ) -> Result<T, StartupError> {
         let mut backoff = self.backoff();
         loop {
-            let error = match ask(self.question()).await {
-                Ok(answer) => return Ok(answer),
+            let error = match call(self.call_options()).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let refusal = Refusal::new(format!("{name} ({address}): {}", error.message()));
+            let failure = StartupError::new(format!("{name} ({address}): {}", error.message()));
             if !matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {
-                return Err(refusal);
+                return Err(failure);
             }
-            self.pause(&mut backoff).await.map_err(|()| refusal)?;
+            self.pause(&mut backoff).await.map_err(|()| failure)?;
         }
     }
 
-    fn question(&self) -> CallOptions {
-        CallOptions::until(self.deadline.min(Instant::now() + QUESTION))
+    fn call_options(&self) -> CallOptions {
+        CallOptions::until(self.deadline.min(Instant::now() + CALL_TIMEOUT))
     }
 
     fn backoff(&self) -> Backoff {
@@ -198,17 +205,17 @@ impl Founder {
 }
 
 /// Checks that the responding node has the role, datacenter and cluster name that the map file expects.
-fn fits(node: &FirstNode, cluster: &str, said: &IdentifyResponse) -> Result<(), Refusal> {
-    let told = [
-        ("role", node.role.as_str(), said.role.as_str()),
-        ("datacenter", node.datacenter.0.as_str(), said.datacenter.as_str()),
-        ("cluster", cluster, said.cluster_name.as_str()),
+fn check_identity(node: &NodeEntry, cluster: &str, identity: &IdentifyResponse) -> Result<(), StartupError> {
+    let fields = [
+        ("role", node.role.as_str(), identity.role.as_str()),
+        ("datacenter", node.datacenter.0.as_str(), identity.datacenter.as_str()),
+        ("cluster", cluster, identity.cluster_name.as_str()),
     ];
-    match told.into_iter().find(|(_, wanted, found)| wanted != found) {
+    match fields.into_iter().find(|(_, expected, found)| expected != found) {
         None => Ok(()),
-        Some((what, wanted, found)) => {
+        Some((label, expected, found)) => {
             let (name, address) = (&node.name, &node.address);
-            Err(Refusal::new(format!("{name} ({address}): its {what} is {found:?}, not {wanted:?}")))
+            Err(StartupError::new(format!("{name} ({address}): its {label} is {found:?}, not {expected:?}")))
         }
     }
 }

@@ -13,15 +13,15 @@ use trunkline_runtime::OsProcess;
 use trunkline_transport::GrpcTransport;
 use trunkline_types::DatacenterName;
 
-use crate::cluster_init::Founder;
+use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
 use crate::health::Health;
 use crate::manual::{Completions, ManPages};
 use crate::map_file::MapFile;
 use crate::probe::{self, Probe};
-use crate::refusal::{REFUSED, Refusal};
 use crate::serve::Serve;
 use crate::signals::interrupted;
+use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 
 const COMMIT: &str = env!("TRUNKLINE_BUILT_COMMIT");
 const VERSION: &str = concat!(
@@ -117,32 +117,32 @@ impl Trunkline {
             Command::Cluster(Cluster { command: ClusterCommand::Init(init) }) => init.run().await,
             Command::Cluster(Cluster { command: ClusterCommand::Add(add) }) => add.run().await,
             Command::Health(health) => health.check(&network().0).await,
-            Command::Probe(asked) => return asked.run(context()).await,
+            Command::Probe(probe_args) => return probe_args.run(context()).await,
             Command::Client(command) => return trunkline_cli::run(command, context()).await.into(),
             Command::Completions(completions) => completions.print(Self::command()),
             Command::ManPages(pages) => pages.write(Self::command()),
         };
         match outcome {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => failed(&error),
+            Err(error) => report_failure(&error),
         }
     }
 }
 
-fn failed(error: &anyhow::Error) -> ExitCode {
+fn report_failure(error: &anyhow::Error) -> ExitCode {
     eprintln!("trunkline: {error:#}");
-    if error.is::<Refusal>() { ExitCode::from(REFUSED) } else { ExitCode::FAILURE }
+    if error.is::<StartupError>() { ExitCode::from(STARTUP_ERROR_EXIT_CODE) } else { ExitCode::FAILURE }
 }
 
-fn founder(timeout: Duration) -> Founder {
+fn bootstrapper(timeout: Duration) -> Bootstrapper {
     let (network, process) = network();
-    Founder { network, process, deadline: Instant::now() + timeout }
+    Bootstrapper { network, process, deadline: Instant::now() + timeout }
 }
 
 impl Add {
     async fn run(self) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
-        let version = founder(self.timeout).add(&file).await?;
+        let version = bootstrapper(self.timeout).add(&file).await?;
         let names: Vec<&str> = file.datacenters.iter().map(|datacenter| datacenter.name.0.as_str()).collect();
         eprintln!("{} are active and hold all data as of map version {version}", names.join(", "));
         Ok(())
@@ -152,7 +152,7 @@ impl Add {
 impl Init {
     async fn run(self) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
-        let map = founder(self.timeout).init(&file).await?;
+        let map = bootstrapper(self.timeout).init(&file).await?;
         eprintln!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
         Ok(())
     }
@@ -161,7 +161,7 @@ impl Init {
 /// Returns the context for client commands, connected to the real network and standard streams.
 fn context() -> Context {
     let (network, process) = network();
-    let listening = process.clone();
+    let signal_process = process.clone();
     Context {
         network,
         process,
@@ -170,7 +170,7 @@ fn context() -> Context {
         stdin: Some(Box::new(std::io::BufReader::new(std::io::stdin()))),
         interactive: std::io::stderr().is_terminal(),
         commit: COMMIT,
-        interrupted: Box::new(move || interrupted(&listening)),
+        interrupted: Box::new(move || interrupted(&signal_process)),
     }
 }
 

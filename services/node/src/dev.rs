@@ -16,32 +16,32 @@ use tokio::time::{Instant, sleep};
 use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_transport::{GrpcTransport, Neighbors};
+use trunkline_transport::{GrpcTransport, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName};
 
-use self::embedded::{Embedded, Handle};
-use self::layout::{CLUSTER, Distance, Layout};
-use crate::admin::{Admin, Controls, Known, Subject};
-use crate::cluster_init::Founder;
-use crate::follow_map::Follower;
-use crate::front::Front;
-use crate::known_map::KnownMap;
+use self::embedded::{EmbeddedControls, EmbeddedNodes};
+use self::layout::{CLUSTER, Layout, WanLatency};
+use crate::admin::{AdminListener, AdminState, NodeControls, NodeInfo};
+use crate::client_listener::ClientListener;
+use crate::cluster_init::Bootstrapper;
+use crate::map_cache::MapCache;
+use crate::map_poller::MapPoller;
 use crate::metrics::Metrics;
-use crate::node::Surroundings;
+use crate::node::Environment;
 use crate::options::Options;
-use crate::refusal::Refusal;
 use crate::signals::Signals;
+use crate::startup_error::StartupError;
 
 /// Development stores are small, so they reclaim the disk space of trimmed messages frequently.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(5);
 const BASE_PORT: u16 = 7100;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size of the recent-records cache of each of the six stores.
 const RECENT_RECORDS_BYTES: usize = 128 << 20;
 /// Size of that cache with `--small-caches`.
-const FEW_RECENT_RECORDS_BYTES: usize = 8 << 20;
+const SMALL_RECENT_RECORDS_BYTES: usize = 8 << 20;
 const SMALL_BLOCK_CACHE: ByteSize = ByteSize::mib(8);
 
 const EXAMPLES: &str = "Examples:
@@ -63,7 +63,7 @@ pub struct Dev {
     /// Simulated round-trip time between datacenters: real (33, 70 and 72 ms), none, or one value for all,
     /// such as 150ms.
     #[arg(long, default_value = "real")]
-    wan: Distance,
+    wan: WanLatency,
     /// Also run a probe in each datacenter. It shows the SLO status at / on the admin address.
     #[arg(long)]
     probe: bool,
@@ -88,26 +88,28 @@ impl Dev {
     /// Fails if a flag is invalid or a node cannot start.
     pub async fn run(self) -> anyhow::Result<()> {
         let layout =
-            Layout { base_port: self.base_port, data: self.data, distance: self.wan, has_probes: self.probe };
-        if !layout.fits() {
-            return Err(
-                Refusal::new(format!("--base-port {}: too high; the next 220 ports must also be valid", self.base_port)).into()
-            );
+            Layout { base_port: self.base_port, data: self.data, latency: self.wan, has_probes: self.probe };
+        if !layout.ports_fit() {
+            return Err(StartupError::new(format!(
+                "--base-port {}: too high; the next 220 ports must also be valid",
+                self.base_port
+            ))
+            .into());
         }
         let telemetry = trunkline_telemetry::Options {
             // Log only warnings, to keep the terminal readable.
-            log_filter: trunkline_telemetry::options::WARNINGS.to_owned(),
+            log_filter: trunkline_telemetry::options::WARNINGS_FILTER.to_owned(),
             otlp_endpoint: self.otlp_endpoint,
             ..trunkline_telemetry::Options::default()
         };
-        telemetry.validate().map_err(Refusal::new)?;
+        telemetry.validate().map_err(StartupError::new)?;
         let traced = telemetry.otlp_endpoint.is_some();
         let _telemetry = trunkline_telemetry::init(&telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let mut options = options(self.small_caches, self.recent_records);
         options.storage.flushed_per_second = self.flushed_per_second.map(ByteSize);
-        options.storage.validate().map_err(Refusal::new)?;
+        options.storage.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
         crate::serve::limit_open_files(&mut options.storage, databases);
         options.probe.endpoints = layout.endpoints();
@@ -121,7 +123,7 @@ impl Dev {
             () = signals.stop() => Ok(()),
             outcome = cluster.run() => outcome,
         };
-        signals.or_at_once(cluster.stop(Instant::now() + DRAIN_TIMEOUT)).await;
+        signals.wait_or_exit(cluster.stop(Instant::now() + DRAIN_TIMEOUT)).await;
         Ok(outcome?)
     }
 }
@@ -132,7 +134,7 @@ fn options(small_caches: bool, recent_records_bytes: usize) -> Options {
     options.message_store.recent_records_bytes = recent_records_bytes.max(RECENT_RECORDS_BYTES);
     options.message_store.reclaim_interval = RECLAIM_INTERVAL;
     if small_caches {
-        options.message_store.recent_records_bytes = FEW_RECENT_RECORDS_BYTES;
+        options.message_store.recent_records_bytes = SMALL_RECENT_RECORDS_BYTES;
         options.storage.block_cache = SMALL_BLOCK_CACHE;
         options.storage.direct_reads = true;
     }
@@ -142,56 +144,59 @@ fn options(small_caches: bool, recent_records_bytes: usize) -> Options {
 /// The running nodes and listeners of the development cluster.
 struct Cluster {
     layout: Layout,
-    embedded: Arc<Embedded>,
-    fronts: Vec<Front>,
-    admins: Vec<Admin>,
+    embedded: Arc<EmbeddedNodes>,
+    client_listeners: Vec<ClientListener>,
+    admins: Vec<AdminListener>,
 }
 
 impl Cluster {
-    async fn start(layout: Layout, options: Options, traced: bool) -> Result<Self, Refusal> {
-        let surroundings = Surroundings {
+    async fn start(layout: Layout, options: Options, traced: bool) -> Result<Self, StartupError> {
+        let env = Environment {
             cluster_name: CLUSTER.to_owned(),
             seeds: layout.seeds(),
             memory: SharedMemory::new(&options.storage),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             wan: Some(Arc::new(layout.wan())),
-            neighbors: Neighbors::default(),
+            in_process: InProcessTransport::default(),
             round_trips: Some(layout.round_trips()),
             traced,
             newest_map: None,
         };
-        let (embedded, fronts) = Embedded::start(&layout, surroundings.clone()).await?;
+        let (embedded, client_listeners) = EmbeddedNodes::start(&layout, env.clone()).await?;
         let mut admins = Vec::new();
         for datacenter in layout.datacenters() {
-            let admin = open_admin(&layout, datacenter, &surroundings, &embedded).await?;
+            let admin = open_admin(&layout, datacenter, &env, &embedded).await?;
             admins.push(admin);
         }
-        Ok(Self { layout, embedded, fronts, admins })
+        Ok(Self { layout, embedded, client_listeners, admins })
     }
 
     /// Initializes the cluster if necessary, and prints the welcome text once it is ready. Returns only on
     /// failure.
-    async fn run(&self) -> Result<(), Refusal> {
-        let own = OsProcess::new(|_| ());
-        let process = own.process();
+    async fn run(&self) -> Result<(), StartupError> {
+        let os_process = OsProcess::new(|_| ());
+        let process = os_process.process();
         let deadline = Instant::now() + START_TIMEOUT;
         let network = Network::new(GrpcTransport::new(process.clone(), DatacenterName::default(), None));
-        let founder = Founder { network, process, deadline };
+        let bootstrapper = Bootstrapper { network, process, deadline };
         let file = self.layout.map_file();
-        let founding = founder.found(&file);
+        let init = bootstrapper.ensure_cluster(&file);
         // Check the start-up result first, because it explains a failure better than the bootstrapper's
         // timeout.
-        let (founded, started) = tokio::join!(founding, self.embedded.started());
-        started.and(founded.map(|_| ()))?;
+        let (initialized, started) = tokio::join!(init, self.embedded.started());
+        started.and(initialized.map(|_| ()))?;
         while !self.embedded.is_ready().await {
             if Instant::now() > deadline {
                 let unready = self.embedded.unready().await.join(", ");
-                return Err(Refusal::new(format!("not ready after {}s: {unready}", START_TIMEOUT.as_secs())));
+                return Err(StartupError::new(format!(
+                    "not ready after {}s: {unready}",
+                    START_TIMEOUT.as_secs()
+                )));
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(READY_POLL_INTERVAL).await;
         }
-        own.kill().await;
+        os_process.kill().await;
         let waiting = self.embedded.waiting().await;
         let mut stdout = std::io::stdout().lock();
         // Ignore write errors, because standard output may be closed.
@@ -203,7 +208,7 @@ impl Cluster {
     }
 
     async fn stop(self, deadline: Instant) {
-        self.embedded.stop(self.fronts, deadline).await;
+        self.embedded.stop(self.client_listeners, deadline).await;
         join_all(self.admins.into_iter().map(|admin| admin.close(Instant::now()))).await;
     }
 }
@@ -211,29 +216,29 @@ impl Cluster {
 async fn open_admin(
     layout: &Layout,
     datacenter: DatacenterName,
-    surroundings: &Surroundings,
-    embedded: &Arc<Embedded>,
-) -> Result<Admin, Refusal> {
-    let own = OsProcess::new(|_| ());
-    let process = own.process();
-    let wan = surroundings.wan.clone();
+    env: &Environment,
+    embedded: &Arc<EmbeddedNodes>,
+) -> Result<AdminListener, StartupError> {
+    let os_process = OsProcess::new(|_| ());
+    let process = os_process.process();
+    let wan = env.wan.clone();
     let network = Network::new(GrpcTransport::new(process.clone(), datacenter.clone(), wan.clone()));
-    let known = Arc::new(KnownMap::open("admin", None, CLUSTER, surroundings.round_trips.clone())?);
-    let map = known.watch();
-    let follower = Follower {
-        known,
+    let cache = Arc::new(MapCache::open("admin", None, CLUSTER, env.round_trips.clone())?);
+    let map = cache.watch();
+    let poller = MapPoller {
+        cache,
         network: network.clone(),
         process: process.clone(),
         datacenter: datacenter.clone(),
-        own: None,
-        seeds: surroundings.seeds.clone(),
+        own_address: None,
+        seeds: env.seeds.clone(),
     };
-    process.spawn("follow map", follower.follow());
-    let nodes = layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(Known::from).collect();
+    process.spawn("follow map", poller.run());
+    let nodes = layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect();
     let healthy = embedded.readiness();
-    let controls = Some(Arc::new(Handle(embedded.clone())) as Arc<dyn Controls>);
-    let metrics = surroundings.metrics.clone();
+    let controls = Some(Arc::new(EmbeddedControls(embedded.clone())) as Arc<dyn NodeControls>);
+    let metrics = env.metrics.clone();
     let address = layout.admin(&datacenter);
-    let subject = Subject { network, map, nodes, metrics, datacenter, healthy, wan, controls };
-    Ok(Admin::open(&address, subject, own).await?)
+    let state = AdminState { network, map, nodes, metrics, datacenter, healthy, wan, controls };
+    Ok(AdminListener::open(&address, state, os_process).await?)
 }

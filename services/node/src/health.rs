@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Class, Network, Peer};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_wire::method::Unary;
 
 /// The subset of the `grpc.health.v1` messages that this command needs.
@@ -58,10 +58,10 @@ impl Health {
         if self.can_drain {
             return can_drain::check(network, &self.address, options).await;
         }
-        let peer = Peer::new(self.address.as_str(), Class::Calls);
-        let answer = network.call(&peer, CHECK, &request, options).await;
-        match answer {
-            Ok(answer) if answer.status == SERVING => Ok(()),
+        let peer = Peer::new(self.address.as_str(), TrafficClass::Calls);
+        let response = network.call(&peer, CHECK, &request, options).await;
+        match response {
+            Ok(response) if response.status == SERVING => Ok(()),
             Ok(_) => anyhow::bail!("{} is not serving", self.address),
             Err(error) => anyhow::bail!("{}: {}", self.address, error.message()),
         }

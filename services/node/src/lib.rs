@@ -16,28 +16,28 @@
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;
-mod boards;
 mod bootstrap;
+mod client_listener;
 pub mod cluster_init;
 pub mod command;
 pub mod dev;
-mod follow_map;
-mod front;
 pub mod health;
-mod known_map;
 mod manual;
+mod map_cache;
 pub mod map_file;
+mod map_poller;
 mod map_voters;
 mod metrics;
 mod node;
 mod node_service;
 pub mod options;
 pub mod probe;
-pub mod refusal;
 pub mod serve;
 mod signals;
 pub mod simulated;
+pub mod startup_error;
+mod status_pages;
 mod traced;
 
 pub use command::Trunkline;
-pub use refusal::Refusal;
+pub use startup_error::StartupError;

@@ -13,7 +13,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
-    use_huge_pages_only_if_asked();
+    configure_huge_pages();
     let trunkline = Trunkline::parse();
     trunkline.runtime().block_on(trunkline.run())
 }
@@ -23,8 +23,8 @@ fn main() -> ExitCode {
 /// Huge pages save CPU time with gigabytes of caches, but freeing a chunk of a large payload leaves the rest
 /// of its huge page resident.
 #[cfg(target_os = "linux")]
-fn use_huge_pages_only_if_asked() {
-    let is_asked = std::env::var_os("MIMALLOC_ALLOW_THP").is_some_and(|value| value == "1" || value == "2");
+fn configure_huge_pages() {
+    let is_enabled = std::env::var_os("MIMALLOC_ALLOW_THP").is_some_and(|value| value == "1" || value == "2");
     // If a sandbox rejects the call, the system's setting applies.
-    let _ = rustix::thread::disable_transparent_huge_pages(!is_asked);
+    let _ = rustix::thread::disable_transparent_huge_pages(!is_enabled);
 }

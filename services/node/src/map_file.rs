@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use trunkline_types::{ClusterId, ClusterMap, Datacenter, DatacenterName, Node, NodeId, Role, hash64};
 
-use crate::refusal::Refusal;
+use crate::startup_error::StartupError;
 
 /// A description of a cluster that identifies nodes by address, because their IDs are not known yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,13 +32,13 @@ pub struct MapFile {
     /// The datacenters and the round-trip times between them.
     pub datacenters: Vec<Datacenter>,
     /// The stateful nodes of all datacenters.
-    pub nodes: Vec<FirstNode>,
+    pub nodes: Vec<NodeEntry>,
 }
 
 /// A node as listed in the map file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub struct FirstNode {
+pub struct NodeEntry {
     /// The human-readable name, such as `nyc-store-1`.
     pub name: String,
     /// The service that the node runs. It must be a stateful role.
@@ -70,13 +70,13 @@ impl MapFile {
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed, or describes an invalid cluster.
-    pub fn read(path: &Path) -> Result<Self, Refusal> {
-        let refused = |why: &dyn std::fmt::Display| Refusal::new(format!("{}: {why}", path.display()));
-        let text = std::fs::read_to_string(path).map_err(|error| refused(&error))?;
-        let file: Self = toml::from_str(&text).map_err(|error| refused(&first_line(&error)))?;
+    pub fn read(path: &Path) -> Result<Self, StartupError> {
+        let invalid = |why: &dyn std::fmt::Display| StartupError::new(format!("{}: {why}", path.display()));
+        let text = std::fs::read_to_string(path).map_err(|error| invalid(&error))?;
+        let file: Self = toml::from_str(&text).map_err(|error| invalid(&first_line(&error)))?;
         // Validate with placeholder IDs, so that mistakes are reported before any node is contacted.
         let ids: Vec<NodeId> = (1..).map(NodeId).take(file.nodes.len()).collect();
-        file.map(&ids).validate().map_err(|error| refused(&error))?;
+        file.map(&ids).validate().map_err(|error| invalid(&error))?;
         Ok(file)
     }
 
@@ -107,8 +107,8 @@ impl MapFile {
             replacing: None,
             replaced: Vec::new(),
         };
-        let named: Vec<u8> = map.nodes.iter().flat_map(|node| node.id.0.to_be_bytes()).collect();
-        map.cluster = ClusterId(hash64(&[self.name.as_bytes(), &named].concat()).max(1));
+        let id_bytes: Vec<u8> = map.nodes.iter().flat_map(|node| node.id.0.to_be_bytes()).collect();
+        map.cluster = ClusterId(hash64(&[self.name.as_bytes(), &id_bytes].concat()).max(1));
         map
     }
 }
@@ -116,8 +116,12 @@ impl MapFile {
 /// Reduces a multi-line TOML error to its position and message.
 fn first_line(error: &toml::de::Error) -> String {
     let text = error.to_string();
-    let place = text.lines().next().unwrap_or_default();
-    if place.contains(error.message()) { place.to_owned() } else { format!("{place}: {}", error.message()) }
+    let position = text.lines().next().unwrap_or_default();
+    if position.contains(error.message()) {
+        position.to_owned()
+    } else {
+        format!("{position}: {}", error.message())
+    }
 }
 
 #[cfg(test)]
@@ -134,7 +138,7 @@ mod tests {
             { name = "c", role = "message-store", datacenter = "nyc", address = "127.0.0.1:3" },
         ]"#;
 
-    fn read(text: &str) -> Result<MapFile, Refusal> {
+    fn read(text: &str) -> Result<MapFile, StartupError> {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let path = folder.path().join("map.toml");
         std::fs::write(&path, text).expect("written");
@@ -142,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_nodes_make_the_same_cluster() {
+    fn cluster_id_is_deterministic() {
         let file = read(ONE).expect("valid");
         let ids = [NodeId(1), NodeId(2), NodeId(3)];
         assert_eq!(file.map(&ids), file.map(&ids));
@@ -151,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_work_is_refused_in_one_line() {
-        for (change, word) in [
+    fn invalid_file_gives_one_line_error() {
+        for (change, expected) in [
             (("name = \"one\"", "names = \"one\""), "unknown field `names`"),
             (("role = \"message-store\"", "role = \"push\""), "push"),
             (
@@ -164,9 +168,9 @@ mod tests {
             ),
             (("replicas-per-datacenter = 1", "replicas-per-datacenter = 0"), "replicas-per-datacenter"),
         ] {
-            let refusal = read(&ONE.replace(change.0, change.1)).expect_err("refused").to_string();
-            assert!(refusal.contains("map.toml") && refusal.contains(word), "{refusal}");
-            assert!(!refusal.contains('\n'));
+            let error = read(&ONE.replace(change.0, change.1)).expect_err("refused").to_string();
+            assert!(error.contains("map.toml") && error.contains(expected), "{error}");
+            assert!(!error.contains('\n'));
         }
     }
 }

@@ -7,14 +7,14 @@ use std::sync::{Mutex, PoisonError};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
-use crate::boards::Boards;
+use crate::status_pages::StatusPages;
 
 /// One Prometheus registry per node. A node's registry is removed when it stops.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     registries: Mutex<BTreeMap<String, Registry>>,
     /// The nodes' status pages, which are removed together with their registries.
-    pub(crate) boards: Boards,
+    pub(crate) status_pages: StatusPages,
 }
 
 impl Metrics {
@@ -23,14 +23,14 @@ impl Metrics {
     }
 
     pub(crate) fn remove(&self, node: &str) {
-        self.boards.remove(node);
+        self.status_pages.remove(node);
         self.registries.lock().unwrap_or_else(PoisonError::into_inner).remove(node);
     }
 
     /// Encodes all registries, plus the process-wide metrics in `extra`, as OpenMetrics text.
-    pub(crate) fn text(&self, more: Registry) -> String {
+    pub(crate) fn text(&self, extra: Registry) -> String {
         let registries = self.registries.lock().unwrap_or_else(PoisonError::into_inner);
-        let texts = registries.values().chain([&more]).filter_map(|registry| {
+        let texts = registries.values().chain([&extra]).filter_map(|registry| {
             let mut text = String::new();
             encode(&mut text, registry).ok().map(|()| text)
         });
@@ -50,7 +50,7 @@ fn merge(texts: impl Iterator<Item = String>) -> String {
                     name.clone_into(&mut family);
                 }
                 let (header, _) = families.entry(family.clone()).or_default();
-                if !header.lines().any(|known| known == line) {
+                if !header.lines().any(|existing| existing == line) {
                     let _ = writeln!(header, "{line}");
                 }
             } else {
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_of_several_nodes_stands_once() {
+    fn families_are_merged_across_nodes() {
         let metrics = Metrics::default();
         for (node, count) in [("a", 1), ("b", 2)] {
             let labels = [("node".into(), node.into())];

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use trunkline_transport::ClientOptions;
 use trunkline_types::ByteSize;
-use trunkline_types::limits::{LISTENER_KEEPALIVE_TIMEOUT, SILENCE_MAX};
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, LISTENER_KEEPALIVE_TIMEOUT};
 
 /// The options of each service and of the components that a process shares.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -63,14 +63,16 @@ pub struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { failure: SILENCE_MAX }
+        Self { failure: DEFAULT_FAILURE_TIMEOUT }
     }
 }
 
 impl Timeouts {
     fn validate(&self) -> Result<(), String> {
-        if !(SILENCE_MAX..=LISTENER_KEEPALIVE_TIMEOUT).contains(&self.failure) {
-            return Err(format!("failure: must be from {SILENCE_MAX:?} to {LISTENER_KEEPALIVE_TIMEOUT:?}"));
+        if !(DEFAULT_FAILURE_TIMEOUT..=LISTENER_KEEPALIVE_TIMEOUT).contains(&self.failure) {
+            return Err(format!(
+                "failure: must be from {DEFAULT_FAILURE_TIMEOUT:?} to {LISTENER_KEEPALIVE_TIMEOUT:?}"
+            ));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use trunkline_cli::{Admin, Connection, Context, Exit};
-use trunkline_probe::{Run, Summary, Verdict};
+use trunkline_probe::{ProbeRun, Summary, Verdict};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline probe                          # five minutes; one minute is enough to find severe problems
@@ -38,31 +38,31 @@ impl Probe {
     /// Runs the probe and prints its summary. If the measurement fails, prints the reason to standard error.
     pub(crate) async fn run(self, mut context: Context) -> ExitCode {
         let Self { duration, large, connection, admin } = self;
-        let endpoints = match connection.chosen() {
+        let endpoints = match connection.selected_endpoints() {
             Ok(endpoints) => endpoints,
             Err(why) => {
                 eprintln!("trunkline: {why}");
                 return Exit::Usage.into();
             }
         };
-        let run = Run {
+        let run = ProbeRun {
             network: context.network.clone(),
             process: context.process.clone(),
-            admin: admin.of(&connection),
+            admin: admin.addresses_for(&connection),
             endpoints,
             duration,
             large,
-            bar: context.bar(duration),
+            bar: context.progress_bar(duration),
         };
-        match run.until((context.interrupted)()).await {
+        match run.run_until((context.interrupted)()).await {
             Ok(summary) => {
                 // If standard output is closed, the exit code still reports the result.
                 let _ = print(&mut context, &summary, connection.json);
-                code(summary.verdict())
+                exit_code(summary.verdict())
             }
             Err(why) => {
                 eprintln!("trunkline: nothing could be measured: {}", why.message());
-                code(Verdict::NotMeasured)
+                exit_code(Verdict::NotMeasured)
             }
         }
     }
@@ -74,10 +74,10 @@ fn print(context: &mut Context, summary: &Summary, json: bool) -> std::io::Resul
     context.stdout.flush()
 }
 
-fn code(verdict: Verdict) -> ExitCode {
+fn exit_code(verdict: Verdict) -> ExitCode {
     ExitCode::from(match verdict {
-        Verdict::Kept => 0,
-        Verdict::Broken => 1,
+        Verdict::Met => 0,
+        Verdict::Violated => 1,
         Verdict::NotMeasured => 2,
     })
 }

@@ -11,19 +11,19 @@ use tokio::time::Instant;
 use trunkline_ports::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_transport::{GrpcTransport, Neighbors, raise_open_files_limit};
+use trunkline_transport::{GrpcTransport, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
 pub use self::config::Config;
 use self::config::serves_clients;
-use crate::admin::{Admin, Known, Subject};
-use crate::follow_map::Follower;
-use crate::front::Front;
-use crate::known_map::KnownMap;
+use crate::admin::{AdminListener, AdminState, NodeInfo};
+use crate::client_listener::ClientListener;
+use crate::map_cache::MapCache;
+use crate::map_poller::MapPoller;
 use crate::metrics::Metrics;
-use crate::node::{Node, Surroundings, stop_all};
-use crate::refusal::{Kind, Refusal};
+use crate::node::{Environment, Node, stop_all};
 use crate::signals::Signals;
+use crate::startup_error::{Kind, StartupError};
 
 /// Run one or more roles of a datacenter: push, pop, message-id, subscription-position, message-store, probe.
 #[derive(Clone, Debug, Args)]
@@ -53,7 +53,7 @@ impl Serve {
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Process::start(&config, &self.roles) => process,
+            process = Server::start(&config, &self.roles) => process,
         };
         let process = match process {
             // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
@@ -70,59 +70,60 @@ impl Serve {
             refusal = process.failed() => Err(refusal),
         };
         tracing::info!("stopping");
-        signals.or_at_once(process.stop(Instant::now() + config.node.drain_timeout)).await;
+        signals.wait_or_exit(process.stop(Instant::now() + config.node.drain_timeout)).await;
         outcome.map_err(exit_error)
     }
 }
 
 /// Converts a transient start-up error into a plain error, because supervisors retry exit code 1 but not exit
 /// code 2.
-fn exit_error(refusal: Refusal) -> anyhow::Error {
+fn exit_error(refusal: StartupError) -> anyhow::Error {
     if refusal.kind() == Kind::Transient { anyhow::anyhow!("{refusal}") } else { refusal.into() }
 }
 
 /// The running nodes and listeners of this process.
-struct Process {
+struct Server {
     nodes: Vec<Node>,
-    front: Option<Front>,
-    admin: Admin,
+    client_listener: Option<ClientListener>,
+    admin: AdminListener,
 }
 
-impl Process {
-    async fn start(config: &Config, roles: &[Role]) -> Result<Self, Refusal> {
+impl Server {
+    async fn start(config: &Config, roles: &[Role]) -> Result<Self, StartupError> {
         let mut options = config.options();
         let databases = roles.iter().filter(|role| role.is_stateful()).count();
         limit_open_files(&mut options.storage, databases);
-        let surroundings = Surroundings {
+        let env = Environment {
             cluster_name: config.cluster.name.clone(),
             seeds: config.cluster.seeds.clone(),
             memory: SharedMemory::new(&options.storage),
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             wan: None,
-            neighbors: Neighbors::default(),
+            in_process: InProcessTransport::default(),
             round_trips: None,
             traced: config.telemetry.otlp_endpoint.is_some(),
             newest_map: None,
         };
-        let front = open_front(config, roles, &surroundings).await?;
+        let client_listener = open_client_listener(config, roles, &env).await?;
         let starts = roles.iter().map(|role| {
-            let parts = front.as_ref().filter(|_| role.serves_clients()).map(Front::parts);
-            Node::start(config.plan(*role, roles.len() == 1), &surroundings, parts)
+            let routes =
+                client_listener.as_ref().filter(|_| role.serves_clients()).map(ClientListener::client_routes);
+            Node::start(config.node_spec(*role, roles.len() == 1), &env, routes)
         });
-        let nodes: Result<Vec<Node>, Refusal> = join_all(starts).await.into_iter().collect();
+        let nodes: Result<Vec<Node>, StartupError> = join_all(starts).await.into_iter().collect();
         let nodes = nodes?;
-        let admin = open_admin(config, &surroundings, &nodes).await?;
-        Ok(Self { nodes, front, admin })
+        let admin = open_admin(config, &env, &nodes).await?;
+        Ok(Self { nodes, client_listener, admin })
     }
 
     /// Resolves with the error if any service fails to start. Otherwise never resolves.
-    async fn failed(&self) -> Refusal {
+    async fn failed(&self) -> StartupError {
         select_all(self.nodes.iter().map(|node| Box::pin(node.failed()))).await.0
     }
 
     async fn stop(self, deadline: Instant) {
-        stop_all(self.front.into_iter().collect(), self.nodes, deadline).await;
+        stop_all(self.client_listener.into_iter().collect(), self.nodes, deadline).await;
         self.admin.close(Instant::now()).await;
     }
 }
@@ -147,50 +148,61 @@ pub(crate) fn limit_open_files(storage: &mut trunkline_storage::Options, databas
     }
 }
 
-async fn open_front(
+async fn open_client_listener(
     config: &Config,
     roles: &[Role],
-    shared: &Surroundings,
-) -> Result<Option<Front>, Refusal> {
+    shared: &Environment,
+) -> Result<Option<ClientListener>, StartupError> {
     if !serves_clients(roles) {
         return Ok(None);
     }
     let roles = roles.iter().copied().filter(|role| role.serves_clients()).collect();
     Ok(Some(
-        Front::open(&config.listen.clients, roles, &config.node.datacenter, shared, OsProcess::new(|_| ()))
-            .await?,
+        ClientListener::open(
+            &config.listen.clients,
+            roles,
+            &config.node.datacenter,
+            shared,
+            OsProcess::new(|_| ()),
+        )
+        .await?,
     ))
 }
 
-async fn open_admin(config: &Config, shared: &Surroundings, nodes: &[Node]) -> Result<Admin, Refusal> {
-    let own = OsProcess::new(|_| ());
-    let process = own.process();
+async fn open_admin(
+    config: &Config,
+    shared: &Environment,
+    nodes: &[Node],
+) -> Result<AdminListener, StartupError> {
+    let os_process = OsProcess::new(|_| ());
+    let process = os_process.process();
     let datacenter = DatacenterName(config.node.datacenter.clone());
     let network = Network::new(GrpcTransport::new(process.clone(), datacenter.clone(), None));
-    let known = Arc::new(KnownMap::open("admin", None, &shared.cluster_name, None)?);
-    let map = known.watch();
+    let cache = Arc::new(MapCache::open("admin", None, &shared.cluster_name, None)?);
+    let map = cache.watch();
     // This process's own nodes are also sources of the map.
-    let here: Vec<Known> = nodes.iter().map(Known::from).collect();
-    let seeds = here.iter().map(|node| node.address.clone()).chain(shared.seeds.iter().cloned()).collect();
-    let follower = Follower {
-        known,
+    let local_nodes: Vec<NodeInfo> = nodes.iter().map(NodeInfo::from).collect();
+    let seeds =
+        local_nodes.iter().map(|node| node.address.clone()).chain(shared.seeds.iter().cloned()).collect();
+    let poller = MapPoller {
+        cache,
         network: network.clone(),
         process: process.clone(),
         datacenter: datacenter.clone(),
-        own: None,
+        own_address: None,
         seeds,
     };
-    process.spawn("follow map", follower.follow());
+    process.spawn("follow map", poller.run());
     let readiness: Vec<_> = nodes.iter().map(Node::readiness).collect();
-    let subject = Subject {
+    let state = AdminState {
         network,
         map,
-        nodes: here.into(),
+        nodes: local_nodes.into(),
         metrics: shared.metrics.clone(),
         datacenter,
         healthy: Arc::new(move || readiness.iter().all(|ready| ready())),
         wan: None,
         controls: None,
     };
-    Ok(Admin::open(&config.listen.admin, subject, own).await?)
+    Ok(AdminListener::open(&config.listen.admin, state, os_process).await?)
 }

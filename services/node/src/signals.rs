@@ -18,7 +18,7 @@ const TERMINATE_GRACE: Duration = Duration::from_secs(5);
 /// immediately, even if the command is blocked in a write.
 pub(crate) fn interrupted(process: &Process) -> BoxFuture<'static, ()> {
     let mut signals = Signals::listen();
-    let (told, first) = oneshot::channel();
+    let (notify, first) = oneshot::channel();
     process.spawn("interrupt", async move {
         let grace = tokio::select! {
             biased;
@@ -26,7 +26,7 @@ pub(crate) fn interrupted(process: &Process) -> BoxFuture<'static, ()> {
             _ = signals.terminate.recv() => TERMINATE_GRACE,
         };
         // The command may have ended meanwhile.
-        let _ = told.send(());
+        let _ = notify.send(());
         let _ = tokio::time::timeout(grace, signals.stop()).await;
         std::process::exit(INTERRUPTED);
     });
@@ -61,10 +61,10 @@ impl Signals {
     }
 
     /// Waits for a graceful shutdown, but exits immediately on another signal.
-    pub(crate) async fn or_at_once(&mut self, end: impl Future<Output = ()>) {
+    pub(crate) async fn wait_or_exit(&mut self, shutdown: impl Future<Output = ()>) {
         tokio::select! {
             biased;
-            () = end => (),
+            () = shutdown => (),
             // `std::process::exit` would destroy state that RocksDB's threads still use, and they would
             // abort.
             () = self.stop() => signal_hook::low_level::exit(INTERRUPTED),

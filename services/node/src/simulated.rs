@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_ports::{Host, Router};
+use trunkline_ports::{NodeContext, Router};
 use trunkline_transport::Wan;
 
-use crate::admin::{self, Subject};
-use crate::known_map::KnownMap;
+use crate::admin::{self, AdminState};
+use crate::map_cache::MapCache;
 use crate::node_service;
-use crate::refusal::Refusal;
+use crate::startup_error::StartupError;
 
 /// Returns the handlers of both services for a node of the cluster `cluster_name`.
 ///
@@ -18,17 +18,17 @@ use crate::refusal::Refusal;
 ///
 /// # Errors
 /// Fails if the context's map is invalid or has another cluster name.
-pub async fn router(host: &Host, cluster_name: &str) -> Result<Router, Refusal> {
-    let map = host.map();
-    let known = Arc::new(KnownMap::open(&host.identity.name, None, cluster_name, None)?);
+pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, StartupError> {
+    let map = ctx.map();
+    let cache = Arc::new(MapCache::open(&ctx.identity.name, None, cluster_name, None)?);
     if map.version > 0 {
-        known.offer((*map).clone()).await?;
+        cache.offer((*map).clone()).await?;
     }
-    let datacenter = host.identity.datacenter.clone();
+    let datacenter = ctx.identity.datacenter.clone();
     let links = map.datacenters.iter().map(|other| (datacenter.clone(), other.name.clone(), Duration::ZERO));
-    let subject = Subject {
-        network: host.network.clone(),
-        map: host.map.clone(),
+    let state = AdminState {
+        network: ctx.network.clone(),
+        map: ctx.map.clone(),
         nodes: Arc::new([]),
         metrics: Arc::default(),
         wan: Some(Arc::new(Wan::new(links, None))),
@@ -36,6 +36,6 @@ pub async fn router(host: &Host, cluster_name: &str) -> Result<Router, Refusal> 
         healthy: Arc::new(|| true),
         controls: None,
     };
-    let own = node_service::router(host, &known, cluster_name, Arc::new(Default::default));
-    Ok(own.merge(admin::router(subject)))
+    let node_routes = node_service::router(ctx, &cache, cluster_name, Arc::new(Default::default));
+    Ok(node_routes.merge(admin::router(state)))
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use tracing::{Instrument as _, Span};
 use trunkline_ports::{CallContext, Handler, Router};
-use trunkline_telemetry::{Beginning, current_traceparent, span_from};
+use trunkline_telemetry::{MissingParent, current_traceparent, server_span};
 
 /// Wraps every handler of `router` in a span. The handler receives that span's traceparent and propagates it
 /// in its own calls.
-pub(crate) fn traced(router: Router, beginning: Beginning, node: &str) -> Router {
+pub(crate) fn traced(router: Router, beginning: MissingParent, node: &str) -> Router {
     let node: Arc<str> = node.into();
     router.map(|path, handler| {
         let node = node.clone();
@@ -28,8 +28,13 @@ pub(crate) fn traced(router: Router, beginning: Beginning, node: &str) -> Router
     })
 }
 
-fn enter(context: CallContext, beginning: Beginning, path: &'static str, node: &str) -> (Span, CallContext) {
-    let span = span_from(context.trace.as_deref(), beginning, path, node);
+fn enter(
+    context: CallContext,
+    beginning: MissingParent,
+    path: &'static str,
+    node: &str,
+) -> (Span, CallContext) {
+    let span = server_span(context.trace.as_deref(), beginning, path, node);
     if span.is_none() {
         return (span, context);
     }

@@ -12,31 +12,31 @@ use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 use trunkline_wire::{Status, v1};
 
-use crate::change::Change;
-use crate::dispatch::Dispatch;
+use crate::change::SubscriptionChange;
+use crate::dispatch::DispatchRouter;
 use crate::error;
-use crate::lease::dead_letter_topic;
-use crate::positions::{Attempt, Key, Positions};
-use crate::starts::Starts;
-use crate::subscriptions::public;
-use crate::topics::Topics;
-use crate::validate::Changes;
+use crate::ownership::dead_letter_topic;
+use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
+use crate::starts::StartResolver;
+use crate::subscriptions::to_public;
+use crate::topics::TopicResolver;
+use crate::validate::OptionsUpdate;
 
 /// Timeout for notifying the dispatcher. A dispatcher that misses the notification learns of the change from
 /// the change feed or its next commit.
-const TELL_PATIENCE: Duration = Duration::from_millis(500);
+const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of compare-and-set attempts while other callers change the same subscription.
 const ATTEMPTS_MAX: usize = 16;
 
 /// Handler of the calls that change an existing subscription.
-pub(crate) struct Administration {
-    pub(crate) topics: Arc<Topics>,
-    pub(crate) positions: Arc<Positions>,
-    pub(crate) starts: Arc<Starts>,
-    pub(crate) dispatch: Arc<Dispatch>,
+pub(crate) struct SubscriptionAdmin {
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) positions: Arc<PositionClient>,
+    pub(crate) starts: Arc<StartResolver>,
+    pub(crate) dispatch: Arc<DispatchRouter>,
 }
 
-impl Administration {
+impl SubscriptionAdmin {
     /// Moves the subscription to `to`. All retries of one seek must pass the same `seek_id`, so that it is
     /// applied once.
     pub(crate) async fn seek(
@@ -44,20 +44,26 @@ impl Administration {
         name: &TopicName,
         consumer: &ConsumerName,
         to: &v1::start::At,
-        number: u64,
+        seek_id: u64,
         deadline: Instant,
     ) -> Result<v1::Subscription, Status> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         let start_id = self.starts.resolve(key.topic, to, "to", deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
-            match self.positions.seek(&key, &seen, number, start_id, deadline).await? {
-                Attempt::Done((sought, deposed)) => {
-                    self.tell(&key, deposed, Change::Is(Box::new(sought.clone())), deadline).await;
-                    return Ok(public(&sought));
+            match self.positions.seek(&key, &seen, seek_id, start_id, deadline).await? {
+                ChangeOutcome::Done((after_seek, previous_dispatcher)) => {
+                    self.notify_dispatcher(
+                        &key,
+                        previous_dispatcher,
+                        SubscriptionChange::Updated(Box::new(after_seek.clone())),
+                        deadline,
+                    )
+                    .await;
+                    return Ok(to_public(&after_seek));
                 }
-                Attempt::Changed(present) => seen = *present,
-                Attempt::NotFound => return Err(error::no_subscription(name, consumer)),
+                ChangeOutcome::Conflict(current) => seen = *current,
+                ChangeOutcome::NotFound => return Err(error::no_subscription(name, consumer)),
             }
         }
         Err(error::contended())
@@ -69,23 +75,29 @@ impl Administration {
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
-        changes: &Changes,
+        changes: &OptionsUpdate,
         deadline: Instant,
     ) -> Result<v1::Subscription, Status> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let options = changes.to(&seen.options.clone().unwrap_or_default())?;
+            let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
             if let Some(to) = dead_letter_topic(&options) {
-                self.topics.wanted(&to, deadline).await?;
+                self.topics.find_or_create(&to, deadline).await?;
             }
             match self.positions.update(&key, &seen, options, deadline).await? {
-                Attempt::Done(updated) => {
+                ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
-                    self.tell(&key, dispatcher, Change::Is(Box::new(updated.clone())), deadline).await;
-                    return Ok(public(&updated));
+                    self.notify_dispatcher(
+                        &key,
+                        dispatcher,
+                        SubscriptionChange::Updated(Box::new(updated.clone())),
+                        deadline,
+                    )
+                    .await;
+                    return Ok(to_public(&updated));
                 }
-                Attempt::Changed(present) => seen = *present,
-                Attempt::NotFound => return Err(error::no_subscription(name, consumer)),
+                ChangeOutcome::Conflict(current) => seen = *current,
+                ChangeOutcome::NotFound => return Err(error::no_subscription(name, consumer)),
             }
         }
         Err(error::contended())
@@ -100,16 +112,24 @@ impl Administration {
     ) -> Result<bool, Status> {
         // Deleting a topic also deletes its subscriptions.
         let Some(topic) = self.topics.find(name, deadline).await? else { return Ok(false) };
-        let key = Key { topic, consumer: consumer.clone() };
+        let key = SubscriptionKey { topic, consumer: consumer.clone() };
         let mut seen = self.positions.find(&key, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let Some(instance) = seen.map(|seen| seen.instance) else { return Ok(false) };
-            if let Attempt::Done(deposed) = self.positions.delete(&key, instance, deadline).await? {
-                self.tell(&key, deposed, Change::Deleted(instance), deadline).await;
+            if let ChangeOutcome::Done(previous_dispatcher) =
+                self.positions.delete(&key, instance, deadline).await?
+            {
+                self.notify_dispatcher(
+                    &key,
+                    previous_dispatcher,
+                    SubscriptionChange::Deleted(instance),
+                    deadline,
+                )
+                .await;
                 return Ok(true);
             }
             // That instance no longer exists, but the subscription may have been re-created.
-            seen = self.positions.confirmed(&key, deadline).await?;
+            seen = self.positions.find_confirmed(&key, deadline).await?;
         }
         Err(error::contended())
     }
@@ -120,9 +140,12 @@ impl Administration {
         name: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
-    ) -> Result<(Key, StoredSubscription), Status> {
+    ) -> Result<(SubscriptionKey, StoredSubscription), Status> {
         let topic: Option<TopicId> = self.topics.find(name, deadline).await?;
-        let key = Key { topic: topic.ok_or_else(|| error::no_topic(name))?, consumer: consumer.clone() };
+        let key = SubscriptionKey {
+            topic: topic.ok_or_else(|| error::no_topic(name))?,
+            consumer: consumer.clone(),
+        };
         match self.positions.find(&key, deadline).await? {
             Some(stored) => Ok((key, stored)),
             None => Err(error::no_subscription(name, consumer)),
@@ -130,15 +153,21 @@ impl Administration {
     }
 
     /// Notifies the dispatcher `to` of a committed change, on a best-effort basis.
-    async fn tell(&self, key: &Key, to: Option<Dispatcher>, change: Change, deadline: Instant) {
-        let until = deadline.min(Instant::now() + TELL_PATIENCE);
-        self.dispatch.changed(key, to.as_ref(), change, until).await;
+    async fn notify_dispatcher(
+        &self,
+        key: &SubscriptionKey,
+        to: Option<Dispatcher>,
+        change: SubscriptionChange,
+        deadline: Instant,
+    ) {
+        let until = deadline.min(Instant::now() + NOTIFY_TIMEOUT);
+        self.dispatch.notify_change(key, to.as_ref(), change, until).await;
     }
 }
 
 /// Returns the non-zero ID under which the position group deduplicates a seek: the hash of the client's
 /// `seek_id`, or a random number if that is empty.
-pub(crate) fn number(seek_id: &str, random: impl FnOnce() -> u64) -> u64 {
+pub(crate) fn numeric_seek_id(seek_id: &str, random: impl FnOnce() -> u64) -> u64 {
     let number = if seek_id.is_empty() { random() } else { hash64(seek_id.as_bytes()) };
     number.max(1)
 }

@@ -8,46 +8,46 @@ use crate::reply::Reply;
 
 /// Reply channels of a worker's pending calls, by call number. A caller may cancel at any time.
 #[derive(Debug, Default)]
-pub(crate) struct Callers {
+pub(crate) struct PendingCalls {
     /// The number of the most recent call.
-    calls: u64,
+    last_number: u64,
     pops: FxHashMap<u64, oneshot::Sender<Reply<v1::PopResponse>>>,
     acks: FxHashMap<u64, oneshot::Sender<Reply<v1::AckResponse>>>,
 }
 
-impl Callers {
+impl PendingCalls {
     /// Registers a Pop and returns its call number.
-    pub(crate) fn pop(&mut self, reply: oneshot::Sender<Reply<v1::PopResponse>>) -> u64 {
-        self.calls += 1;
-        self.pops.insert(self.calls, reply);
-        self.calls
+    pub(crate) fn register_pop(&mut self, reply: oneshot::Sender<Reply<v1::PopResponse>>) -> u64 {
+        self.last_number += 1;
+        self.pops.insert(self.last_number, reply);
+        self.last_number
     }
 
     /// Registers an ack operation and returns its call number.
-    pub(crate) fn ack(&mut self, reply: oneshot::Sender<Reply<v1::AckResponse>>) -> u64 {
-        self.calls += 1;
-        self.acks.insert(self.calls, reply);
-        self.calls
+    pub(crate) fn register_ack(&mut self, reply: oneshot::Sender<Reply<v1::AckResponse>>) -> u64 {
+        self.last_number += 1;
+        self.acks.insert(self.last_number, reply);
+        self.last_number
     }
 
     /// Removes the Pops whose callers have cancelled, and returns their call numbers.
-    pub(crate) fn abandoned(&mut self) -> Vec<u64> {
+    pub(crate) fn take_cancelled(&mut self) -> Vec<u64> {
         self.pops.extract_if(|_, reply| reply.is_closed()).map(|(pop, _)| pop).collect()
     }
 
     /// Sends the reply to a Pop. Returns `false` if the caller has cancelled; `reply` is then usually not
     /// evaluated.
-    pub(crate) fn answer_pop(&mut self, pop: u64, reply: impl FnOnce() -> Reply<v1::PopResponse>) -> bool {
+    pub(crate) fn reply_to_pop(&mut self, pop: u64, reply: impl FnOnce() -> Reply<v1::PopResponse>) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.is_closed());
         caller.is_some_and(|caller| caller.send(reply()).is_ok())
     }
 
-    pub(crate) fn answer_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
+    pub(crate) fn reply_to_ack(&mut self, ack: u64, reply: Reply<v1::AckResponse>) {
         drop(self.acks.remove(&ack).map(|caller| caller.send(reply)));
     }
 
     /// Sends a final reply to every pending call.
-    pub(crate) fn dismiss(
+    pub(crate) fn reply_to_all(
         self,
         pop: impl Fn() -> Reply<v1::PopResponse>,
         ack: impl Fn() -> Reply<v1::AckResponse>,

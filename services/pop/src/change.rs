@@ -2,41 +2,41 @@
 
 use trunkline_wire::internal::{StoredSubscription, SubscriptionChangedRequest};
 
-use crate::positions::Tenure;
+use crate::positions::OwnerEpoch;
 
 /// A committed change of a subscription.
 #[derive(Clone, Debug)]
-pub(crate) enum Change {
+pub(crate) enum SubscriptionChange {
     /// The subscription's new committed state.
-    Is(Box<StoredSubscription>),
+    Updated(Box<StoredSubscription>),
     /// The subscription instance with this number was deleted.
     Deleted(u64),
 }
 
 /// The effect of a [`SubscriptionChange`] on a dispatcher.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Bearing {
+pub(crate) enum ChangeEffect {
     /// The change predates the dispatcher's epoch and is ignored.
-    Old,
+    Outdated,
     /// The dispatcher still owns the subscription, but the options may have changed.
-    Options,
+    StillOwner,
     /// The dispatcher no longer owns the subscription, because of a seek, deletion or takeover.
-    Over,
+    OwnershipLost,
 }
 
-impl Change {
+impl SubscriptionChange {
     /// Returns the effect of this change on the dispatcher that owns the subscription in `epoch`.
-    pub(crate) fn bearing_on(&self, tenure: Tenure) -> Bearing {
-        let Tenure { instance, generation, token } = tenure;
+    pub(crate) fn effect_on(&self, epoch: OwnerEpoch) -> ChangeEffect {
+        let OwnerEpoch { instance, generation, token } = epoch;
         match self {
-            Self::Deleted(deleted) if *deleted < instance => Bearing::Old,
-            Self::Deleted(_) => Bearing::Over,
-            Self::Is(stored) => {
-                let present = (stored.instance, stored.generation, stored.fencing_token);
-                match present.cmp(&(instance, generation, token)) {
-                    std::cmp::Ordering::Less => Bearing::Old,
-                    std::cmp::Ordering::Equal => Bearing::Options,
-                    std::cmp::Ordering::Greater => Bearing::Over,
+            Self::Deleted(deleted) if *deleted < instance => ChangeEffect::Outdated,
+            Self::Deleted(_) => ChangeEffect::OwnershipLost,
+            Self::Updated(stored) => {
+                let current = (stored.instance, stored.generation, stored.fencing_token);
+                match current.cmp(&(instance, generation, token)) {
+                    std::cmp::Ordering::Less => ChangeEffect::Outdated,
+                    std::cmp::Ordering::Equal => ChangeEffect::StillOwner,
+                    std::cmp::Ordering::Greater => ChangeEffect::OwnershipLost,
                 }
             }
         }
@@ -45,14 +45,20 @@ impl Change {
     /// Encodes the change as a request. The caller sets the envelope and the target.
     pub(crate) fn to_message(&self) -> SubscriptionChangedRequest {
         let (subscription, deleted) = match self {
-            Self::Is(stored) => (Some(StoredSubscription::clone(stored)), 0),
+            Self::Updated(stored) => (Some(StoredSubscription::clone(stored)), 0),
             Self::Deleted(instance) => (None, *instance),
         };
-        SubscriptionChangedRequest { subscription, deleted, ..SubscriptionChangedRequest::default() }
+        SubscriptionChangedRequest {
+            subscription,
+            deleted_instance: deleted,
+            ..SubscriptionChangedRequest::default()
+        }
     }
 
     pub(crate) fn from_message(request: SubscriptionChangedRequest) -> Self {
-        request.subscription.map_or(Self::Deleted(request.deleted), |present| Self::Is(Box::new(present)))
+        request
+            .subscription
+            .map_or(Self::Deleted(request.deleted_instance), |current| Self::Updated(Box::new(current)))
     }
 }
 
@@ -61,26 +67,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_new_ends_a_tenure_and_what_is_old_does_not() {
-        let tenure = Tenure { instance: 9, generation: 1, token: 4 };
-        let is = |instance, generation, fencing_token| {
+    fn only_newer_changes_end_ownership() {
+        let epoch = OwnerEpoch { instance: 9, generation: 1, token: 4 };
+        let updated = |instance, generation, fencing_token| {
             let stored = StoredSubscription { instance, generation, fencing_token, ..Default::default() };
-            Change::Is(Box::new(stored))
+            SubscriptionChange::Updated(Box::new(stored))
         };
         let cases = [
-            (is(9, 1, 4), Bearing::Options),
-            (is(9, 2, 5), Bearing::Over),
-            (is(9, 1, 5), Bearing::Over),
-            (is(12, 0, 0), Bearing::Over),
-            (is(9, 0, 3), Bearing::Old),
-            (is(8, 7, 7), Bearing::Old),
-            (Change::Deleted(9), Bearing::Over),
-            (Change::Deleted(12), Bearing::Over),
-            (Change::Deleted(8), Bearing::Old),
+            (updated(9, 1, 4), ChangeEffect::StillOwner),
+            (updated(9, 2, 5), ChangeEffect::OwnershipLost),
+            (updated(9, 1, 5), ChangeEffect::OwnershipLost),
+            (updated(12, 0, 0), ChangeEffect::OwnershipLost),
+            (updated(9, 0, 3), ChangeEffect::Outdated),
+            (updated(8, 7, 7), ChangeEffect::Outdated),
+            (SubscriptionChange::Deleted(9), ChangeEffect::OwnershipLost),
+            (SubscriptionChange::Deleted(12), ChangeEffect::OwnershipLost),
+            (SubscriptionChange::Deleted(8), ChangeEffect::Outdated),
         ];
         for (change, expected) in cases {
-            assert_eq!(change.bearing_on(tenure), expected, "{change:?}");
-            assert_eq!(Change::from_message(change.to_message()).bearing_on(tenure), expected);
+            assert_eq!(change.effect_on(epoch), expected, "{change:?}");
+            assert_eq!(SubscriptionChange::from_message(change.to_message()).effect_on(epoch), expected);
         }
     }
 }

@@ -8,8 +8,8 @@
 //! - `credit`: flow control.
 //! - `acks`: applies operations on deliveries.
 
+mod acks;
 mod credit;
-mod settling;
 mod source;
 
 use std::sync::Arc;
@@ -26,19 +26,19 @@ use trunkline_wire::status::invalid;
 use trunkline_wire::{Code, Status, v1};
 
 use crate::error;
-use crate::grpc::{Calls, is_full};
+use crate::grpc::{PopService, is_full};
+use acks::{AckFuture, AckResults};
 use credit::Credit;
-use settling::{Settled, Settling};
-use source::{Brought, Source};
+use source::{MessageSource, SourceBatch};
 
 /// How long transient pop errors are retried before the stream ends with the error.
-const TROUBLE_MAX: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// How long a stream may take to finish pending acks and responses when the server shuts down.
-const FAREWELL: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of ack batches in flight before the stream stops reading requests.
-const SETTLING_MAX: usize = 32;
+const ACK_BATCHES_MAX: usize = 32;
 /// Responses that may wait for the client before the stream stops reading its acks.
 const OUTBOX_MAX: usize = 256;
 /// The size limit of a stream's first pop. The limit grows with the responses that the client reads, so that a client
@@ -51,71 +51,71 @@ const HEADROOM_DIVISOR: usize = 64;
 const HEADROOM_POLL: Duration = Duration::from_millis(100);
 
 type Outbox = crate::outbox::Outbox<v1::ConsumeResponse>;
-type Popping = BoxFuture<'static, Result<Brought, Status>>;
+type PopFuture = BoxFuture<'static, Result<SourceBatch, Status>>;
 
 /// Serves one stream until one side ends it.
 pub(crate) async fn consume(
-    calls: Arc<Calls>,
+    service: Arc<PopService>,
     meter: Option<Arc<dyn ResponseMeter>>,
     mut requests: Receiver<v1::ConsumeRequest>,
     responses: Responder<v1::ConsumeResponse>,
 ) -> Result<(), Status> {
-    if calls.shutdown.is_draining() {
+    if service.shutdown.is_draining() {
         return Err(error::draining());
     }
     let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
-    let silent =
+    let missing_start =
         || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
-    let mut first = first.map_err(|_| silent())??.ok_or_else(silent)?;
+    let mut first = first.map_err(|_| missing_start())??.ok_or_else(missing_start)?;
     let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
-    let _open = calls.metrics.stream();
-    let mut stream = Stream::new(calls, meter, start)?;
-    stream.take(first)?;
+    let _open = service.metrics.track_stream();
+    let mut stream = ConsumeStream::new(service, meter, start)?;
+    stream.handle_request(first)?;
     let ended = stream.run(&mut requests, Outbox::new(responses)).await;
     // If the server caused the failure, the client keeps its deliveries and can acknowledge them on a new
     // stream.
     if matches!(&ended, Err(error) if error.code() == Code::Unavailable) {
-        stream.source.stays();
+        stream.source.keep_deliveries();
     }
     ended
 }
 
 /// The state of one Consume stream.
-struct Stream {
-    calls: Arc<Calls>,
+struct ConsumeStream {
+    service: Arc<PopService>,
     meter: Option<Arc<dyn ResponseMeter>>,
-    source: Source,
+    source: MessageSource,
     credit: Credit,
     /// Whether the client has sent `stop`, and no credit since.
     is_stopped: bool,
     /// The pop in flight, if any.
-    popping: Option<Popping>,
+    pending_pop: Option<PopFuture>,
     /// The size limit of the next pop, unless the credit is lower.
     pop_bytes: usize,
     /// The start of the current run of failed pops.
-    trouble: Option<Instant>,
+    failing_since: Option<Instant>,
     backoff: Backoff,
     /// The ack batches in flight.
-    settling: FuturesUnordered<Settling>,
+    pending_acks: FuturesUnordered<AckFuture>,
 }
 
-impl Stream {
+impl ConsumeStream {
     fn new(
-        calls: Arc<Calls>,
+        service: Arc<PopService>,
         meter: Option<Arc<dyn ResponseMeter>>,
         start: v1::ConsumeStart,
     ) -> Result<Self, Status> {
         Ok(Self {
-            source: Source::new(&calls, start)?,
-            calls,
+            source: MessageSource::new(&service, start)?,
+            service,
             meter,
             credit: Credit::default(),
             is_stopped: false,
-            popping: None,
+            pending_pop: None,
             pop_bytes: POP_BYTES_FIRST,
-            trouble: None,
+            failing_since: None,
             backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
-            settling: FuturesUnordered::new(),
+            pending_acks: FuturesUnordered::new(),
         })
     }
 
@@ -124,36 +124,36 @@ impl Stream {
         requests: &mut Receiver<v1::ConsumeRequest>,
         mut outbox: Outbox,
     ) -> Result<(), Status> {
-        let calls = self.calls.clone();
-        let mut draining = std::pin::pin!(calls.shutdown.draining());
+        let service = self.service.clone();
+        let mut draining = std::pin::pin!(service.shutdown.draining());
         loop {
             let mut is_paused = false;
-            if self.popping.is_none() && outbox.is_empty() {
+            if self.pending_pop.is_none() && outbox.is_empty() {
                 match outbox.headroom() {
                     0 => is_paused = true,
                     headroom => {
                         self.pop_bytes = self.pop_bytes.min(headroom.div_ceil(HEADROOM_DIVISOR));
-                        self.popping = self.pop(Duration::ZERO);
+                        self.pending_pop = self.pop(Duration::ZERO);
                     }
                 }
             }
-            let has_room = self.settling.len() < SETTLING_MAX && outbox.len() < OUTBOX_MAX;
+            let has_capacity = self.pending_acks.len() < ACK_BATCHES_MAX && outbox.len() < OUTBOX_MAX;
             tokio::select! {
                 biased;
                 sent = outbox.sent() => sent?,
                 () = &mut draining => {
-                    self.popping = None;
+                    self.pending_pop = None;
                     // Give pending acks and queued responses a chance to reach the client.
-                    let _ = timeout(FAREWELL, self.finish(&mut outbox)).await;
+                    let _ = timeout(DRAIN_TIMEOUT, self.finish(&mut outbox)).await;
                     return Err(error::draining());
                 }
-                Some(settled) = self.settling.next() => {
-                    outbox.push(response(settled));
+                Some(results) = self.pending_acks.next() => {
+                    outbox.push(ack_response(results));
                 }
-                request = requests.next(), if has_room => match request {
-                    Ok(Some(request)) => self.take(request)?,
+                request = requests.next(), if has_capacity => match request {
+                    Ok(Some(request)) => self.handle_request(request)?,
                     Ok(None) => {
-                        self.popping = None;
+                        self.pending_pop = None;
                         if self.is_stopped {
                             self.source.release_at_end();
                         }
@@ -162,8 +162,8 @@ impl Stream {
                     Err(error) => return Err(error),
                 },
                 () = async { tokio::time::sleep(HEADROOM_POLL).await }, if is_paused => {}
-                popped = finished(&mut self.popping) => {
-                    if let Some(response) = self.popped(popped)? {
+                result = finished(&mut self.pending_pop) => {
+                    if let Some(response) = self.handle_pop_result(result)? {
                         self.pop_bytes = (POP_BYTES_GROWTH * outbox.push(response)).max(POP_BYTES_FIRST);
                     }
                 }
@@ -173,12 +173,12 @@ impl Stream {
 
     /// Waits until all ack batches have completed and all responses are sent.
     async fn finish(&mut self, outbox: &mut Outbox) -> Result<(), Status> {
-        while !self.settling.is_empty() || !outbox.is_empty() {
+        while !self.pending_acks.is_empty() || !outbox.is_empty() {
             tokio::select! {
                 biased;
                 sent = outbox.sent() => sent?,
-                Some(settled) = self.settling.next() => {
-                    outbox.push(response(settled));
+                Some(results) = self.pending_acks.next() => {
+                    outbox.push(ack_response(results));
                 }
             }
         }
@@ -186,7 +186,7 @@ impl Stream {
     }
 
     /// Applies the credit and `stop` flag of a request, and starts its ack operations.
-    fn take(&mut self, request: v1::ConsumeRequest) -> Result<(), Status> {
+    fn handle_request(&mut self, request: v1::ConsumeRequest) -> Result<(), Status> {
         if request.start.is_some() {
             return Err(invalid("start", "must be in the first request only"));
         }
@@ -195,44 +195,47 @@ impl Stream {
             request.stop || (self.is_stopped && request.credit_messages == 0 && request.credit_bytes == 0);
         if request.stop {
             self.credit = Credit::default();
-            self.popping = None;
+            self.pending_pop = None;
         }
-        self.settling.extend(settling::all(&self.calls, self.source.subscription(), request)?);
+        self.pending_acks.extend(acks::start_all(&self.service, self.source.subscription(), request)?);
         Ok(())
     }
 
     /// Returns a future that sleeps for `pause` and then pops as much as the credit allows. Returns `None` if
     /// there is no credit.
-    fn pop(&self, pause: Duration) -> Option<Popping> {
-        let (messages, bytes) = self.credit.left()?;
-        let brings = self.source.pop(self.calls.clone(), messages, bytes.min(self.pop_bytes as u64));
-        let (calls, meter, names) =
-            (self.calls.clone(), self.meter.clone(), self.source.subscription().cloned());
+    fn pop(&self, pause: Duration) -> Option<PopFuture> {
+        let (messages, bytes) = self.credit.remaining()?;
+        let fetch = self.source.pop(self.service.clone(), messages, bytes.min(self.pop_bytes as u64));
+        let (service, meter, names) =
+            (self.service.clone(), self.meter.clone(), self.source.subscription().cloned());
         Some(Box::pin(async move {
             tokio::time::sleep(pause).await;
-            let brought = brings.await?;
+            let batch = fetch.await?;
             // If the connection has filled up during the wait, the stream pauses and asks for the messages again.
             let is_withheld = is_full(meter.as_deref())
                 && match names {
-                    Some(names) => calls.release_unsent(&names, &brought.response).await,
+                    Some(names) => service.release_unsent(&names, &batch.response).await,
                     None => true,
                 };
             Ok(if is_withheld {
-                Brought { response: v1::PopResponse::default(), next: None }
+                SourceBatch { response: v1::PopResponse::default(), next: None }
             } else {
-                brought
+                batch
             })
         }))
     }
 
     /// Handles the result of a pop, and returns the response to send, if any. Schedules a retry after a
     /// transient error.
-    fn popped(&mut self, popped: Result<Brought, Status>) -> Result<Option<v1::ConsumeResponse>, Status> {
-        match popped {
-            Ok(Brought { response: v1::PopResponse { deliveries, expired, ack_deadline }, next }) => {
-                self.source.goes_on(next);
+    fn handle_pop_result(
+        &mut self,
+        result: Result<SourceBatch, Status>,
+    ) -> Result<Option<v1::ConsumeResponse>, Status> {
+        match result {
+            Ok(SourceBatch { response: v1::PopResponse { deliveries, expired, ack_deadline }, next }) => {
+                self.source.advance(next);
                 let topic_id = next.map_or(0, |(topic_id, _)| topic_id);
-                self.trouble = None;
+                self.failing_since = None;
                 self.backoff.reset();
                 self.credit.spend(&deliveries);
                 let is_empty = deliveries.is_empty() && expired.is_empty();
@@ -245,27 +248,27 @@ impl Stream {
                 }))
             }
             Err(error) => {
-                let since = *self.trouble.get_or_insert_with(Instant::now);
-                let may_pass = matches!(error.code(), Code::Unavailable | Code::ResourceExhausted);
-                if !may_pass || since.elapsed() >= TROUBLE_MAX {
+                let since = *self.failing_since.get_or_insert_with(Instant::now);
+                let is_transient = matches!(error.code(), Code::Unavailable | Code::ResourceExhausted);
+                if !is_transient || since.elapsed() >= RETRY_TIMEOUT {
                     return Err(error);
                 }
-                let pause = self.backoff.next(&self.calls.host.process);
-                self.popping = self.pop(pause);
+                let pause = self.backoff.next(&self.service.ctx.process);
+                self.pending_pop = self.pop(pause);
                 Ok(None)
             }
         }
     }
 }
 
-fn response(settled: Settled) -> v1::ConsumeResponse {
-    v1::ConsumeResponse { acked: settled.acked, errors: settled.errors, ..v1::ConsumeResponse::default() }
+fn ack_response(results: AckResults) -> v1::ConsumeResponse {
+    v1::ConsumeResponse { acked: results.acked, errors: results.errors, ..v1::ConsumeResponse::default() }
 }
 
 /// Waits for the pop in flight and clears the slot. Stays pending while the slot is empty. Cancel safe.
-async fn finished(popping: &mut Option<Popping>) -> Result<Brought, Status> {
-    let Some(future) = popping else { return std::future::pending().await };
+async fn finished(pending_pop: &mut Option<PopFuture>) -> Result<SourceBatch, Status> {
+    let Some(future) = pending_pop else { return std::future::pending().await };
     let result = future.await;
-    *popping = None;
+    *pending_pop = None;
     result
 }

@@ -9,83 +9,87 @@
 //! They may then be duplicated, but they are not blocked
 //! (docs/adr/0016-the-name-of-a-dead-letter-is-committed.md).
 
+mod dedup_keys;
 mod large;
-mod names;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::{Instant, timeout_at};
-use trunkline_delivery::position::Counts;
+use trunkline_delivery::position::AttemptCounts;
 use trunkline_ports::CallOptions;
-use trunkline_types::limits::SILENCE_MAX;
-use trunkline_types::{Produced, ProducerId, TopicId, TopicName, checksum};
-use trunkline_wire::convert::from_produced;
+use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
+use trunkline_types::{ProducerId, ProducerSeq, TopicId, TopicName, checksum};
+use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, ChunkedPayload, MessagePlace, Record, RecordBody, appended,
+    AppendRecord, AppendRequest, ChunkedPayload, MessageAddress, Record, RecordBody, append_result,
 };
 use trunkline_wire::status::{from_message, reason, reason_of};
 use trunkline_wire::{Message, Status, v1};
 
-use self::names::Names;
+use self::dedup_keys::DedupKeyAllocator;
 use crate::error;
-use crate::memory::Held;
-use crate::nearest::{Candidate, Nearest};
-use crate::positions::Key;
-use crate::topics::Topics;
+use crate::memory::CachedMessage;
+use crate::peer_selector::{Candidate, PeerSelector};
+use crate::positions::SubscriptionKey;
+use crate::topics::TopicResolver;
 
 /// A message to push to a dead letter topic.
-pub(crate) struct Letter {
+pub(crate) struct DeadLetterMessage {
     /// The dead letter topic.
     pub(crate) to: TopicName,
     /// The committed producer ID and sequence number that deduplicate the push.
-    pub(crate) name: Produced,
+    pub(crate) dedup_key: ProducerSeq,
     /// The subscription in which the message failed.
-    pub(crate) key: Key,
+    pub(crate) key: SubscriptionKey,
     /// The original topic.
     pub(crate) topic: TopicName,
     /// The message ID in the original topic.
     pub(crate) id: u64,
-    pub(crate) counts: Counts,
-    pub(crate) message: Held,
+    pub(crate) counts: AttemptCounts,
+    pub(crate) message: CachedMessage,
 }
 
 /// Pushes the dead letters of all dispatchers on this server.
-pub(crate) struct DeadLetters {
-    nearest: Nearest,
-    topics: Arc<Topics>,
-    names: Mutex<Names>,
+pub(crate) struct DeadLetterPublisher {
+    peers: PeerSelector,
+    topics: Arc<TopicResolver>,
+    dedup_keys: Mutex<DedupKeyAllocator>,
 }
 
-impl DeadLetters {
-    pub(crate) fn new(nearest: Nearest, topics: Arc<Topics>) -> Arc<Self> {
-        Arc::new(Self { nearest, topics, names: Mutex::default() })
+impl DeadLetterPublisher {
+    pub(crate) fn new(peers: PeerSelector, topics: Arc<TopicResolver>) -> Arc<Self> {
+        Arc::new(Self { peers, topics, dedup_keys: Mutex::default() })
     }
 
     /// Allocates a unique deduplication key for a dead letter to topic `to`.
-    pub(crate) fn name(&self, to: &TopicName) -> Produced {
-        let half = || u128::from(self.nearest.host().process.random());
-        let draw = || ProducerId((half() << 64 | half()).to_be_bytes());
-        self.names.lock().unwrap_or_else(PoisonError::into_inner).next(to, draw)
+    pub(crate) fn next_dedup_key(&self, to: &TopicName) -> ProducerSeq {
+        let half = || u128::from(self.peers.ctx().process.random());
+        let generate_id = || ProducerId((half() << 64 | half()).to_be_bytes());
+        self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
     }
 
     /// Pushes a dead letter and waits until it has an ID in the dead letter topic. After an error, the push
     /// may still succeed.
-    pub(crate) async fn push(&self, letter: &Letter, deadline: Instant) -> Result<(), Status> {
-        let topic = match self.topics.resolve(&letter.to, deadline).await? {
+    pub(crate) async fn push(
+        &self,
+        dead_letter: &DeadLetterMessage,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let topic = match self.topics.resolve(&dead_letter.to, deadline).await? {
             Some(topic) => topic,
-            None => self.topics.wanted(&letter.to, deadline).await?.0,
+            None => self.topics.find_or_create(&dead_letter.to, deadline).await?.0,
         };
-        let mut outcome = self.push_to(letter, topic, true, deadline).await;
+        let mut outcome = self.push_to(dead_letter, topic, true, deadline).await;
         let is_limit =
             |error: &Status| reason_of(error).is_some_and(|reason| reason == reason::PRODUCER_LIMIT);
         if outcome.as_ref().is_err_and(is_limit) {
-            outcome = self.push_to(letter, topic, false, deadline).await;
+            outcome = self.push_to(dead_letter, topic, false, deadline).await;
         }
         if outcome.is_err() {
             // The topic may have been deleted or re-created.
-            self.topics.forget(&letter.to);
+            self.topics.evict(&dead_letter.to);
         }
         outcome
     }
@@ -94,39 +98,41 @@ impl DeadLetters {
     /// sequence number.
     async fn push_to(
         &self,
-        letter: &Letter,
+        dead_letter: &DeadLetterMessage,
         topic: TopicId,
-        named: bool,
+        deduplicate: bool,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let mut failed = error::no_answer();
+        let mut last_error = error::no_replica_reachable();
         // Use the same order as a push: local replicas by rank, then remote ones.
-        for store in self.nearest.stores(topic.bucket()).iter() {
-            match timeout_at(deadline, self.bring(letter, topic, named, store, deadline)).await {
+        for store in self.peers.stores(topic.bucket()).iter() {
+            match timeout_at(deadline, self.push_to_store(dead_letter, topic, deduplicate, store, deadline))
+                .await
+            {
                 Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) => failed = error,
+                Ok(Err(error)) => last_error = error,
                 Err(_) => break,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     /// Pushes the dead letter to one store. A large payload is copied there first.
-    async fn bring(
+    async fn push_to_store(
         &self,
-        letter: &Letter,
+        dead_letter: &DeadLetterMessage,
         topic: TopicId,
-        named: bool,
+        deduplicate: bool,
         to: &Candidate,
         deadline: Instant,
     ) -> Result<(), Status> {
-        if letter.message.received().large.is_none() {
-            return self.append(to, self.record(letter, topic, named, None), 0, deadline).await;
+        if dead_letter.message.received().large.is_none() {
+            return self.append(to, self.record(dead_letter, topic, deduplicate, None), 0, deadline).await;
         }
-        let from = MessagePlace { topic_id: letter.key.topic.0, message_id: letter.id };
-        let copied = large::copy(&self.nearest, from, to, topic).await?;
-        let record = self.record(letter, topic, named, Some(copied.payload.clone()));
-        self.append(to, record, copied.upload, deadline).await
+        let from = MessageAddress { topic_id: dead_letter.key.topic.0, message_id: dead_letter.id };
+        let uploaded = large::copy(&self.peers, from, to, topic).await?;
+        let record = self.record(dead_letter, topic, deduplicate, Some(uploaded.payload.clone()));
+        self.append(to, record, uploaded.upload, deadline).await
     }
 
     /// Appends `record` to store `to` and waits until it is ordered. `upload` identifies an uploaded payload;
@@ -138,52 +144,61 @@ impl DeadLetters {
         upload: u64,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let host = self.nearest.host();
+        let host = self.peers.ctx();
         let opening = host.network.open(&to.peer, APPEND, CallOptions::default());
-        let reached = timeout_at(deadline.min(Instant::now() + SILENCE_MAX), opening).await;
-        let (sender, mut answers) = reached.map_err(|_| error::no_answer())??;
-        let patience = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let reached = timeout_at(deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT), opening).await;
+        let (sender, mut responses) = reached.map_err(|_| error::no_replica_reachable())??;
+        let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let append = AppendRecord {
             tag: 1,
             record: Some(record),
             level: v1::AckLevel::Ordered.into(),
-            patience_ms: u32::try_from(patience).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
             upload,
             ..AppendRecord::default()
         };
         let request = AppendRequest { hello: Some(host.envelope()), records: vec![append] };
-        sender.send(&request).await.map_err(|_| error::no_answer())?;
-        while let Some(answer) = answers.next().await? {
-            for result in answer.results {
-                match result.what {
-                    Some(appended::What::Ordered(ordered)) if ordered.message_id == 0 => {
+        sender.send(&request).await.map_err(|_| error::no_replica_reachable())?;
+        while let Some(response) = responses.next().await? {
+            for result in response.results {
+                match result.kind {
+                    Some(append_result::Kind::Ordered(ordered)) if ordered.message_id == 0 => {
                         return Err(trunkline_wire::status::not_found("the dead letter topic is deleted"));
                     }
                     // This record, or an earlier one with the same deduplication key, has an ID.
-                    Some(appended::What::Ordered(_) | appended::What::Duplicate(_)) => return Ok(()),
-                    Some(appended::What::Refused(why) | appended::What::Failed(why)) => {
-                        return Err(from_message(&why));
+                    Some(append_result::Kind::Ordered(_) | append_result::Kind::Duplicate(_)) => {
+                        return Ok(());
+                    }
+                    Some(append_result::Kind::Rejected(status) | append_result::Kind::Failed(status)) => {
+                        return Err(from_message(&status));
                     }
                     _ => {}
                 }
             }
         }
-        Err(error::no_answer())
+        Err(error::no_replica_reachable())
     }
 
-    fn record(&self, letter: &Letter, topic: TopicId, named: bool, large: Option<ChunkedPayload>) -> Record {
-        let message = letter.message.received().message.clone().unwrap_or_default();
+    fn record(
+        &self,
+        dead_letter: &DeadLetterMessage,
+        topic: TopicId,
+        deduplicate: bool,
+        large: Option<ChunkedPayload>,
+    ) -> Record {
+        let message = dead_letter.message.received().message.clone().unwrap_or_default();
         let mut attributes = message.attributes;
-        attributes.extend(why(letter));
+        attributes.extend(dead_letter_attributes(dead_letter));
         let body = RecordBody {
             payload: message.payload,
             key: message.key,
             attributes,
-            push_time_ms: self.nearest.host().process.wall_clock_ms(),
+            push_time_ms: self.peers.ctx().process.wall_clock_ms(),
             large,
         };
         let body: bytes::Bytes = body.encode_to_vec().into();
-        let (producer_id, producer_sequence) = from_produced(named.then_some(letter.name));
+        let (producer_id, producer_sequence) =
+            from_producer_seq(deduplicate.then_some(dead_letter.dedup_key));
         let checksum = checksum(&body);
         Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence }
     }
@@ -191,14 +206,14 @@ impl DeadLetters {
 
 /// Returns the `trunkline-dead-letter-*` attributes, which record the message's origin and the reason for the
 /// failure.
-fn why(letter: &Letter) -> BTreeMap<String, String> {
-    let Counts { deliveries, nacks } = letter.counts;
+fn dead_letter_attributes(dead_letter: &DeadLetterMessage) -> BTreeMap<String, String> {
+    let AttemptCounts { deliveries, nacks } = dead_letter.counts;
     let attributes = [
         ("reason", if nacks > 0 { "nack" } else { "deadline" }.to_owned()),
         ("attempts", deliveries.to_string()),
-        ("topic", letter.topic.as_str().to_owned()),
-        ("message-id", letter.id.to_string()),
-        ("consumer", letter.key.consumer.as_str().to_owned()),
+        ("topic", dead_letter.topic.as_str().to_owned()),
+        ("message-id", dead_letter.id.to_string()),
+        ("consumer", dead_letter.key.consumer.as_str().to_owned()),
     ];
     attributes.into_iter().map(|(name, value)| (format!("trunkline-dead-letter-{name}"), value)).collect()
 }

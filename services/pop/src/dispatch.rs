@@ -15,18 +15,18 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Code, Status};
 
-use crate::change::Change;
-use crate::errand::{Errand, describe_there};
+use crate::change::SubscriptionChange;
+use crate::dispatcher_call::{DispatcherCall, describe_remote};
 use crate::error;
-use crate::handle::{Handle, Situation};
-use crate::peers::{Link, Peers, Pulse};
-use crate::positions::{Acquire, Key};
+use crate::handle::{DispatchProgress, WorkerHandle};
+use crate::peers::{Liveness, LivenessWatch, PeerMonitor};
+use crate::positions::{AcquireResult, SubscriptionKey};
 use crate::reply::Reply;
-use crate::routes::{Route, Routes};
-use crate::table::{Found, NoClaim};
-use crate::tools::Tools;
+use crate::routes::{Route, RouteCache};
+use crate::table::{ClaimError, Lookup};
 use crate::trace;
 use crate::worker::Worker;
+use crate::worker_context::WorkerContext;
 
 const RETRY_FIRST: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
@@ -37,69 +37,71 @@ const PEER_MARGIN: Duration = Duration::from_millis(20);
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 
 /// Routes calls to local or remote dispatchers, and acquires subscriptions that have no live dispatcher.
-pub(crate) struct Dispatch {
-    tools: Tools,
-    peers: Peers,
-    routes: Routes,
+pub(crate) struct DispatchRouter {
+    context: WorkerContext,
+    peers: PeerMonitor,
+    routes: RouteCache,
 }
 
 /// The outcome of one attempt to reach a remote dispatcher or to acquire the subscription.
-enum Turn<A> {
-    Answered(Result<A, Status>),
+enum RouteOutcome<A> {
+    Done(Result<A, Status>),
     /// Try again, using this route if one is given.
-    Again(Option<Route>),
+    Retry(Option<Route>),
 }
 
 /// The outcome of forwarding a call.
-enum Forwarded<A> {
-    Answered(Result<A, Status>),
+enum ForwardOutcome<A> {
+    Done(Result<A, Status>),
     /// The peer is not the dispatcher. Holds the newer route, if the peer knows one.
-    Elsewhere(Option<Route>),
+    NotDispatcher(Option<Route>),
     /// The peer is considered dead.
     Dead,
     /// The call failed and may be retried on the same peer.
     Failed,
 }
 
-impl Dispatch {
-    pub(crate) fn new(tools: Tools) -> Arc<Self> {
-        let peers = Peers::new(tools.host.clone());
-        Arc::new(Self { tools, peers, routes: Routes::default() })
+impl DispatchRouter {
+    pub(crate) fn new(context: WorkerContext) -> Arc<Self> {
+        let peers = PeerMonitor::new(context.ctx.clone());
+        Arc::new(Self { context, peers, routes: RouteCache::default() })
     }
 
     /// Runs `call` at the subscription's dispatcher. Retries until there is a response or the call's deadline
     /// has passed.
-    pub(crate) async fn run<E: Errand>(
+    pub(crate) async fn run<E: DispatcherCall>(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         topic: &TopicName,
-        errand: &E,
-    ) -> Result<E::Answer, Status> {
-        let until = errand.deadline();
+        call: &E,
+    ) -> Result<E::Response, Status> {
+        let until = call.deadline();
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-        let mut known = None;
-        self.tools.positions.fresh(key).await;
+        let mut known_route = None;
+        self.context.positions.sync_changes(key).await;
         loop {
-            match self.tools.table.find(key) {
-                Found::Dispatched(handle) => match errand.here(&handle).await {
-                    Reply::Answered(answer) => return Ok(answer),
-                    Reply::Refused(refused) => return Err(refused),
-                    Reply::Elsewhere(newer) => {
-                        self.routes.forget(key);
-                        known = newer;
+            match self.context.table.find(key) {
+                Lookup::Dispatched(handle) => match call.run_local(&handle).await {
+                    Reply::Response(response) => return Ok(response),
+                    Reply::Rejected(status) => return Err(status),
+                    Reply::NotDispatcher(newer) => {
+                        self.routes.remove(key);
+                        known_route = newer;
                     }
                 },
-                Found::Claimed(mut over) => {
+                Lookup::Claimed(mut claim_ended) => {
                     // The channel closes when the acquisition ends, so an error is expected.
-                    let _ = timeout_at(until, over.changed()).await;
+                    let _ = timeout_at(until, claim_ended.changed()).await;
                 }
-                Found::Nothing => match self.turn(key, topic, known.take(), errand, &mut backoff).await? {
-                    Turn::Answered(answer) => return answer,
-                    Turn::Again(learned) => known = learned,
-                },
+                Lookup::Absent => {
+                    match self.forward_or_acquire(key, topic, known_route.take(), call, &mut backoff).await? {
+                        RouteOutcome::Done(response) => return response,
+                        RouteOutcome::Retry(learned) => known_route = learned,
+                    }
+                }
             }
             if Instant::now() >= until {
-                return Err(error::out_of_time(
+                return Err(error::timed_out(
                     "the subscription's dispatcher could not be reached or replaced",
                 ));
             }
@@ -109,21 +111,21 @@ impl Dispatch {
     /// Returns the local dispatcher for a forwarded call. Never forwards or acquires.
     ///
     /// If this server is not the dispatcher, the error holds a route newer than `target`, if one is known.
-    pub(crate) async fn dispatched_here(
+    pub(crate) async fn local_dispatcher(
         &self,
         target: &DispatchTarget,
-        key: &Key,
+        key: &SubscriptionKey,
         until: Instant,
-    ) -> Result<Handle, NotDispatcher> {
-        self.tools.positions.fresh(key).await;
-        while target.node == self.tools.host.identity.node.0 && Instant::now() < until {
-            match self.tools.table.find(key) {
-                Found::Dispatched(handle) => return Ok(handle),
-                Found::Claimed(mut over) => {
+    ) -> Result<WorkerHandle, NotDispatcher> {
+        self.context.positions.sync_changes(key).await;
+        while target.node == self.context.ctx.identity.node.0 && Instant::now() < until {
+            match self.context.table.find(key) {
+                Lookup::Dispatched(handle) => return Ok(handle),
+                Lookup::Claimed(mut claim_ended) => {
                     // The channel closes when the acquisition ends, so an error is expected.
-                    let _ = timeout_at(until, over.changed()).await;
+                    let _ = timeout_at(until, claim_ended.changed()).await;
                 }
-                Found::Nothing => break,
+                Lookup::Absent => break,
             }
         }
         let newer = self.routes.get(key).filter(|route| route.token > target.fencing_token);
@@ -134,44 +136,52 @@ impl Dispatch {
     /// respond.
     pub(crate) async fn describe(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         stored: &StoredSubscription,
         until: Instant,
-    ) -> Option<Situation> {
-        if let Found::Dispatched(handle) = self.tools.table.find(key) {
+    ) -> Option<DispatchProgress> {
+        if let Lookup::Dispatched(handle) = self.context.table.find(key) {
             return handle.describe().await;
         }
-        let to = stored.dispatcher.as_ref().filter(|dispatcher| !self.is_me(dispatcher))?;
+        let to = stored.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher))?;
         let target = target(key, to, stored.fencing_token);
-        describe_there(&self.tools.host, &Link::peer(to), target, trace::until(until)).await
+        describe_remote(&self.context.ctx, &LivenessWatch::peer(to), target, trace::call_options(until)).await
     }
 
     /// Notifies dispatcher `to` of a change, on a best-effort basis. A dispatcher that misses it finds out at
     /// its next commit at the latest.
-    pub(crate) async fn changed(&self, key: &Key, to: Option<&Dispatcher>, change: Change, until: Instant) {
-        self.routes.forget(key);
+    pub(crate) async fn notify_change(
+        &self,
+        key: &SubscriptionKey,
+        to: Option<&Dispatcher>,
+        change: SubscriptionChange,
+        until: Instant,
+    ) {
+        self.routes.remove(key);
         let Some(to) = to else { return };
         let target = target(key, to, 0);
-        if self.is_me(to) {
-            if let Ok(handle) = self.dispatched_here(&target, key, until).await {
+        if self.is_this_server(to) {
+            if let Ok(handle) = self.local_dispatcher(&target, key, until).await {
                 // On a timeout the worker is busy, and learns of the change later.
-                let _ = timeout_at(until, handle.changed(change)).await;
+                let _ = timeout_at(until, handle.notify_change(change)).await;
             }
             return;
         }
-        let envelope = Some(self.tools.host.envelope());
+        let envelope = Some(self.context.ctx.envelope());
         let request = SubscriptionChangedRequest { envelope, target: Some(target), ..change.to_message() };
-        let network = &self.tools.host.network;
-        let told = network.call(&Link::peer(to), SUBSCRIPTION_CHANGED, &request, trace::until(until)).await;
-        if let Err(error) = told {
+        let network = &self.context.ctx.network;
+        let result = network
+            .call(&LivenessWatch::peer(to), SUBSCRIPTION_CHANGED, &request, trace::call_options(until))
+            .await;
+        if let Err(error) = result {
             tracing::debug!(topic = %key.topic, consumer = %key.consumer, %error, "failed to notify the dispatcher of a change");
         }
     }
 
     /// Releases all subscriptions and waits up to [`RELEASE_MAX`] for their final commits.
     pub(crate) async fn release_all(&self) {
-        let mut count = self.tools.table.count();
-        for handle in self.tools.table.handles() {
+        let mut count = self.context.table.count();
+        for handle in self.context.table.handles() {
             handle.release().await;
         }
         // A subscription that is not released in time is taken over as if this server had crashed.
@@ -180,53 +190,58 @@ impl Dispatch {
 
     /// Forwards `call` to the remote dispatcher, or tries to acquire the subscription if there is no live
     /// one.
-    async fn turn<E: Errand>(
+    async fn forward_or_acquire<E: DispatcherCall>(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         topic: &TopicName,
-        known: Option<Route>,
-        errand: &E,
+        known_route: Option<Route>,
+        call: &E,
         backoff: &mut Backoff,
-    ) -> Result<Turn<E::Answer>, Status> {
-        if self.tools.shutdown.is_draining() {
+    ) -> Result<RouteOutcome<E::Response>, Status> {
+        if self.context.shutdown.is_draining() {
             return Err(error::draining());
         }
-        let until = errand.deadline();
-        let route = match known.or_else(|| self.routes.get(key)) {
+        let until = call.deadline();
+        let route = match known_route.or_else(|| self.routes.get(key)) {
             Some(route) => route,
-            None => self.find(key, topic, until).await?,
+            None => self.find_route(key, topic, until).await?,
         };
-        if let Some(to) = route.dispatcher.as_ref().filter(|dispatcher| !self.is_me(dispatcher)) {
-            match self.forward(key, to, route.token, errand).await {
-                Forwarded::Answered(answer) => {
-                    self.tools.metrics.forwarded("answered");
+        if let Some(to) = route.dispatcher.as_ref().filter(|dispatcher| !self.is_this_server(dispatcher)) {
+            match self.forward(key, to, route.token, call).await {
+                ForwardOutcome::Done(response) => {
+                    self.context.metrics.record_forward("answered");
                     self.routes.put(key, &route);
-                    return Ok(Turn::Answered(answer));
+                    return Ok(RouteOutcome::Done(response));
                 }
-                Forwarded::Elsewhere(Some(newer)) if newer.token > route.token => {
-                    self.tools.metrics.forwarded("elsewhere");
-                    return Ok(Turn::Again(Some(newer)));
+                ForwardOutcome::NotDispatcher(Some(newer)) if newer.token > route.token => {
+                    self.context.metrics.record_forward("elsewhere");
+                    return Ok(RouteOutcome::Retry(Some(newer)));
                 }
-                Forwarded::Elsewhere(_) => self.tools.metrics.forwarded("released"),
-                Forwarded::Dead => self.tools.metrics.forwarded("dead"),
-                Forwarded::Failed => {
-                    self.tools.metrics.forwarded("failed");
+                ForwardOutcome::NotDispatcher(_) => self.context.metrics.record_forward("released"),
+                ForwardOutcome::Dead => self.context.metrics.record_forward("dead"),
+                ForwardOutcome::Failed => {
+                    self.context.metrics.record_forward("failed");
                     // The caller checks the deadline.
-                    let _ = timeout_at(until, backoff.wait(&self.tools.host.process)).await;
-                    return Ok(Turn::Again(Some(route)));
+                    let _ = timeout_at(until, backoff.wait(&self.context.ctx.process)).await;
+                    return Ok(RouteOutcome::Retry(Some(route)));
                 }
             }
         }
-        self.routes.forget(key);
-        if !errand.may_acquire() {
-            return Ok(Turn::Answered(Err(error::no_reply())));
+        self.routes.remove(key);
+        if !call.may_acquire() {
+            return Ok(RouteOutcome::Done(Err(error::dispatcher_timed_out())));
         }
-        self.acquire(key, topic, route.token, until).await.map(Turn::Again)
+        self.acquire(key, topic, route.token, until).await.map(RouteOutcome::Retry)
     }
 
     /// Looks up the current route in the position group.
-    async fn find(&self, key: &Key, topic: &TopicName, until: Instant) -> Result<Route, Status> {
-        match self.tools.positions.find(key, until).await? {
+    async fn find_route(
+        &self,
+        key: &SubscriptionKey,
+        topic: &TopicName,
+        until: Instant,
+    ) -> Result<Route, Status> {
+        match self.context.positions.find(key, until).await? {
             Some(subscription) => Ok(Route::from(subscription)),
             None => Err(error::not_subscribed(topic, &key.consumer)),
         }
@@ -238,89 +253,91 @@ impl Dispatch {
     /// local table again.
     async fn acquire(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         topic: &TopicName,
         token_seen: u64,
         until: Instant,
     ) -> Result<Option<Route>, Status> {
-        let claim = match self.tools.table.claim(key) {
+        let claim = match self.context.table.claim(key) {
             Ok(claim) => claim,
-            Err(NoClaim::Taken) => return Ok(None),
-            Err(NoClaim::Full) => return Err(error::dispatch_full()),
+            Err(ClaimError::Taken) => return Ok(None),
+            Err(ClaimError::Full) => return Err(error::dispatch_full()),
         };
-        let last_change = self.tools.positions.required_index(key);
-        match self.tools.positions.acquire(key, token_seen, until).await {
-            Ok(Acquire::Acquired(subscription)) => {
-                self.tools.metrics.acquired("acquired");
+        let last_change = self.context.positions.required_index(key);
+        match self.context.positions.acquire(key, token_seen, until).await {
+            Ok(AcquireResult::Acquired(subscription)) => {
+                self.context.metrics.record_acquire("acquired");
                 tracing::debug!(%topic, consumer = %key.consumer, token_seen, "dispatches");
-                let (handle, inbox) = Handle::new();
+                let (handle, inbox) = WorkerHandle::new();
                 let worker =
-                    Worker::new(self.tools.clone(), key.clone(), topic.clone(), &subscription, inbox);
-                let place = claim.dispatch(handle.clone());
+                    Worker::new(self.context.clone(), key.clone(), topic.clone(), &subscription, inbox);
+                let registration = claim.register(handle.clone());
                 // A change that was reported during the acquisition found no worker to notify.
-                if self.tools.positions.required_index(key) != last_change
-                    || self.tools.topics.is_known_deleted(key.topic)
+                if self.context.positions.required_index(key) != last_change
+                    || self.context.topics.is_known_deleted(key.topic)
                 {
                     handle.invalidate();
                 }
-                self.tools.host.process.spawn("pop-dispatcher", worker.run(place));
+                self.context.ctx.process.spawn("pop-dispatcher", worker.run(registration));
                 Ok(None)
             }
-            Ok(Acquire::Overtaken(subscription)) => {
-                self.tools.metrics.acquired("overtaken");
+            Ok(AcquireResult::Conflict(subscription)) => {
+                self.context.metrics.record_acquire("overtaken");
                 Ok(Some(Route::from(subscription)))
             }
             Err(error) if error.code() == Code::NotFound => Err(error::not_subscribed(topic, &key.consumer)),
             Err(error) => {
-                self.tools.metrics.acquired("failed");
+                self.context.metrics.record_acquire("failed");
                 Err(error)
             }
         }
     }
 
-    async fn forward<E: Errand>(
+    async fn forward<E: DispatcherCall>(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         to: &Dispatcher,
         token: u64,
-        errand: &E,
-    ) -> Forwarded<E::Answer> {
-        let link = self.peers.link(to);
-        if link.pulse() == Pulse::Dead {
-            return Forwarded::Dead;
+        call: &E,
+    ) -> ForwardOutcome<E::Response> {
+        let link = self.peers.watch_peer(to);
+        if link.liveness() == Liveness::Dead {
+            return ForwardOutcome::Dead;
         }
-        let (map, here) = (self.tools.host.map(), &self.tools.host.identity.datacenter);
-        let way = map.round_trip(here, &to.datacenter.as_str().into());
-        let left =
-            errand.deadline().saturating_duration_since(Instant::now()).saturating_sub(way + PEER_MARGIN);
-        let patience_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
-        let (peer, target) = (Link::peer(to), target(key, to, token));
-        let answer = tokio::select! {
+        let (map, here) = (self.context.ctx.map(), &self.context.ctx.identity.datacenter);
+        let round_trip = map.round_trip(here, &to.datacenter.as_str().into());
+        let remaining = call
+            .deadline()
+            .saturating_duration_since(Instant::now())
+            .saturating_sub(round_trip + PEER_MARGIN);
+        let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
+        let (peer, target) = (LivenessWatch::peer(to), target(key, to, token));
+        let response = tokio::select! {
             biased;
-            answer = errand.there(&self.tools.host, &peer, target, patience_ms) => answer,
-            () = link.dead() => return Forwarded::Dead,
+            response = call.forward(&self.context.ctx, &peer, target, timeout_ms) => response,
+            () = link.wait_dead() => return ForwardOutcome::Dead,
         };
-        match answer {
-            Ok(Reply::Answered(answer)) => Forwarded::Answered(Ok(answer)),
-            Ok(Reply::Refused(refused)) => Forwarded::Answered(Err(refused)),
-            Ok(Reply::Elsewhere(newer)) => Forwarded::Elsewhere(newer),
-            Err(error) if !error::is_of_the_way(&error) => Forwarded::Answered(Err(error)),
-            Err(error) if errand.may_repeat() || !error::is_silence(&error) => Forwarded::Failed,
+        match response {
+            Ok(Reply::Response(response)) => ForwardOutcome::Done(Ok(response)),
+            Ok(Reply::Rejected(status)) => ForwardOutcome::Done(Err(status)),
+            Ok(Reply::NotDispatcher(newer)) => ForwardOutcome::NotDispatcher(newer),
+            Err(error) if !error::is_retryable_elsewhere(&error) => ForwardOutcome::Done(Err(error)),
+            Err(error) if call.is_idempotent() || !error::is_unreachable(&error) => ForwardOutcome::Failed,
             // The call may have been executed and is not idempotent. Only a new dispatcher, which has no
             // state from it, may run it again.
-            Err(_) => match timeout_at(errand.deadline(), link.verdict()).await {
-                Ok(Pulse::Dead) => Forwarded::Dead,
-                Ok(_) | Err(_) => Forwarded::Answered(Err(error::no_reply())),
+            Err(_) => match timeout_at(call.deadline(), link.probe()).await {
+                Ok(Liveness::Dead) => ForwardOutcome::Dead,
+                Ok(_) | Err(_) => ForwardOutcome::Done(Err(error::dispatcher_timed_out())),
             },
         }
     }
 
-    fn is_me(&self, dispatcher: &Dispatcher) -> bool {
-        dispatcher.node == self.tools.host.identity.node.0
+    fn is_this_server(&self, dispatcher: &Dispatcher) -> bool {
+        dispatcher.node == self.context.ctx.identity.node.0
     }
 }
 
-fn target(key: &Key, to: &Dispatcher, fencing_token: u64) -> DispatchTarget {
+fn target(key: &SubscriptionKey, to: &Dispatcher, fencing_token: u64) -> DispatchTarget {
     let consumer = key.consumer.as_str().to_owned();
     DispatchTarget { node: to.node, topic_id: key.topic.0, consumer, fencing_token }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use trunkline_delivery::dispatcher::{AckRefusal, Expired, PopRefusal};
+use trunkline_delivery::dispatcher::{AckRejection, ExpiredTokens, PopRejection};
 use trunkline_types::{ConsumerName, TopicName};
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
@@ -34,7 +34,7 @@ pub(crate) fn no_topic(topic: &TopicName) -> Status {
 
 /// Returns the error for a reader that passed the ID of a deleted topic. Its message IDs do not apply to the
 /// re-created topic.
-pub(crate) fn another_topic(topic: &TopicName, id: u64) -> Status {
+pub(crate) fn topic_recreated(topic: &TopicName, id: u64) -> Status {
     status::not_found(format!("topic {topic} with ID {id} was deleted and the topic was re-created"))
 }
 
@@ -54,8 +54,8 @@ pub(crate) fn draining() -> Status {
     ))
 }
 
-pub(crate) fn overloaded(what: &str) -> Status {
-    status::overloaded(what.to_owned(), OVERLOAD_DELAY)
+pub(crate) fn overloaded(message: &str) -> Status {
+    status::overloaded(message.to_owned(), OVERLOAD_DELAY)
 }
 
 /// The code is `UNAVAILABLE`, so that clients retry at another server instead of waiting for this one.
@@ -65,67 +65,68 @@ pub(crate) fn dispatch_full() -> Status {
 }
 
 /// Returns `UNAVAILABLE` with the text "`message` within the deadline".
-pub(crate) fn out_of_time(what: &str) -> Status {
-    status::unavailable(reason::UNREACHABLE, format!("{what} within the deadline"))
+pub(crate) fn timed_out(message: &str) -> Status {
+    status::unavailable(reason::UNREACHABLE, format!("{message} within the deadline"))
 }
 
 /// Returns the error for a request that no replica responded to. It names no node, because the client did not
 /// choose one.
-pub(crate) fn no_answer() -> Status {
+pub(crate) fn no_replica_reachable() -> Status {
     status::unavailable(reason::UNREACHABLE, "no replica is reachable; retry, or use another datacenter")
 }
 
 /// Returns the error for a dispatcher that did not respond. The call may have been executed.
-pub(crate) fn no_reply() -> Status {
-    out_of_time("the subscription's dispatcher did not respond")
+pub(crate) fn dispatcher_timed_out() -> Status {
+    timed_out("the subscription's dispatcher did not respond")
 }
 
 /// Removes the "not stored" guarantee from one node's error, because another node may have executed the
 /// request.
-pub(crate) fn without_certainty(said: &Status) -> Status {
-    match status::reason_of(said) {
-        Some(because) if status::is_not_stored(said) => status::unavailable(&because, said.message()),
-        _ => said.clone(),
+pub(crate) fn with_unknown_outcome(error: &Status) -> Status {
+    match status::reason_of(error) {
+        Some(reason) if status::is_not_stored(error) => status::unavailable(&reason, error.message()),
+        _ => error.clone(),
     }
 }
 
 /// Converts a dispatcher's rejection of a Pop to a status. Returns `None` if another server is now the
 /// dispatcher.
-pub(crate) fn pop(refusal: PopRefusal) -> Option<Status> {
-    Some(match refusal {
-        PopRefusal::Replaced => {
-            let message = "a newer Pop with the same client ID replaced this one; send one Pop at a time per client ID";
+pub(crate) fn pop(rejection: PopRejection) -> Option<Status> {
+    Some(match rejection {
+        PopRejection::Replaced => {
+            let message =
+                "a newer Pop with the same client ID replaced this one; send one Pop at a time per client ID";
             status::failed_precondition(reason::REPLACED, message)
         }
-        PopRefusal::Uncommitted => {
+        PopRejection::Uncommitted => {
             let message = "a commit must succeed before more messages are delivered, and no quorum of the subscription's position \
                            group could be reached within the deadline";
             status::unavailable(reason::NO_QUORUM, message)
         }
-        PopRefusal::Unreadable => out_of_time("no store could be read"),
-        PopRefusal::Damaged(id) => damaged(id),
-        PopRefusal::TooManyWaiting => overloaded("too many pops are waiting on this subscription"),
-        PopRefusal::Elsewhere => return None,
+        PopRejection::Unreadable => timed_out("no store could be read"),
+        PopRejection::Corrupt(id) => corrupt(id),
+        PopRejection::TooManyWaiting => overloaded("too many pops are waiting on this subscription"),
+        PopRejection::NotDispatcher => return None,
     })
 }
 
 /// Converts a dispatcher's rejection of an ack operation to a status. Returns `None` if another server is now
 /// the dispatcher.
-pub(crate) fn ack(refusal: AckRefusal) -> Option<Status> {
-    Some(match refusal {
-        AckRefusal::Expired(expired) => delivery_expired(&expired),
-        AckRefusal::Uncommitted => {
+pub(crate) fn ack(rejection: AckRejection) -> Option<Status> {
+    Some(match rejection {
+        AckRejection::Expired(expired) => delivery_expired(&expired),
+        AckRejection::Uncommitted => {
             let message = "the acknowledgement was not committed within the deadline; it may still be committed, and a retry is safe";
             status::unavailable(reason::NO_QUORUM, message)
         }
-        AckRefusal::TooManyWaiting => overloaded("too many acks are waiting on this subscription"),
-        AckRefusal::Elsewhere => return None,
+        AckRejection::TooManyWaiting => overloaded("too many acks are waiting on this subscription"),
+        AckRejection::NotDispatcher => return None,
     })
 }
 
 /// Returns `DELIVERY_EXPIRED`. The details list the indexes of the expired tokens, for example `expired` =
 /// "0,3,7".
-fn delivery_expired(Expired { indexes, id }: &Expired) -> Status {
+fn delivery_expired(ExpiredTokens { indexes, id }: &ExpiredTokens) -> Status {
     let (count, first) = (indexes.len(), indexes.first().copied().unwrap_or_default());
     let message = format!(
         "{count} ack tokens have expired (first: tokens[{first}], message {id}): the message was redelivered or already \
@@ -149,7 +150,7 @@ pub(crate) fn expired_tokens(error: &Status) -> Option<Vec<usize>> {
 }
 
 /// Returns the error for a token of another subscription. `token` is the field name. The call had no effect.
-pub(crate) fn of_another_subscription(token: &str) -> Status {
+pub(crate) fn foreign_token(token: &str) -> Status {
     let message = format!(
         "{token} belongs to another subscription, or to a topic that was deleted and re-created: its message can no \
          longer be acknowledged; pop without this token"
@@ -157,13 +158,13 @@ pub(crate) fn of_another_subscription(token: &str) -> Status {
     status::failed_precondition(reason::DELIVERY_EXPIRED, message)
 }
 
-pub(crate) fn damaged(id: u64) -> Status {
+pub(crate) fn corrupt(id: u64) -> Status {
     Status::data_loss(format!("message {id} has no intact copy on any replica"))
 }
 
 /// Returns whether another node might succeed, because the error concerns the connection or the node's state
 /// and not the request.
-pub(crate) fn is_of_the_way(status: &Status) -> bool {
+pub(crate) fn is_retryable_elsewhere(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable
         | Code::DeadlineExceeded
@@ -176,9 +177,9 @@ pub(crate) fn is_of_the_way(status: &Status) -> bool {
 }
 
 /// Returns whether the error gives no evidence that the node is alive.
-pub(crate) fn is_silence(status: &Status) -> bool {
+pub(crate) fn is_unreachable(status: &Status) -> bool {
     match status.code() {
-        Code::Unavailable => status::reason_of(status).is_none_or(|said| said == reason::UNREACHABLE),
+        Code::Unavailable => status::reason_of(status).is_none_or(|code| code == reason::UNREACHABLE),
         Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => true,
         _ => false,
     }

@@ -4,60 +4,60 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout};
-use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Responder, Sender};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Responder, Sender, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
-    ChunkedPayload, MessagePlace, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
+    ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,
 };
 use trunkline_wire::status::{not_found, reason, reason_of};
 use trunkline_wire::{Code, Status, v1};
 
 use crate::error;
-use crate::nearest::Nearest;
 use crate::outbox::Outbox;
-use crate::topics::Topics;
+use crate::peer_selector::PeerSelector;
+use crate::topics::TopicResolver;
 use crate::validate;
 
 /// Handler of the Fetch call.
-pub(crate) struct Fetching {
-    pub(crate) topics: Arc<Topics>,
-    pub(crate) nearest: Nearest,
+pub(crate) struct FetchHandler {
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) peers: PeerSelector,
 }
 
 /// The reason that streaming from one store ended before the last chunk.
-enum End {
+enum FetchError {
     /// The client has disconnected or stopped reading.
-    Caller(Status),
+    Client(Status),
     /// The store failed. Another store may succeed.
     Store(Status),
 }
 
-impl From<Status> for End {
+impl From<Status> for FetchError {
     fn from(status: Status) -> Self {
         Self::Store(status)
     }
 }
 
 /// The progress of one Fetch call, across stores.
-struct Progress {
-    place: MessagePlace,
+struct FetchProgress {
+    location: MessageAddress,
     /// The index of the next chunk to queue for the client.
-    next: u32,
+    next_chunk: u32,
     /// Whether the response that describes the payload has been queued.
-    told: bool,
+    header_sent: bool,
     outbox: Outbox<v1::FetchResponse>,
 }
 
 /// A stream of payload chunks from one store.
-pub(crate) struct Source {
+pub(crate) struct PayloadReader {
     sender: Sender<ReadPayloadRequest>,
     receiver: Receiver<ReadPayloadResponse>,
     pub(crate) payload: ChunkedPayload,
 }
 
-impl Fetching {
+impl FetchHandler {
     pub(crate) async fn fetch(
         &self,
         deadline: Instant,
@@ -67,91 +67,96 @@ impl Fetching {
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
-        let known_by = trunkline_runtime::answer_by(deadline);
-        let Some(topic) = self.topics.resolve(&name, known_by).await? else {
+        let lookup_deadline = trunkline_runtime::respond_by(deadline);
+        let Some(topic) = self.topics.resolve(&name, lookup_deadline).await? else {
             return Err(error::no_topic(&name));
         };
-        let place = MessagePlace { topic_id: topic.0, message_id: request.message_id };
-        let mut progress =
-            Progress { place, next: request.first_chunk, told: false, outbox: Outbox::new(responses) };
+        let location = MessageAddress { topic_id: topic.0, message_id: request.message_id };
+        let mut progress = FetchProgress {
+            location,
+            next_chunk: request.first_chunk,
+            header_sent: false,
+            outbox: Outbox::new(responses),
+        };
         loop {
-            let before = progress.next;
-            let failed = match self.round(topic, &mut progress).await {
+            let before = progress.next_chunk;
+            let failed = match self.try_stores(topic, &mut progress).await {
                 Ok(()) => return Ok(()),
                 Err(failed) => failed,
             };
             // Try the stores again as long as each pass makes progress.
-            if progress.next == before {
+            if progress.next_chunk == before {
                 return Err(failed);
             }
         }
     }
 
     /// Tries each store once. If all fail, returns an error that summarizes their failures.
-    async fn round(&self, topic: TopicId, progress: &mut Progress) -> Result<(), Status> {
-        let (mut absent, mut damaged, mut failed) = (None, None, None);
-        for store in self.nearest.stores(topic.bucket()).iter() {
-            let peer = Peer::new(store.peer.address.clone(), Class::Payloads);
-            let outcome = self.from(&peer, progress).await;
-            while !progress.outbox.is_empty() && !matches!(outcome, Err(End::Caller(_))) {
+    async fn try_stores(&self, topic: TopicId, progress: &mut FetchProgress) -> Result<(), Status> {
+        let (mut absent, mut corrupt, mut failed) = (None, None, None);
+        for store in self.peers.stores(topic.bucket()).iter() {
+            let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
+            let outcome = self.stream_from(&peer, progress).await;
+            while !progress.outbox.is_empty() && !matches!(outcome, Err(FetchError::Client(_))) {
                 progress.sent().await?;
             }
             match outcome {
                 Ok(()) => return Ok(()),
-                Err(End::Caller(status)) => return Err(status),
-                Err(End::Store(status)) => {
+                Err(FetchError::Client(status)) => return Err(status),
+                Err(FetchError::Store(status)) => {
                     tracing::debug!(%topic, address = %peer.address, %status, "failed to read a payload from a store");
                     match status.code() {
                         Code::FailedPrecondition if is_not_large(&status) => return Err(status),
                         Code::NotFound => absent = Some(status),
-                        Code::DataLoss => damaged = Some(status),
+                        Code::DataLoss => corrupt = Some(status),
                         _ => failed = Some(status),
                     }
                 }
             }
         }
-        let id = progress.place.message_id;
-        Err(match (failed, damaged, absent) {
-            (None, Some(_), _) => error::damaged(id),
+        let id = progress.location.message_id;
+        Err(match (failed, corrupt, absent) {
+            (None, Some(_), _) => error::corrupt(id),
             (None, None, Some(_)) => not_found(format!("there is no message {id}")),
-            _ => error::out_of_time("no store could be read"),
+            _ => error::timed_out("no store could be read"),
         })
     }
 
     /// Moves each requested chunk into the outbox as soon as it arrives, and requests another when the client has taken
     /// one. Chunks left in the store's stream would be uncounted, and would block the connection that all fetches share.
-    async fn from(&self, peer: &Peer, progress: &mut Progress) -> Result<(), End> {
-        let mut source = Source::open(self.nearest.host(), peer, progress.place, progress.next).await?;
-        progress.tell(&source.payload).await.map_err(End::Caller)?;
-        while progress.next < source.payload.count() {
+    async fn stream_from(&self, peer: &Peer, progress: &mut FetchProgress) -> Result<(), FetchError> {
+        let mut source =
+            PayloadReader::open(self.peers.ctx(), peer, progress.location, progress.next_chunk).await?;
+        progress.send_header(&source.payload).await.map_err(FetchError::Client)?;
+        while progress.next_chunk < source.payload.count() {
             let is_requested = progress.outbox.len() < FETCH_CHUNKS_AHEAD as usize;
             let chunk = tokio::select! {
                 biased;
                 sent = progress.sent() => {
-                    sent.map_err(End::Caller)?;
-                    source.ask_for(1).await;
+                    sent.map_err(FetchError::Client)?;
+                    source.request_chunks(1).await;
                     continue;
                 }
                 chunk = source.chunk(), if is_requested => chunk?,
             };
-            if !source.payload.is_sound(progress.next, &chunk) {
+            if !source.payload.is_valid_chunk(progress.next_chunk, &chunk) {
                 return Err(Status::data_loss("a chunk does not match its checksum").into());
             }
-            let checksum = source.payload.chunks[progress.next as usize];
+            let checksum = source.payload.chunks[progress.next_chunk as usize];
             progress.outbox.push(v1::FetchResponse { data: chunk, checksum, ..v1::FetchResponse::default() });
-            progress.next += 1;
+            progress.next_chunk += 1;
         }
         Ok(())
     }
 }
 
-impl Progress {
+impl FetchProgress {
     /// Sends the payload's description, which precedes the first chunk. Does nothing if it was already sent.
-    async fn tell(&mut self, payload: &ChunkedPayload) -> Result<(), Status> {
-        if std::mem::replace(&mut self.told, true) {
+    async fn send_header(&mut self, payload: &ChunkedPayload) -> Result<(), Status> {
+        if std::mem::replace(&mut self.header_sent, true) {
             return Ok(());
         }
-        let (chunk_bytes, payload) = (payload.chunk_bytes, Some(payload.public()));
+        let (chunk_bytes, payload) = (payload.chunk_bytes, Some(payload.to_public()));
         self.outbox.push(v1::FetchResponse { payload, chunk_bytes, ..v1::FetchResponse::default() });
         self.sent().await
     }
@@ -163,38 +168,39 @@ impl Progress {
     }
 }
 
-impl Source {
+impl PayloadReader {
     /// Opens a stream that starts at `first_chunk`, and waits for the payload's description.
     pub(crate) async fn open(
-        host: &Host,
+        ctx: &NodeContext,
         peer: &Peer,
-        place: MessagePlace,
+        location: MessageAddress,
         first_chunk: u32,
     ) -> Result<Self, Status> {
         let opening = async {
-            let (sender, receiver) = host.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
-            let of = Some(read_payload_request::Of::Message(place));
-            let (hello, credit) = (Some(host.envelope()), FETCH_CHUNKS_AHEAD);
-            let request = ReadPayloadRequest { hello, of, first_chunk, credit };
+            let (sender, receiver) = ctx.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
+            let of = Some(read_payload_request::Target::Message(location));
+            let (hello, credit) = (Some(ctx.envelope()), FETCH_CHUNKS_AHEAD);
+            let request = ReadPayloadRequest { hello, target: of, first_chunk, credit };
             let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
             // Ignore a send error, because the store's response has the more specific status.
             let _ = source.sender.send(&request).await;
-            source.payload = source.hear().await?.payload.unwrap_or_default();
+            source.payload = source.receive().await?.payload.unwrap_or_default();
             source.payload.check()?;
             Ok(source)
         };
-        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err(silent()))
+        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err(store_timed_out()))
     }
 
-    async fn hear(&mut self) -> Result<ReadPayloadResponse, Status> {
-        let heard = timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| silent())??;
-        heard.ok_or_else(|| Status::unavailable("the store has ended the stream"))
+    async fn receive(&mut self) -> Result<ReadPayloadResponse, Status> {
+        let response =
+            timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| store_timed_out())??;
+        response.ok_or_else(|| Status::unavailable("the store has ended the stream"))
     }
 
     /// Returns the next chunk. Does not verify its checksum.
     pub(crate) async fn chunk(&mut self) -> Result<bytes::Bytes, Status> {
         loop {
-            let response = self.hear().await?;
+            let response = self.receive().await?;
             if !response.chunk.is_empty() {
                 return Ok(response.chunk);
             }
@@ -202,7 +208,7 @@ impl Source {
     }
 
     /// Requests `credit` more chunks. Ignores errors, because a store closes the stream after the last chunk.
-    pub(crate) async fn ask_for(&mut self, credit: u32) {
+    pub(crate) async fn request_chunks(&mut self, credit: u32) {
         let _ = self.sender.send(&ReadPayloadRequest { credit, ..ReadPayloadRequest::default() }).await;
     }
 }
@@ -211,6 +217,6 @@ fn is_not_large(status: &Status) -> bool {
     reason_of(status).as_deref() == Some(reason::NOT_LARGE)
 }
 
-fn silent() -> Status {
+fn store_timed_out() -> Status {
     Status::unavailable("timed out waiting for the store to send the payload")
 }

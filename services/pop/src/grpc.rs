@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{CallContext, Host, ResponseMeter, Router};
+use trunkline_ports::{CallContext, NodeContext, ResponseMeter, Router};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::{DEADLINE_MAX, SILENCE_MAX};
+use trunkline_types::limits::{DEADLINE_MAX, DEFAULT_FAILURE_TIMEOUT};
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
@@ -19,32 +19,32 @@ use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::pop_service;
 use trunkline_wire::{Status, v1};
 
-use crate::administration::{Administration, number};
-use crate::change::Change;
+use crate::administration::{SubscriptionAdmin, numeric_seek_id};
+use crate::change::SubscriptionChange;
 use crate::consume;
-use crate::dispatch::Dispatch;
-use crate::errand::{self, AckErrand, Errand, PopErrand};
+use crate::dispatch::DispatchRouter;
+use crate::dispatcher_call::{self, DispatcherCall, RoutedAck, RoutedPop};
 use crate::error;
-use crate::fetching::Fetching;
-use crate::handle::{AckCall, Situation, What};
+use crate::fetching::FetchHandler;
+use crate::handle::{AckCall, AckOp, DispatchProgress};
 use crate::metrics::Metrics;
-use crate::positions::Key;
-use crate::reading::Reading;
-use crate::subscriptions::{List, Subscriptions};
-use crate::topics::Topics;
+use crate::positions::SubscriptionKey;
+use crate::reading::ReadHandler;
+use crate::subscriptions::{ListQuery, SubscriptionHandler};
+use crate::topics::TopicResolver;
 use crate::trace;
 use crate::validate;
 
 /// The state that all handlers share.
-pub(crate) struct Calls {
-    pub(crate) host: Host,
+pub(crate) struct PopService {
+    pub(crate) ctx: NodeContext,
     pub(crate) shutdown: Shutdown,
-    pub(crate) topics: Arc<Topics>,
-    pub(crate) dispatch: Arc<Dispatch>,
-    pub(crate) subscriptions: Subscriptions,
-    pub(crate) administration: Administration,
-    pub(crate) reading: Reading,
-    pub(crate) fetching: Fetching,
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) dispatch: Arc<DispatchRouter>,
+    pub(crate) subscriptions: SubscriptionHandler,
+    pub(crate) administration: SubscriptionAdmin,
+    pub(crate) reader: ReadHandler,
+    pub(crate) fetcher: FetchHandler,
     pub(crate) metrics: Metrics,
 }
 
@@ -60,51 +60,51 @@ macro_rules! on {
 }
 
 /// Returns the router for client calls.
-pub(crate) fn public(calls: &Arc<Calls>) -> Router {
+pub(crate) fn public(service: &Arc<PopService>) -> Router {
     Router::new()
-        .unary(pop_service::SUBSCRIBE, on!(calls, subscribe))
-        .unary(pop_service::POP, on!(calls, pop))
-        .unary(pop_service::ACK, on!(calls, ack))
-        .unary(pop_service::NACK, on!(calls, nack))
-        .unary(pop_service::RELEASE, on!(calls, release))
-        .unary(pop_service::EXTEND_DEADLINE, on!(calls, extend_deadline))
+        .unary(pop_service::SUBSCRIBE, on!(service, subscribe))
+        .unary(pop_service::POP, on!(service, pop))
+        .unary(pop_service::ACK, on!(service, ack))
+        .unary(pop_service::NACK, on!(service, nack))
+        .unary(pop_service::RELEASE, on!(service, release))
+        .unary(pop_service::EXTEND_DEADLINE, on!(service, extend_deadline))
         .streaming(pop_service::CONSUME, {
-            let calls = calls.clone();
+            let service = service.clone();
             move |context, requests, responses| {
-                trace::under(
+                trace::scope(
                     context.trace,
-                    consume::consume(calls.clone(), context.meter, requests, responses),
+                    consume::consume(service.clone(), context.meter, requests, responses),
                 )
             }
         })
-        .unary(pop_service::GET_SUBSCRIPTION, on!(calls, get_subscription))
-        .unary(pop_service::LIST_SUBSCRIPTIONS, on!(calls, list_subscriptions))
-        .unary(pop_service::SEEK, on!(calls, seek))
-        .unary(pop_service::UPDATE_SUBSCRIPTION, on!(calls, update_subscription))
-        .unary(pop_service::DELETE_SUBSCRIPTION, on!(calls, delete_subscription))
-        .unary(pop_service::READ, on!(calls, read))
+        .unary(pop_service::GET_SUBSCRIPTION, on!(service, get_subscription))
+        .unary(pop_service::LIST_SUBSCRIPTIONS, on!(service, list_subscriptions))
+        .unary(pop_service::SEEK, on!(service, seek))
+        .unary(pop_service::UPDATE_SUBSCRIPTION, on!(service, update_subscription))
+        .unary(pop_service::DELETE_SUBSCRIPTION, on!(service, delete_subscription))
+        .unary(pop_service::READ, on!(service, read))
         .streaming(pop_service::FETCH, {
-            let calls = calls.clone();
+            let service = service.clone();
             move |context, requests, responses| {
-                let calls = calls.clone();
-                trace::under(context.trace, async move {
-                    calls.fetching.fetch(context.deadline, requests, responses).await
+                let service = service.clone();
+                trace::scope(context.trace, async move {
+                    service.fetcher.fetch(context.deadline, requests, responses).await
                 })
             }
         })
 }
 
 /// Returns the router for calls from other pop servers.
-pub(crate) fn internal(calls: &Arc<Calls>) -> Router {
+pub(crate) fn internal(service: &Arc<PopService>) -> Router {
     Router::new()
-        .unary(pop_peer_service::FORWARD_POP, on!(calls, forward_pop))
-        .unary(pop_peer_service::FORWARD_ACK, on!(calls, forward_ack))
-        .unary(pop_peer_service::DESCRIBE_DISPATCH, on!(calls, describe_dispatch))
-        .unary(pop_peer_service::SUBSCRIPTION_CHANGED, on!(calls, subscription_changed))
-        .unary(pop_peer_service::PING, on!(calls, ping))
+        .unary(pop_peer_service::FORWARD_POP, on!(service, forward_pop))
+        .unary(pop_peer_service::FORWARD_ACK, on!(service, forward_ack))
+        .unary(pop_peer_service::DESCRIBE_DISPATCH, on!(service, describe_dispatch))
+        .unary(pop_peer_service::SUBSCRIPTION_CHANGED, on!(service, subscription_changed))
+        .unary(pop_peer_service::PING, on!(service, ping))
 }
 
-impl Calls {
+impl PopService {
     async fn subscribe(
         &self,
         context: CallContext,
@@ -112,7 +112,7 @@ impl Calls {
     ) -> Result<v1::SubscribeResponse, Status> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
         let options = validate::options(request.options)?;
-        validate::dead_letters_elsewhere(&topic, &options)?;
+        validate::distinct_dead_letter_topic(&topic, &options)?;
         let deadline = validate::deadline(&context);
         let subscription = self.subscriptions.subscribe(&topic, &consumer, options, deadline).await?;
         Ok(v1::SubscribeResponse { subscription: Some(subscription) })
@@ -122,12 +122,12 @@ impl Calls {
         let (topic, consumer) = validate::pop(&request)?;
         let deadline = validate::deadline(&context);
         if request.client_id.is_empty() && request.previous.is_empty() {
-            self.metrics.bare_pops.inc();
+            self.metrics.anonymous_pops.inc();
         }
-        let errand = |key: &Key| {
-            Ok(PopErrand { call: validate::pop_call(&request, 0, key, deadline)?, request: &request })
+        let make_call = |key: &SubscriptionKey| {
+            Ok(RoutedPop { call: validate::pop_call(&request, 0, key, deadline)?, request: &request })
         };
-        let response = self.dispatched(&topic, &consumer, deadline, errand).await?;
+        let response = self.call_dispatcher(&topic, &consumer, deadline, make_call).await?;
         if is_full(context.meter.as_deref()) && self.release_unsent(&(topic, consumer), &response).await {
             return Err(error::overloaded(
                 "too many responses on this connection are unread (server setting clients.response-bytes-max); \
@@ -153,26 +153,28 @@ impl Calls {
         let deliveries = response.deliveries.iter().map(|delivery| &delivery.token);
         let tokens: Vec<_> =
             deliveries.chain(response.expired.iter().map(|range| &range.token)).cloned().collect();
-        let release = |key: &Key| Ok(What::Release(validate::tokens("tokens", &tokens, key)?));
+        let release = |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &tokens, key)?));
         !response.deliveries.is_empty()
-            && self.settle(names, Instant::now() + SILENCE_MAX, release).await.is_ok()
+            && self.run_ack_op(names, Instant::now() + DEFAULT_FAILURE_TIMEOUT, release).await.is_ok()
     }
 
     async fn ack(&self, context: CallContext, request: v1::AckRequest) -> Result<v1::AckResponse, Status> {
         let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
-        self.settle(&names, deadline, |key| Ok(What::Ack(validate::tokens("tokens", &request.tokens, key)?)))
-            .await
+        self.run_ack_op(&names, deadline, |key| {
+            Ok(AckOp::Ack(validate::tokens("tokens", &request.tokens, key)?))
+        })
+        .await
     }
 
     async fn nack(&self, context: CallContext, request: v1::NackRequest) -> Result<v1::NackResponse, Status> {
         let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
         let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
-        let nack = |key: &Key| {
+        let nack = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
-            Ok(What::Nack(tokens.into_iter().map(|token| (token, delay)).collect()))
+            Ok(AckOp::Nack(tokens.into_iter().map(|token| (token, delay)).collect()))
         };
-        self.settle(&names, deadline, nack).await.map(|_| v1::NackResponse {})
+        self.run_ack_op(&names, deadline, nack).await.map(|_| v1::NackResponse {})
     }
 
     async fn release(
@@ -181,8 +183,9 @@ impl Calls {
         request: v1::ReleaseRequest,
     ) -> Result<v1::ReleaseResponse, Status> {
         let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
-        let release = |key: &Key| Ok(What::Release(validate::tokens("tokens", &request.tokens, key)?));
-        self.settle(&names, validate::deadline(&context), release).await.map(|_| v1::ReleaseResponse {})
+        let release =
+            |key: &SubscriptionKey| Ok(AckOp::Release(validate::tokens("tokens", &request.tokens, key)?));
+        self.run_ack_op(&names, validate::deadline(&context), release).await.map(|_| v1::ReleaseResponse {})
     }
 
     async fn extend_deadline(
@@ -192,23 +195,24 @@ impl Calls {
     ) -> Result<v1::ExtendDeadlineResponse, Status> {
         let names = validate::names_and_tokens(&request.topic, &request.consumer, &request.tokens)?;
         let deadline = validate::deadline(&context);
-        let by = validate::extension_ms("deadline", request.deadline)?;
-        let extend = |key: &Key| {
+        let extension_ms = validate::extension_ms("deadline", request.deadline)?;
+        let extend = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
-            Ok(What::Extend(tokens.into_iter().map(|token| (token, by)).collect()))
+            Ok(AckOp::Extend(tokens.into_iter().map(|token| (token, extension_ms)).collect()))
         };
-        self.settle(&names, deadline, extend).await.map(|_| v1::ExtendDeadlineResponse {})
+        self.run_ack_op(&names, deadline, extend).await.map(|_| v1::ExtendDeadlineResponse {})
     }
 
     /// Runs the ack operation that `make_op` builds at the subscription's dispatcher.
-    pub(crate) async fn settle(
+    pub(crate) async fn run_ack_op(
         &self,
         (topic, consumer): &(TopicName, ConsumerName),
         deadline: Instant,
-        what: impl Fn(&Key) -> Result<What, Status>,
+        make_op: impl Fn(&SubscriptionKey) -> Result<AckOp, Status>,
     ) -> Result<v1::AckResponse, Status> {
-        let errand = |key: &Key| Ok(AckErrand { call: AckCall { what: what(key)?, deadline } });
-        self.dispatched(topic, consumer, deadline, errand).await
+        let make_call =
+            |key: &SubscriptionKey| Ok(RoutedAck { call: AckCall { op: make_op(key)?, deadline } });
+        self.call_dispatcher(topic, consumer, deadline, make_call).await
     }
 
     async fn get_subscription(
@@ -226,8 +230,8 @@ impl Calls {
         request: v1::ListSubscriptionsRequest,
     ) -> Result<v1::ListSubscriptionsResponse, Status> {
         let (size, after) = validate::page(&request)?;
-        let (groups, deadline) = (self.host.map().position_groups, validate::deadline(&context));
-        let list = List {
+        let (groups, deadline) = (self.ctx.map().position_groups, validate::deadline(&context));
+        let list = ListQuery {
             topic: &request.topic,
             consumer: &request.consumer,
             size,
@@ -239,9 +243,9 @@ impl Calls {
 
     async fn seek(&self, context: CallContext, request: v1::SeekRequest) -> Result<v1::SeekResponse, Status> {
         let (topic, consumer, to) = validate::seek(&request)?;
-        let number = number(&request.seek_id, || self.host.process.random());
+        let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
         let deadline = validate::deadline(&context);
-        let subscription = self.administration.seek(&topic, &consumer, &to, number, deadline).await?;
+        let subscription = self.administration.seek(&topic, &consumer, &to, seek_id, deadline).await?;
         Ok(v1::SeekResponse { subscription: Some(subscription) })
     }
 
@@ -251,8 +255,12 @@ impl Calls {
         request: v1::UpdateSubscriptionRequest,
     ) -> Result<v1::UpdateSubscriptionResponse, Status> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
-        validate::dead_letters_elsewhere(&topic, request.options.as_ref().unwrap_or(&Default::default()))?;
-        let (changes, deadline) = (validate::Changes::of(&request)?, validate::deadline(&context));
+        validate::distinct_dead_letter_topic(
+            &topic,
+            request.options.as_ref().unwrap_or(&Default::default()),
+        )?;
+        let (changes, deadline) =
+            (validate::OptionsUpdate::from_request(&request)?, validate::deadline(&context));
         let subscription = self.administration.update(&topic, &consumer, &changes, deadline).await?;
         Ok(v1::UpdateSubscriptionResponse { subscription: Some(subscription) })
     }
@@ -268,54 +276,59 @@ impl Calls {
     }
 
     async fn read(&self, context: CallContext, request: v1::ReadRequest) -> Result<v1::ReadResponse, Status> {
-        self.reading.read(&request, validate::deadline(&context)).await
+        self.reader.read(&request, validate::deadline(&context)).await
     }
 
     /// Resolves the topic name, and runs the call that `make_call` builds at the subscription's dispatcher.
     ///
     /// A cached topic ID may belong to a deleted topic. After an error that this could explain, the name is
     /// looked up again, and the call is repeated if the ID has changed.
-    pub(crate) async fn dispatched<E: Errand>(
+    pub(crate) async fn call_dispatcher<E: DispatcherCall>(
         &self,
         topic: &TopicName,
         consumer: &ConsumerName,
         deadline: Instant,
-        errand: impl Fn(&Key) -> Result<E, Status>,
-    ) -> Result<E::Answer, Status> {
+        make_call: impl Fn(&SubscriptionKey) -> Result<E, Status>,
+    ) -> Result<E::Response, Status> {
         if self.shutdown.is_draining() {
             return Err(error::draining());
         }
-        let known = self.topics.cached(topic).await;
-        let mut said = None;
-        if let Some(id) = known {
+        let cached_id = self.topics.cached(topic).await;
+        let mut cached_error = None;
+        if let Some(id) = cached_id {
             let key = validate::key(id, consumer);
-            let answer = match errand(&key) {
-                Ok(errand) => self.run(&key, topic, &errand).await,
+            let result = match make_call(&key) {
+                Ok(call) => self.run(&key, topic, &call).await,
                 Err(error) => Err(error),
             };
-            match answer {
-                Err(error) if may_be_of_the_topic(&error) => said = Some(error),
-                answer => return answer,
+            match result {
+                Err(error) if suggests_stale_topic_id(&error) => cached_error = Some(error),
+                result => return result,
             }
         }
         let Some(id) = self.topics.find(topic, deadline).await? else {
             return Err(error::not_subscribed(topic, consumer));
         };
-        if let Some(error) = said.filter(|_| known == Some(id)) {
+        if let Some(error) = cached_error.filter(|_| cached_id == Some(id)) {
             return Err(error);
         }
         let key = validate::key(id, consumer);
-        self.run(&key, topic, &errand(&key)?).await
+        self.run(&key, topic, &make_call(&key)?).await
     }
 
     /// Runs the call at the dispatcher. Discards the result if the topic was deleted in the meantime, because a
     /// dispatcher in another datacenter may learn of the deletion later than this server.
-    async fn run<E: Errand>(&self, key: &Key, topic: &TopicName, errand: &E) -> Result<E::Answer, Status> {
-        let answer = self.dispatch.run(key, topic, errand).await;
+    async fn run<E: DispatcherCall>(
+        &self,
+        key: &SubscriptionKey,
+        topic: &TopicName,
+        call: &E,
+    ) -> Result<E::Response, Status> {
+        let result = self.dispatch.run(key, topic, call).await;
         if self.topics.is_known_deleted(key.topic) {
             return Err(error::not_subscribed(topic, &key.consumer));
         }
-        answer
+        result
     }
 
     async fn forward_pop(
@@ -323,16 +336,16 @@ impl Calls {
         context: CallContext,
         request: ForwardPopRequest,
     ) -> Result<ForwardPopResponse, Status> {
-        self.host.check(request.envelope.as_ref())?;
-        let deadline = within(&context, request.patience_ms);
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
         let (key, pop) = (key(&target)?, request.pop.ok_or(Malformed("pop"))?);
-        let from_here = request.datacenter == self.host.identity.datacenter.0;
-        let outcome = match self.dispatch.dispatched_here(&target, &key, deadline).await {
+        let is_local = request.datacenter == self.ctx.identity.datacenter.0;
+        let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => forward_pop_response::Outcome::NotDispatcher(newer),
             Ok(handle) => {
                 let call = validate::pop_call(&pop, request.round, &key, deadline)?;
-                handle.pop(call, from_here).await.into()
+                handle.pop(call, is_local).await.into()
             }
         };
         Ok(ForwardPopResponse { outcome: Some(outcome) })
@@ -343,13 +356,13 @@ impl Calls {
         context: CallContext,
         request: ForwardAckRequest,
     ) -> Result<ForwardAckResponse, Status> {
-        self.host.check(request.envelope.as_ref())?;
-        let deadline = within(&context, request.patience_ms);
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let deadline = forwarded_deadline(&context, request.timeout_ms);
         let target = request.target.ok_or(Malformed("target"))?;
-        let (key, what) = (key(&target)?, errand::what(request.what)?);
-        let outcome = match self.dispatch.dispatched_here(&target, &key, deadline).await {
+        let (key, op) = (key(&target)?, dispatcher_call::decode_ack_op(request.kind)?);
+        let outcome = match self.dispatch.local_dispatcher(&target, &key, deadline).await {
             Err(newer) => forward_ack_response::Outcome::NotDispatcher(newer),
-            Ok(handle) => handle.ack(AckCall { what, deadline }).await.into(),
+            Ok(handle) => handle.ack(AckCall { op, deadline }).await.into(),
         };
         Ok(ForwardAckResponse { outcome: Some(outcome) })
     }
@@ -360,15 +373,15 @@ impl Calls {
         request: DescribeDispatchRequest,
     ) -> Result<DescribeDispatchResponse, Status> {
         use describe_dispatch_response::Outcome;
-        self.host.check(request.envelope.as_ref())?;
+        self.ctx.check_envelope(request.envelope.as_ref())?;
         let target = request.target.ok_or(Malformed("target"))?;
-        let handle = self.dispatch.dispatched_here(&target, &key(&target)?, context.deadline).await;
-        let situation = match &handle {
+        let handle = self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await;
+        let progress = match &handle {
             Ok(handle) => handle.describe().await,
             Err(_) => None,
         };
-        let outcome = match (situation, handle) {
-            (Some(Situation { position, outstanding, instance, generation }), _) => {
+        let outcome = match (progress, handle) {
+            (Some(DispatchProgress { position, outstanding, instance, generation }), _) => {
                 Outcome::Status(DispatchStatus { position, outstanding, instance, generation })
             }
             (None, handle) => Outcome::NotDispatcher(handle.err().unwrap_or_default()),
@@ -381,17 +394,17 @@ impl Calls {
         context: CallContext,
         mut request: SubscriptionChangedRequest,
     ) -> Result<SubscriptionChangedResponse, Status> {
-        self.host.check(request.envelope.as_ref())?;
+        self.ctx.check_envelope(request.envelope.as_ref())?;
         let target = request.target.take().ok_or(Malformed("target"))?;
-        if let Ok(handle) = self.dispatch.dispatched_here(&target, &key(&target)?, context.deadline).await {
-            handle.changed(Change::from_message(request)).await;
+        if let Ok(handle) = self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await {
+            handle.notify_change(SubscriptionChange::from_message(request)).await;
         }
         Ok(SubscriptionChangedResponse {})
     }
 
     async fn ping(&self, _context: CallContext, request: PingRequest) -> Result<PingResponse, Status> {
-        self.host.check(request.envelope.as_ref())?;
-        Ok(PingResponse { node: self.host.identity.node.0 })
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(PingResponse { node: self.ctx.identity.node.0 })
     }
 }
 
@@ -401,17 +414,17 @@ pub(crate) fn is_full(meter: Option<&dyn ResponseMeter>) -> bool {
 }
 
 /// Returns whether an outdated topic ID could have caused the error.
-fn may_be_of_the_topic(error: &Status) -> bool {
+fn suggests_stale_topic_id(error: &Status) -> bool {
     let reason = status::reason_of(error);
     [reason::NOT_SUBSCRIBED, reason::DELIVERY_EXPIRED].map(Some).contains(&reason.as_deref())
 }
 
 /// Returns the deadline of a forwarded call: `timeout_ms` from now, but no later than the RPC's deadline.
-fn within(context: &CallContext, patience_ms: u32) -> Instant {
-    context.deadline.min(Instant::now() + Duration::from_millis(patience_ms.into()).min(DEADLINE_MAX))
+fn forwarded_deadline(context: &CallContext, timeout_ms: u32) -> Instant {
+    context.deadline.min(Instant::now() + Duration::from_millis(timeout_ms.into()).min(DEADLINE_MAX))
 }
 
-fn key(target: &DispatchTarget) -> Result<Key, Status> {
+fn key(target: &DispatchTarget) -> Result<SubscriptionKey, Status> {
     let consumer = ConsumerName::new(target.consumer.clone()).map_err(|_| Malformed("target.consumer"))?;
-    Ok(Key { topic: TopicId(target.topic_id), consumer })
+    Ok(SubscriptionKey { topic: TopicId(target.topic_id), consumer })
 }

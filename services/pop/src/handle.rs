@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, Share, Token};
+use trunkline_delivery::dispatcher::{Client, KeyShard, Token};
 use trunkline_wire::v1;
 
-use crate::change::Change;
+use crate::change::SubscriptionChange;
 use crate::error;
 use crate::reply::Reply;
 use crate::trace;
@@ -21,7 +21,7 @@ pub(crate) struct PopCall {
     pub(crate) client: Client,
     /// The tokens from the previous response, which this Pop acknowledges.
     pub(crate) previous: Vec<Token>,
-    pub(crate) share: Option<Share>,
+    pub(crate) share: Option<KeyShard>,
     /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
     pub(crate) round: u64,
     pub(crate) messages_max: u64,
@@ -35,13 +35,13 @@ pub(crate) struct PopCall {
 /// A validated and decoded operation on outstanding deliveries.
 #[derive(Clone, Debug)]
 pub(crate) struct AckCall {
-    pub(crate) what: What,
+    pub(crate) op: AckOp,
     pub(crate) deadline: Instant,
 }
 
 /// An operation on outstanding deliveries.
 #[derive(Clone, Debug)]
-pub(crate) enum What {
+pub(crate) enum AckOp {
     Ack(Vec<Token>),
     /// Nacks each token with a redelivery delay in milliseconds. `None` uses the subscription's retry policy.
     Nack(Vec<(Token, Option<u32>)>),
@@ -49,16 +49,16 @@ pub(crate) enum What {
     /// deadline.
     Extend(Vec<(Token, Option<u32>)>),
     /// The Consume stream with this name has ended without a clean stop.
-    Left(Arc<str>),
+    StreamClosed(Arc<str>),
     /// Makes the deliveries available again without counting a failed attempt.
     Release(Vec<Token>),
     /// The Consume stream with this name has ended after `stop`. Its deliveries are released.
-    Stopped(Arc<str>),
+    StreamStopped(Arc<str>),
 }
 
 /// A dispatcher's in-memory progress, which may be ahead of the committed state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Situation {
+pub(crate) struct DispatchProgress {
     /// Every ID up to and including this one is acknowledged.
     pub(crate) position: u64,
     /// The number of messages that are delivered but not acknowledged.
@@ -73,7 +73,7 @@ pub(crate) struct Situation {
 pub(crate) enum Command {
     Pop {
         call: PopCall,
-        from_here: bool,
+        is_local: bool,
         trace: Option<String>,
         reply: oneshot::Sender<Reply<v1::PopResponse>>,
     },
@@ -82,10 +82,10 @@ pub(crate) enum Command {
         reply: oneshot::Sender<Reply<v1::AckResponse>>,
     },
     Describe {
-        reply: oneshot::Sender<Situation>,
+        reply: oneshot::Sender<DispatchProgress>,
     },
     Changed {
-        change: Change,
+        change: SubscriptionChange,
         reply: oneshot::Sender<()>,
     },
     Release,
@@ -93,11 +93,11 @@ pub(crate) enum Command {
 
 /// A handle to the worker of one subscription. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Handle {
+pub(crate) struct WorkerHandle {
     /// Commands are boxed because even an empty channel allocates 32 to 64 slots, and there are tens of
     /// thousands of workers.
     commands: mpsc::Sender<Box<Command>>,
-    gone: Arc<Notify>,
+    cancelled: Arc<Notify>,
     stale: Arc<Notify>,
 }
 
@@ -106,29 +106,29 @@ pub(crate) struct Handle {
 pub(crate) struct Inbox {
     pub(crate) commands: mpsc::Receiver<Box<Command>>,
     /// Notified when a caller cancels before it has received its reply.
-    pub(crate) gone: Arc<Notify>,
+    pub(crate) cancelled: Arc<Notify>,
     /// Notified when the subscription or its topic may have changed.
     pub(crate) stale: Arc<Notify>,
 }
 
 /// Notifies the worker if a call's future is dropped before the reply arrives.
-struct Caller<'a>(Option<&'a Notify>);
+struct CancelGuard<'a>(Option<&'a Notify>);
 
-impl Drop for Caller<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
-        if let Some(gone) = self.0 {
-            gone.notify_one();
+        if let Some(cancelled) = self.0 {
+            cancelled.notify_one();
         }
     }
 }
 
-impl Handle {
+impl WorkerHandle {
     pub(crate) fn new() -> (Self, Inbox) {
         let (commands, receiver) = mpsc::channel(COMMANDS_MAX);
-        let (gone, stale) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+        let (cancelled, stale) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         (
-            Self { commands, gone: gone.clone(), stale: stale.clone() },
-            Inbox { commands: receiver, gone, stale },
+            Self { commands, cancelled: cancelled.clone(), stale: stale.clone() },
+            Inbox { commands: receiver, cancelled, stale },
         )
     }
 
@@ -138,23 +138,23 @@ impl Handle {
     }
 
     /// Runs a Pop. `is_local` is true if the client called a pop server in this datacenter.
-    pub(crate) async fn pop(&self, call: PopCall, from_here: bool) -> Reply<v1::PopResponse> {
-        self.ask(|reply| Command::Pop { call, from_here, trace: trace::current(), reply }).await
+    pub(crate) async fn pop(&self, call: PopCall, is_local: bool) -> Reply<v1::PopResponse> {
+        self.request(|reply| Command::Pop { call, is_local, trace: trace::current(), reply }).await
     }
 
     pub(crate) async fn ack(&self, call: AckCall) -> Reply<v1::AckResponse> {
-        self.ask(|reply| Command::Ack { call, reply }).await
+        self.request(|reply| Command::Ack { call, reply }).await
     }
 
     /// Returns the dispatcher's progress, or `None` if the worker has ended or its queue is full.
-    pub(crate) async fn describe(&self) -> Option<Situation> {
-        let (reply, situation) = oneshot::channel();
+    pub(crate) async fn describe(&self) -> Option<DispatchProgress> {
+        let (reply, progress) = oneshot::channel();
         self.commands.try_send(Box::new(Command::Describe { reply })).ok()?;
-        situation.await.ok()
+        progress.await.ok()
     }
 
     /// Reports a change to the worker, and waits until the worker has applied it or has ended.
-    pub(crate) async fn changed(&self, change: Change) {
+    pub(crate) async fn notify_change(&self, change: SubscriptionChange) {
         let (reply, done) = oneshot::channel();
         // An error means that the worker has already ended.
         let _ = self.commands.send(Box::new(Command::Changed { change, reply })).await;
@@ -168,19 +168,19 @@ impl Handle {
     }
 
     /// Sends a command and waits for its reply. Rejects the call if the queue is full.
-    async fn ask<A>(&self, command: impl FnOnce(oneshot::Sender<Reply<A>>) -> Command) -> Reply<A> {
-        let (reply, answer) = oneshot::channel();
+    async fn request<A>(&self, command: impl FnOnce(oneshot::Sender<Reply<A>>) -> Command) -> Reply<A> {
+        let (reply, response) = oneshot::channel();
         match self.commands.try_send(Box::new(command(reply))) {
             Ok(()) => {
-                let mut caller = Caller(Some(&self.gone));
-                let answer = answer.await;
-                caller.0 = None;
-                answer.unwrap_or(Reply::Elsewhere(None))
+                let mut guard = CancelGuard(Some(&self.cancelled));
+                let response = response.await;
+                guard.0 = None;
+                response.unwrap_or(Reply::NotDispatcher(None))
             }
             Err(mpsc::error::TrySendError::Full(_)) => {
-                Reply::Refused(error::overloaded("too many calls are waiting on this subscription"))
+                Reply::Rejected(error::overloaded("too many calls are waiting on this subscription"))
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => Reply::Elsewhere(None),
+            Err(mpsc::error::TrySendError::Closed(_)) => Reply::NotDispatcher(None),
         }
     }
 }

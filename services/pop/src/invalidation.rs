@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::Host;
+use trunkline_ports::NodeContext;
 use trunkline_runtime::metadata::{Invalidated, Watcher};
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 
-use crate::positions::Key;
-use crate::table::{Found, Table};
+use crate::positions::SubscriptionKey;
+use crate::table::{DispatcherTable, Lookup};
 
 /// Starts the watchers of the ordering groups (topics) and of the position groups (subscriptions), in that order.
-pub(crate) fn watch(host: &Host, table: &Arc<Table>) -> (Watcher, Watcher) {
-    let (map, dispatched) = (host.map(), table.clone());
-    let topics = Watcher::start(host, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
+pub(crate) fn watch(ctx: &NodeContext, table: &Arc<DispatcherTable>) -> (Watcher, Watcher) {
+    let (map, dispatched) = (ctx.map(), table.clone());
+    let topics = Watcher::start(ctx, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
         // A missed deletion needs no notification: new calls look the name up again, and workers poll for deletions.
         if let Invalidated::One(change) = stale
             && change.topic_deleted
@@ -21,11 +21,11 @@ pub(crate) fn watch(host: &Host, table: &Arc<Table>) -> (Watcher, Watcher) {
         }
     });
     let (groups, dispatched) = ((0..map.position_groups).map(GroupId::position), table.clone());
-    let subscriptions = Watcher::start(host, groups, move |stale| match stale {
+    let subscriptions = Watcher::start(ctx, groups, move |stale| match stale {
         Invalidated::One(change) => {
             if let Ok(consumer) = ConsumerName::new(change.consumer.clone())
-                && let Found::Dispatched(handle) =
-                    dispatched.find(&Key { topic: TopicId(change.topic_id), consumer })
+                && let Lookup::Dispatched(handle) =
+                    dispatched.find(&SubscriptionKey { topic: TopicId(change.topic_id), consumer })
             {
                 handle.invalidate();
             }

@@ -30,18 +30,19 @@ mod change;
 mod consume;
 mod dead_letters;
 mod dispatch;
-mod errand;
+mod dispatcher_call;
 mod error;
 mod fetching;
 mod grpc;
 mod handle;
+mod in_flight;
 mod invalidation;
-mod lease;
 mod memory;
 mod metrics;
-mod nearest;
 mod options;
 mod outbox;
+mod ownership;
+mod peer_selector;
 mod peers;
 mod positions;
 mod read_link;
@@ -54,40 +55,39 @@ mod subscriptions;
 mod table;
 #[cfg(test)]
 mod tests;
-mod tools;
 mod topics;
 mod trace;
-mod under_way;
 mod validate;
 mod worker;
+mod worker_context;
 
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_ports::Host;
+use trunkline_ports::NodeContext;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use error::StartError;
 pub use options::Options;
 
-use administration::Administration;
-use dead_letters::DeadLetters;
-use dispatch::Dispatch;
-use fetching::Fetching;
-use grpc::Calls;
-use memory::Memory;
+use administration::SubscriptionAdmin;
+use dead_letters::DeadLetterPublisher;
+use dispatch::DispatchRouter;
+use fetching::FetchHandler;
+use grpc::PopService;
+use memory::MemoryBudget;
 use metrics::Metrics;
-use nearest::Nearest;
-use positions::Positions;
-use reading::Reading;
-use starts::Starts;
-use stores::Stores;
-use subscriptions::Subscriptions;
-use table::Table;
-use tools::Tools;
-use topics::Topics;
+use peer_selector::PeerSelector;
+use positions::PositionClient;
+use reading::ReadHandler;
+use starts::StartResolver;
+use stores::StoreClient;
+use subscriptions::SubscriptionHandler;
+use table::DispatcherTable;
+use topics::TopicResolver;
+use worker_context::WorkerContext;
 
 /// Starts a pop server. The server has no persistent state to recover.
 ///
@@ -95,63 +95,63 @@ use topics::Topics;
 /// Returns [`StartError`] if the options are invalid.
 #[allow(clippy::unused_async, reason = "every service starts the same way")]
 pub async fn start(
-    host: Host,
+    ctx: NodeContext,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate()?;
     let metrics = Metrics::new(metrics);
-    let nearest = Nearest::new(host.clone());
-    let table = Table::new(options.dispatched_max, metrics.dispatched.clone());
-    let (topic_changes, subscription_changes) = invalidation::watch(&host, &table);
-    let topics = Topics::new(nearest.clone(), topic_changes, options.auto_create_topics);
-    let positions = Positions::new(nearest.clone(), subscription_changes);
-    let stores = Stores::new(nearest.clone(), metrics.clone());
-    let dead_letters = DeadLetters::new(nearest.clone(), topics.clone());
-    let dispatch = Dispatch::new(Tools {
-        host: host.clone(),
+    let peers = PeerSelector::new(ctx.clone());
+    let table = DispatcherTable::new(options.dispatched_max, metrics.dispatched.clone());
+    let (topic_changes, subscription_changes) = invalidation::watch(&ctx, &table);
+    let topics = TopicResolver::new(peers.clone(), topic_changes, options.auto_create_topics);
+    let positions = PositionClient::new(peers.clone(), subscription_changes);
+    let stores = StoreClient::new(peers.clone(), metrics.clone());
+    let dead_letters = DeadLetterPublisher::new(peers.clone(), topics.clone());
+    let dispatch = DispatchRouter::new(WorkerContext {
+        ctx: ctx.clone(),
         positions: positions.clone(),
         stores: stores.clone(),
         topics: topics.clone(),
         dead_letters,
         table: table.clone(),
-        memory: Memory::new(options.held_bytes_max.bytes()),
+        memory: MemoryBudget::new(options.held_bytes_max.bytes()),
         metrics: metrics.clone(),
         shutdown: shutdown.clone(),
-        epoch: Instant::now(),
+        clock_origin: Instant::now(),
         idle_after: options.idle_after,
     });
-    let starts = Starts::new(stores.clone());
-    let administration = Administration {
+    let starts = StartResolver::new(stores.clone());
+    let administration = SubscriptionAdmin {
         topics: topics.clone(),
         positions: positions.clone(),
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
-    let subscriptions = Subscriptions {
+    let subscriptions = SubscriptionHandler {
         topics: topics.clone(),
         positions,
         stores: stores.clone(),
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
-    let fetching = Fetching { topics: topics.clone(), nearest };
-    let calls = Arc::new(Calls {
-        host,
+    let fetching = FetchHandler { topics: topics.clone(), peers };
+    let service = Arc::new(PopService {
+        ctx,
         shutdown: shutdown.clone(),
         topics: topics.clone(),
         dispatch: dispatch.clone(),
         subscriptions,
         administration,
-        reading: Reading { topics, stores, starts },
-        fetching,
+        reader: ReadHandler { topics, stores, starts },
+        fetcher: fetching,
         metrics,
     });
     let ready = shutdown.clone();
     Ok(Service {
-        internal: grpc::internal(&calls),
-        public: grpc::public(&calls),
+        internal: grpc::internal(&service),
+        public: grpc::public(&service),
         status: Arc::new(move || status(&table)),
         ready: Arc::new(move || !ready.is_draining()),
         drained: Box::pin(async move {
@@ -161,9 +161,9 @@ pub async fn start(
     })
 }
 
-fn status(table: &Table) -> GetStatusResponse {
+fn status(table: &DispatcherTable) -> GetStatusResponse {
     #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
     let dispatched = *table.count().borrow() as f64;
-    let figures = [("dispatched".to_owned(), dispatched)].into();
-    GetStatusResponse { figures, ..GetStatusResponse::default() }
+    let stats = [("dispatched".to_owned(), dispatched)].into();
+    GetStatusResponse { figures: stats, ..GetStatusResponse::default() }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use trunkline_delivery::dispatcher::{Handed, Key, Payload};
+use trunkline_delivery::dispatcher::{DeliveredMessage, Key, Payload};
 use trunkline_types::hash64;
 use trunkline_wire::v1;
 
@@ -12,13 +12,13 @@ const ATTRIBUTE_BYTES: u64 = 128;
 
 /// A message in a dispatcher's memory. Clones share the message.
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct CachedMessage {
     message: Arc<v1::ReceivedMessage>,
     /// The content size, as defined by [`content_bytes`].
     bytes: u64,
 }
 
-impl Payload for Held {
+impl Payload for CachedMessage {
     fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -33,51 +33,51 @@ impl Payload for Held {
     }
 }
 
-impl Held {
+impl CachedMessage {
     pub(crate) fn received(&self) -> &v1::ReceivedMessage {
         &self.message
     }
 }
 
-impl From<v1::ReceivedMessage> for Held {
+impl From<v1::ReceivedMessage> for CachedMessage {
     fn from(message: v1::ReceivedMessage) -> Self {
-        let bytes = message.message.as_ref().map_or(0, size);
+        let bytes = message.message.as_ref().map_or(0, content_bytes);
         Self { message: Arc::new(message), bytes }
     }
 }
 
 /// Returns the total size of the payload, key and attributes, in bytes.
-pub(crate) fn size(content: &v1::Message) -> u64 {
+pub(crate) fn content_bytes(content: &v1::Message) -> u64 {
     let attributes: usize = content.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
     (content.payload.len() + content.key.len() + attributes) as u64
 }
 
 /// Converts a dispatcher's delivery to the protobuf message for the client.
-pub(crate) fn delivery(handed: &Handed<Held>) -> v1::Delivery {
+pub(crate) fn delivery(delivered: &DeliveredMessage<CachedMessage>) -> v1::Delivery {
     v1::Delivery {
-        message: Some((*handed.message.message).clone()),
-        attempt: handed.attempt,
-        token: handed.token.encode().into(),
-        nacks: handed.nacks,
+        message: Some((*delivered.message.message).clone()),
+        attempt: delivered.attempt,
+        token: delivered.token.encode().into(),
+        nacks: delivered.nacks,
     }
 }
 
 /// The memory used by the cached messages of all dispatchers. The limit is soft: workers check it and evict
 /// messages.
 #[derive(Debug)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryBudget {
     used: AtomicU64,
     bytes_max: u64,
 }
 
 /// One subscription's part of the [`MemoryBudget`]. Released on drop.
 #[derive(Debug)]
-pub(crate) struct Share {
-    memory: Arc<Memory>,
+pub(crate) struct MemoryReservation {
+    memory: Arc<MemoryBudget>,
     bytes: u64,
 }
 
-impl Memory {
+impl MemoryBudget {
     pub(crate) fn new(bytes_max: u64) -> Arc<Self> {
         Arc::new(Self { used: AtomicU64::new(0), bytes_max })
     }
@@ -87,12 +87,12 @@ impl Memory {
     }
 
     /// Returns a new reservation of 0 bytes.
-    pub(crate) fn share(self: &Arc<Self>) -> Share {
-        Share { memory: self.clone(), bytes: 0 }
+    pub(crate) fn reservation(self: &Arc<Self>) -> MemoryReservation {
+        MemoryReservation { memory: self.clone(), bytes: 0 }
     }
 }
 
-impl Share {
+impl MemoryReservation {
     /// Resizes the reservation to `bytes`, even if that exceeds the budget.
     pub(crate) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
@@ -107,7 +107,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -118,17 +118,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_given_back_with_its_owner() {
-        let memory = Memory::new(10);
-        let (mut one, mut other) = (memory.share(), memory.share());
-        one.set(6);
-        other.set(5);
+    fn dropping_reservation_frees_memory() {
+        let memory = MemoryBudget::new(10);
+        let (mut first, mut second) = (memory.reservation(), memory.reservation());
+        first.set(6);
+        second.set(5);
         assert!(memory.is_full());
-        drop(one);
+        drop(first);
         assert!(!memory.is_full());
-        other.set(20);
+        second.set(20);
         assert!(memory.is_full());
-        other.set(0);
+        second.set(0);
         assert!(!memory.is_full());
     }
 }

@@ -18,15 +18,15 @@ pub(crate) struct Outcome {
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) pops: Counter,
-    pub(crate) bare_pops: Counter,
+    pub(crate) anonymous_pops: Counter,
     pub(crate) deliveries: Counter,
     pub(crate) redeliveries: Counter,
     pub(crate) nacks: Counter,
     pub(crate) releases: Counter,
     pub(crate) streams: Gauge,
     pub(crate) dispatched: Gauge,
-    pub(crate) damaged: Counter,
-    pub(crate) reads_elsewhere: Counter,
+    pub(crate) corrupt_records: Counter,
+    pub(crate) remote_reads: Counter,
     forwards: Family<Outcome, Counter>,
     acquires: Family<Outcome, Counter>,
     commits: Family<Outcome, Counter>,
@@ -38,15 +38,15 @@ impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             pops: Counter::default(),
-            bare_pops: Counter::default(),
+            anonymous_pops: Counter::default(),
             deliveries: Counter::default(),
             redeliveries: Counter::default(),
             nacks: Counter::default(),
             releases: Counter::default(),
             streams: Gauge::default(),
             dispatched: Gauge::default(),
-            damaged: Counter::default(),
-            reads_elsewhere: Counter::default(),
+            corrupt_records: Counter::default(),
+            remote_reads: Counter::default(),
             forwards: Family::default(),
             acquires: Family::default(),
             commits: Family::default(),
@@ -58,7 +58,7 @@ impl Metrics {
         to.register(
             "bare_pops",
             "Pops with neither a client ID nor tokens; messages are lost if such a response is lost",
-            metrics.bare_pops.clone(),
+            metrics.anonymous_pops.clone(),
         );
         to.register("deliveries", "Messages delivered", metrics.deliveries.clone());
         to.register("redeliveries", "Messages redelivered", metrics.redeliveries.clone());
@@ -71,11 +71,11 @@ impl Metrics {
             metrics.dead_letters.clone(),
         );
         to.register("dispatched", "Subscriptions dispatched by this server", metrics.dispatched.clone());
-        to.register("damaged", "Corrupt records received from stores", metrics.damaged.clone());
+        to.register("damaged", "Corrupt records received from stores", metrics.corrupt_records.clone());
         to.register(
             "reads_elsewhere",
             "Reads served by a store in another datacenter",
-            metrics.reads_elsewhere.clone(),
+            metrics.remote_reads.clone(),
         );
         to.register(
             "forwards",
@@ -88,20 +88,20 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn forwarded(&self, outcome: &'static str) {
+    pub(crate) fn record_forward(&self, outcome: &'static str) {
         self.forwards.get_or_create(&Outcome { outcome }).inc();
     }
 
-    pub(crate) fn acquired(&self, outcome: &'static str) {
+    pub(crate) fn record_acquire(&self, outcome: &'static str) {
         self.acquires.get_or_create(&Outcome { outcome }).inc();
     }
 
-    pub(crate) fn moved(&self, outcome: &'static str) {
+    pub(crate) fn record_dead_letter(&self, outcome: &'static str) {
         self.dead_letters.get_or_create(&Outcome { outcome }).inc();
     }
 
     /// Counts an open Consume stream until the returned guard is dropped.
-    pub(crate) fn stream(&self) -> impl Drop + use<> {
+    pub(crate) fn track_stream(&self) -> impl Drop + use<> {
         struct Open(Gauge);
         impl Drop for Open {
             fn drop(&mut self) {
@@ -112,8 +112,8 @@ impl Metrics {
         Open(self.streams.clone())
     }
 
-    pub(crate) fn committed(&self, outcome: &'static str, took: Duration) {
+    pub(crate) fn record_commit(&self, outcome: &'static str, latency: Duration) {
         self.commits.get_or_create(&Outcome { outcome }).inc();
-        self.commit_seconds.observe(took.as_secs_f64());
+        self.commit_seconds.observe(latency.as_secs_f64());
     }
 }

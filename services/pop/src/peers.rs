@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, Class, Host, Peer};
+use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::pop_peer_service::PING;
 use trunkline_wire::internal::{Dispatcher, PingRequest};
@@ -24,7 +24,7 @@ const LINGER: Duration = Duration::from_secs(10);
 
 /// The liveness of a peer, as determined by pings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pulse {
+pub(crate) enum Liveness {
     /// The peer has not responded yet, and the failure timeout has not passed.
     Unknown,
     /// The peer responded within the failure timeout. Holds the number of responses so far.
@@ -35,50 +35,52 @@ pub(crate) enum Pulse {
 
 /// A subscription to one peer's liveness. The peer is pinged while a `LivenessWatch` for it exists.
 #[derive(Clone, Debug)]
-pub(crate) struct Link(Arc<watch::Receiver<Pulse>>);
+pub(crate) struct LivenessWatch(Arc<watch::Receiver<Liveness>>);
 
 #[derive(Debug)]
-struct Watched {
-    pulse: watch::Receiver<Pulse>,
+struct WatchedPeer {
+    liveness: watch::Receiver<Liveness>,
     /// Can be upgraded while a [`LivenessWatch`] for the peer exists.
-    users: Weak<watch::Receiver<Pulse>>,
+    users: Weak<watch::Receiver<Liveness>>,
 }
 
 /// The failure detector for other pop servers. Runs one ping task per watched peer.
 #[derive(Clone)]
-pub(crate) struct Peers {
-    host: Host,
+pub(crate) struct PeerMonitor {
+    ctx: NodeContext,
     /// Keyed by node ID, because a restarted pop server has the same address but a new ID.
-    watched: Arc<Mutex<FxHashMap<u64, Watched>>>,
+    watched: Arc<Mutex<FxHashMap<u64, WatchedPeer>>>,
 }
 
-impl Link {
+impl LivenessWatch {
     /// Returns the network address of dispatcher `to`.
     pub(crate) fn peer(to: &Dispatcher) -> Peer {
-        Peer::new(to.address.as_str(), Class::Calls)
+        Peer::new(to.address.as_str(), TrafficClass::Calls)
     }
 
-    pub(crate) fn pulse(&self) -> Pulse {
+    pub(crate) fn liveness(&self) -> Liveness {
         *self.0.borrow()
     }
 
     /// Waits until the peer is considered dead.
-    pub(crate) async fn dead(&self) {
-        let mut pulse = self.0.as_ref().clone();
-        if pulse.wait_for(|pulse| *pulse == Pulse::Dead).await.is_err() {
+    pub(crate) async fn wait_dead(&self) {
+        let mut liveness = self.0.as_ref().clone();
+        if liveness.wait_for(|liveness| *liveness == Liveness::Dead).await.is_err() {
             // The ping task has ended, which means that the process is exiting.
             std::future::pending().await
         }
     }
 
     /// Waits until the peer has responded to a ping sent after this call, or is considered dead.
-    pub(crate) async fn verdict(&self) -> Pulse {
-        let mut pulse = self.0.as_ref().clone();
-        let answered = |pulse: Pulse| if let Pulse::Alive(answers) = pulse { answers } else { 0 };
-        let before = answered(*pulse.borrow());
+    pub(crate) async fn probe(&self) -> Liveness {
+        let mut liveness = self.0.as_ref().clone();
+        let response_count =
+            |liveness: Liveness| if let Liveness::Alive(responses) = liveness { responses } else { 0 };
+        let before = response_count(*liveness.borrow());
         // Wait for two responses, because the first may belong to a ping that was already in flight.
-        let proven = |pulse: &Pulse| *pulse == Pulse::Dead || answered(*pulse) >= before + 2;
-        let verdict = pulse.wait_for(proven).await.ok().map(|verdict| *verdict);
+        let proven =
+            |liveness: &Liveness| *liveness == Liveness::Dead || response_count(*liveness) >= before + 2;
+        let verdict = liveness.wait_for(proven).await.ok().map(|verdict| *verdict);
         match verdict {
             Some(verdict) => verdict,
             None => std::future::pending().await,
@@ -86,49 +88,51 @@ impl Link {
     }
 }
 
-impl Peers {
-    pub(crate) fn new(host: Host) -> Self {
-        Self { host, watched: Arc::default() }
+impl PeerMonitor {
+    pub(crate) fn new(ctx: NodeContext) -> Self {
+        Self { ctx, watched: Arc::default() }
     }
 
     /// Returns a watch on the liveness of `to`. Starts pinging it if necessary.
-    pub(crate) fn link(&self, to: &Dispatcher) -> Link {
+    pub(crate) fn watch_peer(&self, to: &Dispatcher) -> LivenessWatch {
         let mut watched = self.watched.lock().expect("the lock is not poisoned");
-        if let Some(known) = watched.get_mut(&to.node) {
-            let users = known.users.upgrade().unwrap_or_else(|| Arc::new(known.pulse.clone()));
-            known.users = Arc::downgrade(&users);
-            return Link(users);
+        if let Some(entry) = watched.get_mut(&to.node) {
+            let users = entry.users.upgrade().unwrap_or_else(|| Arc::new(entry.liveness.clone()));
+            entry.users = Arc::downgrade(&users);
+            return LivenessWatch(users);
         }
-        let (sender, pulse) = watch::channel(Pulse::Unknown);
-        let users = Arc::new(pulse.clone());
-        watched.insert(to.node, Watched { pulse, users: Arc::downgrade(&users) });
+        let (sender, liveness) = watch::channel(Liveness::Unknown);
+        let users = Arc::new(liveness.clone());
+        watched.insert(to.node, WatchedPeer { liveness, users: Arc::downgrade(&users) });
         drop(watched);
         let (peers, to) = (self.clone(), to.clone());
-        self.host.process.spawn("pop-peer", async move { peers.watch(to, sender).await });
-        Link(users)
+        self.ctx.process.spawn("pop-peer", async move { peers.ping_loop(to, sender).await });
+        LivenessWatch(users)
     }
 
     /// Pings `to` and publishes its liveness, until it has been unused for [`LINGER`].
-    async fn watch(self, to: Dispatcher, pulse: watch::Sender<Pulse>) {
-        let mut heard = Instant::now();
-        let mut used = Instant::now();
-        let mut answers = 0;
+    async fn ping_loop(self, to: Dispatcher, liveness: watch::Sender<Liveness>) {
+        let mut last_response = Instant::now();
+        let mut last_used = Instant::now();
+        let mut responses = 0;
         loop {
             let began = Instant::now();
             match self.ping(&to, began + failure_timeout() / 2).await {
                 Some(true) => {
-                    heard = Instant::now();
-                    answers += 1;
-                    pulse.send_replace(Pulse::Alive(answers));
+                    last_response = Instant::now();
+                    responses += 1;
+                    liveness.send_replace(Liveness::Alive(responses));
                 }
-                Some(false) => drop(pulse.send_replace(Pulse::Dead)),
-                None if heard.elapsed() >= failure_timeout() => drop(pulse.send_replace(Pulse::Dead)),
+                Some(false) => drop(liveness.send_replace(Liveness::Dead)),
+                None if last_response.elapsed() >= failure_timeout() => {
+                    liveness.send_replace(Liveness::Dead);
+                }
                 None => {}
             }
             tokio::time::sleep_until(began + HEARTBEAT_INTERVAL).await;
             if self.is_used(&to) {
-                used = Instant::now();
-            } else if used.elapsed() >= LINGER && self.forget(&to) {
+                last_used = Instant::now();
+            } else if last_used.elapsed() >= LINGER && self.remove_if_unused(&to) {
                 return;
             }
         }
@@ -136,24 +140,25 @@ impl Peers {
 
     /// Returns whether the expected node responded, or `None` if there was no response.
     async fn ping(&self, to: &Dispatcher, until: Instant) -> Option<bool> {
-        let request = PingRequest { envelope: Some(self.host.envelope()) };
-        match self.host.network.call(&Link::peer(to), PING, &request, CallOptions::until(until)).await {
-            Ok(answer) => Some(answer.node == to.node),
+        let request = PingRequest { envelope: Some(self.ctx.envelope()) };
+        match self.ctx.network.call(&LivenessWatch::peer(to), PING, &request, CallOptions::until(until)).await
+        {
+            Ok(response) => Some(response.node == to.node),
             // The peer is alive, but rejects this server's cluster map.
-            Err(error) if !error::is_silence(&error) => Some(true),
+            Err(error) if !error::is_unreachable(&error) => Some(true),
             Err(_) => None,
         }
     }
 
     fn is_used(&self, to: &Dispatcher) -> bool {
         let watched = self.watched.lock().expect("the lock is not poisoned");
-        watched.get(&to.node).is_some_and(|known| known.users.strong_count() > 0)
+        watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0)
     }
 
     /// Removes the peer's entry and returns `true`, unless the peer is in use again.
-    fn forget(&self, to: &Dispatcher) -> bool {
+    fn remove_if_unused(&self, to: &Dispatcher) -> bool {
         let mut watched = self.watched.lock().expect("the lock is not poisoned");
-        if watched.get(&to.node).is_some_and(|known| known.users.strong_count() > 0) {
+        if watched.get(&to.node).is_some_and(|entry| entry.users.strong_count() > 0) {
             return false;
         }
         watched.remove(&to.node);

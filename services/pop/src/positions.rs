@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_delivery::position::{Counts, LetterNames};
+use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys};
 use trunkline_runtime::metadata::Watcher;
 use trunkline_types::{ConsumerName, GroupId, IntervalSet, TopicId, TopicName};
-use trunkline_wire::convert::from_letter_names;
+use trunkline_wire::convert::from_dead_letter_keys;
 use trunkline_wire::internal::position_service::{
     ACQUIRE, CREATE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
 };
@@ -24,18 +24,18 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Code, Status, v1};
 
-use crate::nearest::{Candidate, Nearest};
+use crate::peer_selector::{Candidate, PeerSelector};
 
-pub(crate) use changes::Attempt;
-use commits::Commits;
+pub(crate) use changes::ChangeOutcome;
+use commits::CommitBatcher;
 
 /// How long [`PositionClient::find_latest`] waits for a linearizable read before it falls back to the nearest
 /// voter.
-const PRESENT_PATIENCE: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Identifies a subscription. It uses the topic ID, so a re-created topic has different keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Key {
+pub(crate) struct SubscriptionKey {
     pub(crate) topic: TopicId,
     pub(crate) consumer: ConsumerName,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Key {
 /// Identifies one dispatcher's ownership of a subscription. A commit succeeds only while all three values are
 /// current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Tenure {
+pub(crate) struct OwnerEpoch {
     /// The Raft index that created the subscription.
     pub(crate) instance: u64,
     /// The number of seeks.
@@ -54,61 +54,64 @@ pub(crate) struct Tenure {
 
 /// The content of one commit by a dispatcher.
 #[derive(Clone, Debug)]
-pub(crate) struct Done {
+pub(crate) struct CommitData {
     pub(crate) acknowledged: IntervalSet,
     /// The failed deliveries of unacknowledged messages, by message ID.
-    pub(crate) counts: BTreeMap<u64, Counts>,
+    pub(crate) counts: BTreeMap<u64, AttemptCounts>,
     /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
-    pub(crate) given_back: IntervalSet,
+    pub(crate) released: IntervalSet,
     /// The deduplication keys of the messages that are about to be dead-lettered.
-    pub(crate) letter_names: LetterNames,
+    pub(crate) dead_letter_keys: DeadLetterDedupKeys,
 }
 
 /// The outcome of a commit.
 #[derive(Debug)]
-pub(crate) enum Commit {
+pub(crate) enum CommitResult {
     /// The commit succeeded. `revision` is the voter's count of option updates.
-    Committed {
-        revision: u64,
-    },
+    Committed { revision: u64 },
     /// The epoch is outdated. Holds the current subscription, or `None` if it was deleted.
-    Refused(Option<Box<StoredSubscription>>),
+    Rejected(Option<Box<StoredSubscription>>),
     /// The commit failed, or its outcome is unknown. It can be retried.
     Failed(Status),
 }
 
 /// The outcome of an acquisition, with the subscription's current state.
 #[derive(Debug)]
-pub(crate) enum Acquire {
+pub(crate) enum AcquireResult {
     Acquired(StoredSubscription),
     /// The fencing token has changed, so this server is not the dispatcher.
-    Overtaken(StoredSubscription),
+    Conflict(StoredSubscription),
 }
 
 /// The client of the position groups, shared by all handlers and workers.
-pub(crate) struct Positions {
-    nearest: Nearest,
-    commits: Commits,
+pub(crate) struct PositionClient {
+    peers: PeerSelector,
+    commits: CommitBatcher,
     changes: Watcher,
 }
 
-impl Positions {
-    pub(crate) fn new(nearest: Nearest, changes: Watcher) -> Arc<Self> {
-        Arc::new(Self { commits: Commits::new(nearest.clone()), nearest, changes })
+impl PositionClient {
+    pub(crate) fn new(peers: PeerSelector, changes: Watcher) -> Arc<Self> {
+        Arc::new(Self { commits: CommitBatcher::new(peers.clone()), peers, changes })
     }
 
     /// Returns when this server's dispatcher of `key`, if it has one, has been notified of all visible changes.
-    pub(crate) async fn fresh(&self, key: &Key) {
+    pub(crate) async fn sync_changes(&self, key: &SubscriptionKey) {
         self.changes.fresh(self.group(key)).await;
     }
 
     /// Returns the lowest Raft index at which a read of the subscription is known to be up to date.
-    pub(crate) fn required_index(&self, key: &Key) -> u64 {
+    pub(crate) fn required_index(&self, key: &SubscriptionKey) -> u64 {
         self.changes.read(self.group(key), |log| log.required_index(key.topic, key.consumer.as_str()))
     }
 
     /// Returns when the change of `key` at `index` is visible through every server of this datacenter.
-    async fn await_visible(&self, key: &Key, index: u64, deadline: Instant) -> Result<(), Status> {
+    async fn await_visible(
+        &self,
+        key: &SubscriptionKey,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         self.changes.await_visible(self.group(key), index, deadline).await
     }
 
@@ -116,86 +119,86 @@ impl Positions {
     /// linearizable read.
     pub(crate) async fn find(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         deadline: Instant,
     ) -> Result<Option<StoredSubscription>, Status> {
-        match self.ask(key, false, deadline).await {
-            Ok(Some(known)) => Ok(Some(known)),
-            Ok(None) | Err(_) => self.confirmed(key, deadline).await,
+        match self.request_find(key, false, deadline).await {
+            Ok(Some(subscription)) => Ok(Some(subscription)),
+            Ok(None) | Err(_) => self.find_confirmed(key, deadline).await,
         }
     }
 
     /// Returns the subscription from a linearizable read.
-    pub(crate) async fn confirmed(
+    pub(crate) async fn find_confirmed(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         deadline: Instant,
     ) -> Result<Option<StoredSubscription>, Status> {
-        self.ask(key, true, deadline).await
+        self.request_find(key, true, deadline).await
     }
 
     /// Returns the subscription from a linearizable read if that succeeds quickly, and otherwise from
     /// [`Self::find`].
-    pub(crate) async fn present(
+    pub(crate) async fn find_latest(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         deadline: Instant,
     ) -> Result<Option<StoredSubscription>, Status> {
-        match self.confirmed(key, deadline.min(Instant::now() + PRESENT_PATIENCE)).await {
-            Ok(present) => Ok(present),
+        match self.find_confirmed(key, deadline.min(Instant::now() + CONFIRM_TIMEOUT)).await {
+            Ok(current) => Ok(current),
             Err(_) => self.find(key, deadline).await,
         }
     }
 
-    async fn ask(
+    async fn request_find(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         confirmed: bool,
         deadline: Instant,
     ) -> Result<Option<StoredSubscription>, Status> {
         let request = FindSubscriptionRequest {
-            envelope: Some(self.nearest.host().envelope()),
+            envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             confirmed,
-            at_least: if confirmed { 0 } else { self.required_index(key) },
+            min_index: if confirmed { 0 } else { self.required_index(key) },
         };
-        let answer = self.nearest.ask(&self.voters(key), FIND_SUBSCRIPTION, &request, deadline).await?;
-        Ok(answer.subscription.filter(|_| answer.found))
+        let response = self.peers.call(&self.voters(key), FIND_SUBSCRIPTION, &request, deadline).await?;
+        Ok(response.subscription.filter(|_| response.found))
     }
 
     /// Creates the subscription, or returns the existing one if it has the same options.
     pub(crate) async fn create(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         topic: &TopicName,
         options: v1::SubscriptionOptions,
         start_id: u64,
         deadline: Instant,
     ) -> Result<StoredSubscription, Status> {
         let request = CreateSubscriptionRequest {
-            envelope: Some(self.nearest.host().envelope()),
+            envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             topic: topic.as_str().to_owned(),
             consumer: key.consumer.as_str().to_owned(),
             options: Some(options),
             start_id,
         };
-        let answer = self.nearest.ask(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
-        self.await_visible(key, answer.index, deadline).await?;
-        answer.subscription.ok_or_else(malformed)
+        let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
+        self.await_visible(key, response.index, deadline).await?;
+        response.subscription.ok_or_else(malformed)
     }
 
     /// Makes this server the dispatcher, if the token is still `token_seen`.
     pub(crate) async fn acquire(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         token_seen: u64,
         deadline: Instant,
-    ) -> Result<Acquire, Status> {
-        let identity = &self.nearest.host().identity;
+    ) -> Result<AcquireResult, Status> {
+        let identity = &self.peers.ctx().identity;
         let request = AcquireRequest {
-            envelope: Some(self.nearest.host().envelope()),
+            envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             fencing_token_seen: token_seen,
@@ -205,15 +208,24 @@ impl Positions {
                 address: identity.address.clone(),
             }),
         };
-        let answer = self.nearest.ask(&self.voters(key), ACQUIRE, &request, deadline).await?;
-        let subscription = answer.subscription.ok_or_else(malformed)?;
-        Ok(if answer.acquired { Acquire::Acquired(subscription) } else { Acquire::Overtaken(subscription) })
+        let response = self.peers.call(&self.voters(key), ACQUIRE, &request, deadline).await?;
+        let subscription = response.subscription.ok_or_else(malformed)?;
+        Ok(if response.acquired {
+            AcquireResult::Acquired(subscription)
+        } else {
+            AcquireResult::Conflict(subscription)
+        })
     }
 
     /// Commits `progress` under `epoch`. Has no deadline of its own: it waits for its batch to be sent and to
     /// complete or time out.
-    pub(crate) async fn commit(&self, key: &Key, tenure: Tenure, done: &Done) -> Commit {
-        let count = |(&message_id, counts): (&u64, &Counts)| internal::DeliveryCount {
+    pub(crate) async fn commit(
+        &self,
+        key: &SubscriptionKey,
+        epoch: OwnerEpoch,
+        progress: &CommitData,
+    ) -> CommitResult {
+        let count = |(&message_id, counts): (&u64, &AttemptCounts)| internal::DeliveryCount {
             message_id,
             deliveries: counts.deliveries,
             nacks: counts.nacks,
@@ -223,19 +235,19 @@ impl Positions {
             envelope: None,
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
-            instance: tenure.instance,
-            generation: tenure.generation,
-            fencing_token: tenure.token,
-            acknowledged: done.acknowledged.iter().map(range).collect(),
-            delivery_counts: done.counts.iter().map(count).collect(),
-            given_back: done.given_back.iter().map(range).collect(),
-            letter_names: from_letter_names(&done.letter_names),
+            instance: epoch.instance,
+            generation: epoch.generation,
+            fencing_token: epoch.token,
+            acknowledged: progress.acknowledged.iter().map(range).collect(),
+            delivery_counts: progress.counts.iter().map(count).collect(),
+            released: progress.released.iter().map(range).collect(),
+            dead_letter_keys: from_dead_letter_keys(&progress.dead_letter_keys),
         };
         match self.commits.commit(self.group(key), commit).await {
-            Ok(answer) if answer.committed => Commit::Committed { revision: answer.revision },
-            Ok(answer) => Commit::Refused(answer.subscription.map(Box::new)),
-            Err(error) if error.code() == Code::NotFound => Commit::Refused(None),
-            Err(error) => Commit::Failed(error),
+            Ok(response) if response.committed => CommitResult::Committed { revision: response.revision },
+            Ok(response) => CommitResult::Rejected(response.subscription.map(Box::new)),
+            Err(error) if error.code() == Code::NotFound => CommitResult::Rejected(None),
+            Err(error) => CommitResult::Failed(error),
         }
     }
 
@@ -250,8 +262,8 @@ impl Positions {
         limit: usize,
         deadline: Instant,
     ) -> Result<Vec<StoredSubscription>, Status> {
-        let host = self.nearest.host();
-        let voters = self.nearest.voters(group);
+        let host = self.peers.ctx();
+        let voters = self.peers.voters(group);
         let (mut after_topic, mut after_consumer) = after;
         let mut found = Vec::new();
         loop {
@@ -262,10 +274,10 @@ impl Positions {
                 consumer: consumer.to_owned(),
                 after_topic,
                 after_consumer,
-                at_least: self.changes.listing_index(group),
+                min_index: self.changes.listing_index(group),
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
-            let page = self.nearest.ask(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;
+            let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;
             found.extend(page.subscriptions);
             if !page.more || found.len() >= limit {
                 return Ok(found);
@@ -274,12 +286,12 @@ impl Positions {
         }
     }
 
-    fn group(&self, key: &Key) -> GroupId {
-        self.nearest.host().map().position_group(key.topic, key.consumer.as_str())
+    fn group(&self, key: &SubscriptionKey) -> GroupId {
+        self.peers.ctx().map().position_group(key.topic, key.consumer.as_str())
     }
 
-    fn voters(&self, key: &Key) -> Arc<[Candidate]> {
-        self.nearest.voters(self.group(key))
+    fn voters(&self, key: &SubscriptionKey) -> Arc<[Candidate]> {
+        self.peers.voters(self.group(key))
     }
 }
 

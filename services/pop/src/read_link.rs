@@ -9,7 +9,7 @@
 //! idempotent. If the store is unresponsive or reconnecting fails, they fail, and the caller can try another
 //! store.
 
-mod asked;
+mod pending;
 mod session;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,24 +18,24 @@ use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{Host, Peer};
+use trunkline_ports::{NodeContext, Peer};
 use trunkline_types::{NodeId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::ReadResponse;
 
 use crate::error;
-use asked::Read;
-use session::Session;
+use pending::QueuedRead;
+use session::ReadSession;
 
 /// Capacity of the queue to a link's task.
 const READS_QUEUED_MAX: usize = 1_024;
 
 /// The result of a read. Long polls for the same message share the response.
-pub(crate) type Answer = Result<Arc<ReadResponse>, Status>;
+pub(crate) type SharedReadResult = Result<Arc<ReadResponse>, Status>;
 
 /// The parameters of one read from a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ask {
+pub(crate) struct ReadParams {
     pub(crate) topic: TopicId,
     /// The first message ID to read.
     pub(crate) from: u64,
@@ -43,23 +43,23 @@ pub(crate) struct Ask {
     pub(crate) messages_max: u32,
     pub(crate) bytes_max: u64,
     /// Whether this is a long poll, which waits for a first message until the caller cancels it.
-    pub(crate) waits: bool,
+    pub(crate) long_poll: bool,
     pub(crate) traceparent: Option<String>,
 }
 
 /// A handle to the task that owns the stream to one store. Dropping the last clone aborts the task.
 #[derive(Clone, Debug)]
-struct Link {
-    reads: mpsc::Sender<Read>,
+struct ReadLink {
+    reads: mpsc::Sender<QueuedRead>,
     peer: Peer,
     _task: Arc<TaskGuard>,
 }
 
-impl Link {
-    fn start(host: &Host, node: NodeId, peer: &Peer) -> Self {
+impl ReadLink {
+    fn start(ctx: &NodeContext, node: NodeId, peer: &Peer) -> Self {
         let (reads, queue) = mpsc::channel(READS_QUEUED_MAX);
-        let session = Session::new(host.clone(), node, peer.clone(), queue);
-        let task = host.process.spawn("reads", session.run());
+        let session = ReadSession::new(ctx.clone(), node, peer.clone(), queue);
+        let task = ctx.process.spawn("reads", session.run());
         Self { reads, peer: peer.clone(), _task: Arc::new(task.abort_on_drop()) }
     }
 }
@@ -67,19 +67,19 @@ impl Link {
 /// The links to the stores that this server has read from. Links to stores that leave the cluster map are
 /// dropped.
 pub(crate) struct ReadLinks {
-    host: Host,
+    ctx: NodeContext,
     links: Mutex<Links>,
 }
 
 #[derive(Default)]
 struct Links {
     map_version: u64,
-    by_store: FxHashMap<NodeId, Link>,
+    by_store: FxHashMap<NodeId, ReadLink>,
 }
 
 impl ReadLinks {
-    pub(crate) fn new(host: Host) -> Self {
-        Self { host, links: Mutex::default() }
+    pub(crate) fn new(ctx: NodeContext) -> Self {
+        Self { ctx, links: Mutex::default() }
     }
 
     /// Reads from store `node`. The read is cancelled when the future is dropped, or at `until`.
@@ -87,21 +87,30 @@ impl ReadLinks {
     /// # Errors
     /// Returns the store's error, `UNAVAILABLE` if the store is unreachable, or `DEADLINE_EXCEEDED` at
     /// `until`.
-    pub(crate) async fn ask(&self, node: NodeId, peer: &Peer, ask: Ask, until: Instant) -> Answer {
+    pub(crate) async fn read(
+        &self,
+        node: NodeId,
+        peer: &Peer,
+        params: ReadParams,
+        until: Instant,
+    ) -> SharedReadResult {
         let link = self.link(node, peer);
-        let (caller, answer) = oneshot::channel();
-        let asking = async {
-            link.reads.send(Read { ask, caller }).await.map_err(|_| error::no_answer())?;
-            answer.await.map_err(|_| error::no_answer())?
+        let (caller, result) = oneshot::channel();
+        let request = async {
+            link.reads
+                .send(QueuedRead { params, caller })
+                .await
+                .map_err(|_| error::no_replica_reachable())?;
+            result.await.map_err(|_| error::no_replica_reachable())?
         };
-        let too_late = |_| Err(Status::deadline_exceeded("the store did not respond in time"));
-        timeout_at(until, asking).await.unwrap_or_else(too_late)
+        let timed_out = |_| Err(Status::deadline_exceeded("the store did not respond in time"));
+        timeout_at(until, request).await.unwrap_or_else(timed_out)
     }
 
     /// Returns the link to `node`. Starts a new one if there is none or the address has changed.
-    fn link(&self, node: NodeId, peer: &Peer) -> Link {
+    fn link(&self, node: NodeId, peer: &Peer) -> ReadLink {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        let map = self.host.map.borrow();
+        let map = self.ctx.map.borrow();
         if links.map_version != map.version {
             links.map_version = map.version;
             links.by_store.retain(|node, _| map.node(*node).is_some());
@@ -110,7 +119,7 @@ impl ReadLinks {
         match links.by_store.get(&node).filter(|link| link.peer == *peer) {
             Some(link) => link.clone(),
             None => {
-                let link = Link::start(&self.host, node, peer);
+                let link = ReadLink::start(&self.ctx, node, peer);
                 links.by_store.insert(node, link.clone());
                 link
             }

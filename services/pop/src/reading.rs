@@ -7,24 +7,24 @@ use trunkline_types::TopicId;
 use trunkline_wire::{Status, v1};
 
 use crate::error;
-use crate::memory::size;
-use crate::starts::Starts;
-use crate::stores::{Batch, ReadError, Span, Stores};
-use crate::topics::Topics;
-use crate::validate::{self, Begin};
+use crate::memory::content_bytes;
+use crate::starts::StartResolver;
+use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
+use crate::topics::TopicResolver;
+use crate::validate::{self, ReadStart};
 
 /// Stores limit a read by stored bytes, which include the framing and the push time of each message. A read asks for this
 /// many more bytes per message, and the result is cut by its content.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 /// Handler of the Read call.
-pub(crate) struct Reading {
-    pub(crate) topics: Arc<Topics>,
-    pub(crate) stores: Arc<Stores>,
-    pub(crate) starts: Arc<Starts>,
+pub(crate) struct ReadHandler {
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) stores: Arc<StoreClient>,
+    pub(crate) starts: Arc<StartResolver>,
 }
 
-impl Reading {
+impl ReadHandler {
     /// Validates and serves a Read. Waits up to the request's `wait` for the first message.
     pub(crate) async fn read(
         &self,
@@ -43,34 +43,34 @@ impl Reading {
                 return Err(error::no_topic(&name));
             };
             if request.topic_id > 0 && request.topic_id != topic.0 {
-                return Err(error::another_topic(&name, request.topic_id));
+                return Err(error::topic_recreated(&name, request.topic_id));
             }
             let from = match begin {
-                Begin::Id(id) => id,
-                Begin::Time(at_ms) => self.starts.at_time(topic, at_ms, deadline).await?,
+                ReadStart::Id(id) => id,
+                ReadStart::Time(at_ms) => self.starts.at_time(topic, at_ms, deadline).await?,
             };
             // Resolve a time only once, so that messages that arrive during the wait are included.
-            begin = Begin::Id(from);
+            begin = ReadStart::Id(from);
             let wait = until.saturating_duration_since(Instant::now());
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
-            let read = self.stores.read(Span { topic, from, messages_max, bytes_max: stored_max, wait });
+            let read = self.stores.read(ReadRange { topic, from, messages_max, bytes_max: stored_max, wait });
             let mut batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
-                    self.topics.forget(&name);
+                    self.topics.evict(&name);
                     return Err(error::no_topic(&name));
                 }
                 Ok(Err(error)) => return Err(error.into()),
                 Ok(Ok(_)) if self.topics.is_known_deleted(topic) => return Err(error::no_topic(&name)),
                 Ok(Ok(batch)) => batch,
-                Err(_) => return Err(error::out_of_time("no store could be read")),
+                Err(_) => return Err(error::timed_out("no store could be read")),
             };
             truncate(&mut batch.messages, bytes_max);
             // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
             // that case.
             if !batch.is_empty(from) || Instant::now() >= until {
                 // A read from the earliest message (`from` = 0) reports no expired range.
-                let asked = if request.from == 0 { from.max(batch.earliest) } else { from };
-                return Ok(response(topic, batch, asked));
+                let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
+                return Ok(response(topic, batch, requested));
             }
         }
     }
@@ -80,7 +80,7 @@ impl Reading {
 fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
     let mut bytes = 0;
     let fitting = messages.iter().take_while(|received| {
-        bytes += received.message.as_ref().map_or(0, size);
+        bytes += received.message.as_ref().map_or(0, content_bytes);
         bytes <= bytes_max
     });
     let count = fitting.count().max(1);
@@ -88,8 +88,8 @@ fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
 }
 
 /// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
-fn response(topic: TopicId, batch: Batch, from: u64) -> v1::ReadResponse {
-    let first = if batch.messages.is_empty() { batch.first_kept(from) } else { batch.first_id };
+fn response(topic: TopicId, batch: ReadBatch, from: u64) -> v1::ReadResponse {
+    let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
     let next = first + batch.messages.len() as u64;
     let expired = if from < first {
         vec![v1::ExpiredRange { from, to: first, token: bytes::Bytes::new() }]

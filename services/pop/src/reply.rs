@@ -9,10 +9,10 @@ use crate::routes::Route;
 /// A dispatcher's reply to a call.
 #[derive(Debug)]
 pub(crate) enum Reply<A> {
-    Answered(A),
-    Refused(Status),
+    Response(A),
+    Rejected(Status),
     /// This server is no longer the dispatcher. Holds the newer route, if it is known.
-    Elsewhere(Option<Route>),
+    NotDispatcher(Option<Route>),
 }
 
 /// Implements the conversions between [`Reply`] and the protobuf `Outcome` type of a forwarded call.

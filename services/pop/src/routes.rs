@@ -5,9 +5,9 @@ use std::sync::Mutex;
 use trunkline_runtime::Cache;
 use trunkline_wire::internal::{Dispatcher, NotDispatcher, StoredSubscription};
 
-use crate::positions::Key;
+use crate::positions::SubscriptionKey;
 
-const REMEMBERED_MAX: usize = 200_000;
+const CACHED_MAX: usize = 200_000;
 
 /// A subscription's dispatcher and its fencing token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,25 +39,25 @@ impl Route {
 
 /// A cache of routes that have worked. A stale entry is detected when a call is forwarded along it.
 #[derive(Debug)]
-pub(crate) struct Routes(Mutex<Cache<Key, Route>>);
+pub(crate) struct RouteCache(Mutex<Cache<SubscriptionKey, Route>>);
 
-impl Default for Routes {
+impl Default for RouteCache {
     fn default() -> Self {
-        Self(Mutex::new(Cache::new(REMEMBERED_MAX)))
+        Self(Mutex::new(Cache::new(CACHED_MAX)))
     }
 }
 
-impl Routes {
-    pub(crate) fn get(&self, key: &Key) -> Option<Route> {
+impl RouteCache {
+    pub(crate) fn get(&self, key: &SubscriptionKey) -> Option<Route> {
         self.0.lock().expect("the lock is not poisoned").get(key)
     }
 
-    pub(crate) fn put(&self, key: &Key, route: &Route) {
+    pub(crate) fn put(&self, key: &SubscriptionKey, route: &Route) {
         let mut routes = self.0.lock().expect("the lock is not poisoned");
         routes.insert(key.clone(), route.clone());
     }
 
-    pub(crate) fn forget(&self, key: &Key) {
+    pub(crate) fn remove(&self, key: &SubscriptionKey) {
         self.0.lock().expect("the lock is not poisoned").remove(key);
     }
 }

@@ -9,15 +9,15 @@ use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1::start::At;
 use trunkline_wire::{Status, status};
 
-use crate::stores::Stores;
+use crate::stores::StoreClient;
 
 /// Resolves start positions by querying the stores.
-pub(crate) struct Starts {
-    stores: Arc<Stores>,
+pub(crate) struct StartResolver {
+    stores: Arc<StoreClient>,
 }
 
-impl Starts {
-    pub(crate) fn new(stores: Arc<Stores>) -> Arc<Self> {
+impl StartResolver {
+    pub(crate) fn new(stores: Arc<StoreClient>) -> Arc<Self> {
         Arc::new(Self { stores })
     }
 
@@ -33,20 +33,20 @@ impl Starts {
         deadline: Instant,
     ) -> Result<u64, Status> {
         match at {
-            At::Latest(_) => Ok(self.stores.ends(topic, deadline).await?.watermark + 1),
-            At::Earliest(_) => Ok(self.stores.ends(topic, deadline).await?.earliest.max(1)),
+            At::Latest(_) => Ok(self.stores.bounds(topic, deadline).await?.watermark + 1),
+            At::Earliest(_) => Ok(self.stores.bounds(topic, deadline).await?.earliest.max(1)),
             At::MessageId(id) => {
-                let near = self.stores.ends(topic, deadline).await?.watermark;
-                if *id <= near + 1 {
+                let nearest_watermark = self.stores.bounds(topic, deadline).await?.watermark;
+                if *id <= nearest_watermark + 1 {
                     return Ok(*id);
                 }
-                match self.stores.watermark_highest(topic, deadline).await.max(near) {
+                match self.stores.watermark_highest(topic, deadline).await.max(nearest_watermark) {
                     highest if *id <= highest + 1 => Ok(*id),
                     highest => Err(out_of_range(field, *id, highest)),
                 }
             }
             At::Time(time) => {
-                let at_ms = timestamp::to_ms(time).ok_or_else(|| not_a_time(&format!("{field}.time")))?;
+                let at_ms = timestamp::to_ms(time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
                 self.at_time(topic, at_ms, deadline).await
             }
         }
@@ -59,7 +59,7 @@ impl Starts {
     }
 
     /// Returns the first ID to deliver in a topic that was just created, and so is empty.
-    pub(crate) fn of_new(at: &At, field: &str) -> Result<u64, Status> {
+    pub(crate) fn resolve_in_new_topic(at: &At, field: &str) -> Result<u64, Status> {
         match at {
             At::MessageId(id) if *id > 1 => Err(out_of_range(field, *id, 0)),
             _ => Ok(1),
@@ -67,7 +67,7 @@ impl Starts {
     }
 }
 
-pub(crate) fn not_a_time(field: &str) -> Status {
+pub(crate) fn invalid_time(field: &str) -> Status {
     status::invalid(field, "is before 1970, or is not a valid timestamp")
 }
 

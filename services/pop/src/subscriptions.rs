@@ -10,37 +10,37 @@ use trunkline_types::{ConsumerName, GroupId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{Status, status, v1};
 
-use crate::dispatch::Dispatch;
+use crate::dispatch::DispatchRouter;
 use crate::error;
-use crate::lease::dead_letter_topic;
-use crate::positions::{Key, Positions};
-use crate::starts::Starts;
-use crate::stores::Stores;
-use crate::topics::Topics;
+use crate::ownership::dead_letter_topic;
+use crate::positions::{PositionClient, SubscriptionKey};
+use crate::starts::StartResolver;
+use crate::stores::StoreClient;
+use crate::topics::TopicResolver;
 
 /// Maximum number of concurrent requests of one listing.
-const CONCURRENT: usize = 16;
+const CONCURRENCY_MAX: usize = 16;
 /// Timeout for a dispatcher's progress and for the lag time. Without a response, the committed position is
 /// reported.
-const DESCRIBE_PATIENCE: Duration = Duration::from_millis(500);
+const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for collecting the statuses of one page.
-const STATUS_PATIENCE: Duration = Duration::from_secs(4);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout for checking which topics of a page are deleted.
-const DELETED_PATIENCE: Duration = Duration::from_secs(2);
+const DELETION_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handler of the calls that create, describe and list subscriptions.
-pub(crate) struct Subscriptions {
-    pub(crate) topics: Arc<Topics>,
-    pub(crate) positions: Arc<Positions>,
-    pub(crate) stores: Arc<Stores>,
-    pub(crate) starts: Arc<Starts>,
-    pub(crate) dispatch: Arc<Dispatch>,
+pub(crate) struct SubscriptionHandler {
+    pub(crate) topics: Arc<TopicResolver>,
+    pub(crate) positions: Arc<PositionClient>,
+    pub(crate) stores: Arc<StoreClient>,
+    pub(crate) starts: Arc<StartResolver>,
+    pub(crate) dispatch: Arc<DispatchRouter>,
 }
 
 /// A validated ListSubscriptions request.
-pub(crate) struct List<'a> {
+pub(crate) struct ListQuery<'a> {
     /// If not empty, lists only subscriptions of this topic.
     pub(crate) topic: &'a str,
     /// If not empty, lists only subscriptions of this consumer.
@@ -51,7 +51,7 @@ pub(crate) struct List<'a> {
     pub(crate) with_status: bool,
 }
 
-impl Subscriptions {
+impl SubscriptionHandler {
     /// Creates the subscription, or returns the existing one if it has the same options.
     pub(crate) async fn subscribe(
         &self,
@@ -60,13 +60,13 @@ impl Subscriptions {
         options: v1::SubscriptionOptions,
         deadline: Instant,
     ) -> Result<v1::Subscription, Status> {
-        let (topic, is_new) = self.topics.wanted(name, deadline).await?;
-        let key = Key { topic, consumer: consumer.clone() };
+        let (topic, is_new) = self.topics.find_or_create(name, deadline).await?;
+        let key = SubscriptionKey { topic, consumer: consumer.clone() };
         if !is_new {
             // Use a linearizable read, because the nearest voter may not have applied a deletion yet.
-            match self.positions.confirmed(&key, deadline).await {
+            match self.positions.find_confirmed(&key, deadline).await {
                 Ok(Some(existing)) if existing.options.as_ref() == Some(&options) => {
-                    return Ok(public(&existing));
+                    return Ok(to_public(&existing));
                 }
                 // Return the error that used up the deadline. The next step would only report a timeout.
                 Err(error) if Instant::now() >= deadline => return Err(error),
@@ -74,16 +74,16 @@ impl Subscriptions {
             }
         }
         if let Some(to) = dead_letter_topic(&options) {
-            self.topics.wanted(&to, deadline).await?;
+            self.topics.find_or_create(&to, deadline).await?;
         }
-        let at = asked(&options);
+        let at = requested_start(&options);
         let start_id = if is_new {
-            Starts::of_new(&at, "options.start")?
+            StartResolver::resolve_in_new_topic(&at, "options.start")?
         } else {
             self.starts.resolve(topic, &at, "options.start", deadline).await?
         };
         let stored = self.positions.create(&key, name, options, start_id, deadline).await?;
-        Ok(public(&stored))
+        Ok(to_public(&stored))
     }
 
     pub(crate) async fn get(
@@ -93,8 +93,8 @@ impl Subscriptions {
         deadline: Instant,
     ) -> Result<v1::GetSubscriptionResponse, Status> {
         let Some(topic) = self.topics.find(name, deadline).await? else { return Err(error::no_topic(name)) };
-        let key = Key { topic, consumer: consumer.clone() };
-        let Some(stored) = self.positions.present(&key, deadline).await? else {
+        let key = SubscriptionKey { topic, consumer: consumer.clone() };
+        let Some(stored) = self.positions.find_latest(&key, deadline).await? else {
             return Err(error::no_subscription(name, consumer));
         };
         let (subscription, status) = self.status(&key, &stored, deadline).await?;
@@ -105,30 +105,31 @@ impl Subscriptions {
     /// otherwise from the committed state.
     async fn status(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         stored: &StoredSubscription,
         deadline: Instant,
     ) -> Result<(v1::Subscription, v1::SubscriptionStatus), Status> {
-        let patience = deadline.min(Instant::now() + DESCRIBE_PATIENCE);
-        let (situation, ends) = futures::join!(
-            self.dispatch.describe(key, stored, patience),
-            self.stores.ends(key.topic, deadline)
+        let describe_deadline = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
+        let (progress, bounds) = futures::join!(
+            self.dispatch.describe(key, stored, describe_deadline),
+            self.stores.bounds(key.topic, deadline)
         );
-        let (mut subscription, ends) = (public(stored), ends?);
+        let (mut subscription, bounds) = (to_public(stored), bounds?);
         // Ignore a dispatcher of an older generation. One of a newer generation is more current than the
         // voter.
-        let present = (stored.instance, stored.generation);
-        let situation = situation.filter(|said| (said.instance, said.generation) >= present);
-        if let Some(said) = situation {
-            let same = (said.instance, said.generation) == present;
+        let committed_version = (stored.instance, stored.generation);
+        let progress =
+            progress.filter(|reported| (reported.instance, reported.generation) >= committed_version);
+        if let Some(reported) = progress {
+            let same = (reported.instance, reported.generation) == committed_version;
             let committed = if same { subscription.position } else { 0 };
-            subscription.position = said.position.max(committed);
-            subscription.generation = said.generation;
+            subscription.position = reported.position.max(committed);
+            subscription.generation = reported.generation;
         }
         // Expired messages are not lag, although the position passes them only when a client acknowledges the
         // expired range.
-        let position = subscription.position.max(ends.earliest.saturating_sub(1));
-        let lag_messages = ends.watermark.saturating_sub(position);
+        let position = subscription.position.max(bounds.earliest.saturating_sub(1));
+        let lag_messages = bounds.watermark.saturating_sub(position);
         let lag_time = if lag_messages == 0 {
             Some(Duration::ZERO)
         } else {
@@ -136,7 +137,7 @@ impl Subscriptions {
         };
         let dispatcher = stored.dispatcher.as_ref();
         let status = v1::SubscriptionStatus {
-            outstanding: situation.map_or(0, |situation| situation.outstanding),
+            outstanding: progress.map_or(0, |progress| progress.outstanding),
             lag_messages,
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
             oldest_unacknowledged: if lag_messages == 0 { 0 } else { position + 1 },
@@ -150,16 +151,16 @@ impl Subscriptions {
     pub(crate) async fn list(
         &self,
         groups: u16,
-        list: List<'_>,
+        list: ListQuery<'_>,
         deadline: Instant,
     ) -> Result<v1::ListSubscriptionsResponse, Status> {
-        let List { topic, consumer, size, after, with_status } = list;
+        let ListQuery { topic, consumer, size, after, with_status } = list;
         let pages = (0..groups).map(|group| {
             // Request one more, to find out whether there is another page.
             self.positions.list(GroupId::position(group), topic, consumer, after.clone(), size + 1, deadline)
         });
         let pages: Vec<Vec<StoredSubscription>> =
-            futures::stream::iter(pages).buffered(CONCURRENT).try_collect().await?;
+            futures::stream::iter(pages).buffered(CONCURRENCY_MAX).try_collect().await?;
         let mut all: Vec<StoredSubscription> = pages.into_iter().flatten().collect();
         all.sort_by(|a, b| (&a.topic, &a.consumer, a.topic_id).cmp(&(&b.topic, &b.consumer, b.topic_id)));
         let mut next_page_token = String::new();
@@ -169,29 +170,31 @@ impl Subscriptions {
             // A re-created topic can have a second subscription with the same names. Keep both on this page.
             let end = all
                 .iter()
-                .take_while(|one| (&one.topic, &one.consumer) <= (&last.topic, &last.consumer))
+                .take_while(|subscription| {
+                    (&subscription.topic, &subscription.consumer) <= (&last.topic, &last.consumer)
+                })
                 .count();
             if end == all.len() {
                 next_page_token.clear();
             }
             all.truncate(end);
         }
-        let deleted = self.deleted(&all, deadline).await;
-        all.retain(|one| !deleted.contains(&one.topic_id));
-        let mut subscriptions: Vec<v1::Subscription> = all.iter().map(public).collect();
+        let deleted = self.deleted_topics(&all, deadline).await;
+        all.retain(|subscription| !deleted.contains(&subscription.topic_id));
+        let mut subscriptions: Vec<v1::Subscription> = all.iter().map(to_public).collect();
         let mut statuses = Vec::new();
         if with_status {
-            let until = deadline.min(Instant::now() + STATUS_PATIENCE);
-            let each = all.into_iter().map(|stored| async move {
+            let until = deadline.min(Instant::now() + STATUS_TIMEOUT);
+            let requests = all.into_iter().map(|stored| async move {
                 let consumer = ConsumerName::new(stored.consumer.clone()).map_err(|_| malformed())?;
-                let key = Key { topic: TopicId(stored.topic_id), consumer };
+                let key = SubscriptionKey { topic: TopicId(stored.topic_id), consumer };
                 self.status(&key, &stored, until).await
             });
-            let each: Vec<_> = futures::stream::iter(each).buffered(CONCURRENT).collect().await;
-            for (subscription, told) in subscriptions.iter_mut().zip(each) {
+            let results: Vec<_> = futures::stream::iter(requests).buffered(CONCURRENCY_MAX).collect().await;
+            for (subscription, result) in subscriptions.iter_mut().zip(results) {
                 // An error in one status does not fail the listing.
-                statuses.push(told.map_or_else(cannot_be_told, |(present, status)| {
-                    *subscription = present;
+                statuses.push(result.map_or_else(error_status, |(current, status)| {
+                    *subscription = current;
                     status
                 }));
             }
@@ -201,25 +204,25 @@ impl Subscriptions {
 
     /// Returns how long ago message `id` was ordered, by commit time, or `None` if that cannot be determined.
     async fn age(&self, topic: TopicId, id: u64, deadline: Instant) -> Option<Duration> {
-        let until = deadline.min(Instant::now() + DESCRIBE_PATIENCE);
-        let (then, now) =
-            futures::join!(self.stores.order_time(topic, id, until), self.topics.order_time(topic, until));
-        Some(Duration::from_millis(now?.saturating_sub(then?)))
+        let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
+        let (ordered_at, now) =
+            futures::join!(self.stores.commit_time(topic, id, until), self.topics.commit_time(topic, until));
+        Some(Duration::from_millis(now?.saturating_sub(ordered_at?)))
     }
 
     /// Returns the IDs of the subscriptions' topics that are known to be deleted.
-    async fn deleted(&self, of: &[StoredSubscription], deadline: Instant) -> BTreeSet<u64> {
-        let until = deadline.min(Instant::now() + DELETED_PATIENCE);
-        let topics: BTreeSet<u64> = of.iter().map(|one| one.topic_id).collect();
-        let asked = topics
+    async fn deleted_topics(&self, subscriptions: &[StoredSubscription], deadline: Instant) -> BTreeSet<u64> {
+        let until = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
+        let topics: BTreeSet<u64> = subscriptions.iter().map(|subscription| subscription.topic_id).collect();
+        let checks = topics
             .into_iter()
             .map(|topic| async move { self.topics.is_deleted(TopicId(topic), until).await.then_some(topic) });
-        futures::stream::iter(asked).buffered(CONCURRENT).filter_map(std::future::ready).collect().await
+        futures::stream::iter(checks).buffered(CONCURRENCY_MAX).filter_map(std::future::ready).collect().await
     }
 }
 
 /// Returns the start position in `options`. The default is `Latest`.
-fn asked(options: &v1::SubscriptionOptions) -> v1::start::At {
+fn requested_start(options: &v1::SubscriptionOptions) -> v1::start::At {
     let at = options.start.as_ref().and_then(|start| start.at);
     at.unwrap_or(v1::start::At::Latest(v1::Latest {}))
 }
@@ -231,7 +234,7 @@ fn position(stored: &StoredSubscription) -> u64 {
 }
 
 /// Converts the committed state to the public API's message.
-pub(crate) fn public(stored: &StoredSubscription) -> v1::Subscription {
+pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
     v1::Subscription {
         topic: stored.topic.clone(),
         consumer: stored.consumer.clone(),
@@ -241,7 +244,7 @@ pub(crate) fn public(stored: &StoredSubscription) -> v1::Subscription {
     }
 }
 
-fn cannot_be_told(error: Status) -> v1::SubscriptionStatus {
+fn error_status(error: Status) -> v1::SubscriptionStatus {
     let error = Some(status::to_message(&error));
     v1::SubscriptionStatus { error, ..v1::SubscriptionStatus::default() }
 }

@@ -6,29 +6,29 @@ use prometheus_client::metrics::gauge::Gauge;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 
-use crate::handle::Handle;
-use crate::positions::Key;
+use crate::handle::WorkerHandle;
+use crate::positions::SubscriptionKey;
 
 #[derive(Debug)]
 enum Slot {
     /// A call is acquiring the subscription. The channel closes when the acquisition ends.
     Claimed(watch::Receiver<()>),
-    Dispatched(Handle),
+    Dispatched(WorkerHandle),
 }
 
 /// The result of looking up a subscription in the [`DispatcherTable`].
 #[derive(Debug)]
-pub(crate) enum Found {
-    Dispatched(Handle),
+pub(crate) enum Lookup {
+    Dispatched(WorkerHandle),
     /// The subscription is being acquired. Look it up again when the channel closes.
     Claimed(watch::Receiver<()>),
-    Nothing,
+    Absent,
 }
 
 /// The local dispatchers and the acquisitions in progress, by subscription.
 #[derive(Debug)]
-pub(crate) struct Table {
-    slots: Mutex<FxHashMap<Key, Slot>>,
+pub(crate) struct DispatcherTable {
+    slots: Mutex<FxHashMap<SubscriptionKey, Slot>>,
     slots_max: usize,
     count: watch::Sender<usize>,
     dispatched: Gauge,
@@ -37,55 +37,55 @@ pub(crate) struct Table {
 /// The exclusive right, within this server, to acquire one subscription. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim {
-    table: Arc<Table>,
-    key: Key,
+    table: Arc<DispatcherTable>,
+    key: SubscriptionKey,
     /// Dropping it wakes the calls that wait for the acquisition.
-    _over: watch::Sender<()>,
+    _ended: watch::Sender<()>,
 }
 
 /// A worker's entry in the table. Dropping it removes the entry, even if the worker panics.
 #[derive(Debug)]
-pub(crate) struct Place {
-    table: Arc<Table>,
-    key: Key,
+pub(crate) struct Registration {
+    table: Arc<DispatcherTable>,
+    key: SubscriptionKey,
 }
 
 /// The reason that a subscription cannot be claimed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum NoClaim {
+pub(crate) enum ClaimError {
     /// It is already claimed or dispatched.
     Taken,
     /// The table has reached `pop.dispatched-max`.
     Full,
 }
 
-impl Table {
+impl DispatcherTable {
     pub(crate) fn new(slots_max: usize, dispatched: Gauge) -> Arc<Self> {
         Arc::new(Self { slots: Mutex::default(), slots_max, count: watch::Sender::new(0), dispatched })
     }
 
-    pub(crate) fn find(&self, key: &Key) -> Found {
+    pub(crate) fn find(&self, key: &SubscriptionKey) -> Lookup {
         match self.slots.lock().expect("the lock is not poisoned").get(key) {
-            Some(Slot::Dispatched(handle)) => Found::Dispatched(handle.clone()),
-            Some(Slot::Claimed(over)) => Found::Claimed(over.clone()),
-            None => Found::Nothing,
+            Some(Slot::Dispatched(handle)) => Lookup::Dispatched(handle.clone()),
+            Some(Slot::Claimed(ended)) => Lookup::Claimed(ended.clone()),
+            None => Lookup::Absent,
         }
     }
 
-    pub(crate) fn claim(self: &Arc<Self>, key: &Key) -> Result<Claim, NoClaim> {
+    pub(crate) fn claim(self: &Arc<Self>, key: &SubscriptionKey) -> Result<Claim, ClaimError> {
         let mut slots = self.slots.lock().expect("the lock is not poisoned");
         if slots.contains_key(key) {
-            return Err(NoClaim::Taken);
+            return Err(ClaimError::Taken);
         }
         if slots.len() >= self.slots_max {
-            return Err(NoClaim::Full);
+            return Err(ClaimError::Full);
         }
-        let (over, watched) = watch::channel(());
+        let (ended, watched) = watch::channel(());
         slots.insert(key.clone(), Slot::Claimed(watched));
-        Ok(Claim { table: self.clone(), key: key.clone(), _over: over })
+        Ok(Claim { table: self.clone(), key: key.clone(), _ended: ended })
     }
 
-    pub(crate) fn handles(&self) -> Vec<Handle> {
+    pub(crate) fn handles(&self) -> Vec<WorkerHandle> {
         let slots = self.slots.lock().expect("the lock is not poisoned");
         let dispatched = slots.values().filter_map(|slot| match slot {
             Slot::Dispatched(handle) => Some(handle.clone()),
@@ -95,7 +95,7 @@ impl Table {
     }
 
     /// Calls [`WorkerHandle::invalidate`] on the dispatched subscriptions that match.
-    pub(crate) fn invalidate(&self, matches: impl Fn(&Key) -> bool) {
+    pub(crate) fn invalidate(&self, matches: impl Fn(&SubscriptionKey) -> bool) {
         for (key, slot) in self.slots.lock().expect("the lock is not poisoned").iter() {
             if let Slot::Dispatched(handle) = slot
                 && matches(key)
@@ -113,12 +113,12 @@ impl Table {
 
 impl Claim {
     /// Registers the worker after a successful acquisition.
-    pub(crate) fn dispatch(self, handle: Handle) -> Place {
+    pub(crate) fn register(self, handle: WorkerHandle) -> Registration {
         let mut slots = self.table.slots.lock().expect("the lock is not poisoned");
         slots.insert(self.key.clone(), Slot::Dispatched(handle));
         self.table.count.send_modify(|count| *count += 1);
         self.table.dispatched.inc();
-        Place { table: self.table.clone(), key: self.key.clone() }
+        Registration { table: self.table.clone(), key: self.key.clone() }
     }
 }
 
@@ -131,7 +131,7 @@ impl Drop for Claim {
     }
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
         // The slot is still this worker's, because an occupied slot cannot be claimed.
         self.table.slots.lock().expect("the lock is not poisoned").remove(&self.key);
@@ -148,24 +148,24 @@ mod tests {
 
     use super::*;
 
-    fn key() -> Key {
-        Key { topic: TopicId(1), consumer: ConsumerName::new("c").unwrap() }
+    fn key() -> SubscriptionKey {
+        SubscriptionKey { topic: TopicId(1), consumer: ConsumerName::new("c").unwrap() }
     }
 
     #[test]
-    fn a_worker_that_panics_leaves_nothing_behind() {
-        let table = Table::new(1, Gauge::default());
+    fn panicking_worker_frees_its_slot() {
+        let table = DispatcherTable::new(1, Gauge::default());
         let claim = table.claim(&key()).unwrap();
-        let (handle, _inbox) = Handle::new();
-        let place = claim.dispatch(handle);
-        assert!(matches!(table.find(&key()), Found::Dispatched(_)));
-        assert_eq!((table.claim(&key()).err(), *table.count().borrow()), (Some(NoClaim::Taken), 1));
+        let (handle, _inbox) = WorkerHandle::new();
+        let registration = claim.register(handle);
+        assert!(matches!(table.find(&key()), Lookup::Dispatched(_)));
+        assert_eq!((table.claim(&key()).err(), *table.count().borrow()), (Some(ClaimError::Taken), 1));
         let panicked = catch_unwind(AssertUnwindSafe(move || {
-            let _place = place;
+            let _registration = registration;
             panic!("a broken invariant");
         }));
         assert!(panicked.is_err());
-        assert!(matches!(table.find(&key()), Found::Nothing));
+        assert!(matches!(table.find(&key()), Lookup::Absent));
         assert_eq!(
             (table.claim(&key()).err(), *table.count().borrow(), table.dispatched.get()),
             (None, 0, 0)
@@ -173,12 +173,12 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_is_dropped_makes_room_for_the_next() {
-        let table = Table::new(1, Gauge::default());
+    fn dropped_claim_frees_its_slot() {
+        let table = DispatcherTable::new(1, Gauge::default());
         let claim = table.claim(&key()).unwrap();
-        assert!(matches!(table.find(&key()), Found::Claimed(_)));
-        let other = Key { topic: TopicId(2), ..key() };
-        assert_eq!(table.claim(&other).err(), Some(NoClaim::Full));
+        assert!(matches!(table.find(&key()), Lookup::Claimed(_)));
+        let other = SubscriptionKey { topic: TopicId(2), ..key() };
+        assert_eq!(table.claim(&other).err(), Some(ClaimError::Full));
         drop(claim);
         assert!(table.claim(&other).is_ok());
     }

@@ -1,5 +1,6 @@
 //! Black-box tests of pop servers in three simulated datacenters.
 
+mod cluster;
 mod commits;
 mod consume;
 mod dead_letters;
@@ -16,9 +17,8 @@ mod replicas;
 mod response_sizes;
 mod slow_readers;
 mod subscriptions;
-mod take_overs;
+mod takeovers;
 mod traces;
-mod world;
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use trunkline_wire::v1::pop_service;
 use trunkline_wire::v1::start::At;
 use trunkline_wire::{Code, Status, v1};
 
-use world::World;
+use cluster::TestCluster;
 
 const EARLIEST: At = At::Earliest(v1::Earliest {});
 

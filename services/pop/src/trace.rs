@@ -13,13 +13,13 @@ tokio::task_local! {
 }
 
 /// Runs `future` with `traceparent` as the current trace context.
-pub(crate) async fn under<A>(traceparent: Option<String>, answering: impl Future<Output = A>) -> A {
-    TRACEPARENT.scope(traceparent, answering).await
+pub(crate) async fn scope<A>(traceparent: Option<String>, future: impl Future<Output = A>) -> A {
+    TRACEPARENT.scope(traceparent, future).await
 }
 
 /// Runs `step` with `traceparent` as the current trace context. Used by a task that takes a call from a
 /// queue.
-pub(crate) fn taking<A>(traceparent: Option<String>, step: impl FnOnce() -> A) -> A {
+pub(crate) fn sync_scope<A>(traceparent: Option<String>, step: impl FnOnce() -> A) -> A {
     TRACEPARENT.sync_scope(traceparent, step)
 }
 
@@ -29,6 +29,6 @@ pub(crate) fn current() -> Option<String> {
 }
 
 /// Returns the options for an outgoing call: `deadline` and the current traceparent.
-pub(crate) fn until(deadline: Instant) -> CallOptions {
+pub(crate) fn call_options(deadline: Instant) -> CallOptions {
     CallOptions { deadline: Some(deadline), trace: current() }
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, Share, Token, subscription_check};
+use trunkline_delivery::dispatcher::{Client, KeyShard, Token, subscription_check};
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MAX, ECHOED_TOKENS_MAX, MEMBERS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
-    POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX,
+    DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_BYTES_MAX,
+    POP_MESSAGES_MAX, PREVIOUS_TOKENS_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX,
     RETRY_DELAY_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
@@ -25,10 +25,10 @@ use trunkline_wire::{Status, v1};
 
 use crate::error;
 use crate::handle::PopCall;
-use crate::positions::Key;
-use crate::starts::not_a_time;
+use crate::positions::SubscriptionKey;
+use crate::starts::invalid_time;
 
-pub(crate) use administration::{Changes, seek};
+pub(crate) use administration::{OptionsUpdate, seek};
 
 const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 
@@ -42,7 +42,7 @@ pub(crate) fn consumer(name: &str) -> Result<ConsumerName, Status> {
 
 /// Returns the time by which the response must be sent to meet the client's deadline.
 pub(crate) fn deadline(context: &CallContext) -> Instant {
-    trunkline_runtime::answer_by(context.deadline)
+    trunkline_runtime::respond_by(context.deadline)
 }
 
 /// Validates the fields of a Pop that do not depend on the topic ID, so that errors are found before any
@@ -50,7 +50,7 @@ pub(crate) fn deadline(context: &CallContext) -> Instant {
 pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName), Status> {
     let names = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("client_id", request.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
-    at_most("previous", request.previous.len(), ECHOED_TOKENS_MAX, "tokens")?;
+    at_most("previous", request.previous.len(), PREVIOUS_TOKENS_MAX, "tokens")?;
     at_most("max_messages", request.max_messages as usize, POP_MESSAGES_MAX, "messages")?;
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), POP_BYTES_MAX, "bytes")?;
     wait(request.wait)?;
@@ -73,10 +73,10 @@ pub(crate) fn names_and_tokens(
 }
 
 /// Validates a key shard selection.
-pub(crate) fn share(field: &str, said: Option<v1::Share>) -> Result<Option<Share>, Status> {
-    let Some(v1::Share { member, members }) = said else { return Ok(None) };
-    if !(1..=MEMBERS_MAX).contains(&members) {
-        return Err(invalid(format!("{field}.members"), format!("must be 1 to {MEMBERS_MAX}")));
+pub(crate) fn share(field: &str, value: Option<v1::Share>) -> Result<Option<KeyShard>, Status> {
+    let Some(v1::Share { member, members }) = value else { return Ok(None) };
+    if !(1..=KEY_SHARDS_MAX).contains(&members) {
+        return Err(invalid(format!("{field}.members"), format!("must be 1 to {KEY_SHARDS_MAX}")));
     }
     if member >= members {
         return Err(invalid(
@@ -84,25 +84,25 @@ pub(crate) fn share(field: &str, said: Option<v1::Share>) -> Result<Option<Share
             format!("is {member}, must be below members, {members}"),
         ));
     }
-    Ok(Some(Share { member, members }))
+    Ok(Some(KeyShard { member, members }))
 }
 
 /// Validates a nack's delay and returns it in milliseconds.
-pub(crate) fn delay_ms(field: &str, said: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
-    let Some(said) = said else { return Ok(None) };
-    within_ms(field, duration(field, said)?, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
+pub(crate) fn delay_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
+    let Some(value) = value else { return Ok(None) };
+    within_ms(field, duration(field, value)?, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
 }
 
 /// Validates a new ack deadline and returns it in milliseconds.
-pub(crate) fn extension_ms(field: &str, said: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
-    let Some(said) = said else { return Ok(None) };
-    within_ms(field, duration(field, said)?, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).map(Some)
+pub(crate) fn extension_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, Status> {
+    let Some(value) = value else { return Ok(None) };
+    within_ms(field, duration(field, value)?, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).map(Some)
 }
 
-fn within_ms(field: &str, said: Duration, allowed: RangeInclusive<Duration>) -> Result<u32, Status> {
-    let (least, most) = (allowed.start().as_secs(), allowed.end().as_secs());
-    let ms = u32::try_from(said.as_millis()).ok().filter(|_| allowed.contains(&said));
-    ms.ok_or_else(|| invalid(field, format!("must be {least} s to {most} s")))
+fn within_ms(field: &str, value: Duration, allowed: RangeInclusive<Duration>) -> Result<u32, Status> {
+    let (min, max) = (allowed.start().as_secs(), allowed.end().as_secs());
+    let ms = u32::try_from(value.as_millis()).ok().filter(|_| allowed.contains(&value));
+    ms.ok_or_else(|| invalid(field, format!("must be {min} s to {max} s")))
 }
 
 /// Validates and decodes a Pop for its dispatcher. `round` is 0 for a unary Pop. For a Consume stream it
@@ -110,13 +110,13 @@ fn within_ms(field: &str, said: Duration, allowed: RangeInclusive<Duration>) -> 
 pub(crate) fn pop_call(
     request: &v1::PopRequest,
     round: u64,
-    key: &Key,
+    key: &SubscriptionKey,
     deadline: Instant,
 ) -> Result<PopCall, Status> {
     let client = match (request.client_id.as_str(), request.previous.is_empty()) {
         (name, _) if round > 0 => Client::Stream(name.into()),
-        ("", true) => Client::Bare,
-        ("", false) => Client::Nameless,
+        ("", true) => Client::Anonymous,
+        ("", false) => Client::TokensOnly,
         (name, _) => Client::Named(name.into()),
     };
     let now = Instant::now();
@@ -139,19 +139,19 @@ fn content_bytes_max(max_bytes: u64) -> u64 {
 }
 
 /// Decodes `tokens` and checks that they belong to subscription `key`.
-pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &Key) -> Result<Vec<Token>, Status> {
+pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &SubscriptionKey) -> Result<Vec<Token>, Status> {
     if tokens.is_empty() {
         return Ok(Vec::new());
     }
     let check = subscription_check(key.topic, &key.consumer);
-    let each = tokens.iter().enumerate();
-    each.map(|(index, bytes)| token(|| format!("{field}[{index}]"), bytes, check)).collect()
+    let entries = tokens.iter().enumerate();
+    entries.map(|(index, bytes)| token(|| format!("{field}[{index}]"), bytes, check)).collect()
 }
 
 /// Decodes a token and compares its subscription checksum with `check`.
 pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Result<Token, Status> {
     let token = Token::decode(bytes).map_err(|problem| invalid(field(), problem.to_string()))?;
-    if token.check() == check { Ok(token) } else { Err(error::of_another_subscription(&field())) }
+    if token.check() == check { Ok(token) } else { Err(error::foreign_token(&field())) }
 }
 
 /// Validates a start position. A time is truncated to milliseconds, the resolution of commit times.
@@ -161,7 +161,7 @@ fn start(field: &str, start: Option<v1::Start>) -> Result<Option<v1::start::At>,
             Err(invalid(format!("{field}.message_id"), "must be at least 1"))
         }
         Some(v1::start::At::Time(time)) => {
-            let ms = timestamp::to_ms(&time).ok_or_else(|| not_a_time(&format!("{field}.time")))?;
+            let ms = timestamp::to_ms(&time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
             Ok(Some(v1::start::At::Time(timestamp::from_ms(ms))))
         }
         at => Ok(at),
@@ -174,11 +174,11 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
     let at = start("options.start", options.start)?.unwrap_or(v1::start::At::Latest(v1::Latest {}));
     let ack_deadline = match options.ack_deadline {
         None => ACK_DEADLINE_DEFAULT,
-        Some(said) => duration("options.ack_deadline", said)?,
+        Some(value) => duration("options.ack_deadline", value)?,
     };
     if !(ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX).contains(&ack_deadline) {
-        let (least, most) = (ACK_DEADLINE_MIN.as_secs(), ACK_DEADLINE_MAX.as_secs());
-        return Err(invalid("options.ack_deadline", format!("must be {least} s to {most} s")));
+        let (min, max) = (ACK_DEADLINE_MIN.as_secs(), ACK_DEADLINE_MAX.as_secs());
+        return Err(invalid("options.ack_deadline", format!("must be {min} s to {max} s")));
     }
     let ack_mode = match v1::AckMode::try_from(options.ack_mode) {
         Ok(v1::AckMode::Unspecified) => v1::AckMode::OnNextPop,
@@ -203,9 +203,9 @@ fn whole_ms(duration: Duration) -> Option<prost_types::Duration> {
 }
 
 /// Validates a retry policy. Returns `None` if it has no delay.
-fn retry(said: v1::Retry) -> Result<Option<v1::Retry>, Status> {
-    let min = duration("options.retry.min", said.min.unwrap_or_default())?;
-    let max = said.max.map_or(Ok(min), |max| duration("options.retry.max", max))?;
+fn retry(value: v1::Retry) -> Result<Option<v1::Retry>, Status> {
+    let min = duration("options.retry.min", value.min.unwrap_or_default())?;
+    let max = value.max.map_or(Ok(min), |max| duration("options.retry.max", max))?;
     if max > RETRY_DELAY_MAX {
         let most = RETRY_DELAY_MAX.as_secs();
         return Err(invalid("options.retry.max", format!("must be at most {most} s")));
@@ -217,10 +217,10 @@ fn retry(said: v1::Retry) -> Result<Option<v1::Retry>, Status> {
     Ok((!is_none).then(|| v1::Retry { min: whole_ms(min), max: whole_ms(max) }))
 }
 
-fn dead_letter(said: v1::DeadLetter) -> Result<v1::DeadLetter, Status> {
-    let name = TopicName::new(said.topic);
+fn dead_letter(value: v1::DeadLetter) -> Result<v1::DeadLetter, Status> {
+    let name = TopicName::new(value.topic);
     let name = name.map_err(|problem| invalid("options.dead_letter.topic", problem.to_string()))?;
-    let attempts = if said.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { said.attempts };
+    let attempts = if value.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { value.attempts };
     if attempts > DEAD_LETTER_ATTEMPTS_MAX {
         let problem = format!("is {attempts}, at most {DEAD_LETTER_ATTEMPTS_MAX} are allowed");
         return Err(invalid("options.dead_letter.attempts", problem));
@@ -229,7 +229,7 @@ fn dead_letter(said: v1::DeadLetter) -> Result<v1::DeadLetter, Status> {
 }
 
 /// Rejects options whose dead letter topic is the subscription's own topic.
-pub(crate) fn dead_letters_elsewhere(
+pub(crate) fn distinct_dead_letter_topic(
     topic: &TopicName,
     options: &v1::SubscriptionOptions,
 ) -> Result<(), Status> {
@@ -251,14 +251,14 @@ pub(crate) fn message_id(field: &str, id: u64) -> Result<u64, Status> {
 
 /// The start of a Read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Begin {
+pub(crate) enum ReadStart {
     Id(u64),
     /// A commit time in Unix milliseconds.
     Time(u64),
 }
 
 /// Validates a Read. Returns `(topic, start, messages_max, bytes_max, wait)`.
-pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, Begin, u64, u64, Duration), Status> {
+pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, ReadStart, u64, u64, Duration), Status> {
     let topic = topic(&request.topic)?;
     at_most("max_messages", request.max_messages as usize, READ_MESSAGES_MAX, "messages")?;
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), READ_BYTES_MAX, "bytes")?;
@@ -266,11 +266,11 @@ pub(crate) fn read(request: &v1::ReadRequest) -> Result<(TopicName, Begin, u64, 
         if request.max_messages == 0 { READ_MESSAGES_MAX as u64 } else { request.max_messages.into() };
     let bytes_max = content_bytes_max(request.max_bytes);
     let begin = match &request.from_time {
-        None => Begin::Id(message_id("from", request.from)?.max(1)),
+        None => ReadStart::Id(message_id("from", request.from)?.max(1)),
         Some(_) if request.from > 0 => {
             return Err(invalid("from_time", "cannot be set together with from"));
         }
-        Some(time) => Begin::Time(timestamp::to_ms(time).ok_or_else(|| not_a_time("from_time"))?),
+        Some(time) => ReadStart::Time(timestamp::to_ms(time).ok_or_else(|| invalid_time("from_time"))?),
     };
     Ok((topic, begin, messages_max, bytes_max, wait(request.wait)?.min(DEADLINE_MAX)))
 }
@@ -284,9 +284,9 @@ pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (St
     if !request.consumer.is_empty() {
         consumer(&request.consumer)?;
     }
-    let most = if request.with_status { PAGE_SIZE_WITH_STATUS_MAX } else { PAGE_SIZE_MAX };
+    let max = if request.with_status { PAGE_SIZE_WITH_STATUS_MAX } else { PAGE_SIZE_MAX };
     at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "subscriptions")?;
-    let size = if request.page_size == 0 { most } else { most.min(request.page_size as usize) };
+    let size = if request.page_size == 0 { max } else { max.min(request.page_size as usize) };
     if request.page_token.is_empty() {
         return Ok((size, Default::default()));
     }
@@ -297,24 +297,24 @@ pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (St
     Ok((size, (after_topic.to_owned(), after_consumer.to_owned())))
 }
 
-pub(crate) fn key(topic: TopicId, consumer: &ConsumerName) -> Key {
-    Key { topic, consumer: consumer.clone() }
+pub(crate) fn key(topic: TopicId, consumer: &ConsumerName) -> SubscriptionKey {
+    SubscriptionKey { topic, consumer: consumer.clone() }
 }
 
-pub(crate) fn at_most(field: &str, value: usize, most: usize, what: &str) -> Result<(), Status> {
-    if value > most {
-        Err(invalid(field, format!("is {value}, at most {most} {what} are allowed")))
+pub(crate) fn at_most(field: &str, value: usize, max: usize, unit: &str) -> Result<(), Status> {
+    if value > max {
+        Err(invalid(field, format!("is {value}, at most {max} {unit} are allowed")))
     } else {
         Ok(())
     }
 }
 
 fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, Status> {
-    wait.map_or(Ok(Duration::ZERO), |said| duration("wait", said))
+    wait.map_or(Ok(Duration::ZERO), |value| duration("wait", value))
 }
 
-fn duration(field: &str, said: prost_types::Duration) -> Result<Duration, Status> {
-    to_std(said).ok_or_else(|| invalid(field, "must not be negative"))
+fn duration(field: &str, value: prost_types::Duration) -> Result<Duration, Status> {
+    to_std(value).ok_or_else(|| invalid(field, "must not be negative"))
 }
 
 #[cfg(test)]
@@ -325,12 +325,12 @@ mod tests {
         error.message().to_owned()
     }
 
-    fn good() -> v1::PopRequest {
+    fn valid_pop() -> v1::PopRequest {
         v1::PopRequest { topic: "orders".to_owned(), consumer: "c".to_owned(), ..v1::PopRequest::default() }
     }
 
     #[test]
-    fn a_pop_out_of_bounds_is_refused_naming_field_and_limit() {
+    fn pop_errors_name_field_and_limit() {
         type Change = fn(&mut v1::PopRequest);
         let cases: [(Change, &str); 7] = [
             (|pop| pop.topic.clear(), "topic must not be empty"),
@@ -348,22 +348,22 @@ mod tests {
             ),
         ];
         for (change, expected) in cases {
-            let mut request = good();
+            let mut request = valid_pop();
             change(&mut request);
             assert_eq!(problem(&pop(&request).unwrap_err()), expected);
         }
-        assert!(pop(&good()).is_ok());
+        assert!(pop(&valid_pop()).is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_bare_form_is_without_client_id_and_tokens() {
+    async fn pop_call_classifies_clients() {
         let key = key(TopicId(7), &consumer("c").unwrap());
         let check = subscription_check(key.topic, &key.consumer);
         let token = trunkline_delivery::dispatcher::DeliveryToken {
             check,
             instance: 1,
             generation: trunkline_types::Generation(0),
-            token: trunkline_types::FencingToken(1),
+            fencing_token: trunkline_types::FencingToken(1),
             id: 1,
             attempt: 1,
             signature: 0,
@@ -371,11 +371,11 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(1);
         let client = |client_id: &str, previous: Vec<Vec<u8>>| {
             let previous = previous.into_iter().map(Into::into).collect();
-            let request = v1::PopRequest { client_id: client_id.to_owned(), previous, ..good() };
+            let request = v1::PopRequest { client_id: client_id.to_owned(), previous, ..valid_pop() };
             pop_call(&request, 0, &key, deadline).map(|call| call.client)
         };
-        assert_eq!(client("", Vec::new()).unwrap(), Client::Bare);
-        assert_eq!(client("", vec![token.encode()]).unwrap(), Client::Nameless);
+        assert_eq!(client("", Vec::new()).unwrap(), Client::Anonymous);
+        assert_eq!(client("", vec![token.encode()]).unwrap(), Client::TokensOnly);
         assert_eq!(client("a", Vec::new()).unwrap(), Client::Named("a".into()));
         assert_eq!(problem(&client("a", vec![vec![9]]).unwrap_err()), "previous[0] is not a delivery token");
         let foreign = trunkline_delivery::dispatcher::DeliveryToken { check: check ^ 1, ..token }.encode();
@@ -386,35 +386,35 @@ mod tests {
     }
 
     #[test]
-    fn options_are_said_aloud_and_bounded() {
-        let said = options(None).unwrap();
-        assert_eq!(said.ack_deadline.map(|deadline| deadline.seconds), Some(30));
-        assert_eq!(options(Some(said.clone())).unwrap(), said);
+    fn options_are_normalized_and_bounded() {
+        let normalized = options(None).unwrap();
+        assert_eq!(normalized.ack_deadline.map(|deadline| deadline.seconds), Some(30));
+        assert_eq!(options(Some(normalized.clone())).unwrap(), normalized);
         let deadline = |seconds| v1::SubscriptionOptions {
             ack_deadline: Some(prost_types::Duration { seconds, nanos: 0 }),
             ..v1::SubscriptionOptions::default()
         };
-        let refused = options(Some(deadline(601))).unwrap_err();
-        assert_eq!(problem(&refused), "options.ack_deadline must be 1 s to 600 s");
+        let error = options(Some(deadline(601))).unwrap_err();
+        assert_eq!(problem(&error), "options.ack_deadline must be 1 s to 600 s");
         let zero = v1::Start { at: Some(v1::start::At::MessageId(0)) };
         let start = Some(zero);
         assert!(options(Some(v1::SubscriptionOptions { start, ..Default::default() })).is_err());
         let retry = v1::Retry { min: Some(prost_types::Duration { seconds: 2, nanos: 7 }), max: None };
         let dead_letter = v1::DeadLetter { topic: "dead".to_owned(), attempts: 0 };
-        let asked = v1::SubscriptionOptions {
+        let requested = v1::SubscriptionOptions {
             ack_mode: v1::AckMode::Explicit.into(),
             retry: Some(retry),
             dead_letter: Some(dead_letter),
             ..Default::default()
         };
-        let said = options(Some(asked.clone())).unwrap();
+        let normalized = options(Some(requested.clone())).unwrap();
         let two = Some(prost_types::Duration { seconds: 2, nanos: 0 });
-        assert_eq!(said.retry, Some(v1::Retry { min: two, max: two }), "whole milliseconds");
-        assert_eq!(said.dead_letter.as_ref().map(|to| to.attempts), Some(5));
-        assert_eq!(options(Some(said.clone())).unwrap(), said);
+        assert_eq!(normalized.retry, Some(v1::Retry { min: two, max: two }), "whole milliseconds");
+        assert_eq!(normalized.dead_letter.as_ref().map(|to| to.attempts), Some(5));
+        assert_eq!(options(Some(normalized.clone())).unwrap(), normalized);
         let ack_mode = v1::AckMode::Immediate.into();
-        let refused = options(Some(v1::SubscriptionOptions { ack_mode, ..asked })).unwrap_err();
-        assert!(problem(&refused).starts_with("options.dead_letter has no meaning in IMMEDIATE"));
+        let error = options(Some(v1::SubscriptionOptions { ack_mode, ..requested })).unwrap_err();
+        assert!(problem(&error).starts_with("options.dead_letter has no meaning in IMMEDIATE"));
         let unknown = options(Some(v1::SubscriptionOptions { ack_mode: 9, ..Default::default() }));
         assert_eq!(problem(&unknown.unwrap_err()), "options.ack_mode is not a known ack mode");
     }

@@ -9,8 +9,8 @@
 //! - `dead_lettering`: pushes dead letters.
 
 mod changes;
+mod dead_lettering;
 mod expiry;
-mod letters;
 
 use std::pin::pin;
 use std::time::Duration;
@@ -22,154 +22,158 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::debug;
 use trunkline_delivery::dispatcher::{
-    Client, Dispatcher, Effect, Event, Handed, Locality, NoticeToken, Pop, PopRefusal, Wanted,
+    Client, DeliveredMessage, Dispatcher, Effect, Event, ExpiredRangeToken, Locality, Pop, PopRejection,
+    StoreRead,
 };
-use trunkline_delivery::position::LetterNames;
-use trunkline_ports::Host;
+use trunkline_delivery::position::DeadLetterDedupKeys;
+use trunkline_ports::NodeContext;
 use trunkline_runtime::Backoff;
 use trunkline_types::TopicName;
-use trunkline_wire::convert::letter_names;
+use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
 use trunkline_wire::{Status, v1};
 
-use crate::callers::Callers;
-use crate::change::Change;
+use crate::callers::PendingCalls;
+use crate::change::SubscriptionChange;
 use crate::error;
-use crate::handle::{AckCall, Command, Inbox, PopCall, Situation, What};
-use crate::lease::{dead_letter_topic, lease};
-use crate::memory::{Held, Share, delivery};
-use crate::positions::{Commit, Done, Key, Tenure};
+use crate::handle::{AckCall, AckOp, Command, DispatchProgress, Inbox, PopCall};
+use crate::in_flight::{InFlight, finished};
+use crate::memory::{CachedMessage, MemoryReservation, delivery};
+use crate::ownership::{dead_letter_topic, ownership};
+use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::reply::Reply;
 use crate::routes::Route;
-use crate::stores::{Batch, ReadError, Span};
-use crate::table::Place;
-use crate::tools::Tools;
+use crate::stores::{ReadBatch, ReadError, ReadRange};
+use crate::table::Registration;
 use crate::trace;
-use crate::under_way::{UnderWay, finished};
+use crate::worker_context::WorkerContext;
 use expiry::ExpiryCheck;
 
 /// How long one long poll waits at a store.
-const POLL: Duration = Duration::from_secs(10);
+const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// Cached messages are evicted after this long without a call.
-const SHED_AFTER: Duration = Duration::from_secs(15);
+const EVICT_AFTER: Duration = Duration::from_secs(15);
 /// Minimum interval between timer-driven checks for eviction and idleness.
-const TIDY_INTERVAL: Duration = Duration::from_secs(1);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// The size limit of a read while the server's memory budget is exceeded. A read still returns at least one
 /// message.
 const READ_BYTES_WHEN_FULL: u64 = 64 << 10;
 
-type Read = UnderWay<Result<Batch, ReadError>>;
+type InFlightRead = InFlight<Result<ReadBatch, ReadError>>;
 /// A dead letter push in flight. Resolves to the original message ID and the result.
-type Moving = BoxFuture<'static, (u64, Result<(), Status>)>;
+type DeadLetterFuture = BoxFuture<'static, (u64, Result<(), Status>)>;
 
 /// The state of the task that drives one subscription's [`Dispatcher`].
 pub(crate) struct Worker {
-    tools: Tools,
-    key: Key,
+    context: WorkerContext,
+    key: SubscriptionKey,
     topic: TopicName,
-    tenure: Tenure,
+    epoch: OwnerEpoch,
     /// The revision of the options in use.
     revision: u64,
     dead_letter_topic: Option<TopicName>,
     /// The deduplication keys of dead letters, allocated by this or an earlier dispatcher. Each is kept until
     /// the position passes its message.
-    letter_names: LetterNames,
+    dead_letter_keys: DeadLetterDedupKeys,
     ack_deadline: Duration,
     inbox: Inbox,
-    dispatcher: Dispatcher<Held>,
+    dispatcher: Dispatcher<CachedMessage>,
     /// Tracks where pops come from, to move the dispatcher to their datacenter.
     locality: Locality,
-    callers: Callers,
+    callers: PendingCalls,
     /// The long poll for new messages.
-    waiting_read: Option<Read>,
+    long_poll: Option<InFlightRead>,
     /// The read of existing messages.
-    read: Option<Read>,
+    read: Option<InFlightRead>,
     expiry: ExpiryCheck,
-    commit: Option<UnderWay<Commit>>,
+    commit: Option<InFlight<CommitResult>>,
     /// The linearizable read that checks whether this worker still owns the subscription.
-    look: Option<UnderWay<Option<Change>>>,
+    ownership_check: Option<InFlight<Option<SubscriptionChange>>>,
     /// When ownership was last confirmed or checked.
-    confirmed: Instant,
+    confirmed_at: Instant,
     /// The time of the first call after `confirmed_at`.
-    used: Option<Instant>,
+    first_call_at: Option<Instant>,
     /// The request that checks whether the topic is deleted.
-    asking: Option<UnderWay<bool>>,
+    deletion_check: Option<InFlight<bool>>,
     /// When a read last succeeded or a deletion check last completed.
-    heard: Instant,
-    moving: FuturesUnordered<Moving>,
+    topic_checked_at: Instant,
+    dead_letter_pushes: FuturesUnordered<DeadLetterFuture>,
     read_backoff: Backoff,
     commit_backoff: Backoff,
-    move_backoff: Backoff,
+    dead_letter_backoff: Backoff,
     /// A reusable buffer for the effects of one step.
-    effects: Vec<Effect<Held>>,
+    effects: Vec<Effect<CachedMessage>>,
     last_call: Instant,
     /// Whether the last call came [`EVICT_AFTER`] or more after the one before. The next probably will too,
     /// so caching is pointless.
-    is_seldom: bool,
+    is_rarely_called: bool,
     /// The memory that this worker's cached messages use.
-    share: Share,
+    reservation: MemoryReservation,
     /// The route to the next dispatcher, if it is known.
-    newer: Option<Route>,
+    newer_route: Option<Route>,
     /// Whether the topic is deleted, in which case there will be no next dispatcher.
-    deleted: bool,
+    topic_deleted: bool,
     ended: bool,
 }
 
 impl Worker {
     /// Creates a worker from the state that the acquisition returned.
     pub(crate) fn new(
-        tools: Tools,
-        key: Key,
+        context: WorkerContext,
+        key: SubscriptionKey,
         topic: TopicName,
         acquired: &StoredSubscription,
         inbox: Inbox,
     ) -> Self {
-        let lease = lease(&key, acquired);
-        let tenure =
-            Tenure { instance: lease.instance, generation: lease.generation.0, token: lease.token.0 };
+        let ownership = ownership(&key, acquired);
+        let epoch = OwnerEpoch {
+            instance: ownership.instance,
+            generation: ownership.generation.0,
+            token: ownership.fencing_token.0,
+        };
         let now = Instant::now();
         Self {
-            share: tools.memory.share(),
-            tools,
+            reservation: context.memory.reservation(),
+            context,
             key,
             topic,
-            tenure,
+            epoch,
             revision: acquired.revision,
             dead_letter_topic: acquired.options.as_ref().and_then(dead_letter_topic),
             // The voter validated the keys before they were committed.
-            letter_names: letter_names(&acquired.letter_names).unwrap_or_default(),
-            ack_deadline: Duration::from_millis(lease.policy.ack_deadline_ms),
+            dead_letter_keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
+            ack_deadline: Duration::from_millis(ownership.policy.ack_deadline_ms),
             inbox,
-            dispatcher: Dispatcher::new(lease),
+            dispatcher: Dispatcher::new(ownership),
             locality: Locality::default(),
-            callers: Callers::default(),
-            waiting_read: None,
+            callers: PendingCalls::default(),
+            long_poll: None,
             read: None,
             expiry: ExpiryCheck::new(),
             commit: None,
-            look: None,
-            confirmed: now,
-            used: None,
-            asking: None,
-            heard: now,
-            moving: FuturesUnordered::new(),
+            ownership_check: None,
+            confirmed_at: now,
+            first_call_at: None,
+            deletion_check: None,
+            topic_checked_at: now,
+            dead_letter_pushes: FuturesUnordered::new(),
             read_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
             commit_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
-            move_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
+            dead_letter_backoff: Backoff::new(RETRY_FIRST, RETRY_MAX),
             effects: Vec::new(),
             last_call: now,
-            is_seldom: false,
-            newer: None,
-            deleted: false,
+            is_rarely_called: false,
+            newer_route: None,
+            topic_deleted: false,
             ended: false,
         }
     }
 
     /// Serves the subscription until it is released or lost, or the server stops.
-    pub(crate) async fn run(mut self, place: Place) {
-        let shutdown = self.tools.shutdown.clone();
+    pub(crate) async fn run(mut self, registration: Registration) {
+        let shutdown = self.context.shutdown.clone();
         let mut stopped = pin!(shutdown.stopped());
         while !self.ended {
             let wake = self.wake_at();
@@ -177,215 +181,218 @@ impl Worker {
                 biased;
                 () = &mut stopped => break,
                 () = self.inbox.stale.notified() => self.revalidate().await,
-                (read, result) = finished(&mut self.read) => self.was_read(read.number, result),
-                (read, result) = finished(&mut self.waiting_read) => self.was_read(read.number, result),
+                (read, result) = finished(&mut self.read) => self.on_read(read.number, result),
+                (read, result) = finished(&mut self.long_poll) => self.on_read(read.number, result),
                 earliest = self.expiry.earliest() => self.step(Event::Trimmed { earliest }),
-                (commit, result) = finished(&mut self.commit) => self.was_committed(&commit, result),
-                (_, found) = finished(&mut self.look) => self.has_looked(found),
-                (_, deleted) = finished(&mut self.asking) => self.has_asked(deleted),
-                Some((id, outcome)) = self.moving.next() => self.was_moved(id, outcome),
+                (commit, result) = finished(&mut self.commit) => self.on_commit(&commit, result),
+                (_, found) = finished(&mut self.ownership_check) => self.on_ownership_check(found),
+                (_, deleted) = finished(&mut self.deletion_check) => self.on_deletion_check(deleted),
+                Some((id, outcome)) = self.dead_letter_pushes.next() => self.on_dead_letter_pushed(id, outcome),
                 command = self.inbox.commands.recv() => match command {
                     Some(command) => {
                         if matches!(*command, Command::Pop { .. }) {
                             self.drop_expired().await;
                         }
-                        self.take(*command);
+                        self.handle_command(*command);
                     }
                     None => break,
                 },
                 // Every step checks for cancelled calls.
-                () = self.inbox.gone.notified() => self.step(Event::Time),
+                () = self.inbox.cancelled.notified() => self.step(Event::Time),
                 () = tokio::time::sleep_until(wake) => self.step(Event::Time),
             }
-            self.tidy();
+            self.housekeeping();
         }
         // Leave the table before the pending callers retry, so that they do not find this worker again.
-        drop(place);
+        drop(registration);
         self.end();
     }
 
     /// Removes messages that have expired in memory since the last read, before a Pop can receive them.
     async fn drop_expired(&mut self) {
         if (self.dispatcher.has_prefetched() || self.dispatcher.has_pending())
-            && let Some(earliest) = self.expiry.refresh(&self.tools.stores, self.key.topic).await
+            && let Some(earliest) = self.expiry.refresh(&self.context.stores, self.key.topic).await
         {
             self.step(Event::Trimmed { earliest });
         }
     }
 
-    fn take(&mut self, command: Command) {
-        self.is_seldom = self.last_call.elapsed() >= SHED_AFTER;
+    fn handle_command(&mut self, command: Command) {
+        self.is_rarely_called = self.last_call.elapsed() >= EVICT_AFTER;
         self.last_call = Instant::now();
-        self.used.get_or_insert(self.last_call);
+        self.first_call_at.get_or_insert(self.last_call);
         match command {
-            Command::Pop { call, from_here, trace, reply } => {
-                trace::taking(trace, || self.pop(call, from_here, reply));
+            Command::Pop { call, is_local, trace, reply } => {
+                trace::sync_scope(trace, || self.handle_pop(call, is_local, reply));
             }
             Command::Ack { call, reply } => {
-                let ack = self.callers.ack(reply);
-                self.settle(ack, call);
+                let ack = self.callers.register_ack(reply);
+                self.handle_ack_op(ack, call);
             }
             Command::Describe { reply } => {
                 let (position, outstanding) =
                     (self.dispatcher.position(), self.dispatcher.outstanding() as u64);
-                let Tenure { instance, generation, .. } = self.tenure;
+                let OwnerEpoch { instance, generation, .. } = self.epoch;
                 // The caller may have cancelled.
-                let _ = reply.send(Situation { position, outstanding, instance, generation });
+                let _ = reply.send(DispatchProgress { position, outstanding, instance, generation });
             }
             Command::Changed { change, reply } => {
-                self.changed(change);
+                self.apply_change(change);
                 let _ = reply.send(());
             }
             Command::Release => self.step(Event::Release),
         }
     }
 
-    fn settle(&mut self, ack: u64, AckCall { what, deadline }: AckCall) {
-        match what {
-            What::Ack(tokens) => {
+    fn handle_ack_op(&mut self, ack: u64, AckCall { op, deadline }: AckCall) {
+        match op {
+            AckOp::Ack(tokens) => {
                 let deadline_ms = self.at_ms(deadline);
                 self.step(Event::Ack { ack, tokens, deadline_ms });
             }
-            What::Nack(tokens) => {
-                self.tools.metrics.nacks.inc_by(tokens.len() as u64);
+            AckOp::Nack(tokens) => {
+                self.context.metrics.nacks.inc_by(tokens.len() as u64);
                 let tokens = tokens.into_iter().map(|(token, ms)| (token, ms.map(u64::from))).collect();
                 self.step(Event::Nack { ack, tokens });
             }
-            What::Extend(tokens) => {
+            AckOp::Extend(tokens) => {
                 let until = |ms: Option<u32>| {
                     Instant::now() + ms.map_or(self.ack_deadline, |ms| Duration::from_millis(ms.into()))
                 };
                 let tokens = tokens.into_iter().map(|(token, ms)| (token, self.at_ms(until(ms)))).collect();
                 self.step(Event::Extend { ack, tokens });
             }
-            What::Release(tokens) => {
-                self.tools.metrics.releases.inc_by(tokens.len() as u64);
+            AckOp::Release(tokens) => {
+                self.context.metrics.releases.inc_by(tokens.len() as u64);
                 self.step(Event::ReleaseDeliveries { ack, tokens });
             }
-            What::Stopped(stream) => {
+            AckOp::StreamStopped(stream) => {
                 self.step(Event::Stopped { client: Client::Stream(stream) });
-                self.callers.answer_ack(ack, Reply::Answered(v1::AckResponse {}));
+                self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
             }
-            What::Left(stream) => {
-                self.step(Event::Left { client: Client::Stream(stream) });
-                self.callers.answer_ack(ack, Reply::Answered(v1::AckResponse {}));
+            AckOp::StreamClosed(stream) => {
+                self.step(Event::Disconnected { client: Client::Stream(stream) });
+                self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {}));
             }
         }
     }
 
-    fn pop(&mut self, call: PopCall, from_here: bool, reply: oneshot::Sender<Reply<v1::PopResponse>>) {
-        self.tools.metrics.pops.inc();
+    fn handle_pop(&mut self, call: PopCall, is_local: bool, reply: oneshot::Sender<Reply<v1::PopResponse>>) {
+        self.context.metrics.pops.inc();
         let pop = Pop {
-            number: self.callers.pop(reply),
+            number: self.callers.register_pop(reply),
             client: call.client,
-            echoed: call.previous,
-            share: call.share,
+            acked_tokens: call.previous,
+            shard: call.share,
             round: call.round,
             messages_max: call.messages_max,
             bytes_max: call.bytes_max,
             wait_until_ms: self.at_ms(call.wait_until),
             deadline_ms: self.at_ms(call.deadline),
-            releases: self.locality.popped(from_here),
+            requests_handover: self.locality.record_pop(is_local),
         };
         self.step(Event::Pop(pop));
     }
 
-    fn was_read(&mut self, number: u64, result: Result<Batch, ReadError>) {
+    fn on_read(&mut self, number: u64, result: Result<ReadBatch, ReadError>) {
         if result.is_ok() {
             self.expiry.postpone();
             self.read_backoff.reset();
-            self.heard = Instant::now();
+            self.topic_checked_at = Instant::now();
         }
         let event = match result {
-            Ok(Batch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
-            Ok(Batch { lost: false, first_id, messages, watermark, earliest }) => {
+            Ok(ReadBatch { lost: true, first_id, .. }) => Event::Lost { number, id: first_id },
+            Ok(ReadBatch { lost: false, first_id, messages, watermark, earliest }) => {
                 let more = first_id + (messages.len() as u64) <= watermark;
-                let messages = messages.into_iter().map(Held::from).collect();
-                Event::Read { number, first_id, messages, more, earliest }
+                let messages = messages.into_iter().map(CachedMessage::from).collect();
+                Event::Read { number, first_id, messages, has_more: more, earliest }
             }
-            Err(ReadError::Deleted) => return self.topic_is_deleted(),
+            Err(ReadError::Deleted) => return self.on_topic_deleted(),
             Err(error) => {
                 debug!(topic = %self.key.topic, %error, "read failed, retrying");
-                let damaged = if let ReadError::Damaged(id) = error { Some(id) } else { None };
+                let corrupt_id = if let ReadError::Corrupt(id) = error { Some(id) } else { None };
                 Event::ReadFailed {
                     number,
-                    retry_ms: delay_ms(&mut self.read_backoff, &self.tools.host),
-                    damaged,
+                    retry_ms: delay_ms(&mut self.read_backoff, &self.context.ctx),
+                    corrupt_id,
                 }
             }
         };
         self.step(event);
     }
 
-    fn was_committed(&mut self, commit: &UnderWay<Commit>, result: Commit) {
+    fn on_commit(&mut self, commit: &InFlight<CommitResult>, result: CommitResult) {
         let number = commit.number;
-        let mut missed_a_change = false;
+        let mut missed_update = false;
         let (outcome, event) = match result {
-            Commit::Committed { revision } => {
+            CommitResult::Committed { revision } => {
                 self.commit_backoff.reset();
-                self.is_confirmed();
-                missed_a_change = revision > self.revision;
+                self.reset_ownership_timer();
+                missed_update = revision > self.revision;
                 ("committed", Event::Committed { number })
             }
-            Commit::Refused(present) => {
-                self.newer = present.map(|present| Route::from(*present));
-                ("refused", Event::CommitRefused { number })
+            CommitResult::Rejected(current) => {
+                self.newer_route = current.map(|current| Route::from(*current));
+                ("refused", Event::CommitRejected { number })
             }
-            Commit::Failed(error) => {
+            CommitResult::Failed(error) => {
                 debug!(topic = %self.key.topic, %error, "commit failed, retrying");
-                let retry_ms = delay_ms(&mut self.commit_backoff, &self.tools.host);
+                let retry_ms = delay_ms(&mut self.commit_backoff, &self.context.ctx);
                 ("failed", Event::CommitFailed { number, retry_ms })
             }
         };
-        self.tools.metrics.committed(outcome, commit.began.elapsed());
+        self.context.metrics.record_commit(outcome, commit.started_at.elapsed());
         self.step(event);
-        if missed_a_change {
-            self.look();
+        if missed_update {
+            self.check_ownership();
         }
     }
 
     /// Passes `event` to the state machine and executes the effects, including those of follow-up events.
-    fn step(&mut self, event: Event<Held>) {
+    fn step(&mut self, event: Event<CachedMessage>) {
         // Report cancelled Pops first, so that the event delivers nothing to them.
-        let pops = self.callers.abandoned();
-        let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Abandoned { pops }] };
+        let pops = self.callers.take_cancelled();
+        let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Cancelled { pops }] };
         while let Some(event) = events.pop() {
             let now_ms = self.at_ms(Instant::now());
             let mut effects = std::mem::take(&mut self.effects);
             self.dispatcher.step(now_ms, event, &mut effects);
             for effect in effects.drain(..) {
-                events.extend(self.carry_out(effect));
+                events.extend(self.execute(effect));
             }
             self.effects = effects;
         }
     }
 
     /// Executes an effect. Returns a follow-up event if the outcome is known immediately.
-    fn carry_out(&mut self, effect: Effect<Held>) -> Option<Event<Held>> {
+    fn execute(&mut self, effect: Effect<CachedMessage>) -> Option<Event<CachedMessage>> {
         match effect {
             Effect::Deliver { pop, deliveries, expired } => return self.deliver(pop, &deliveries, expired),
-            Effect::Refuse { pop, why } => {
-                let reply = self.refusal(why);
-                self.callers.answer_pop(pop, || reply);
+            Effect::PopRejected { pop, reason } => {
+                let reply = self.pop_rejection(reason);
+                self.callers.reply_to_pop(pop, || reply);
             }
-            Effect::Acked { ack } => self.callers.answer_ack(ack, Reply::Answered(v1::AckResponse {})),
-            Effect::AckRefused { ack, why } => {
-                let elsewhere = Reply::Elsewhere(self.newer.clone());
-                self.callers.answer_ack(ack, error::ack(why).map_or(elsewhere, Reply::Refused));
+            Effect::Acked { ack } => self.callers.reply_to_ack(ack, Reply::Response(v1::AckResponse {})),
+            Effect::AckRejected { ack, reason } => {
+                let redirect = Reply::NotDispatcher(self.newer_route.clone());
+                self.callers.reply_to_ack(ack, error::ack(reason).map_or(redirect, Reply::Rejected));
             }
-            Effect::Read(wanted) => self.begin_read(wanted),
-            Effect::Commit { number, acknowledged, counts, given_back } => {
-                let letter_names = self.name_letters();
-                self.begin_commit(number, Done { acknowledged, counts, given_back, letter_names });
+            Effect::Read(request) => self.start_read(request),
+            Effect::Commit { number, acknowledged, counts, released: given_back } => {
+                let dead_letter_keys = self.assign_dead_letter_keys();
+                self.start_commit(
+                    number,
+                    CommitData { acknowledged, counts, released: given_back, dead_letter_keys },
+                );
             }
-            Effect::Move(dead) => return self.begin_move(dead),
+            Effect::DeadLetter(dead) => return self.start_dead_letter_push(dead),
             Effect::Ended => self.ended = true,
         }
         None
     }
 
-    fn refusal(&self, why: PopRefusal) -> Reply<v1::PopResponse> {
-        error::pop(why).map_or_else(|| Reply::Elsewhere(self.newer.clone()), Reply::Refused)
+    fn pop_rejection(&self, reason: PopRejection) -> Reply<v1::PopResponse> {
+        error::pop(reason).map_or_else(|| Reply::NotDispatcher(self.newer_route.clone()), Reply::Rejected)
     }
 
     /// Sends the response to a Pop. If the caller has cancelled, returns the event that takes the deliveries
@@ -393,11 +400,11 @@ impl Worker {
     fn deliver(
         &mut self,
         pop: u64,
-        deliveries: &[Handed<Held>],
-        expired: Vec<NoticeToken>,
-    ) -> Option<Event<Held>> {
-        let range = |notice: &NoticeToken| {
-            let (from, to, token) = (notice.from, notice.to, notice.encode().into());
+        deliveries: &[DeliveredMessage<CachedMessage>],
+        expired: Vec<ExpiredRangeToken>,
+    ) -> Option<Event<CachedMessage>> {
+        let range = |expired_token: &ExpiredRangeToken| {
+            let (from, to, token) = (expired_token.from, expired_token.to, expired_token.encode().into());
             v1::ExpiredRange { from, to, token }
         };
         let response = || v1::PopResponse {
@@ -405,48 +412,51 @@ impl Worker {
             expired: expired.iter().map(range).collect(),
             ack_deadline: self.ack_deadline.try_into().ok(),
         };
-        if !self.callers.answer_pop(pop, || Reply::Answered(response())) {
-            let deliveries = deliveries.iter().map(|handed| handed.token).collect();
-            return Some(Event::TakenBack { deliveries, expired });
+        if !self.callers.reply_to_pop(pop, || Reply::Response(response())) {
+            let deliveries = deliveries.iter().map(|delivered| delivered.token).collect();
+            return Some(Event::Undelivered { deliveries, expired });
         }
         if !deliveries.is_empty() || self.dispatcher.has_pending() {
-            self.expiry.start_if_due(&self.tools.stores, self.key.topic);
+            self.expiry.start_if_due(&self.context.stores, self.key.topic);
         }
-        let again = deliveries.iter().filter(|handed| handed.attempt > 1).count();
-        self.tools.metrics.deliveries.inc_by(deliveries.len() as u64);
-        self.tools.metrics.redeliveries.inc_by(again as u64);
+        let redeliveries = deliveries.iter().filter(|delivered| delivered.attempt > 1).count();
+        self.context.metrics.deliveries.inc_by(deliveries.len() as u64);
+        self.context.metrics.redeliveries.inc_by(redeliveries as u64);
         None
     }
 
-    fn begin_read(&mut self, wanted: Wanted) {
-        let stores = self.tools.stores.clone();
-        let bytes_max = if self.tools.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
-        let span = Span {
+    fn start_read(&mut self, request: StoreRead) {
+        let stores = self.context.stores.clone();
+        let bytes_max = if self.context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
+        let range = ReadRange {
             topic: self.key.topic,
-            from: wanted.from,
-            messages_max: wanted.messages_max,
-            bytes_max: wanted.bytes_max.min(bytes_max),
-            wait: if wanted.wait { POLL } else { Duration::ZERO },
+            from: request.from,
+            messages_max: request.messages_max,
+            bytes_max: request.bytes_max.min(bytes_max),
+            wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
         };
-        let reading = trace::under(trace::current(), async move { stores.read(span).await });
-        let read = UnderWay::new(wanted.number, reading);
-        *(if wanted.wait { &mut self.waiting_read } else { &mut self.read }) = Some(read);
+        let reading = trace::scope(trace::current(), async move { stores.read(range).await });
+        let read = InFlight::new(request.number, reading);
+        *(if request.wait { &mut self.long_poll } else { &mut self.read }) = Some(read);
     }
 
-    fn begin_commit(&mut self, number: u64, done: Done) {
-        let (positions, key, tenure) = (self.tools.positions.clone(), self.key.clone(), self.tenure);
-        let commit = async move { positions.commit(&key, tenure, &done).await };
-        self.commit = Some(UnderWay::new(number, commit));
+    fn start_commit(&mut self, number: u64, progress: CommitData) {
+        let (positions, key, epoch) = (self.context.positions.clone(), self.key.clone(), self.epoch);
+        let commit = async move { positions.commit(&key, epoch, &progress).await };
+        self.commit = Some(InFlight::new(number, commit));
     }
 
     /// Returns the time at which the worker's next timer is due.
     fn wake_at(&self) -> Instant {
-        let patience = if self.share.bytes() > 0 { SHED_AFTER } else { self.tools.idle_after };
-        let idle_at = (self.last_call + patience).max(Instant::now() + TIDY_INTERVAL);
-        let wanted_at =
-            self.dispatcher.wake_at().map(|at_ms| self.tools.epoch + Duration::from_millis(at_ms));
+        let idle_timeout = if self.reservation.bytes() > 0 { EVICT_AFTER } else { self.context.idle_after };
+        let idle_at = (self.last_call + idle_timeout).max(Instant::now() + HOUSEKEEPING_INTERVAL);
+        let dispatcher_at =
+            self.dispatcher.wake_at().map(|at_ms| self.context.clock_origin + Duration::from_millis(at_ms));
         let expiry_at = self.expiry.due().filter(|_| self.may_wait_for_expired());
-        [wanted_at, expiry_at, self.look_at()].into_iter().flatten().fold(idle_at, Instant::min)
+        [dispatcher_at, expiry_at, self.ownership_check_at()]
+            .into_iter()
+            .flatten()
+            .fold(idle_at, Instant::min)
     }
 
     /// Returns whether a Pop may be waiting behind a message that has expired.
@@ -456,19 +466,20 @@ impl Worker {
 
     /// Starts the periodic checks that are due, evicts cached messages that are not needed, and releases an
     /// idle subscription.
-    fn tidy(&mut self) {
-        self.look_if_due();
-        self.ask_if_due();
+    fn housekeeping(&mut self) {
+        self.check_ownership_if_due();
+        self.check_deletion_if_due();
         if self.may_wait_for_expired() {
-            self.expiry.start_if_due(&self.tools.stores, self.key.topic);
+            self.expiry.start_if_due(&self.context.stores, self.key.topic);
         }
         let unused = self.last_call.elapsed();
-        let is_of_no_use = unused >= SHED_AFTER || (self.is_seldom && !self.dispatcher.has_waiting());
-        if self.dispatcher.held_bytes() > 0 && (is_of_no_use || self.tools.memory.is_full()) {
-            self.dispatcher.shed();
+        let is_cache_useless =
+            unused >= EVICT_AFTER || (self.is_rarely_called && !self.dispatcher.has_waiting());
+        if self.dispatcher.cached_bytes() > 0 && (is_cache_useless || self.context.memory.is_full()) {
+            self.dispatcher.evict();
         }
-        self.share.set(self.dispatcher.held_bytes());
-        if unused >= self.tools.idle_after && self.dispatcher.is_idle() && !self.ended {
+        self.reservation.set(self.dispatcher.cached_bytes());
+        if unused >= self.context.idle_after && self.dispatcher.is_idle() && !self.ended {
             self.step(Event::Release);
         }
     }
@@ -478,30 +489,30 @@ impl Worker {
         self.inbox.commands.close();
         while let Ok(command) = self.inbox.commands.try_recv() {
             match *command {
-                Command::Pop { reply, .. } => drop(self.callers.pop(reply)),
-                Command::Ack { reply, .. } => drop(self.callers.ack(reply)),
+                Command::Pop { reply, .. } => drop(self.callers.register_pop(reply)),
+                Command::Ack { reply, .. } => drop(self.callers.register_ack(reply)),
                 Command::Describe { .. } | Command::Changed { .. } | Command::Release => {}
             }
         }
         let callers = std::mem::take(&mut self.callers);
-        callers.dismiss(|| self.farewell(), || self.farewell());
+        callers.reply_to_all(|| self.final_reply(), || self.final_reply());
     }
 
     /// Returns the reply for calls that are pending when the worker ends.
-    fn farewell<A>(&self) -> Reply<A> {
-        if self.deleted {
-            Reply::Refused(error::not_subscribed(&self.topic, &self.key.consumer))
+    fn final_reply<A>(&self) -> Reply<A> {
+        if self.topic_deleted {
+            Reply::Rejected(error::not_subscribed(&self.topic, &self.key.consumer))
         } else {
-            Reply::Elsewhere(self.newer.clone())
+            Reply::NotDispatcher(self.newer_route.clone())
         }
     }
 
     /// Converts `at` to the state machine's millisecond clock.
     fn at_ms(&self, at: Instant) -> u64 {
-        u64::try_from(at.saturating_duration_since(self.tools.epoch).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(at.saturating_duration_since(self.context.clock_origin).as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-fn delay_ms(backoff: &mut Backoff, host: &Host) -> u64 {
-    u64::try_from(backoff.next(&host.process).as_millis()).unwrap_or(u64::MAX).max(1)
+fn delay_ms(backoff: &mut Backoff, ctx: &NodeContext) -> u64 {
+    u64::try_from(backoff.next(&ctx.process).as_millis()).unwrap_or(u64::MAX).max(1)
 }

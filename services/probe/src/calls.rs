@@ -6,26 +6,26 @@ use std::time::Duration;
 use trunkline_client::api::start::At;
 use trunkline_client::api::{ListTopicsRequest, PopResponse, Start, SubscriptionOptions};
 use trunkline_client::{Client, Status};
-use trunkline_slo::{Call, Event, Heard, Operation};
+use trunkline_slo::{Event, Operation, PlannedCall, TopicEvent};
 use trunkline_wire::status::failed_precondition;
 
-use crate::readers::{content, ranges};
-use crate::world::World;
+use crate::context::ProbeContext;
+use crate::readers::{classify, ranges};
 
 /// The long-poll wait of a pop. A message is known to be available, so a longer wait would miss the target
 /// anyway.
 const WAIT: Duration = Duration::from_secs(1);
 
 /// Makes the call of tick `number`, which was scheduled to start at `at`.
-pub(crate) async fn make(world: Arc<World>, call: Call, at: Duration, number: u64) {
-    let Call { datacenter, operation } = call;
-    let turn = number % world.topics.len() as u64;
+pub(crate) async fn run(ctx: Arc<ProbeContext>, call: PlannedCall, at: Duration, number: u64) {
+    let PlannedCall { datacenter, operation } = call;
+    let turn = number % ctx.topics.len() as u64;
     let topic = usize::try_from(turn).expect("less than a usize");
     match operation {
-        Operation::ListTopics => list_topics(&world, datacenter, at).await,
-        Operation::Subscribe => subscribe(&world, datacenter, topic, at, number).await,
-        Operation::FirstPop => first_pop(&world, datacenter, topic, number).await,
-        Operation::ReadOld => read_old(&world, datacenter, topic, at).await,
+        Operation::ListTopics => list_topics(&ctx, datacenter, at).await,
+        Operation::Subscribe => subscribe(&ctx, datacenter, topic, at, number).await,
+        Operation::PopAfterMove => pop_after_move(&ctx, datacenter, topic, number).await,
+        Operation::ReadOld => read_old(&ctx, datacenter, topic, at).await,
         // These operations are driven by messages, in the `ticks` and `consumers` modules.
         Operation::PushNone
         | Operation::PushLocal
@@ -36,52 +36,57 @@ pub(crate) async fn make(world: Arc<World>, call: Call, at: Duration, number: u6
     }
 }
 
-async fn list_topics(world: &World, datacenter: usize, at: Duration) {
-    let request = ListTopicsRequest { prefix: world.prefix.clone(), ..ListTopicsRequest::default() };
-    let timed = world.timed(datacenter, Operation::ListTopics, at, world.trace());
+async fn list_topics(ctx: &ProbeContext, datacenter: usize, at: Duration) {
+    let request = ListTopicsRequest { prefix: ctx.prefix.clone(), ..ListTopicsRequest::default() };
+    let timed = ctx.start_timer(datacenter, Operation::ListTopics, at, ctx.trace());
     let found = timed.client().list_topics(&request).await.and_then(|found| {
-        let is_all = found.topics.len() >= world.topics.len();
-        if is_all { Ok(()) } else { Err(failed_precondition("TOPICS_MISSING", "the list is incomplete")) }
+        let is_complete = found.topics.len() >= ctx.topics.len();
+        if is_complete {
+            Ok(())
+        } else {
+            Err(failed_precondition("TOPICS_MISSING", "the list is incomplete"))
+        }
     });
-    timed.ends(found.as_ref());
+    timed.finish(found.as_ref());
 }
 
-async fn subscribe(world: &World, datacenter: usize, topic: usize, at: Duration, number: u64) {
-    let timed = world.timed(datacenter, Operation::Subscribe, at, world.trace());
-    let (name, consumer) = (&world.topics[topic].name, format!("once-{number}"));
+async fn subscribe(ctx: &ProbeContext, datacenter: usize, topic: usize, at: Duration, number: u64) {
+    let timed = ctx.start_timer(datacenter, Operation::Subscribe, at, ctx.trace());
+    let (name, consumer) = (&ctx.topics[topic].name, format!("once-{number}"));
     let subscribed = timed.client().subscribe(name, &consumer, SubscriptionOptions::default()).await;
-    timed.ends(subscribed.as_ref());
-    unsubscribe(&world.clients[datacenter], name, &consumer).await;
+    timed.finish(subscribed.as_ref());
+    unsubscribe(&ctx.clients[datacenter], name, &consumer).await;
 }
 
 /// Pops one message in the next datacenter, and then times a pop of the same subscription in `datacenter`.
-async fn first_pop(world: &World, datacenter: usize, topic: usize, number: u64) {
-    let datacenters = world.schedule.datacenters;
-    let before = (datacenter + 1) % datacenters;
+async fn pop_after_move(ctx: &ProbeContext, datacenter: usize, topic: usize, number: u64) {
+    let datacenters = ctx.schedule.datacenters;
+    let other = (datacenter + 1) % datacenters;
     // This needs a pinned client and a second datacenter.
-    if datacenter >= datacenters || before == datacenter {
+    if datacenter >= datacenters || other == datacenter {
         return;
     }
-    let name = &world.topics[topic].name;
+    let name = &ctx.topics[topic].name;
     let consumer = format!("moves-{number}");
-    let moves = begin(&world.clients[before], name, &consumer).await;
-    match moves {
+    let prepared = subscribe_and_pop(&ctx.clients[other], name, &consumer).await;
+    match prepared {
         Ok(true) => {
-            let since = world.board.now();
-            let timed = world.timed(datacenter, Operation::FirstPop, since, world.trace());
-            let popped = timed.client().subscriber(name, &consumer).pop(1, WAIT).await.and_then(whole);
-            timed.ends(popped.as_ref());
+            let since = ctx.recorder.now();
+            let timed = ctx.start_timer(datacenter, Operation::PopAfterMove, since, ctx.trace());
+            let popped =
+                timed.client().subscriber(name, &consumer).pop(1, WAIT).await.and_then(require_non_empty);
+            timed.finish(popped.as_ref());
         }
         Ok(false) => return,
         // A failure in the other datacenter does not count against this one.
-        Err(why) => tracing::debug!(%why, topic = name, "the probe could not pop in another datacenter"),
+        Err(error) => tracing::debug!(%error, topic = name, "the probe could not pop in another datacenter"),
     }
-    unsubscribe(&world.clients[datacenter], name, &consumer).await;
+    unsubscribe(&ctx.clients[datacenter], name, &consumer).await;
 }
 
 /// Subscribes at the second-to-last message, and pops and acknowledges it. Returns false if the topic has
 /// fewer than two messages.
-async fn begin(client: &Client, topic: &str, consumer: &str) -> Result<bool, Status> {
+async fn subscribe_and_pop(client: &Client, topic: &str, consumer: &str) -> Result<bool, Status> {
     let last = client.topic(topic).await?.watermark;
     if last < 2 {
         return Ok(false);
@@ -90,7 +95,7 @@ async fn begin(client: &Client, topic: &str, consumer: &str) -> Result<bool, Sta
     let options = SubscriptionOptions { start, ..SubscriptionOptions::default() };
     client.subscribe(topic, consumer, options).await?;
     let mut subscriber = client.subscriber(topic, consumer);
-    subscriber.pop(1, WAIT).await.and_then(whole)?;
+    subscriber.pop(1, WAIT).await.and_then(require_non_empty)?;
     subscriber.ack().await?;
     Ok(true)
 }
@@ -100,30 +105,30 @@ pub(crate) fn is_empty(popped: &PopResponse) -> bool {
 }
 
 /// Turns an empty pop response into an error.
-pub(crate) fn whole(popped: PopResponse) -> Result<PopResponse, Status> {
+pub(crate) fn require_non_empty(popped: PopResponse) -> Result<PopResponse, Status> {
     let nothing = || failed_precondition("NOTHING_TO_POP", "a message is missing");
     if is_empty(&popped) { Err(nothing()) } else { Ok(popped) }
 }
 
 async fn unsubscribe(client: &Client, topic: &str, consumer: &str) {
-    if let Err(why) = client.delete_subscription(topic, consumer).await {
-        tracing::debug!(%why, topic, consumer, "the probe could not delete its subscription");
+    if let Err(error) = client.delete_subscription(topic, consumer).await {
+        tracing::debug!(%error, topic, consumer, "the probe could not delete its subscription");
     }
 }
 
 /// Times the read of a message that stores have only on disk.
-async fn read_old(world: &World, datacenter: usize, topic: usize, at: Duration) {
-    let Some(id) = world.board.old(topic) else { return };
-    let name = &world.topics[topic].name;
-    let timed = world.timed(datacenter, Operation::ReadOld, at, world.trace());
+async fn read_old(ctx: &ProbeContext, datacenter: usize, topic: usize, at: Duration) {
+    let Some(id) = ctx.recorder.old_message_id(topic) else { return };
+    let name = &ctx.topics[topic].name;
+    let timed = ctx.start_timer(datacenter, Operation::ReadOld, at, ctx.trace());
     let page = timed.client().read(name, id, 1, Duration::ZERO).await.and_then(|page| {
         let is_empty = page.messages.is_empty() && page.expired.is_empty();
         if is_empty { Err(failed_precondition("NOTHING_TO_READ", "a message is missing")) } else { Ok(page) }
     });
-    timed.ends(page.as_ref());
+    timed.finish(page.as_ref());
     if let Ok(page) = page {
-        let messages = page.messages.iter().map(|message| content(world, topic, message)).collect();
+        let messages = page.messages.iter().map(|message| classify(ctx, topic, message)).collect();
         let expired = ranges(&page.expired);
-        world.board.tell(Event::Topic(topic, Heard::ReadAgain { messages, expired }));
+        ctx.recorder.record(Event::Topic(topic, TopicEvent::ReadAgain { messages, expired }));
     }
 }

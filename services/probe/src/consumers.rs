@@ -9,70 +9,71 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use trunkline_client::api::SubscriptionOptions;
 use trunkline_client::{Status, Subscriber};
-use trunkline_slo::{Event, Heard, Operation};
+use trunkline_slo::{Event, Operation, TopicEvent};
 use trunkline_wire::status::{reason, reason_of};
 
-use crate::calls::{is_empty, whole};
-use crate::readers::{content, pause, ranges};
-use crate::world::{Subscription, World};
+use crate::calls::{is_empty, require_non_empty};
+use crate::context::{ProbeContext, Subscription};
+use crate::readers::{classify, new_backoff, ranges};
 
 /// The long-poll wait of a pop. A message is known to be available, so a longer wait would miss the target
 /// anyway.
 const WAIT: Duration = Duration::from_secs(1);
 const MESSAGES_MAX: u32 = 16;
 /// The idle time after which a subscription is popped although no new message is readable.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_POP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Pops whenever `readable` is ahead of the consumer's position. Runs until the future is dropped.
 pub(crate) async fn consume(
-    world: Arc<World>,
+    ctx: Arc<ProbeContext>,
     subscription: Subscription,
     mut readable: watch::Receiver<Option<u64>>,
 ) {
     let Subscription { topic, datacenter, consumer } = &subscription;
-    let (client, name) = (&world.clients[*datacenter], &world.topics[*topic].name);
+    let (client, name) = (&ctx.clients[*datacenter], &ctx.topics[*topic].name);
     let mut subscriber = client.subscriber(name, consumer);
-    let (mut position, mut failed, mut pause) = (None, None, pause());
+    let (mut position, mut last_failed_id, mut backoff) = (None, None, new_backoff());
     let mut failovers = client.failovers();
     loop {
         let Some(popped) = position else {
             match client.subscribe(name, consumer, SubscriptionOptions::default()).await {
                 Ok(subscribed) => {
                     position = Some(subscribed.position);
-                    world.board.tell(Event::Topic(*topic, Heard::Subscribed { consumer: *datacenter }));
+                    ctx.recorder
+                        .record(Event::Topic(*topic, TopicEvent::Subscribed { consumer: *datacenter }));
                 }
-                Err(why) => {
-                    tracing::debug!(%why, topic = name, "the probe could not subscribe");
-                    pause.wait(&world.process).await;
+                Err(error) => {
+                    tracing::debug!(%error, topic = name, "the probe could not subscribe");
+                    backoff.wait(&ctx.process).await;
                 }
             }
             continue;
         };
         let more = readable.wait_for(|last| *last > Some(popped)).map_ok(|last| *last);
-        let last = match timeout(IDLE, more).await {
+        let last = match timeout(IDLE_POP_INTERVAL, more).await {
             Ok(Ok(last)) => last,
             Ok(Err(_)) => return,
             Err(_) => None,
         };
         // A message that cannot be popped counts as one failure, however often the pop is retried. Otherwise
         // a one-minute outage would weigh as much as one of several hours.
-        let expects = match last {
-            None => Expects::Nothing,
-            last if last > failed => Expects::Counted,
-            _ => Expects::More,
+        let expected = match last {
+            None => Expected::Nothing,
+            last if last > last_failed_id => Expected::NewMessage,
+            _ => Expected::RetriedMessage,
         };
-        match pop(&world, &subscription, &mut subscriber, &mut failovers, expects).await {
+        match pop(&ctx, &subscription, &mut subscriber, &mut failovers, expected).await {
             Ok(last) => {
                 position = last.max(position);
-                pause.reset();
+                backoff.reset();
             }
-            Err(why) => {
-                failed = last.max(failed);
+            Err(error) => {
+                last_failed_id = last.max(last_failed_id);
                 // The subscription or its topic was deleted.
-                if reason_of(&why).as_deref() == Some(reason::NOT_SUBSCRIBED) {
+                if reason_of(&error).as_deref() == Some(reason::NOT_SUBSCRIBED) {
                     position = None;
                 }
-                pause.wait(&world.process).await;
+                backoff.wait(&ctx.process).await;
             }
         }
     }
@@ -80,51 +81,51 @@ pub(crate) async fn consume(
 
 /// The expected result of a pop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Expects {
+enum Expected {
     /// A new message. The pop counts toward the SLO.
-    Counted,
+    NewMessage,
     /// A message whose pop has already failed once. The pop is not counted again.
-    More,
+    RetriedMessage,
     Nothing,
 }
 
 /// Pops and acknowledges the available messages, and returns the last ID. `failovers` is the client's count at the previous pop.
 async fn pop(
-    world: &World,
+    ctx: &ProbeContext,
     subscription: &Subscription,
     subscriber: &mut Subscriber,
     failovers: &mut u64,
-    expects: Expects,
+    expected: Expected,
 ) -> Result<Option<u64>, Status> {
     let (topic, consumer) = (subscription.topic, subscription.datacenter);
-    let trace = world.trace();
-    let timed = world.timed(consumer, Operation::Pop, world.board.now(), trace);
+    let trace = ctx.trace();
+    let timed = ctx.start_timer(consumer, Operation::Pop, ctx.recorder.now(), trace);
     subscriber.trace(&timed.traceparent());
     let popped = subscriber.pop(MESSAGES_MAX, WAIT).await;
-    if expects == Expects::Nothing && popped.as_ref().is_ok_and(is_empty) {
+    if expected == Expected::Nothing && popped.as_ref().is_ok_and(is_empty) {
         return Ok(None);
     }
-    let popped = popped.and_then(whole);
-    if expects == Expects::Counted {
-        timed.ends(popped.as_ref());
+    let popped = popped.and_then(require_non_empty);
+    if expected == Expected::NewMessage {
+        timed.finish(popped.as_ref());
     }
     let popped = popped?;
-    let current = world.clients[consumer].failovers();
+    let current = ctx.clients[consumer].failovers();
     if std::mem::replace(failovers, current) != current {
-        world.board.tell(Event::Topic(topic, Heard::FailedOver { consumer }));
+        ctx.recorder.record(Event::Topic(topic, TopicEvent::FailedOver { consumer }));
     }
     let received = popped.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
-    let messages: Vec<_> = received.map(|message| content(world, topic, message)).collect();
+    let messages: Vec<_> = received.map(|message| classify(ctx, topic, message)).collect();
     let expired = ranges(&popped.expired);
     let ids: Vec<u64> = messages.iter().map(|(id, _)| *id).collect();
     let last = ids.iter().copied().chain(expired.iter().map(|range| range.end - 1)).max();
-    world.board.tell(Event::Topic(topic, Heard::Popped { consumer, messages, expired }));
+    ctx.recorder.record(Event::Topic(topic, TopicEvent::Popped { consumer, messages, expired }));
 
-    let timed = world.timed(consumer, Operation::Ack, world.board.now(), trace);
+    let timed = ctx.start_timer(consumer, Operation::Ack, ctx.recorder.now(), trace);
     let acked = subscriber.ack().await;
-    timed.ends(acked.as_ref());
+    timed.finish(acked.as_ref());
     if acked.is_ok() {
-        world.board.tell(Event::Topic(topic, Heard::Acked { consumer, ids }));
+        ctx.recorder.record(Event::Topic(topic, TopicEvent::Acked { consumer, ids }));
     }
     Ok(last)
 }

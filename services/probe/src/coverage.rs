@@ -11,13 +11,13 @@ use trunkline_types::{ClusterMap, Datacenter, GroupId, NodeId, Role, TopicId, To
 /// unknown.
 const TOPICS_WITHOUT_MAP: u32 = 16;
 /// The number of candidate names to try per bucket or position group.
-const TRIES: u32 = 16;
+const CANDIDATES_PER_TARGET: u32 = 16;
 /// The maximum length of a probe or datacenter name when it is embedded in a topic or consumer name.
 const NAME_BYTES_MAX: usize = 150;
 
 /// A component that a topic's messages pass through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
+enum Component {
     /// The ordering group that assigns their IDs.
     Group(GroupId),
     /// The store that accepts their pushes in one datacenter.
@@ -26,7 +26,7 @@ enum Part {
 
 /// The number of components of one kind that the probe's traffic covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Covered {
+pub struct Coverage {
     /// The kind of component, for example "ordering groups".
     pub what: &'static str,
     /// The number of covered components.
@@ -37,11 +37,11 @@ pub struct Covered {
 
 /// Returns the common prefix of a probe's topic names.
 pub(crate) fn prefix(probe: &str) -> String {
-    format!("trunkline-probe.{}.", allowed(probe))
+    format!("trunkline-probe.{}.", sanitize(probe))
 }
 
 /// Replaces characters that topic and consumer names do not allow, and truncates the result.
-fn allowed(name: &str) -> String {
+fn sanitize(name: &str) -> String {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-');
     name.chars().map(|letter| if is_allowed(letter) { letter } else { '-' }).take(NAME_BYTES_MAX).collect()
 }
@@ -51,13 +51,13 @@ fn allowed(name: &str) -> String {
 pub(crate) fn topics(prefix: &str, map: Option<&ClusterMap>) -> Vec<String> {
     let name = |number: u32| format!("{prefix}{number}");
     let Some(map) = map else { return (0..TOPICS_WITHOUT_MAP).map(name).collect() };
-    let mut missing = all(map);
+    let mut missing = all_components(map);
     let mut names = Vec::new();
-    for name in (0..map.buckets * TRIES).map(name) {
+    for name in (0..map.buckets * CANDIDATES_PER_TARGET).map(name) {
         if missing.is_empty() {
             break;
         }
-        if parts(map, &name).filter(|part| missing.remove(part)).count() > 0 {
+        if components(map, &name).filter(|component| missing.remove(component)).count() > 0 {
             names.push(name);
         }
     }
@@ -67,50 +67,50 @@ pub(crate) fn topics(prefix: &str, map: Option<&ClusterMap>) -> Vec<String> {
 /// Returns the consumer name for a datacenter and topic. `number` is the index of the subscription, and
 /// spreads subscriptions round-robin over the position groups.
 pub(crate) fn consumer(map: Option<&ClusterMap>, topic: TopicId, datacenter: &str, number: usize) -> String {
-    let name = |suffix: u32| format!("{}-{suffix}", allowed(datacenter));
+    let name = |suffix: u32| format!("{}-{suffix}", sanitize(datacenter));
     let Some(map) = map else { return name(0) };
     let wanted = number % usize::from(map.position_groups);
     let is_wanted = |name: &String| usize::from(map.position_group(topic, name).number) == wanted;
-    let mut names = (0..u32::from(map.position_groups) * TRIES).map(name);
+    let mut names = (0..u32::from(map.position_groups) * CANDIDATES_PER_TARGET).map(name);
     names.find(is_wanted).unwrap_or_else(|| name(0))
 }
 
 /// Returns the coverage of the given topics and subscriptions.
-pub(crate) fn covered(
+pub(crate) fn coverage(
     map: &ClusterMap,
     topics: &[String],
     subscriptions: &[(TopicId, String)],
-) -> [Covered; 3] {
-    let seen: BTreeSet<Part> = topics.iter().flat_map(|name| parts(map, name)).collect();
+) -> [Coverage; 3] {
+    let seen: BTreeSet<Component> = topics.iter().flat_map(|name| components(map, name)).collect();
     let positions = subscriptions.iter().map(|(topic, consumer)| map.position_group(*topic, consumer));
     let positions: BTreeSet<GroupId> = positions.collect();
-    let is_group = |part: &&Part| matches!(part, Part::Group(_));
+    let is_group = |component: &&Component| matches!(component, Component::Group(_));
     let groups = seen.iter().filter(is_group).count();
     let (ordering, position) = (usize::from(map.ordering_groups), usize::from(map.position_groups));
     [
-        Covered { what: "ordering groups", covered: groups, of: ordering },
-        Covered { what: "position groups", covered: positions.len(), of: position },
-        Covered {
+        Coverage { what: "ordering groups", covered: groups, of: ordering },
+        Coverage { what: "position groups", covered: positions.len(), of: position },
+        Coverage {
             what: "stores as coordinator",
             covered: seen.len() - groups,
-            of: all(map).len() - ordering,
+            of: all_components(map).len() - ordering,
         },
     ]
 }
 
-fn all(map: &ClusterMap) -> BTreeSet<Part> {
-    let groups = (0..map.ordering_groups).map(|number| Part::Group(GroupId::ordering(number)));
-    let stores = map.nodes_of(Role::MessageStore).map(|node| Part::Coordinator(node.id));
+fn all_components(map: &ClusterMap) -> BTreeSet<Component> {
+    let groups = (0..map.ordering_groups).map(|number| Component::Group(GroupId::ordering(number)));
+    let stores = map.nodes_of(Role::MessageStore).map(|node| Component::Coordinator(node.id));
     groups.chain(stores).collect()
 }
 
 /// Returns the components that a topic with this name uses while all stores are up.
-fn parts<'a>(map: &'a ClusterMap, topic: &str) -> impl Iterator<Item = Part> + use<'a> {
+fn components<'a>(map: &'a ClusterMap, topic: &str) -> impl Iterator<Item = Component> + use<'a> {
     let bucket = TopicName::new(topic).expect("our names have allowed letters only").bucket(map.buckets);
     let first = move |datacenter: &'a Datacenter| {
-        replicas_in(map, bucket, &datacenter.name).first().map(|node| Part::Coordinator(node.id))
+        replicas_in(map, bucket, &datacenter.name).first().map(|node| Component::Coordinator(node.id))
     };
-    let group = Part::Group(map.ordering_group(bucket));
+    let group = Component::Group(map.ordering_group(bucket));
     map.datacenters.iter().filter_map(first).chain([group])
 }
 
@@ -126,13 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn every_group_and_every_store_takes_part() {
+    fn names_cover_all_groups_and_stores() {
         let dev = MapBuilder::three_datacenters().buckets(256).groups(4, 4).build();
         let real = MapBuilder::three_datacenters().buckets(4_096).groups(64, 64);
         let real = real.nodes(Role::MessageStore, 7).build();
         for map in [dev, real] {
             let names = topics(&prefix("nyc-probe"), Some(&map));
-            assert!(names.len() <= all(&map).len(), "{} topics", names.len());
+            assert!(names.len() <= all_components(&map).len(), "{} topics", names.len());
             let subscriptions: Vec<_> = names
                 .iter()
                 .enumerate()
@@ -141,14 +141,14 @@ mod tests {
                     (topic, consumer(Some(&map), topic, "nyc", number))
                 })
                 .collect();
-            for Covered { what, covered, of } in covered(&map, &names, &subscriptions) {
+            for Coverage { what, covered, of } in coverage(&map, &names, &subscriptions) {
                 assert_eq!(covered, of, "{what}");
             }
         }
     }
 
     #[test]
-    fn names_are_allowed_whatever_a_node_is_called() {
+    fn names_are_sanitized() {
         assert_eq!(prefix("nyc probe/1"), "trunkline-probe.nyc-probe-1.");
         let names = topics(&prefix(&"ä".repeat(500)), None);
         assert_eq!(names.len(), 16);

@@ -5,68 +5,69 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use trunkline_client::api::{ListSubscriptionsRequest, ListSubscriptionsResponse};
-use trunkline_slo::{Look, Pace};
+use trunkline_slo::{LagSample, LagTrend};
 
+use crate::context::ProbeContext;
 use crate::metrics::Metrics;
-use crate::world::World;
 
 /// The number of subscriptions per request. Each one costs a call to a dispatcher and a store; four per
 /// second are less than 0.1% of the planned pops.
-const AT_ONCE: u32 = 20;
-const EVERY: Duration = Duration::from_secs(5);
+const PAGE_SIZE: u32 = 20;
+const PAGE_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time between two samples of one subscription. A round takes longer if there are many
 /// subscriptions.
 const ROUND_MIN: Duration = Duration::from_secs(600);
 /// The prefix of all probe topics. Their subscriptions are ignored, because a lagging one is only a leftover
 /// of an earlier probe.
-const OWN: &str = "trunkline-probe.";
+const PROBE_TOPIC_PREFIX: &str = "trunkline-probe.";
 
-type Looks = BTreeMap<(String, String), Look>;
+type LagSamples = BTreeMap<(String, String), LagSample>;
 
 /// Samples all subscriptions and updates the metrics, until the future is dropped.
-pub(crate) async fn look(world: &World, metrics: &Metrics) {
-    let mut before = Looks::new();
+pub(crate) async fn monitor(ctx: &ProbeContext, metrics: &Metrics) {
+    let mut previous = LagSamples::new();
     loop {
-        let begun = Instant::now();
-        let now = round(world).await;
-        let paces = now.iter().map(|(key, look)| look.pace(before.get(key).copied()));
-        let paces: Vec<Pace> = paces.collect();
-        for pace in Pace::ALL {
-            metrics.subscriptions(pace, paces.iter().filter(|one| **one == pace).count());
+        let started = Instant::now();
+        let current = sample_all(ctx).await;
+        let trends = current.iter().map(|(key, sample)| sample.trend(previous.get(key).copied()));
+        let trends: Vec<LagTrend> = trends.collect();
+        for trend in LagTrend::ALL {
+            metrics.subscriptions(trend, trends.iter().filter(|candidate| **candidate == trend).count());
         }
-        before = now;
-        sleep_until(begun + ROUND_MIN).await;
+        previous = current;
+        sleep_until(started + ROUND_MIN).await;
     }
 }
 
 /// Samples every subscription once.
-async fn round(world: &World) -> Looks {
-    let mut looks = Looks::new();
-    let mut ticks = interval(EVERY);
+async fn sample_all(ctx: &ProbeContext) -> LagSamples {
+    let mut samples = LagSamples::new();
+    let mut ticks = interval(PAGE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (page_size, with_status) = (AT_ONCE, true);
+    let (page_size, with_status) = (PAGE_SIZE, true);
     let mut request =
         ListSubscriptionsRequest { page_size, with_status, ..ListSubscriptionsRequest::default() };
     loop {
         ticks.tick().await;
-        match world.anywhere.list_subscriptions(&request).await {
+        match ctx.failover_client.list_subscriptions(&request).await {
             Ok(page) => {
                 request.page_token.clone_from(&page.next_page_token);
-                looks.extend(seen(page));
+                samples.extend(page_samples(page));
                 if request.page_token.is_empty() {
-                    return looks;
+                    return samples;
                 }
             }
-            Err(why) => tracing::debug!(%why, "the probe could not list subscriptions"),
+            Err(error) => tracing::debug!(%error, "the probe could not list subscriptions"),
         }
     }
 }
 
 /// Returns the samples in a page, skipping probe topics and subscriptions with unknown lag.
-fn seen(page: ListSubscriptionsResponse) -> impl Iterator<Item = ((String, String), Look)> {
-    page.subscriptions.into_iter().zip(page.statuses).filter_map(|(one, status)| {
+fn page_samples(page: ListSubscriptionsResponse) -> impl Iterator<Item = ((String, String), LagSample)> {
+    page.subscriptions.into_iter().zip(page.statuses).filter_map(|(subscription, status)| {
         let lag = status.lag_time.and_then(|lag| lag.try_into().ok())?;
-        let look = Look { position: one.position, lag };
-        (!one.topic.starts_with(OWN)).then_some(((one.topic, one.consumer), look))
+        let sample = LagSample { position: subscription.position, lag };
+        (!subscription.topic.starts_with(PROBE_TOPIC_PREFIX))
+            .then_some(((subscription.topic, subscription.consumer), sample))
     })
 }

@@ -16,10 +16,9 @@
 //! - `metrics`, `page` and `summary` present the results for Prometheus, for browsers, and at the end of a
 //!   run.
 
-mod beats;
-mod board;
 mod calls;
 mod consumers;
+mod context;
 mod coverage;
 mod lags;
 mod large;
@@ -28,16 +27,17 @@ mod options;
 mod page;
 mod probe;
 mod readers;
+mod recorder;
 mod run;
 mod service;
 mod summary;
 #[cfg(test)]
 mod tests;
-mod world;
+mod ticks;
 
-pub use coverage::Covered;
+pub use coverage::Coverage;
 pub use options::Options;
-pub use run::Run;
-pub use service::{StartError, Started, start};
+pub use run::ProbeRun;
+pub use service::{StartError, StartedProbe, start};
 pub use summary::Summary;
 pub use trunkline_slo::Verdict;

@@ -7,72 +7,72 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use trunkline_slo::{Answer, Indicator, Measured, Outcome, Pace, Schedule, Violation};
+use trunkline_slo::{Indicator, LagTrend, Measurement, Outcome, PushStatus, Schedule, Violation};
 
 /// Histogram bounds in seconds. They include the targets: 0.5 for operations and 1 for freshness.
 const BUCKETS: [f64; 13] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 1.0, 2.0, 5.0, 30.0];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct At {
+struct OperationLabels {
     at: String,
     operation: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OperationOutcome {
+struct OperationOutcomeLabels {
     at: String,
     operation: &'static str,
     outcome: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Failure {
+struct FailureLabels {
     at: String,
     operation: &'static str,
     reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Pair {
+struct PairLabels {
     from: String,
     to: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PairOutcome {
+struct PairOutcomeLabels {
     from: String,
     to: String,
     outcome: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Kind {
+struct KindLabel {
     kind: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct LargeOutcome {
+struct OutcomeLabel {
     outcome: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PaceLabel {
+struct TrendLabel {
     pace: &'static str,
 }
 
 /// The probe's metrics. Clones share the same series.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    operations: Family<OperationOutcome, Counter>,
-    operation_seconds: Family<At, Histogram>,
-    failures: Family<Failure, Counter>,
-    messages: Family<PairOutcome, Counter>,
-    message_seconds: Family<Pair, Histogram>,
-    pushes: Family<Kind, Counter>,
-    violations: Family<Kind, Counter>,
-    large: Family<LargeOutcome, Counter>,
+    operations: Family<OperationOutcomeLabels, Counter>,
+    operation_seconds: Family<OperationLabels, Histogram>,
+    failures: Family<FailureLabels, Counter>,
+    messages: Family<PairOutcomeLabels, Counter>,
+    message_seconds: Family<PairLabels, Histogram>,
+    pushes: Family<KindLabel, Counter>,
+    violations: Family<KindLabel, Counter>,
+    large: Family<OutcomeLabel, Counter>,
     overdue: Gauge,
-    subscriptions: Family<PaceLabel, Gauge>,
+    subscriptions: Family<TrendLabel, Gauge>,
 }
 
 impl Metrics {
@@ -129,79 +129,79 @@ impl Metrics {
 
     /// Creates the series with a value of 0, so that Prometheus can detect a first event, or the absence of
     /// events. `clients` contains the names of the schedule's clients.
-    pub(crate) fn begin(&self, schedule: &Schedule, places: &[String]) {
-        let datacenters = &places[..schedule.datacenters];
+    pub(crate) fn init_series(&self, schedule: &Schedule, clients: &[String]) {
+        let datacenters = &clients[..schedule.datacenters];
         let outcomes = [Outcome::Good, Outcome::Late, Outcome::Failed, Outcome::NotMeasured];
         for outcome in outcomes.map(Outcome::as_str) {
-            self.large.get_or_create(&LargeOutcome { outcome }).inc_by(0);
-            for &place in &schedule.timed {
+            self.large.get_or_create(&OutcomeLabel { outcome }).inc_by(0);
+            for &client in &schedule.timed_clients {
                 for operation in trunkline_slo::Operation::ALL.map(trunkline_slo::Operation::as_str) {
-                    let at = places[place].clone();
-                    let label = OperationOutcome { at, operation, outcome };
+                    let at = clients[client].clone();
+                    let label = OperationOutcomeLabels { at, operation, outcome };
                     self.operations.get_or_create(&label).inc_by(0);
                 }
             }
             for (from, to) in datacenters.iter().flat_map(|from| datacenters.iter().map(move |to| (from, to)))
             {
-                let label = PairOutcome { from: from.clone(), to: to.clone(), outcome };
+                let label = PairOutcomeLabels { from: from.clone(), to: to.clone(), outcome };
                 self.messages.get_or_create(&label).inc_by(0);
             }
         }
         for kind in Violation::ALL.map(Violation::as_str) {
-            self.violations.get_or_create(&Kind { kind }).inc_by(0);
+            self.violations.get_or_create(&KindLabel { kind }).inc_by(0);
         }
-        Pace::ALL.into_iter().for_each(|pace| self.subscriptions(pace, 0));
+        LagTrend::ALL.into_iter().for_each(|pace| self.subscriptions(pace, 0));
         for kind in ["stored", "refused", "unknown"] {
-            self.pushes.get_or_create(&Kind { kind }).inc_by(0);
+            self.pushes.get_or_create(&KindLabel { kind }).inc_by(0);
         }
     }
 
-    pub(crate) fn measured(&self, datacenters: &[String], measured: Measured) {
-        let Measured { indicator, outcome, took, reason } = measured;
-        let (outcome, seconds) = (outcome.as_str(), took.map(|took| took.as_secs_f64()));
+    pub(crate) fn record_measurement(&self, datacenters: &[String], measurement: Measurement) {
+        let Measurement { indicator, outcome, latency, reason } = measurement;
+        let (outcome, seconds) = (outcome.as_str(), latency.map(|latency| latency.as_secs_f64()));
         match indicator {
             Indicator::Operation { datacenter, operation } => {
                 let (at, operation) = (datacenters[datacenter].clone(), operation.as_str());
                 if let Some(seconds) = seconds {
-                    let label = At { at: at.clone(), operation };
+                    let label = OperationLabels { at: at.clone(), operation };
                     self.operation_seconds.get_or_create(&label).observe(seconds);
                 }
                 if let Some(reason) = reason {
-                    let label = Failure { at: at.clone(), operation, reason };
+                    let label = FailureLabels { at: at.clone(), operation, reason };
                     self.failures.get_or_create(&label).inc();
                 }
-                self.operations.get_or_create(&OperationOutcome { at, operation, outcome }).inc();
+                self.operations.get_or_create(&OperationOutcomeLabels { at, operation, outcome }).inc();
             }
-            Indicator::Fresh { from, to } => {
+            Indicator::Freshness { from, to } => {
                 let (from, to) = (datacenters[from].clone(), datacenters[to].clone());
-                let pair = Pair { from: from.clone(), to: to.clone() };
+                let pair = PairLabels { from: from.clone(), to: to.clone() };
                 if let Some(seconds) = seconds {
                     self.message_seconds.get_or_create(&pair).observe(seconds);
                 }
-                self.messages.get_or_create(&PairOutcome { from, to, outcome }).inc();
+                self.messages.get_or_create(&PairOutcomeLabels { from, to, outcome }).inc();
             }
         }
     }
 
-    pub(crate) fn pushed(&self, answer: &Answer) {
-        let kind = match answer {
-            Answer::Stored { .. } => "stored",
-            Answer::Refused => "refused",
-            Answer::Unknown => "unknown",
+    pub(crate) fn record_push(&self, status: &PushStatus) {
+        let kind = match status {
+            PushStatus::Stored { .. } => "stored",
+            PushStatus::Rejected => "refused",
+            PushStatus::Unknown => "unknown",
         };
-        self.pushes.get_or_create(&Kind { kind }).inc();
+        self.pushes.get_or_create(&KindLabel { kind }).inc();
     }
 
     pub(crate) fn large(&self, outcome: Outcome) {
-        self.large.get_or_create(&LargeOutcome { outcome: outcome.as_str() }).inc();
+        self.large.get_or_create(&OutcomeLabel { outcome: outcome.as_str() }).inc();
     }
 
-    pub(crate) fn violated(&self, violation: Violation) {
-        self.violations.get_or_create(&Kind { kind: violation.as_str() }).inc();
+    pub(crate) fn record_violation(&self, violation: Violation) {
+        self.violations.get_or_create(&KindLabel { kind: violation.as_str() }).inc();
     }
 
-    pub(crate) fn subscriptions(&self, pace: Pace, count: usize) {
-        let gauge = self.subscriptions.get_or_create(&PaceLabel { pace: pace.as_str() });
+    pub(crate) fn subscriptions(&self, pace: LagTrend, count: usize) {
+        let gauge = self.subscriptions.get_or_create(&TrendLabel { pace: pace.as_str() });
         gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 

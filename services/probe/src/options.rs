@@ -31,15 +31,15 @@ impl Options {
         if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.every) {
             return Err("every: must be between 100ms and 60s".to_owned());
         }
-        if self.endpoints.is_empty() { Ok(()) } else { self.addresses().map(drop) }
+        if self.endpoints.is_empty() { Ok(()) } else { self.parse_endpoints().map(drop) }
     }
 
     /// Parses `endpoints`.
     ///
     /// # Errors
     /// Returns a message that names the key if the list is empty or malformed.
-    pub(crate) fn addresses(&self) -> Result<Endpoints, String> {
-        self.endpoints.parse().map_err(|why: InvalidEndpoints| format!("endpoints: {why}"))
+    pub(crate) fn parse_endpoints(&self) -> Result<Endpoints, String> {
+        self.endpoints.parse().map_err(|error: InvalidEndpoints| format!("endpoints: {error}"))
     }
 }
 
@@ -48,12 +48,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_work_is_refused_in_the_words_of_the_file() {
+    fn errors_name_the_config_key() {
         assert_eq!(Options::default().validate(), Ok(()));
         let every = Options { every: Duration::from_millis(99), ..Options::default() };
         assert_eq!(every.validate(), Err("every: must be between 100ms and 60s".to_owned()));
         let endpoints = Options { endpoints: "nyc".to_owned(), ..Options::default() };
-        let refused = "endpoints: \"nyc\" is not DATACENTER=HOST:PORT".to_owned();
-        assert_eq!(endpoints.validate(), Err(refused));
+        let expected = "endpoints: \"nyc\" is not DATACENTER=HOST:PORT".to_owned();
+        assert_eq!(endpoints.validate(), Err(expected));
     }
 }

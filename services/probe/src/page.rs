@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use trunkline_slo::{Indicator, LargeMessages, Line, Operation, Report, Verdict};
+use trunkline_slo::{Indicator, IndicatorReport, LargeTransferCounts, Operation, Report, Verdict};
 
-use crate::board::Board;
-use crate::coverage::Covered;
+use crate::coverage::Coverage;
+use crate::recorder::Recorder;
 
 /// The window for the verdicts on the page. Error budgets cover 28 days, or the time since the probe started.
 pub(crate) const WINDOW: Duration = Duration::from_secs(300);
@@ -25,21 +25,21 @@ li{margin:.2em 0}small{color:#666}\
 
 /// The data that the page shows for a running probe.
 #[derive(Clone, Debug)]
-pub(crate) struct Shown {
-    pub(crate) board: Board,
-    pub(crate) covered: Option<[Covered; 3]>,
+pub(crate) struct PageData {
+    pub(crate) recorder: Recorder,
+    pub(crate) covered: Option<[Coverage; 3]>,
 }
 
 /// Renders the page for the probe called `name`. `data` is `None` until the probe has started measuring.
-pub(crate) fn html(name: &str, shown: Option<&Shown>) -> String {
+pub(crate) fn html(name: &str, data: Option<&PageData>) -> String {
     let mut page = HEAD.to_owned();
     let name = Escaped(name);
     // Writing to a `String` cannot fail.
-    let _ = match shown {
+    let _ = match data {
         None => write!(page, "<h1 class=\"not_measured\">{name} cannot measure yet</h1>"),
-        Some(shown) => {
-            let report = shown.board.report(WINDOW);
-            body(&mut page, &name, &report, shown.board.datacenters(), shown.covered.as_ref())
+        Some(data) => {
+            let report = data.recorder.report(WINDOW);
+            body(&mut page, &name, &report, data.recorder.datacenters(), data.covered.as_ref())
         }
     };
     page.push_str("</body></html>\n");
@@ -51,26 +51,26 @@ fn body(
     name: &Escaped<'_>,
     report: &Report,
     datacenters: &[String],
-    covered: Option<&[Covered; 3]>,
+    covered: Option<&[Coverage; 3]>,
 ) -> fmt::Result {
-    let says = match report.verdict {
-        Verdict::Kept => "every promise is kept",
+    let headline = match report.verdict {
+        Verdict::Met => "every promise is kept",
         Verdict::NotMeasured => "not everything could be measured",
-        Verdict::Broken => "a promise is broken",
+        Verdict::Violated => "a promise is broken",
     };
-    write!(page, "<h1 class=\"{}\">{name}: {says}</h1>", report.verdict.as_str())?;
+    write!(page, "<h1 class=\"{}\">{name}: {headline}</h1>", report.verdict.as_str())?;
     write!(
         page,
         "<p>The last five minutes, as seen from outside. It has measured for {}.</p>",
-        ago(report.now)
+        format_duration(report.now)
     )?;
-    pairs(page, report, datacenters)?;
-    operations(page, report, datacenters)?;
-    never(page, report)?;
-    budgets(page, report, datacenters)?;
+    freshness_table(page, report, datacenters)?;
+    operations_table(page, report, datacenters)?;
+    violations_table(page, report)?;
+    budgets_table(page, report, datacenters)?;
     if let Some(covered) = covered {
         write!(page, "<p><small>Its messages go through")?;
-        for (Covered { what, covered, of }, comma) in covered.iter().zip(["", ",", ","]) {
+        for (Coverage { what, covered, of }, comma) in covered.iter().zip(["", ",", ","]) {
             write!(page, "{comma} {covered} of {of} {what}")?;
         }
         write!(page, ".</small></p>")?;
@@ -78,8 +78,8 @@ fn body(
     if !report.incidents.is_empty() {
         write!(page, "<h2>What went wrong last</h2><ul>")?;
         for incident in &report.incidents {
-            let since = ago(report.now.saturating_sub(incident.at));
-            write!(page, "<li>{} <small>{since} ago", Escaped(&incident.what))?;
+            let since = format_duration(report.now.saturating_sub(incident.at));
+            write!(page, "<li>{} <small>{since} ago", Escaped(&incident.description))?;
             if let Some(trace) = &incident.trace {
                 write!(page, ", trace {trace}")?;
             }
@@ -90,28 +90,28 @@ fn body(
     write!(page, "<p><small><a href=\"/metrics\">/metrics</a></small></p>")
 }
 
-fn pairs(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
-    let from = |line: &Line| match line.indicator {
-        Indicator::Fresh { from, .. } => Some(from),
+fn freshness_table(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
+    let from = |line: &IndicatorReport| match line.indicator {
+        Indicator::Freshness { from, .. } => Some(from),
         Indicator::Operation { .. } => None,
     };
-    let all: BTreeSet<usize> = report.lines.iter().filter_map(from).collect();
+    let all: BTreeSet<usize> = report.indicators.iter().filter_map(from).collect();
     write!(page, "<h2>Messages can be read everywhere within 1 s (99 % took at most …)</h2>")?;
     write!(page, "<table><tr><th>pushed at</th>")?;
     all.iter().try_for_each(|&to| write!(page, "<th>{}</th>", Escaped(&datacenters[to])))?;
     for &from in &all {
         write!(page, "</tr><tr><td>{}</td>", Escaped(&datacenters[from]))?;
-        all.iter().try_for_each(|&to| cell(page, report, Indicator::Fresh { from, to }))?;
+        all.iter().try_for_each(|&to| cell(page, report, Indicator::Freshness { from, to }))?;
     }
     write!(page, "</tr></table>")
 }
 
-fn operations(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
-    let timed = |line: &Line| match line.indicator {
+fn operations_table(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
+    let timed = |line: &IndicatorReport| match line.indicator {
         Indicator::Operation { datacenter, operation } => Some((datacenter, operation)),
-        Indicator::Fresh { .. } => None,
+        Indicator::Freshness { .. } => None,
     };
-    let timed = report.lines.iter().filter_map(timed);
+    let timed = report.indicators.iter().filter_map(timed);
     let (places, operations): (BTreeSet<usize>, BTreeSet<Operation>) = timed.unzip();
     write!(page, "<h2>Operations succeed within 500 ms (99 % took at most …)</h2>")?;
     write!(page, "<table><tr><th>called at</th>")?;
@@ -124,21 +124,21 @@ fn operations(page: &mut String, report: &Report, datacenters: &[String]) -> fmt
     write!(page, "</tr></table>")
 }
 
-fn never(page: &mut String, report: &Report) -> fmt::Result {
-    let messages = report.messages;
+fn violations_table(page: &mut String, report: &Report) -> fmt::Result {
+    let messages = report.pushes;
     write!(page, "<h2>Of {} messages not one may be …</h2><table><tr><th></th>", messages.stored)?;
-    for wrong in &report.wrongs {
-        write!(page, "<th>{}</th>", wrong.violation.as_str().replace('_', " "))?;
+    for entry in &report.violations {
+        write!(page, "<th>{}</th>", entry.violation.as_str().replace('_', " "))?;
     }
     write!(page, "</tr><tr><td>seen</td>")?;
-    for wrong in &report.wrongs {
-        write!(page, "<td class=\"{}\">{}</td>", wrong.verdict.as_str(), wrong.times)?;
+    for entry in &report.violations {
+        write!(page, "<td class=\"{}\">{}</td>", entry.verdict.as_str(), entry.count)?;
     }
-    write!(page, "</tr></table><p><small>{} more pushes were refused, ", messages.refused)?;
+    write!(page, "</tr></table><p><small>{} more pushes were refused, ", messages.rejected)?;
     write!(page, "{} may have been stored. {} acknowledged messages ", messages.unknown, report.overdue)?;
     write!(page, "wait for their ID for more than a minute.</small></p>")?;
     if let Some(verdict) = report.large.verdict() {
-        let LargeMessages { whole, failed, .. } = report.large;
+        let LargeTransferCounts { succeeded: whole, failed, .. } = report.large;
         write!(page, "<p><span class=\"{}\">{whole} messages of 100 MB</span> got whole ", verdict.as_str())?;
         write!(page, "from one datacenter to another, {failed} did not.</p>")?;
     }
@@ -146,46 +146,50 @@ fn never(page: &mut String, report: &Report) -> fmt::Result {
 }
 
 /// Writes the table of error budgets. Indicators with a full budget share one row.
-fn budgets(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
+fn budgets_table(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
     write!(page, "<h2>Error budgets of 28 days</h2><table>")?;
     write!(page, "<tr><th></th><th>left</th><th>burns, this hour</th></tr>")?;
-    let mut spent: Vec<&Line> = report.lines.iter().filter(|line| line.budget_left < 1.0).collect();
+    let mut spent: Vec<&IndicatorReport> =
+        report.indicators.iter().filter(|line| line.budget_left < 1.0).collect();
     spent.sort_by(|a, b| a.budget_left.total_cmp(&b.budget_left));
     for line in &spent {
-        let name = name(line.indicator, datacenters);
+        let name = indicator_name(line.indicator, datacenters);
         write!(page, "<tr><td>{}</td><td>{:.2} %</td>", Escaped(&name), line.budget_left * 100.0)?;
         match line.alert {
-            Some(alert) => {
-                write!(page, "<td class=\"broken\">{:.1} ×, for {}</td></tr>", line.burn, ago(alert.long))?
-            }
-            None => write!(page, "<td>{:.1} ×</td></tr>", line.burn)?,
+            Some(alert) => write!(
+                page,
+                "<td class=\"broken\">{:.1} ×, for {}</td></tr>",
+                line.burn_rate,
+                format_duration(alert.long)
+            )?,
+            None => write!(page, "<td>{:.1} ×</td></tr>", line.burn_rate)?,
         }
     }
-    let whole = report.lines.len() - spent.len();
+    let whole = report.indicators.len() - spent.len();
     let others = if spent.is_empty() { "all" } else { "all others" };
     write!(page, "<tr><td>{others} ({whole})</td><td>100 %</td><td></td></tr></table>")
 }
 
 /// Returns the display name of an indicator.
-pub(crate) fn name(indicator: Indicator, datacenters: &[String]) -> String {
+pub(crate) fn indicator_name(indicator: Indicator, datacenters: &[String]) -> String {
     match indicator {
         Indicator::Operation { datacenter, operation } => {
             format!("{} at {}", operation.as_str().replace('_', " "), datacenters[datacenter])
         }
-        Indicator::Fresh { from, to } => {
+        Indicator::Freshness { from, to } => {
             format!("from {} to {}", datacenters[from], datacenters[to])
         }
     }
 }
 
-fn line(report: &Report, indicator: Indicator) -> Option<&Line> {
-    report.lines.iter().find(|line| line.indicator == indicator)
+fn line(report: &Report, indicator: Indicator) -> Option<&IndicatorReport> {
+    report.indicators.iter().find(|line| line.indicator == indicator)
 }
 
 fn cell(page: &mut String, report: &Report, indicator: Indicator) -> fmt::Result {
     let Some(line) = line(report, indicator) else { return write!(page, "<td></td>") };
-    let took = line.p99.map_or_else(|| "–".to_owned(), |took| format!("{} ms", took.as_millis()));
-    write!(page, "<td class=\"{}\">{took}", line.verdict.as_str())?;
+    let latency = line.p99.map_or_else(|| "–".to_owned(), |latency| format!("{} ms", latency.as_millis()));
+    write!(page, "<td class=\"{}\">{latency}", line.verdict.as_str())?;
     match line.count.bad {
         0 => write!(page, "</td>"),
         bad => write!(page, " <small>{bad} bad</small></td>"),
@@ -193,7 +197,7 @@ fn cell(page: &mut String, report: &Report, indicator: Indicator) -> fmt::Result
 }
 
 /// Formats a duration in the largest unit of which it has at least two.
-fn ago(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_secs() {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ 120..7_200 => format!("{} min", seconds / 60),
@@ -221,27 +225,35 @@ impl fmt::Display for Escaped<'_> {
 mod tests {
     use prometheus_client::registry::Registry;
     use tokio::time::Instant;
-    use trunkline_slo::{Done, Event, Large, Marks, Schedule};
+    use trunkline_slo::{CallResult, Event, LargeTransfer, PayloadCodec, Schedule};
 
     use super::*;
     use crate::metrics::Metrics;
 
     #[tokio::test(start_paused = true)]
-    async fn a_page_shows_what_is_wrong_and_repeats_no_markup_of_others() {
+    async fn page_shows_failures_and_escapes_html() {
         let every = Duration::from_secs(1);
-        let schedule = Schedule { every, datacenters: 2, places: 2, timed: vec![0], topics: 1 };
+        let schedule =
+            Schedule { interval: every, datacenters: 2, clients: 2, timed_clients: vec![0], topics: 1 };
         let datacenters = vec!["nyc".to_owned(), "<sea>".to_owned()];
         let metrics = Metrics::new(&mut Registry::default());
         let topics = vec!["t".to_owned()];
-        let board = Board::new(&schedule, Marks::new(1), datacenters, topics, metrics, Instant::now());
+        let recorder =
+            Recorder::new(&schedule, PayloadCodec::new(1), datacenters, topics, metrics, Instant::now());
         for _ in 0..2 {
             let (operation, failed) = (Operation::Pop, Some("<b>".to_owned()));
-            let done = Done { datacenter: 0, operation, since: Duration::ZERO, failed, trace: 2 };
-            board.tell(Event::Done(done));
+            let done =
+                CallResult { datacenter: 0, operation, started_at: Duration::ZERO, error: failed, trace: 2 };
+            recorder.record(Event::CallFinished(done));
         }
-        board.tell(Event::Large(Large { from: 0, since: Duration::ZERO, failed: None, trace: 3 }));
-        let covered = Covered { what: "stores", covered: 1, of: 2 };
-        let page = html("nyc-probe", Some(&Shown { board, covered: Some([covered; 3]) }));
+        recorder.record(Event::LargeTransfer(LargeTransfer {
+            from: 0,
+            started_at: Duration::ZERO,
+            error: None,
+            trace: 3,
+        }));
+        let covered = Coverage { what: "stores", covered: 1, of: 2 };
+        let page = html("nyc-probe", Some(&PageData { recorder, covered: Some([covered; 3]) }));
         for part in [
             "<h1 class=\"broken\">nyc-probe: a promise is broken</h1>",
             "<td class=\"broken\">– <small>2 bad</small></td>",
@@ -256,11 +268,11 @@ mod tests {
     }
 
     #[test]
-    fn times_are_said_as_people_say_them() {
-        for (seconds, said) in
+    fn durations_use_readable_units() {
+        for (seconds, expected) in
             [(0, "0 s"), (119, "119 s"), (150, "2 min"), (7_200, "2 h"), (200_000, "2 days")]
         {
-            assert_eq!(ago(Duration::from_secs(seconds)), said);
+            assert_eq!(format_duration(Duration::from_secs(seconds)), expected);
         }
     }
 }

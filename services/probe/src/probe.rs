@@ -8,21 +8,21 @@ use tokio::time::{MissedTickBehavior, interval};
 use trunkline_client::Status;
 use trunkline_client::api::ReceiptState;
 use trunkline_ports::process::TaskGuard;
-use trunkline_slo::{Event, Fate, Heard, PULSE};
+use trunkline_slo::{Event, HEARTBEAT_INTERVAL, ReceiptStatus, TopicEvent};
 
-use crate::board::Asked;
+use crate::context::{ProbeConfig, ProbeContext};
 use crate::metrics::Metrics;
-use crate::world::{Target, World};
-use crate::{beats, consumers, large, readers};
+use crate::recorder::ReceiptLookup;
+use crate::{consumers, large, readers, ticks};
 
 /// The interval between checks for messages that readers have not seen.
-const LOOK: Duration = Duration::from_secs(1);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running probe. Dropping it stops its tasks.
 #[derive(Debug)]
 pub(crate) struct Probe {
-    world: Arc<World>,
-    beats: Option<TaskGuard>,
+    ctx: Arc<ProbeContext>,
+    tick_task: Option<TaskGuard>,
     _tasks: Vec<TaskGuard>,
 }
 
@@ -31,86 +31,88 @@ impl Probe {
     ///
     /// # Errors
     /// Returns the status of the call that failed to prepare a topic.
-    pub(crate) async fn begin(target: &Target, metrics: Metrics) -> Result<Self, Status> {
-        let world = Arc::new(World::new(target, metrics).await?);
-        let process = &world.process;
+    pub(crate) async fn start(target: &ProbeConfig, metrics: Metrics) -> Result<Self, Status> {
+        let ctx = Arc::new(ProbeContext::new(target, metrics).await?);
+        let process = &ctx.process;
         let mut tasks = vec![
-            process.spawn("probe-pulse", pulse(world.clone())).abort_on_drop(),
-            process.spawn("probe-look", look(world.clone())).abort_on_drop(),
+            process.spawn("probe-pulse", send_heartbeats(ctx.clone())).abort_on_drop(),
+            process.spawn("probe-look", check_timeouts(ctx.clone())).abort_on_drop(),
         ];
-        for topic in 0..world.topics.len() {
-            for datacenter in 0..world.clients.len() {
-                let (readable, heard) = watch::channel(None);
-                let reading = readers::read(world.clone(), topic, datacenter, readable);
+        for topic in 0..ctx.topics.len() {
+            for datacenter in 0..ctx.clients.len() {
+                let (readable, readable_rx) = watch::channel(None);
+                let reading = readers::read(ctx.clone(), topic, datacenter, readable);
                 tasks.push(process.spawn("probe-reader", reading).abort_on_drop());
-                let popped = world.subscriptions.iter();
-                let popped = popped.filter(|one| (one.topic, one.datacenter) == (topic, datacenter));
+                let popped = ctx.subscriptions.iter();
+                let popped =
+                    popped.filter(|candidate| (candidate.topic, candidate.datacenter) == (topic, datacenter));
                 for subscription in popped {
-                    let consuming = consumers::consume(world.clone(), subscription.clone(), heard.clone());
+                    let consuming =
+                        consumers::consume(ctx.clone(), subscription.clone(), readable_rx.clone());
                     tasks.push(process.spawn("probe-consumer", consuming).abort_on_drop());
                 }
             }
         }
-        if let Some(first) = target.large {
-            tasks.push(process.spawn("probe-large", large::run(world.clone(), first)).abort_on_drop());
+        if let Some(first) = target.first_large_transfer_at {
+            tasks.push(process.spawn("probe-large", large::run(ctx.clone(), first)).abort_on_drop());
         }
-        let beats = Some(process.spawn("probe-beats", beats::run(world.clone())).abort_on_drop());
-        Ok(Self { world, beats, _tasks: tasks })
+        let tick_task = Some(process.spawn("probe-beats", ticks::run(ctx.clone())).abort_on_drop());
+        Ok(Self { ctx, tick_task, _tasks: tasks })
     }
 
-    pub(crate) fn world(&self) -> &World {
-        &self.world
+    pub(crate) fn ctx(&self) -> &ProbeContext {
+        &self.ctx
     }
 
     /// Stops all tasks except calls that are in flight.
-    pub(crate) fn end(self) -> Arc<World> {
-        self.world
+    pub(crate) fn stop(self) -> Arc<ProbeContext> {
+        self.ctx
     }
 
     /// Stops pushing. Messages that were already pushed are still read and popped.
-    pub(crate) fn push_no_more(&mut self) {
-        self.beats = None;
+    pub(crate) fn stop_pushing(&mut self) {
+        self.tick_task = None;
     }
 }
 
-async fn pulse(world: Arc<World>) {
-    let mut ticks = interval(PULSE);
+async fn send_heartbeats(ctx: Arc<ProbeContext>) {
+    let mut ticks = interval(HEARTBEAT_INTERVAL);
     // One heartbeat is enough to reveal a stall, so missed ticks are skipped.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
-        world.board.tell(Event::Awake);
+        ctx.recorder.record(Event::Heartbeat);
     }
 }
 
-async fn look(world: Arc<World>) {
-    let mut ticks = interval(LOOK);
+async fn check_timeouts(ctx: Arc<ProbeContext>) {
+    let mut ticks = interval(TIMEOUT_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         ticks.tick().await;
-        for topic in 0..world.topics.len() {
-            for asked in world.board.tell(Event::Topic(topic, Heard::Time)) {
-                world.process.spawn("probe-receipt", ask(world.clone(), asked));
+        for topic in 0..ctx.topics.len() {
+            for lookup in ctx.recorder.record(Event::Topic(topic, TopicEvent::Tick)) {
+                ctx.process.spawn("probe-receipt", look_up_receipt(ctx.clone(), lookup));
             }
         }
-        world.board.count_overdue();
+        ctx.recorder.update_overdue_gauge();
     }
 }
 
 /// Looks up the receipt of an acknowledged message that readers have not seen, and records the result.
-async fn ask(world: Arc<World>, asked: Asked) {
-    let Asked { topic, number, receipt } = asked;
-    let answer = match world.anywhere.receipt(&receipt).await {
-        Ok(answer) => answer,
-        Err(why) => return tracing::debug!(%why, "the probe could not look up a receipt"),
+async fn look_up_receipt(ctx: Arc<ProbeContext>, lookup: ReceiptLookup) {
+    let ReceiptLookup { topic, number, receipt } = lookup;
+    let response = match ctx.failover_client.receipt(&receipt).await {
+        Ok(response) => response,
+        Err(error) => return tracing::debug!(%error, "the probe could not look up a receipt"),
     };
-    let fate = match answer.state() {
-        ReceiptState::Ordered | ReceiptState::Duplicate if answer.message_id > 0 => {
-            Fate::Ordered(answer.message_id)
+    let status = match response.state() {
+        ReceiptState::Ordered | ReceiptState::Duplicate if response.message_id > 0 => {
+            ReceiptStatus::Ordered(response.message_id)
         }
-        ReceiptState::NeverStored => Fate::NeverStored,
-        ReceiptState::Expired | ReceiptState::TopicDeleted => Fate::Gone,
-        _ => Fate::Pending,
+        ReceiptState::NeverStored => ReceiptStatus::NeverStored,
+        ReceiptState::Expired | ReceiptState::TopicDeleted => ReceiptStatus::Deleted,
+        _ => ReceiptStatus::Pending,
     };
-    world.board.tell(Event::Topic(topic, Heard::Receipt { number, fate }));
+    ctx.recorder.record(Event::Topic(topic, TopicEvent::Receipt { number, status }));
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_client::api::{ExpiredRange, ReceivedMessage};
 use trunkline_runtime::Backoff;
-use trunkline_slo::{Content, Event, Heard};
+use trunkline_slo::{Event, PayloadKind, TopicEvent};
 
-use crate::world::World;
+use crate::context::ProbeContext;
 
 /// The long-poll wait of a read. An idle reader makes one call per period.
 pub(crate) const WAIT: Duration = Duration::from_secs(20);
@@ -18,33 +18,33 @@ const MESSAGES_MAX: u32 = 100;
 
 /// Reads one topic with one client until the future is dropped. Publishes the last ID read to `readable`.
 pub(crate) async fn read(
-    world: Arc<World>,
+    ctx: Arc<ProbeContext>,
     topic: usize,
     reader: usize,
     readable: watch::Sender<Option<u64>>,
 ) {
-    let (client, name) = (&world.clients[reader], &world.topics[topic].name);
-    let (mut next, mut pause) = (world.ends[topic] + 1, pause());
+    let (client, name) = (&ctx.clients[reader], &ctx.topics[topic].name);
+    let (mut next, mut backoff) = (ctx.initial_watermarks[topic] + 1, new_backoff());
     loop {
-        let since = world.board.now();
+        let since = ctx.recorder.now();
         match client.read(name, next, MESSAGES_MAX, WAIT).await {
             Ok(page) => {
-                pause.reset();
+                backoff.reset();
                 next = page.next;
                 let messages: Vec<_> =
-                    page.messages.iter().map(|message| content(&world, topic, message)).collect();
+                    page.messages.iter().map(|message| classify(&ctx, topic, message)).collect();
                 let last = messages.last().map(|(id, _)| *id);
                 let expired = ranges(&page.expired);
-                let heard = Heard::Read { reader, since, messages, expired, next };
-                world.board.tell(Event::Topic(topic, heard));
+                let event = TopicEvent::Read { reader, started_at: since, messages, expired, next };
+                ctx.recorder.record(Event::Topic(topic, event));
                 if last.is_some() {
                     readable.send_replace(last);
                 }
             }
-            Err(why) => {
-                tracing::debug!(%why, topic = name, "a read of the probe failed");
-                world.board.tell(Event::Topic(topic, Heard::ReadFailed { reader }));
-                pause.wait(&world.process).await;
+            Err(error) => {
+                tracing::debug!(%error, topic = name, "a read of the probe failed");
+                ctx.recorder.record(Event::Topic(topic, TopicEvent::ReadFailed { reader }));
+                backoff.wait(&ctx.process).await;
             }
         }
     }
@@ -52,14 +52,14 @@ pub(crate) async fn read(
 
 /// Returns the backoff after failed calls. The client has already retried, and there are hundreds of readers,
 /// so this keeps them from sending more calls to a struggling datacenter than to a healthy one.
-pub(crate) fn pause() -> Backoff {
+pub(crate) fn new_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(200), Duration::from_secs(5))
 }
 
 /// Returns the ID of a message and the classification of its payload.
-pub(crate) fn content(world: &World, topic: usize, received: &ReceivedMessage) -> (u64, Content) {
+pub(crate) fn classify(ctx: &ProbeContext, topic: usize, received: &ReceivedMessage) -> (u64, PayloadKind) {
     let payload = received.message.as_ref().map(|message| &message.payload[..]);
-    (received.message_id, world.marks.read(topic, payload.unwrap_or_default()))
+    (received.message_id, ctx.codec.classify(topic, payload.unwrap_or_default()))
 }
 
 pub(crate) fn ranges(expired: &[ExpiredRange]) -> Vec<Range<u64>> {

@@ -9,19 +9,19 @@ use indicatif::ProgressBar;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use trunkline_client::{Endpoints, Status};
-use trunkline_ports::{CallOptions, Class, Network, Peer, Process};
+use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_slo::Verdict;
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{StatusRequest, admin_service};
 
-use crate::board::Board;
+use crate::context::{ProbeConfig, ProbeContext};
 use crate::metrics::Metrics;
 use crate::probe::Probe;
+use crate::recorder::Recorder;
 use crate::summary::Summary;
-use crate::world::{Target, World};
 
 /// The interval between pushes. It yields a result for each ack level in each datacenter within a minute.
-const EVERY: Duration = Duration::from_millis(250);
+const PUSH_INTERVAL: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_millis(250);
 /// The start time of the large transfer, after the other measurements have started.
 const LARGE_AT: Duration = Duration::from_secs(5);
@@ -31,13 +31,13 @@ const SETTLE_MAX: Duration = Duration::from_secs(35);
 /// The time to wait at the end if the run includes a 100 MB transfer.
 const LARGE_MAX: Duration = Duration::from_secs(180);
 /// The time to wait for interrupted calls to finish.
-const ENDED_MAX: Duration = Duration::from_secs(6);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for a request to an admin listener.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The configuration of a time-limited probe run.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub struct ProbeRun {
     /// The transport for all calls.
     pub network: Network,
     /// The source of tasks and random numbers.
@@ -55,62 +55,62 @@ pub struct Run {
     pub bar: ProgressBar,
 }
 
-impl Run {
+impl ProbeRun {
     /// Runs the probe and returns its results. If `interrupted` resolves, the run ends early with the results
     /// so far.
     ///
     /// # Errors
     /// Returns the status of the call that failed to prepare a topic. Nothing was measured in that case.
-    pub async fn until(self, interrupted: impl Future<Output = ()>) -> Result<Summary, Status> {
-        let target = Target {
-            map: self.map().await.map(Arc::new),
+    pub async fn run_until(self, interrupted: impl Future<Output = ()>) -> Result<Summary, Status> {
+        let target = ProbeConfig {
+            map: self.fetch_map().await.map(Arc::new),
             network: self.network,
             process: self.process.clone(),
             endpoints: self.endpoints,
             name: format!("{:016x}", self.process.random()),
             home: None,
-            every: EVERY,
-            large: self.large.then_some(LARGE_AT),
+            push_interval: PUSH_INTERVAL,
+            first_large_transfer_at: self.large.then_some(LARGE_AT),
         };
-        let begun = Probe::begin(&target, Metrics::new(&mut Registry::default())).await;
-        if begun.is_err() {
+        let started = Probe::start(&target, Metrics::new(&mut Registry::default())).await;
+        if started.is_err() {
             target.clean_up().await;
         }
-        let mut probe = begun?;
-        let board = probe.world().board.clone();
+        let mut probe = started?;
+        let recorder = probe.ctx().recorder.clone();
         let bar = self.bar;
         bar.reset_elapsed();
-        let pushing = progress(&board, &bar, self.duration);
+        let pushing = progress(&recorder, &bar, self.duration);
         let mut interrupted = std::pin::pin!(interrupted);
         tokio::select! {
             biased;
             () = &mut interrupted => {}
             () = pushing => {
-                probe.push_no_more();
+                probe.stop_pushing();
                 bar.set_message("waiting for messages in flight");
                 tokio::select! {
                     biased;
                     () = &mut interrupted => {}
-                    () = settled(&board, &bar, self.large) => {}
+                    () = wait_until_settled(&recorder, &bar, self.large) => {}
                 }
             }
         }
         bar.finish_and_clear();
-        let (mut report, datacenters) = (board.report(board.now()), board.datacenters().to_vec());
+        let (mut report, datacenters) = (recorder.report(recorder.now()), recorder.datacenters().to_vec());
         if self.large && report.large.verdict().is_none() {
             report.verdict = report.verdict.max(Verdict::NotMeasured);
         }
-        let world = probe.end();
-        Ok(Summary { report, datacenters, covered: world.covered, left: delete(world).await })
+        let ctx = probe.stop();
+        Ok(Summary { report, datacenters, covered: ctx.covered, cleanup_error: delete_topics(ctx).await })
     }
 
     /// Returns the cluster map from the first admin listener that provides one.
-    async fn map(&self) -> Option<ClusterMap> {
+    async fn fetch_map(&self) -> Option<ClusterMap> {
         for address in &self.admin {
-            let peer = Peer::new(address.as_str(), Class::Calls);
-            let options = CallOptions::until(Instant::now() + ANSWER_MAX);
-            let answer = self.network.call(&peer, admin_service::STATUS, &StatusRequest {}, options).await;
-            let map = answer.ok().and_then(|answer| serde_json::from_slice(&answer.map).ok());
+            let peer = Peer::new(address.as_str(), TrafficClass::Calls);
+            let options = CallOptions::until(Instant::now() + ADMIN_TIMEOUT);
+            let response = self.network.call(&peer, admin_service::STATUS, &StatusRequest {}, options).await;
+            let map = response.ok().and_then(|response| serde_json::from_slice(&response.map).ok());
             if map.is_some() {
                 return map;
             }
@@ -120,25 +120,26 @@ impl Run {
 }
 
 /// Updates the progress bar until `duration` has passed.
-async fn progress(board: &Board, bar: &ProgressBar, duration: Duration) {
+async fn progress(recorder: &Recorder, bar: &ProgressBar, duration: Duration) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    while board.now() < duration {
+    while recorder.now() < duration {
         ticks.tick().await;
-        bar.set_position(u64::try_from(board.now().as_millis()).unwrap_or(u64::MAX));
-        let report = board.report(duration);
-        let broken = report.broken();
-        bar.set_message(format!("{} messages, {broken} promises broken", report.messages.stored));
+        bar.set_position(u64::try_from(recorder.now().as_millis()).unwrap_or(u64::MAX));
+        let report = recorder.report(duration);
+        let broken = report.violated_count();
+        bar.set_message(format!("{} messages, {broken} promises broken", report.pushes.stored));
     }
 }
 
 /// Waits for the messages in flight, and for the large transfer if `large` is set, up to a time limit.
-async fn settled(board: &Board, bar: &ProgressBar, large: bool) {
-    let begun = Instant::now();
+async fn wait_until_settled(recorder: &Recorder, bar: &ProgressBar, large: bool) {
+    let started = Instant::now();
     let mut ticks = interval(TICK);
-    let is_waiting = || board.is_waiting() || (large && board.report(SETTLE_MAX).large.verdict().is_none());
-    let patience = if large { LARGE_MAX } else { SETTLE_MAX };
-    while is_waiting() && begun.elapsed() < patience {
+    let is_waiting =
+        || recorder.is_waiting() || (large && recorder.report(SETTLE_MAX).large.verdict().is_none());
+    let time_limit = if large { LARGE_MAX } else { SETTLE_MAX };
+    while is_waiting() && started.elapsed() < time_limit {
         ticks.tick().await;
         bar.tick();
     }
@@ -146,15 +147,15 @@ async fn settled(board: &Board, bar: &ProgressBar, large: bool) {
 
 /// Deletes the probe's topics, after waiting for tasks that could create them again. Returns an error message
 /// if any topic remains.
-async fn delete(world: Arc<World>) -> Option<String> {
-    let begun = Instant::now();
+async fn delete_topics(ctx: Arc<ProbeContext>) -> Option<String> {
+    let started = Instant::now();
     let mut ticks = interval(TICK);
-    while Arc::strong_count(&world) > 1 && begun.elapsed() < ENDED_MAX {
+    while Arc::strong_count(&ctx) > 1 && started.elapsed() < SHUTDOWN_TIMEOUT {
         ticks.tick().await;
     }
     // This topic exists only if a large transfer was started.
-    let _ = world.anywhere.delete_topic(&world.large_topic()).await;
-    let deleting = world.topics.iter().map(|topic| world.anywhere.delete_topic(&topic.name));
+    let _ = ctx.failover_client.delete_topic(&ctx.large_topic()).await;
+    let deleting = ctx.topics.iter().map(|topic| ctx.failover_client.delete_topic(&topic.name));
     let failed = join_all(deleting).await.into_iter().find_map(Result::err)?;
-    Some(format!("topics that begin with {} are left: {}", world.prefix, failed.message()))
+    Some(format!("topics that begin with {} are left: {}", ctx.prefix, failed.message()))
 }

@@ -7,48 +7,48 @@ use std::time::Duration;
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 use serde::Serialize;
-use trunkline_slo::{Incident, Indicator, Line, Operation, Report, Verdict};
+use trunkline_slo::{Incident, Indicator, IndicatorReport, Operation, Report, Verdict};
 
-use crate::coverage::Covered;
-use crate::page::name;
+use crate::coverage::Coverage;
+use crate::page::indicator_name;
 
 /// The results of a probe run. `Display` formats them as a table.
 #[derive(Clone, Debug)]
 pub struct Summary {
     pub(crate) report: Report,
     pub(crate) datacenters: Vec<String>,
-    pub(crate) covered: Option<[Covered; 3]>,
+    pub(crate) covered: Option<[Coverage; 3]>,
     /// An error message if topics could not be deleted.
-    pub(crate) left: Option<String>,
+    pub(crate) cleanup_error: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Object<'a> {
+struct JsonSummary<'a> {
     verdict: &'static str,
     seconds: u64,
-    indicators: Vec<Row<'a>>,
+    indicators: Vec<JsonIndicator<'a>>,
     violations: BTreeMap<&'static str, u64>,
     stored: u64,
     refused: u64,
     unknown: u64,
     /// Omitted if the cluster map is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
-    covered: Option<&'a [Covered; 3]>,
+    covered: Option<&'a [Coverage; 3]>,
     /// The number of 100 MB transfers that arrived intact.
     large_whole: u64,
     large_failed: u64,
     /// The most recent incidents, newest first.
-    incidents: Vec<Happened<'a>>,
+    incidents: Vec<JsonIncident<'a>>,
 }
 
 #[derive(Debug, Serialize)]
-struct Happened<'a> {
+struct JsonIncident<'a> {
     what: &'a str,
     trace: Option<&'a str>,
 }
 
 #[derive(Debug, Serialize)]
-struct Row<'a> {
+struct JsonIndicator<'a> {
     what: &'static str,
     /// The datacenter in which the operation was called or the message was pushed.
     at: &'a str,
@@ -63,9 +63,9 @@ struct Row<'a> {
     p99_ms: Option<f64>,
 }
 
-impl<'a> From<&'a Incident> for Happened<'a> {
+impl<'a> From<&'a Incident> for JsonIncident<'a> {
     fn from(incident: &'a Incident) -> Self {
-        Self { what: &incident.what, trace: incident.trace.as_deref() }
+        Self { what: &incident.description, trace: incident.trace.as_deref() }
     }
 }
 
@@ -77,30 +77,32 @@ impl Summary {
 
     /// Returns the results as a JSON object on one line.
     pub fn json(&self) -> String {
-        let Report { now, verdict, lines, wrongs, messages, large, incidents, .. } = &self.report;
+        let Report {
+            now, verdict, indicators: lines, violations, pushes: messages, large, incidents, ..
+        } = &self.report;
 
-        let object = Object {
+        let object = JsonSummary {
             verdict: verdict.as_str(),
             seconds: now.as_secs(),
             indicators: lines.iter().map(|line| self.row(line)).collect(),
-            violations: wrongs.iter().map(|wrong| (wrong.violation.as_str(), wrong.times)).collect(),
+            violations: violations.iter().map(|entry| (entry.violation.as_str(), entry.count)).collect(),
             stored: messages.stored,
-            refused: messages.refused,
+            refused: messages.rejected,
             unknown: messages.unknown,
             covered: self.covered.as_ref(),
-            large_whole: large.whole,
+            large_whole: large.succeeded,
             large_failed: large.failed,
-            incidents: incidents.iter().map(Happened::from).collect(),
+            incidents: incidents.iter().map(JsonIncident::from).collect(),
         };
         serde_json::to_string(&object).expect("it has string keys only")
     }
 
-    fn row(&self, line: &Line) -> Row<'_> {
+    fn row(&self, line: &IndicatorReport) -> JsonIndicator<'_> {
         let (what, at, to) = match line.indicator {
             Indicator::Operation { datacenter, operation } => (operation.as_str(), datacenter, None),
-            Indicator::Fresh { from, to } => ("fresh", from, Some(to)),
+            Indicator::Freshness { from, to } => ("fresh", from, Some(to)),
         };
-        Row {
+        JsonIndicator {
             what,
             at: &self.datacenters[at],
             to: to.map(|to| self.datacenters[to].as_str()),
@@ -123,18 +125,19 @@ impl Summary {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        for line in &self.report.lines {
-            let time =
-                |took: Option<Duration>| took.map_or_else(String::new, |took| format!("{:.1}", ms(took)));
+        for line in &self.report.indicators {
+            let time = |latency: Option<Duration>| {
+                latency.map_or_else(String::new, |latency| format!("{:.1}", ms(latency)))
+            };
             table.add_row([
-                name(line.indicator, &self.datacenters),
-                format!("{} ms", line.indicator.within().as_millis()),
+                indicator_name(line.indicator, &self.datacenters),
+                format!("{} ms", line.indicator.target().as_millis()),
                 line.count.good.to_string(),
                 line.count.bad.to_string(),
                 line.count.missed.to_string(),
                 time(line.p50),
                 time(line.p99),
-                says(line.verdict).to_owned(),
+                verdict_label(line.verdict).to_owned(),
             ]);
         }
         table
@@ -146,16 +149,16 @@ impl fmt::Display for Summary {
         for line in self.table().lines() {
             writeln!(f, "{}", line.trim_end())?;
         }
-        let Report { wrongs, messages, large, incidents, overdue, .. } = &self.report;
+        let Report { violations, pushes: messages, large, incidents, overdue, .. } = &self.report;
         write!(f, "\nOf {} messages", messages.stored)?;
-        for (wrong, comma) in wrongs.iter().zip(std::iter::once("").chain(std::iter::repeat(","))) {
-            write!(f, "{comma} {} {}", wrong.times, wrong.violation.as_str().replace('_', " "))?;
+        for (entry, comma) in violations.iter().zip(std::iter::once("").chain(std::iter::repeat(","))) {
+            write!(f, "{comma} {} {}", entry.count, entry.violation.as_str().replace('_', " "))?;
         }
         writeln!(f, ".")?;
-        let (refused, unknown) = (messages.refused, messages.unknown);
+        let (refused, unknown) = (messages.rejected, messages.unknown);
         writeln!(f, "{refused} more pushes were refused, {unknown} may have been stored.")?;
         if large.verdict().is_some() {
-            let (whole, failed) = (large.whole, large.failed);
+            let (whole, failed) = (large.succeeded, large.failed);
             writeln!(
                 f,
                 "{whole} messages of 100 MB got whole from one datacenter to another, {failed} did not."
@@ -164,10 +167,10 @@ impl fmt::Display for Summary {
         if *overdue > 0 {
             writeln!(f, "{overdue} acknowledged messages wait for their ID for more than a minute.")?;
         }
-        let is_old = |line: &Line| {
+        let is_old = |line: &IndicatorReport| {
             matches!(line.indicator, Indicator::Operation { operation: Operation::ReadOld, .. })
         };
-        if !self.report.lines.iter().any(is_old) {
+        if !self.report.indicators.iter().any(is_old) {
             writeln!(
                 f,
                 "No message became old enough to be read from disk: that takes more than ten minutes."
@@ -182,35 +185,35 @@ impl fmt::Display for Summary {
         if !incidents.is_empty() {
             writeln!(f, "\nThe last things that went wrong, the newest first:")?;
         }
-        for Incident { what, trace, .. } in incidents {
+        for Incident { description: what, trace, .. } in incidents {
             write!(f, "  {what}")?;
             match trace {
                 Some(trace) => writeln!(f, " (trace {trace})")?,
                 None => writeln!(f)?,
             }
         }
-        if let Some(left) = &self.left {
-            writeln!(f, "\n{left}")?;
+        if let Some(cleanup_error) = &self.cleanup_error {
+            writeln!(f, "\n{cleanup_error}")?;
         }
         match self.verdict() {
-            Verdict::Kept => writeln!(f, "\nEvery promise is kept."),
+            Verdict::Met => writeln!(f, "\nEvery promise is kept."),
             Verdict::NotMeasured => writeln!(f, "\nNot everything could be measured."),
-            Verdict::Broken => writeln!(f, "\nBroken promises: {}.", self.report.broken()),
+            Verdict::Violated => writeln!(f, "\nBroken promises: {}.", self.report.violated_count()),
         }
     }
 }
 
-impl fmt::Display for Covered {
+impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} {}", self.covered, self.of, self.what)
     }
 }
 
-fn says(verdict: Verdict) -> &'static str {
+fn verdict_label(verdict: Verdict) -> &'static str {
     match verdict {
-        Verdict::Kept => "kept",
+        Verdict::Met => "kept",
         Verdict::NotMeasured => "not measured",
-        Verdict::Broken => "BROKEN",
+        Verdict::Violated => "BROKEN",
     }
 }
 
@@ -221,29 +224,31 @@ fn ms(time: Duration) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_slo::{Done, Event, Judge, Marks, Schedule};
+    use trunkline_slo::{CallResult, Event, PayloadCodec, Schedule, SloEvaluator};
 
     use super::*;
 
     fn summary(failed: u32) -> Summary {
         let every = Duration::from_secs(1);
-        let schedule = Schedule { every, datacenters: 1, places: 1, timed: vec![0], topics: 1 };
+        let schedule =
+            Schedule { interval: every, datacenters: 1, clients: 1, timed_clients: vec![0], topics: 1 };
         let datacenters = vec!["nyc".to_owned()];
-        let mut judge = Judge::new(&schedule, Marks::new(1), datacenters.clone(), vec!["t".to_owned()]);
+        let mut evaluator =
+            SloEvaluator::new(&schedule, PayloadCodec::new(1), datacenters.clone(), vec!["t".to_owned()]);
         for number in 0..12 {
             let failed = (number < failed).then(|| "UNREACHABLE".to_owned());
             let (operation, since) = (Operation::ListTopics, Duration::ZERO);
-            let done = Done { datacenter: 0, operation, since, failed, trace: 2 };
-            judge.step(Duration::from_millis(20), Event::Done(done), &mut Vec::new());
+            let done = CallResult { datacenter: 0, operation, started_at: since, error: failed, trace: 2 };
+            evaluator.step(Duration::from_millis(20), Event::CallFinished(done), &mut Vec::new());
         }
         let now = Duration::from_secs(60);
-        let report = judge.report(now, now);
-        let covered = Covered { what: "stores", covered: 1, of: 2 };
-        Summary { report, datacenters, covered: Some([covered; 3]), left: None }
+        let report = evaluator.report(now, now);
+        let covered = Coverage { what: "stores", covered: 1, of: 2 };
+        Summary { report, datacenters, covered: Some([covered; 3]), cleanup_error: None }
     }
 
     #[test]
-    fn people_get_a_table_and_a_sentence() {
+    fn text_has_table_and_verdict() {
         let text = summary(0).to_string();
         let line = text.lines().find(|line| line.starts_with("list topics at nyc")).expect("a line of it");
         let words: Vec<&str> = line.split_whitespace().skip(4).collect();
@@ -255,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_get_one_object() {
+    fn json_is_one_object() {
         let json = summary(3).json();
         let row = "{\"what\":\"list_topics\",\"at\":\"nyc\",\"verdict\":\"broken\",\"good\":9,\"bad\":3,\
                    \"not_measured\":0,\"p50_ms\":20.1,\"p99_ms\":20.1}";

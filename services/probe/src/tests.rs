@@ -10,20 +10,20 @@ use indicatif::ProgressBar;
 use prometheus_client::registry::Registry;
 use tokio::time::sleep;
 use trunkline_client::{Endpoint, Endpoints};
-use trunkline_slo::schedule::OLD;
+use trunkline_slo::schedule::OLD_MESSAGE_AGE;
 use trunkline_slo::{Indicator, Operation, Report, Verdict};
 use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedProcess};
 
+use crate::context::ProbeConfig;
 use crate::metrics::Metrics;
-use crate::page::{WINDOW, name};
+use crate::page::{WINDOW, indicator_name};
 use crate::probe::Probe;
-use crate::run::Run;
-use crate::world::Target;
-use cluster::{Cluster, DATACENTERS, Fault};
+use crate::run::ProbeRun;
+use cluster::{DATACENTERS, FakeCluster, Fault};
 
 /// The Prometheus rules in deploy/alerts must use the same burn rates as `trunkline_slo`.
 #[test]
-fn alerts_burn_alike_everywhere() {
+fn alert_rules_match_burn_rates() {
     let rules = include_str!("../../../deploy/alerts/trunkline.yml");
     for alert in trunkline_slo::Alert::ALL {
         let window = |time: Duration| match time.as_secs() / 60 {
@@ -31,7 +31,7 @@ fn alerts_burn_alike_everywhere() {
             minutes @ 60..1_440 => format!("{}h", minutes / 60),
             minutes => format!("{}d", minutes / 1_440),
         };
-        let burn = (alert.burn * 1_000.0).floor() / 1_000.0;
+        let burn = (alert.burn_rate * 1_000.0).floor() / 1_000.0;
         for time in [alert.long, alert.short] {
             let rule = format!("trunkline:operations_bad:ratio{} > {burn} * 0.01", window(time));
             assert!(rules.contains(&rule), "{rule}");
@@ -39,88 +39,88 @@ fn alerts_burn_alike_everywhere() {
     }
 }
 
-struct World {
+struct Fixture {
     _network: SimulatedNetwork,
     process: SimulatedProcess,
-    cluster: Cluster,
-    target: Target,
+    cluster: FakeCluster,
+    target: ProbeConfig,
 }
 
 /// Returns a fixture with a probe target in nyc, configured like `trunkline probe`.
-fn world(fault: Fault) -> World {
+fn new_fixture(fault: Fault) -> Fixture {
     let map = MapBuilder::three_datacenters().build();
     let network = SimulatedNetwork::new(&Random::new(5));
-    network.follow(&map);
-    let cluster = Cluster::start(&network, fault);
-    let endpoint = |name: &str| Endpoint { datacenter: name.to_owned(), address: Cluster::address(name) };
+    network.apply_map(&map);
+    let cluster = FakeCluster::start(&network, fault);
+    let endpoint = |name: &str| Endpoint { datacenter: name.to_owned(), address: FakeCluster::address(name) };
     let process = network.process("probe", &"nyc".into());
-    let target = Target {
+    let target = ProbeConfig {
         network: network.network(&process),
         process: process.process(),
         endpoints: Endpoints::new(DATACENTERS.map(endpoint).to_vec()).expect("three"),
         name: "nyc-probe".to_owned(),
         home: None,
-        every: Duration::from_millis(250),
-        large: None,
+        push_interval: Duration::from_millis(250),
+        first_large_transfer_at: None,
         map: Some(Arc::new(map)),
     };
-    World { _network: network, process, cluster, target }
+    Fixture { _network: network, process, cluster, target }
 }
 
 /// Returns `target` configured like the long-running service.
-fn service(target: &Target) -> Target {
-    Target { home: Some("nyc".to_owned()), every: Duration::from_secs(1), ..target.clone() }
+fn service(target: &ProbeConfig) -> ProbeConfig {
+    ProbeConfig { home: Some("nyc".to_owned()), push_interval: Duration::from_secs(1), ..target.clone() }
 }
 
-async fn begin(target: &Target) -> Probe {
-    Probe::begin(target, Metrics::new(&mut Registry::default())).await.expect("the cluster answers")
+async fn start_probe(target: &ProbeConfig) -> Probe {
+    Probe::start(target, Metrics::new(&mut Registry::default())).await.expect("the cluster answers")
 }
 
 /// Returns the names of the violated SLOs and guarantees.
-fn broken(probe: &Probe, report: &Report) -> Vec<String> {
-    let places = probe.world().board.datacenters();
-    let lines = report.lines.iter().filter(|line| line.verdict == Verdict::Broken);
-    let wrongs = report.wrongs.iter().filter(|wrong| wrong.verdict == Verdict::Broken);
+fn violated(probe: &Probe, report: &Report) -> Vec<String> {
+    let clients = probe.ctx().recorder.datacenters();
+    let lines = report.indicators.iter().filter(|line| line.verdict == Verdict::Violated);
+    let violations = report.violations.iter().filter(|entry| entry.verdict == Verdict::Violated);
     lines
-        .map(|line| name(line.indicator, places))
-        .chain(wrongs.map(|wrong| wrong.violation.to_string()))
+        .map(|line| indicator_name(line.indicator, clients))
+        .chain(violations.map(|entry| entry.violation.to_string()))
         .collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_that_stands_still_accuses_nobody_and_does_not_say_that_all_is_well() {
-    let world = world(Fault::None);
-    let probe = begin(&world.target).await;
+async fn stalled_probe_reports_not_measured() {
+    let fixture = new_fixture(Fault::None);
+    let probe = start_probe(&fixture.target).await;
     for _ in 0..40 {
         sleep(Duration::from_millis(700)).await;
-        world.process.pause();
+        fixture.process.pause();
         sleep(Duration::from_millis(800)).await;
-        world.process.resume();
+        fixture.process.resume();
     }
-    let report = probe.world().board.report(WINDOW);
-    let found = (broken(&probe, &report), report.verdict);
+    let report = probe.ctx().recorder.report(WINDOW);
+    let found = (violated(&probe, &report), report.verdict);
     assert_eq!(found, (vec![], Verdict::NotMeasured), "{:?}", report.incidents);
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumers_that_move_and_messages_that_become_old_are_measured_once_there_are_any() {
-    let world = world(Fault::None);
-    let probe = begin(&service(&world.target)).await;
+async fn occasional_operations_are_measured() {
+    let fixture = new_fixture(Fault::None);
+    let probe = start_probe(&service(&fixture.target)).await;
     let measured = |operation| {
-        let report = probe.world().board.report(WINDOW);
+        let report = probe.ctx().recorder.report(WINDOW);
         let indicator = Indicator::Operation { datacenter: 0, operation };
-        report.lines.iter().find(|line| line.indicator == indicator).map(|line| line.verdict)
+        report.indicators.iter().find(|line| line.indicator == indicator).map(|line| line.verdict)
     };
     sleep(WINDOW).await;
-    assert_eq!(measured(Operation::FirstPop), Some(Verdict::Kept));
+    assert_eq!(measured(Operation::PopAfterMove), Some(Verdict::Met));
     assert_eq!(measured(Operation::ReadOld), None);
-    sleep(OLD + WINDOW).await;
-    assert_eq!(measured(Operation::ReadOld), Some(Verdict::Kept));
+    sleep(OLD_MESSAGE_AGE + WINDOW).await;
+    assert_eq!(measured(Operation::ReadOld), Some(Verdict::Met));
 }
 
 /// Returns a 90 s run.
-fn run(target: &Target) -> Run {
-    Run {
+fn run(target: &ProbeConfig) -> ProbeRun {
+    ProbeRun {
         network: target.network.clone(),
         process: target.process.clone(),
         endpoints: target.endpoints.clone(),
@@ -132,22 +132,22 @@ fn run(target: &Target) -> Run {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_run_says_what_it_saw_and_leaves_no_topic() {
-    let World { target, cluster, .. } = &world(Fault::None);
-    let summary = run(target).until(std::future::pending()).await.expect("the cluster answers");
-    assert_eq!(summary.verdict(), Verdict::Kept, "{summary}");
-    let stored = summary.report.messages.stored;
+async fn run_reports_and_deletes_topics() {
+    let Fixture { target, cluster, .. } = &new_fixture(Fault::None);
+    let summary = run(target).run_until(std::future::pending()).await.expect("the cluster answers");
+    assert_eq!(summary.verdict(), Verdict::Met, "{summary}");
+    let stored = summary.report.pushes.stored;
     assert!((360..=361).contains(&stored), "four a second: {stored}");
-    assert!(cluster.topics().is_empty() && summary.left.is_none());
+    assert!(cluster.topics().is_empty() && summary.cleanup_error.is_none());
     let interrupted = sleep(Duration::from_secs(5));
-    let summary = run(target).until(interrupted).await.expect("the cluster answers");
+    let summary = run(target).run_until(interrupted).await.expect("the cluster answers");
     assert_eq!(summary.verdict(), Verdict::NotMeasured, "{summary}");
     assert!(cluster.topics().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_run_that_cannot_begin_leaves_no_topic_either() {
-    let World { target, cluster, .. } = &world(Fault::FewTopics);
-    let refused = run(target).until(std::future::pending()).await.expect_err("not all topics are there");
-    assert_eq!((refused.message(), cluster.topics()), ("there are enough", vec![]));
+async fn failed_start_deletes_topics() {
+    let Fixture { target, cluster, .. } = &new_fixture(Fault::TopicLimit);
+    let error = run(target).run_until(std::future::pending()).await.expect_err("not all topics are there");
+    assert_eq!((error.message(), cluster.topics()), ("there are enough", vec![]));
 }

@@ -46,15 +46,15 @@ struct Pool {
 }
 
 impl Pool {
-    fn try_take(&self, topic: TopicId, messages: usize, bytes: usize) -> Option<Arc<Room>> {
+    fn try_acquire(&self, topic: TopicId, messages: usize, bytes: usize) -> Option<Arc<Permit>> {
         let _messages = self.messages.try_reserve(topic.0, messages)?;
-        Some(Arc::new(Room { _bytes: self.bytes.try_reserve(topic.0, bytes)?, _messages }))
+        Some(Arc::new(Permit { _bytes: self.bytes.try_reserve(topic.0, bytes)?, _messages }))
     }
 }
 
 /// Capacity reserved for the messages of one request. It is released when the last of them has completed.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Permit {
     _bytes: Reservation,
     _messages: Reservation,
 }
@@ -82,44 +82,44 @@ impl Admission {
     }
 
     /// Acquires a permit for a unary push. Fails instead of waiting if the pool is full.
-    pub(crate) fn take(
+    pub(crate) fn try_acquire(
         &self,
         topic: TopicId,
         level: AckLevel,
         messages: &[Message],
-    ) -> Result<Arc<Room>, Status> {
+    ) -> Result<Arc<Permit>, Status> {
         let (mut count, mut bytes) = (messages.len(), messages.iter().map(crate::validate::size).sum());
         if level >= AckLevel::Ordered {
             let attributes: usize = messages.iter().map(|message| message.attributes.len()).sum();
             count = count.max(WAITING_CALL_MESSAGES);
             bytes = self.bytes_max.min(bytes + attributes * WAITING_CALL_ATTRIBUTE_BYTES);
         }
-        self.pool(level).try_take(topic, count, bytes).ok_or_else(|| full(level))
+        self.pool(level).try_acquire(topic, count, bytes).ok_or_else(|| pool_full(level))
     }
 
     /// Waits for a permit, which applies backpressure to the sender of a stream.
     ///
     /// Fails at once if too many ORDERED or EVERYWHERE streams are waiting, because they would otherwise use
     /// up the listener's budgets, which LOCAL streams need too.
-    pub(crate) async fn wait(
+    pub(crate) async fn acquire(
         &self,
         topic: TopicId,
         level: AckLevel,
         messages: usize,
         bytes: usize,
-        until: Instant,
-    ) -> Result<Arc<Room>, Status> {
+        deadline: Instant,
+    ) -> Result<Arc<Permit>, Status> {
         let pool = self.pool(level);
-        if let Some(room) = pool.try_take(topic, messages, bytes) {
-            return Ok(room);
+        if let Some(permit) = pool.try_acquire(topic, messages, bytes) {
+            return Ok(permit);
         }
-        let held = self.bytes_max.min(bytes + CLIENT_STREAM_WINDOW_BYTES as usize);
-        let _waiting = pool.waiting.try_reserve(topic.0, held).ok_or_else(|| full(level))?;
-        let taking = async {
+        let buffered_bytes = self.bytes_max.min(bytes + CLIENT_STREAM_WINDOW_BYTES as usize);
+        let _waiting = pool.waiting.try_reserve(topic.0, buffered_bytes).ok_or_else(|| pool_full(level))?;
+        let reserving = async {
             let messages = pool.messages.reserve(topic.0, messages).await;
-            Room { _bytes: pool.bytes.reserve(topic.0, bytes).await, _messages: messages }
+            Permit { _bytes: pool.bytes.reserve(topic.0, bytes).await, _messages: messages }
         };
-        timeout_at(until, taking).await.map(Arc::new).map_err(|_| full(level))
+        timeout_at(deadline, reserving).await.map(Arc::new).map_err(|_| pool_full(level))
     }
 
     fn pool(&self, level: AckLevel) -> &Pool {
@@ -140,12 +140,12 @@ impl Admission {
     }
 
     /// Resolves when every registered call has finished.
-    pub(crate) async fn left(&self) {
+    pub(crate) async fn wait_for_calls(&self) {
         self.calls.close();
         self.calls.wait().await;
     }
 }
 
-fn full(level: AckLevel) -> Status {
-    error::too_much_under_way(&format!("messages at ack level {}", crate::progress::name(level)))
+fn pool_full(level: AckLevel) -> Status {
+    error::too_many_in_flight(&format!("messages at ack level {}", crate::progress::level_name(level)))
 }

@@ -9,8 +9,8 @@ use futures::stream;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use trunkline_placement::replicas;
-use trunkline_ports::{Class, Host, Peer};
-use trunkline_runtime::answer_by;
+use trunkline_ports::{NodeContext, Peer, TrafficClass};
+use trunkline_runtime::respond_by;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::internal::{OrderListTopicsResponse, ReadRequest, store_service};
@@ -27,9 +27,9 @@ use crate::trace;
 use crate::validate;
 
 /// Maximum number of ordering groups that `ListTopics` queries concurrently.
-const GROUPS_AT_ONCE: usize = 16;
+const CONCURRENT_GROUPS_MAX: usize = 16;
 /// Time to wait for a store's watermark before trying the next replica.
-const WATERMARK_ANSWER_MAX: Duration = Duration::from_millis(500);
+const WATERMARK_TIMEOUT: Duration = Duration::from_millis(500);
 /// First character of every page token, so that a later version can change the format.
 const TOKEN_VERSION: char = '1';
 
@@ -40,17 +40,17 @@ impl Server {
         request: ListTopicsRequest,
         deadline: Instant,
     ) -> Result<ListTopicsResponse, Status> {
-        let _inside = self.admission.enter()?;
+        let _call = self.admission.enter()?;
         let size = validate::page_size(request.page_size)?;
         validate::prefix(&request.prefix)?;
-        let after = after(&request.page_token)?;
-        let (until, limit) = (answer_by(deadline), u32::try_from(size).unwrap_or(u32::MAX));
+        let after = parse_page_token(&request.page_token)?;
+        let (until, limit) = (respond_by(deadline), u32::try_from(size).unwrap_or(u32::MAX));
         let groups = (0..self.host.map().ordering_groups).map(GroupId::ordering);
-        let asking = groups.map(|group| self.voters.list(group, &request.prefix, &after, limit, until));
-        let mut answers = stream::iter(asking).buffer_unordered(GROUPS_AT_ONCE);
+        let requests = groups.map(|group| self.voters.list(group, &request.prefix, &after, limit, until));
+        let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX);
         let mut parts = Vec::new();
-        while let Some(answer) = answers.next().await {
-            parts.push(answer?);
+        while let Some(response) = responses.next().await {
+            parts.push(response?);
         }
         Ok(merge(parts, size))
     }
@@ -62,11 +62,11 @@ impl Server {
         request: CreateTopicRequest,
         deadline: Instant,
     ) -> Result<CreateTopicResponse, Status> {
-        let _inside = self.admission.enter()?;
+        let _call = self.admission.enter()?;
         let name = validate::topic(request.topic)?;
         let options = request.options.unwrap_or_default();
         validate::topic_options(&options)?;
-        let until = answer_by(deadline);
+        let until = respond_by(deadline);
         let (topic, index) = self.voters.create(&name, options, false, until).await?;
         self.topics.remember(&name, &topic, index);
         self.voters.await_visible(&name, index, until).await?;
@@ -79,11 +79,12 @@ impl Server {
         name: String,
         deadline: Instant,
     ) -> Result<GetTopicResponse, Status> {
-        let _inside = self.admission.enter()?;
-        let (name, until) = (validate::topic(name)?, answer_by(deadline));
+        let _call = self.admission.enter()?;
+        let (name, until) = (validate::topic(name)?, respond_by(deadline));
         let found = self.voters.find_anywhere(&name, until).await?;
         let (topic, next_id) = found.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
-        let (watermark, earliest) = ends(&self.host, TopicId(topic.topic_id), next_id, until).await?;
+        let (watermark, earliest) =
+            readable_range(&self.host, TopicId(topic.topic_id), next_id, until).await?;
         Ok(GetTopicResponse { topic: Some(topic), watermark, earliest })
     }
 
@@ -93,10 +94,10 @@ impl Server {
         request: UpdateTopicRequest,
         deadline: Instant,
     ) -> Result<UpdateTopicResponse, Status> {
-        let _inside = self.admission.enter()?;
+        let _call = self.admission.enter()?;
         let name = validate::topic(request.topic)?;
         let mask = request.update_mask.map(|mask| mask.paths).unwrap_or_default();
-        let (options, until) = (request.options.unwrap_or_default(), answer_by(deadline));
+        let (options, until) = (request.options.unwrap_or_default(), respond_by(deadline));
         let (topic, index, expired_below) = self.voters.update(&name, options, mask, until).await?;
         self.topics.remember(&name, &topic, index);
         self.voters.await_visible(&name, index, until).await?;
@@ -110,14 +111,19 @@ impl Server {
         name: String,
         deadline: Instant,
     ) -> Result<DeleteTopicResponse, Status> {
-        let _inside = self.admission.enter()?;
-        let (name, until) = (validate::topic(name)?, answer_by(deadline));
+        let _call = self.admission.enter()?;
+        let (name, until) = (validate::topic(name)?, respond_by(deadline));
         Ok(DeleteTopicResponse { deleted: self.voters.delete(&name, until).await? })
     }
 }
 
 /// Returns the topic's watermark and earliest retained ID, as reported by the nearest replica that responds.
-async fn ends(host: &Host, topic: TopicId, next_id: u64, until: Instant) -> Result<(u64, u64), Status> {
+async fn readable_range(
+    host: &NodeContext,
+    topic: TopicId,
+    next_id: u64,
+    until: Instant,
+) -> Result<(u64, u64), Status> {
     let map = host.map();
     let mut stores = replicas(&map, topic.bucket());
     stores.sort_by_key(|store| map.round_trip(&host.identity.datacenter, &store.datacenter));
@@ -130,15 +136,15 @@ async fn ends(host: &Host, topic: TopicId, next_id: u64, until: Instant) -> Resu
         max_bytes: 1,
     };
     for store in stores {
-        let trip = map.round_trip(&host.identity.datacenter, &store.datacenter);
-        let options = trace::until(until.min(Instant::now() + WATERMARK_ANSWER_MAX + trip));
-        let peer = Peer::new(store.address.as_str(), Class::Calls);
+        let round_trip = map.round_trip(&host.identity.datacenter, &store.datacenter);
+        let options = trace::call_options(until.min(Instant::now() + WATERMARK_TIMEOUT + round_trip));
+        let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
         match host.network.call(&peer, store_service::READ, &request, options).await {
-            Ok(answer) => return Ok((answer.watermark, answer.earliest)),
-            Err(why) if error::try_elsewhere(&why) => {}
+            Ok(response) => return Ok((response.watermark, response.earliest)),
+            Err(status) if error::is_retryable_elsewhere(&status) => {}
             // The replica does not have the topic yet, so there is nothing to read.
-            Err(why) if why.code() == Code::NotFound => return Ok((0, 1)),
-            Err(why) => return Err(why),
+            Err(status) if status.code() == Code::NotFound => return Ok((0, 1)),
+            Err(status) => return Err(status),
         }
     }
     Err(unavailable(reason::UNREACHABLE, format!("no store of topic {topic} can be reached")))
@@ -150,22 +156,22 @@ async fn ends(host: &Host, topic: TopicId, next_id: u64, until: Instant) -> Resu
 /// topics right after it.
 fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse {
     let as_of = parts.iter().filter_map(|part| part.as_of).min_by_key(|at| (at.seconds, at.nanos));
-    let known_until = parts.iter().filter(|part| part.more).filter_map(|part| part.topics.last());
-    let known_until = known_until.map(|topic| topic.name.clone()).min();
+    let complete_until = parts.iter().filter(|part| part.more).filter_map(|part| part.topics.last());
+    let complete_until = complete_until.map(|topic| topic.name.clone()).min();
     let mut topics: Vec<Topic> = parts.into_iter().flat_map(|part| part.topics).collect();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
-    let before = topics.len();
-    if let Some(last) = &known_until {
+    let total = topics.len();
+    if let Some(last) = &complete_until {
         topics.retain(|topic| topic.name <= *last);
     }
     let mut bytes = 0;
-    let within = topics.iter().take(size).take_while(|topic| {
+    let fitting = topics.iter().take(size).take_while(|topic| {
         bytes += topic.encoded_len();
         bytes <= PAGE_BYTES_MAX
     });
     // Always return at least one topic, because an empty page would end the listing.
-    topics.truncate(within.count().max(1));
-    let more = known_until.is_some() || topics.len() < before;
+    topics.truncate(fitting.count().max(1));
+    let more = complete_until.is_some() || topics.len() < total;
     let next_page_token = topics.last().filter(|_| more).map(|last| format!("{TOKEN_VERSION}{}", last.name));
     ListTopicsResponse {
         topics,
@@ -175,7 +181,7 @@ fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse
 }
 
 /// Decodes a page token into the name after which the page begins. An empty token selects the first page.
-fn after(token: &str) -> Result<String, Status> {
+fn parse_page_token(token: &str) -> Result<String, Status> {
     if token.is_empty() {
         return Ok(String::new());
     }
@@ -199,24 +205,24 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_merged_by_name_and_as_of_is_the_oldest() {
+    fn merge_sorts_names_and_keeps_oldest_as_of() {
         let page = merge(vec![part(&["b", "d"], false, 7), part(&["B", "c"], false, 5)], 10);
         assert_eq!(names(&page), ["B", "b", "c", "d"]);
         assert_eq!((page.next_page_token.as_str(), page.as_of.expect("a time").seconds), ("", 5));
     }
 
     #[test]
-    fn a_page_ends_where_a_group_has_not_said_more() {
+    fn page_ends_at_truncated_group() {
         let page =
             merge(vec![part(&["a", "b"], true, 1), part(&["c", "d"], true, 1), part(&[], false, 1)], 3);
         assert_eq!(names(&page), ["a", "b"], "group one may have names between b and c");
-        assert_eq!(after(&page.next_page_token).expect("a token"), "b");
-        let cut = merge(vec![part(&["a", "b", "c"], false, 1)], 2);
-        assert_eq!((names(&cut), cut.next_page_token.as_str()), (vec!["a", "b"], "1b"));
+        assert_eq!(parse_page_token(&page.next_page_token).expect("a token"), "b");
+        let truncated = merge(vec![part(&["a", "b", "c"], false, 1)], 2);
+        assert_eq!((names(&truncated), truncated.next_page_token.as_str()), (vec!["a", "b"], "1b"));
     }
 
     #[test]
-    fn a_page_ends_where_its_bytes_do() {
+    fn page_respects_byte_limit() {
         let large = |name: &str| {
             let labels = [("l".to_owned(), "x".repeat(16 << 10))].into();
             let options = Some(TopicOptions { labels, ..TopicOptions::default() });
@@ -233,8 +239,12 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_token_is_refused() {
-        assert!(after("2orders").is_err() && after("1").is_err() && after("1a/b").is_err());
-        assert_eq!(after("").expect("none"), "");
+    fn invalid_page_token_is_rejected() {
+        assert!(
+            parse_page_token("2orders").is_err()
+                && parse_page_token("1").is_err()
+                && parse_page_token("1a/b").is_err()
+        );
+        assert_eq!(parse_page_token("").expect("none"), "");
     }
 }

@@ -15,7 +15,7 @@ pub(crate) fn draining() -> Status {
 }
 
 /// Admission control rejected the request. `what` describes the exhausted resource.
-pub(crate) fn too_much_under_way(what: &str) -> Status {
+pub(crate) fn too_many_in_flight(what: &str) -> Status {
     status::overloaded(format!("too many {what} are in flight at this push server"), RETRY_AFTER)
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn no_coordinator(bucket: impl std::fmt::Display) -> Status {
 }
 
 /// The connection to the coordinator was lost before the record was sent.
-pub(crate) fn not_handed_over() -> Status {
+pub(crate) fn not_sent() -> Status {
     let message = "the connection to the coordinator was lost before the message was sent to it";
     status::not_stored(&status::unavailable(reason::UNREACHABLE, message))
 }
@@ -38,13 +38,13 @@ pub(crate) fn coordinator_lost() -> Status {
 }
 
 /// The deadline passed before the message reached its ack level.
-pub(crate) fn level_not_reached(wanted: &str, reached: &str) -> Status {
-    let message = format!("{wanted} was not reached before the deadline, {reached}");
+pub(crate) fn level_not_reached(requested: &str, reached: &str) -> Status {
+    let message = format!("{requested} was not reached before the deadline, {reached}");
     status::unavailable(reason::LEVEL_NOT_REACHED, message)
 }
 
 /// The deadline passed before anything was sent to a store.
-pub(crate) fn no_time_left(what: &str) -> Status {
+pub(crate) fn timed_out_before_send(what: &str) -> Status {
     let message = format!("{what} did not finish before the deadline");
     status::not_stored(&status::unavailable(reason::LEVEL_NOT_REACHED, message))
 }
@@ -71,7 +71,7 @@ pub(crate) fn stream_drained(taken: u64) -> Status {
 }
 
 /// The result of a single message that was not sent because its stream's order can no longer be guaranteed.
-pub(crate) fn refused_in_order() -> Status {
+pub(crate) fn rejected_to_keep_order() -> Status {
     let message = "the stream's order can no longer be kept; open a new stream";
     status::not_stored(&status::unavailable(reason::ORDER_NOT_KEPT, message))
 }
@@ -106,7 +106,7 @@ pub(crate) fn before_storing(error: &Status) -> Status {
 }
 
 /// Returns whether a request that failed with `error` may succeed on another node.
-pub(crate) fn try_elsewhere(error: &Status) -> bool {
+pub(crate) fn is_retryable_elsewhere(error: &Status) -> bool {
     let code = error.code();
     let stale =
         code == Code::FailedPrecondition && status::reason_of(error).as_deref() == Some(reason::STALE);
@@ -122,12 +122,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_kept_a_push_from_being_stored_is_certain_whatever_its_code_was() {
+    fn before_storing_marks_any_code() {
         for error in [Status::deadline_exceeded("late"), Status::internal("bug"), Status::unavailable("gone")]
         {
-            let certain = before_storing(&error);
-            assert!(status::is_not_stored(&certain), "{certain:?}");
-            assert_eq!(certain.code(), Code::Unavailable);
+            let marked = before_storing(&error);
+            assert!(status::is_not_stored(&marked), "{marked:?}");
+            assert_eq!(marked.code(), Code::Unavailable);
         }
         let limit = before_storing(&Status::resource_exhausted("too many topics"));
         assert_eq!(limit.code(), Code::ResourceExhausted);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_coordinator_is_never_certain() {
+    fn uncertain_errors_are_not_marked() {
         assert!(!status::is_not_stored(&coordinator_lost()));
         assert!(!status::is_not_stored(&topic_deleted()));
         assert!(!status::is_not_stored(&order_not_kept(3)));

@@ -15,79 +15,87 @@ use trunkline_wire::Status;
 use trunkline_wire::internal::Barrier;
 use trunkline_wire::v1::AckLevel;
 
-use crate::admission::Room;
+use crate::admission::Permit;
 use crate::coordinator::Coordinator;
 use crate::error;
-use crate::handle::{Encoded, Server};
-use crate::link::Batch;
-use crate::progress::{Outcome, Writer};
+use crate::handle::{EncodedRecord, Server};
+use crate::link::AppendBatch;
+use crate::progress::{AppendOutcome, AppendStreamId};
 use crate::push::OUTCOMES_MAX;
 
-type Of = (TopicId, ProducerId);
+type ProducerKey = (TopicId, ProducerId);
 
 /// The producers whose last large message may not have an ID yet.
 #[derive(Debug, Default)]
-pub(crate) struct Lanes(Mutex<Known>);
+pub(crate) struct LargeProducers(Mutex<ProducerTable>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct ProducerTable {
     /// For each producer, the coordinator and the serial number of its last large message.
-    producers: BTreeMap<Of, (Writer, u64)>,
+    producers: BTreeMap<ProducerKey, (AppendStreamId, u64)>,
     /// The last serial number that was assigned.
-    count: u64,
+    serial: u64,
 }
 
-impl Lanes {
-    fn with<T>(&self, what: impl FnOnce(&mut Known) -> T) -> T {
-        what(&mut self.0.lock().expect("the lock is not poisoned"))
+impl LargeProducers {
+    fn with<T>(&self, f: impl FnOnce(&mut ProducerTable) -> T) -> T {
+        f(&mut self.0.lock().expect("the lock is not poisoned"))
     }
 
     /// Records that a producer sends a large message. If the table is over its limit, returns the oldest
     /// entry, which the caller must settle.
-    fn went_large(&self, of: Of, writer: Writer) -> Option<(Of, (Writer, u64))> {
-        self.with(|known| {
-            known.count += 1;
-            known.producers.insert(of, (writer, known.count));
-            let is_full = known.producers.len() > LARGE_PRODUCERS_MAX;
-            let oldest = known.producers.iter().min_by_key(|(_, (_, count))| *count).filter(|_| is_full);
-            oldest.map(|(&of, &sent)| (of, sent))
+    fn record_large(
+        &self,
+        key: ProducerKey,
+        writer: AppendStreamId,
+    ) -> Option<(ProducerKey, (AppendStreamId, u64))> {
+        self.with(|table| {
+            table.serial += 1;
+            table.producers.insert(key, (writer, table.serial));
+            let is_full = table.producers.len() > LARGE_PRODUCERS_MAX;
+            let oldest = table.producers.iter().min_by_key(|(_, (_, serial))| *serial).filter(|_| is_full);
+            oldest.map(|(&key, &sent)| (key, sent))
         })
     }
 
     /// Returns the entry of the first producer in `records` whose large message may not have an ID yet.
-    fn before(&self, topic: TopicId, records: &[Encoded]) -> Option<(Of, (Writer, u64))> {
-        self.with(|known| {
-            if known.producers.is_empty() {
+    fn find_pending(
+        &self,
+        topic: TopicId,
+        records: &[EncodedRecord],
+    ) -> Option<(ProducerKey, (AppendStreamId, u64))> {
+        self.with(|table| {
+            if table.producers.is_empty() {
                 return None;
             }
-            let producers = records.iter().filter_map(|record| record.produced);
-            let mut sent = producers.filter_map(|produced| {
-                let of = (topic, produced.producer);
-                known.producers.get(&of).map(|&sent| (of, sent))
+            let producers = records.iter().filter_map(|record| record.producer_seq);
+            let mut sent = producers.filter_map(|producer_seq| {
+                let key = (topic, producer_seq.producer);
+                table.producers.get(&key).map(|&sent| (key, sent))
             });
             sent.next()
         })
     }
 
     /// Removes a producer's entry, unless the producer has sent another large message since `serial`.
-    fn settled(&self, of: Of, count: u64) {
-        self.with(|known| {
-            if known.producers.get(&of).is_some_and(|(_, last)| *last == count) {
-                known.producers.remove(&of);
+    fn remove(&self, key: ProducerKey, serial: u64) {
+        self.with(|table| {
+            if table.producers.get(&key).is_some_and(|(_, last)| *last == serial) {
+                table.producers.remove(&key);
             }
         });
     }
 }
 
 /// Returns a barrier that covers every record accepted into `lane` of `bucket`.
-pub(crate) fn all_of(bucket: Bucket, lane: Lane) -> Barrier {
+pub(crate) fn lane_barrier(bucket: Bucket, lane: Lane) -> Barrier {
     Barrier { bucket: bucket.0.into(), lane: lane.0.into(), ..Barrier::default() }
 }
 
 /// Returns a barrier that covers one producer's records in `lane`.
-fn of_producer((topic, producer): Of, lane: Lane) -> Barrier {
+fn producer_barrier((topic, producer): ProducerKey, lane: Lane) -> Barrier {
     let (topic_id, producer_id) = (topic.0, producer.0.to_vec().into());
-    Barrier { topic_id, producer_id, ..all_of(topic.bucket(), lane) }
+    Barrier { topic_id, producer_id, ..lane_barrier(topic.bucket(), lane) }
 }
 
 impl Server {
@@ -95,27 +103,27 @@ impl Server {
     ///
     /// # Errors
     /// Fails if a barrier fails or times out. None of `records` was stored.
-    pub(crate) async fn in_lane(
+    pub(crate) async fn await_lane_switch(
         &self,
         lane: Lane,
-        to: &Coordinator,
+        coordinator: &Coordinator,
         topic: TopicId,
-        records: &[Encoded],
-        room: &Arc<Room>,
-        until: Instant,
+        records: &[EncodedRecord],
+        permit: &Arc<Permit>,
+        deadline: Instant,
     ) -> Result<(), Status> {
         if lane == Lane::SMALL {
-            while let Some((of, sent)) = self.lanes.before(topic, records) {
-                self.settle(to, of, sent, room, until).await?;
+            while let Some((key, sent)) = self.lanes.find_pending(topic, records) {
+                self.settle(coordinator, key, sent, permit, deadline).await?;
             }
             return Ok(());
         }
-        for produced in records.iter().filter_map(|record| record.produced) {
-            let of = (topic, produced.producer);
-            self.ordered(to, of_producer(of, Lane::SMALL), room, until).await?;
-            if let Some((oldest, sent)) = self.lanes.went_large(of, to.writer) {
-                let to = self.coordinators.of(oldest.0.bucket(), until).await?;
-                self.settle(&to, oldest, sent, room, until).await?;
+        for producer_seq in records.iter().filter_map(|record| record.producer_seq) {
+            let key = (topic, producer_seq.producer);
+            self.await_barrier(coordinator, producer_barrier(key, Lane::SMALL), permit, deadline).await?;
+            if let Some((oldest, sent)) = self.lanes.record_large(key, coordinator.writer) {
+                let coordinator = self.coordinators.for_bucket(oldest.0.bucket(), deadline).await?;
+                self.settle(&coordinator, oldest, sent, permit, deadline).await?;
             }
         }
         Ok(())
@@ -125,16 +133,16 @@ impl Server {
     /// coordinator has changed, because order is not guaranteed across coordinators.
     async fn settle(
         &self,
-        to: &Coordinator,
-        of: Of,
-        (writer, count): (Writer, u64),
-        room: &Arc<Room>,
-        until: Instant,
+        coordinator: &Coordinator,
+        key: ProducerKey,
+        (writer, serial): (AppendStreamId, u64),
+        permit: &Arc<Permit>,
+        deadline: Instant,
     ) -> Result<(), Status> {
-        if (writer.node, writer.boot) == (to.writer.node, to.writer.boot) {
-            self.ordered(to, of_producer(of, Lane::LARGE), room, until).await?;
+        if (writer.node, writer.incarnation) == (coordinator.writer.node, coordinator.writer.incarnation) {
+            self.await_barrier(coordinator, producer_barrier(key, Lane::LARGE), permit, deadline).await?;
         }
-        self.lanes.settled(of, count);
+        self.lanes.remove(key, serial);
         Ok(())
     }
 
@@ -143,38 +151,38 @@ impl Server {
     /// # Errors
     /// Fails if the coordinator rejects the barrier, is lost, or does not respond in time. The error is
     /// marked "not stored", because the records behind the barrier were not sent.
-    pub(crate) async fn ordered(
+    pub(crate) async fn await_barrier(
         &self,
-        to: &Coordinator,
+        coordinator: &Coordinator,
         barrier: Barrier,
-        room: &Arc<Room>,
-        until: Instant,
+        permit: &Arc<Permit>,
+        deadline: Instant,
     ) -> Result<(), Status> {
-        let (reply, mut told) = mpsc::channel(OUTCOMES_MAX);
-        let batch = Batch {
+        let (reply, mut updates) = mpsc::channel(OUTCOMES_MAX);
+        let batch = AppendBatch {
             records: Vec::new(),
             barrier: Some(barrier),
             level: AckLevel::Ordered,
-            until,
+            deadline,
             reply,
-            room: room.clone(),
-            writer: to.writer,
+            permit: permit.clone(),
+            writer: coordinator.writer,
             span: None,
         };
-        let asking = async {
-            to.link.append(batch).await;
+        let waiting = async {
+            coordinator.link.append(batch).await;
             loop {
-                match told.recv().await.map(|told| told.outcome) {
-                    Some(Outcome::Ordered(_) | Outcome::Duplicate(_)) => return Ok(()),
-                    Some(Outcome::Refused(why) | Outcome::Failed(why)) => {
-                        return Err(error::before_storing(&why));
+                match updates.recv().await.map(|update| update.outcome) {
+                    Some(AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_)) => return Ok(()),
+                    Some(AppendOutcome::Rejected(status) | AppendOutcome::Failed(status)) => {
+                        return Err(error::before_storing(&status));
                     }
-                    Some(Outcome::Lost) | None => return Err(error::refused_in_order()),
+                    Some(AppendOutcome::Lost) | None => return Err(error::rejected_to_keep_order()),
                     Some(_) => {}
                 }
             }
         };
-        let asked = timeout_at(until, asking).await;
-        asked.unwrap_or_else(|_| Err(error::no_time_left("ordering the earlier messages")))
+        let result = timeout_at(deadline, waiting).await;
+        result.unwrap_or_else(|_| Err(error::timed_out_before_send("ordering the earlier messages")))
     }
 }

@@ -44,7 +44,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use thiserror::Error;
-use trunkline_ports::{Host, Router};
+use trunkline_ports::{NodeContext, Router};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -69,7 +69,7 @@ pub enum StartError {
 /// Returns [`StartError::Options`] if `options` is invalid. No task has been started in that case.
 #[allow(clippy::unused_async, reason = "all services share this signature")]
 pub async fn start(
-    host: Host,
+    host: NodeContext,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
@@ -78,20 +78,20 @@ pub async fn start(
     let admission = Admission::new(&options, shutdown);
     let coordinators = Coordinators::start(&host);
     let server = Server::new(host, admission, coordinators, Metrics::new(metrics), options);
-    let (ready, figures, drained) = (server.clone(), server.metrics.clone(), server.admission.clone());
+    let (ready, stats, drained) = (server.clone(), server.metrics.clone(), server.admission.clone());
     Ok(Service {
         internal: Router::new(),
         public: grpc::router(&server),
         status: Arc::new(move || GetStatusResponse {
-            figures: figures
-                .figures()
+            figures: stats
+                .stats()
                 .into_iter()
                 .map(|(name, value)| (name.to_owned(), as_f64(value)))
                 .collect(),
             ..GetStatusResponse::default()
         }),
-        ready: Arc::new(move || !ready.admission.is_draining() && ready.coordinators.any()),
-        drained: Box::pin(async move { drained.left().await }),
+        ready: Arc::new(move || !ready.admission.is_draining() && ready.coordinators.any_reachable()),
+        drained: Box::pin(async move { drained.wait_for_calls().await }),
     })
 }
 

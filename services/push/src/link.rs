@@ -15,66 +15,66 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{Class, Host, Peer, Span};
-use trunkline_types::{Boot, Node, NodeId, Produced, TopicId};
+use trunkline_ports::{NodeContext, Peer, Span, TrafficClass};
+use trunkline_types::{Incarnation, Node, NodeId, ProducerSeq, TopicId};
 use trunkline_wire::internal::Barrier;
 use trunkline_wire::v1::AckLevel;
 
-use crate::admission::Room;
+use crate::admission::Permit;
 use crate::error;
-use crate::progress::{Outcome, Writer};
-use session::Session;
+use crate::progress::{AppendOutcome, AppendStreamId};
+use session::LinkTask;
 
 /// Maximum number of batches queued for a link's task. Admission control bounds their bytes.
 const BATCHES_QUEUED_MAX: usize = 1_024;
 
 /// A record to be appended.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingRecord {
     /// A number chosen by the caller, which is returned in each [`AppendUpdate`].
     pub(crate) index: u64,
     pub(crate) topic: TopicId,
     pub(crate) checksum: u64,
     pub(crate) body: Bytes,
-    pub(crate) produced: Option<Produced>,
+    pub(crate) producer_seq: Option<ProducerSeq>,
     /// The ID of the upload that carried the payload, or 0 if the payload is inline.
     pub(crate) upload: u64,
 }
 
 /// An outcome of the record with the caller's `index`.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct AppendUpdate {
     pub(crate) index: u64,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: AppendOutcome,
 }
 
 /// Records that one caller appends together, in order.
 #[derive(Debug)]
-pub(crate) struct Batch {
-    pub(crate) records: Vec<Outgoing>,
+pub(crate) struct AppendBatch {
+    pub(crate) records: Vec<OutgoingRecord>,
     /// Set instead of `records`. The caller receives `Ordered` with index 0 once the records covered by the
     /// barrier are ordered.
     pub(crate) barrier: Option<Barrier>,
     pub(crate) level: AckLevel,
     /// The time after which the caller no longer waits for outcomes.
-    pub(crate) until: Instant,
+    pub(crate) deadline: Instant,
     /// Must have capacity for every outcome of every record in flight, because the link never waits to send
     /// one.
-    pub(crate) reply: mpsc::Sender<Told>,
+    pub(crate) reply: mpsc::Sender<AppendUpdate>,
     /// Held until the last record of the batch has completed.
-    pub(crate) room: Arc<Room>,
+    pub(crate) permit: Arc<Permit>,
     /// The stream that must carry the batch. If it has been replaced, the batch is rejected as "not stored".
-    pub(crate) writer: Writer,
+    pub(crate) writer: AppendStreamId,
     /// The batch's span, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }
 
-impl Batch {
+impl AppendBatch {
     /// Rejects every record of the batch as not sent.
-    fn refuse(&self) {
+    fn reject(&self) {
         for index in self.records.iter().map(|record| record.index).chain(self.barrier.iter().map(|_| 0)) {
-            let outcome = Outcome::Refused(error::not_handed_over());
-            let _ = self.reply.try_send(Told { index, outcome });
+            let outcome = AppendOutcome::Rejected(error::not_sent());
+            let _ = self.reply.try_send(AppendUpdate { index, outcome });
         }
     }
 }
@@ -83,11 +83,11 @@ impl Batch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkState {
     /// The first connection attempt has not finished.
-    Untried,
+    Connecting,
     /// The stream is open. Holds the store's incarnation and the stream's number within this link.
-    Open(Boot, u64),
+    Open(Incarnation, u64),
     /// The stream is open, but the store is shutting down and rejects new records.
-    Refusing,
+    Draining,
     /// The store is unreachable, and the link is reconnecting.
     Down,
 }
@@ -97,17 +97,17 @@ pub(crate) enum LinkState {
 pub(crate) struct Link {
     pub(crate) node: NodeId,
     pub(crate) address: String,
-    batches: mpsc::Sender<Batch>,
+    batches: mpsc::Sender<AppendBatch>,
     state: watch::Receiver<LinkState>,
     _task: TaskGuard,
 }
 
 impl Link {
-    pub(crate) fn start(host: &Host, store: &Node) -> Self {
+    pub(crate) fn start(host: &NodeContext, store: &Node) -> Self {
         let (batches, queue) = mpsc::channel(BATCHES_QUEUED_MAX);
-        let (told, state) = watch::channel(LinkState::Untried);
-        let peer = Peer::new(store.address.as_str(), Class::Records);
-        let session = Session::new(host.clone(), peer, store.id, queue, told);
+        let (state_tx, state) = watch::channel(LinkState::Connecting);
+        let peer = Peer::new(store.address.as_str(), TrafficClass::Records);
+        let session = LinkTask::new(host.clone(), peer, store.id, queue, state_tx);
         let task = host.process.spawn("append", session.run());
         Self { node: store.id, address: store.address.clone(), batches, state, _task: task.abort_on_drop() }
     }
@@ -122,17 +122,19 @@ impl Link {
     }
 
     /// Returns the identity of the open stream, or `None` if the store is unreachable or draining.
-    pub(crate) fn writer(&self) -> Option<Writer> {
+    pub(crate) fn writer(&self) -> Option<AppendStreamId> {
         match self.state() {
-            LinkState::Open(boot, stream) => Some(Writer { node: self.node, boot, stream }),
-            LinkState::Untried | LinkState::Refusing | LinkState::Down => None,
+            LinkState::Open(incarnation, stream) => {
+                Some(AppendStreamId { node: self.node, incarnation, stream })
+            }
+            LinkState::Connecting | LinkState::Draining | LinkState::Down => None,
         }
     }
 
     /// Queues a batch. Every record gets an outcome through `reply`, unless the deadline passes first.
-    pub(crate) async fn append(&self, batch: Batch) {
-        if let Err(refused) = self.batches.send(batch).await {
-            refused.0.refuse();
+    pub(crate) async fn append(&self, batch: AppendBatch) {
+        if let Err(unsent) = self.batches.send(batch).await {
+            unsent.0.reject();
         }
     }
 }

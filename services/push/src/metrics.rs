@@ -19,29 +19,29 @@ use crate::progress;
 const BUCKETS: [f64; 14] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.5, 10.0, 60.0];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Push {
+struct PushLabels {
     level: &'static str,
     outcome: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Level {
+struct LevelLabels {
     level: &'static str,
 }
 
 /// Handles to the push server's metrics. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    messages: Family<Push, Counter>,
-    seconds: Family<Level, Histogram>,
+    messages: Family<PushLabels, Counter>,
+    seconds: Family<LevelLabels, Histogram>,
     bytes: Counter,
     streams: Gauge,
-    figures: Arc<Figures>,
+    stats: Arc<Stats>,
 }
 
 /// Totals over all labels, for `trunkline status`.
 #[derive(Debug, Default)]
-struct Figures {
+struct Stats {
     messages: AtomicU64,
     failed: AtomicU64,
 }
@@ -53,7 +53,7 @@ impl Metrics {
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
             bytes: Counter::default(),
             streams: Gauge::default(),
-            figures: Arc::default(),
+            stats: Arc::default(),
         };
         registry.register(
             "push_messages",
@@ -75,47 +75,47 @@ impl Metrics {
     }
 
     /// Records the result of one message that arrived at `since`.
-    pub(crate) fn answered(&self, level: AckLevel, result: &PushResult, since: Instant) {
+    pub(crate) fn record_result(&self, level: AckLevel, result: &PushResult, since: Instant) {
         let outcome = outcome(result);
-        self.messages.get_or_create(&Push { level: progress::name(level), outcome }).inc();
+        self.messages.get_or_create(&PushLabels { level: progress::level_name(level), outcome }).inc();
         self.count(outcome == "ok", 1);
         if outcome == "ok" {
-            let level = Level { level: progress::name(level) };
+            let level = LevelLabels { level: progress::level_name(level) };
             self.seconds.get_or_create(&level).observe(since.elapsed().as_secs_f64());
         }
     }
 
     /// Counts messages that were rejected before they were sent to a store.
-    pub(crate) fn refused(&self, level: AckLevel, messages: usize) {
-        let label = Push { level: progress::name(level), outcome: "not_stored" };
+    pub(crate) fn record_rejected(&self, level: AckLevel, messages: usize) {
+        let label = PushLabels { level: progress::level_name(level), outcome: "not_stored" };
         self.messages.get_or_create(&label).inc_by(messages as u64);
         self.count(false, messages as u64);
     }
 
     /// Counts the bytes of admitted messages.
-    pub(crate) fn took(&self, bytes: usize) {
+    pub(crate) fn record_bytes(&self, bytes: usize) {
         self.bytes.inc_by(bytes as u64);
     }
 
     /// Counts an open PushStream until the returned guard is dropped.
-    pub(crate) fn stream(&self) -> OpenStream {
+    pub(crate) fn track_stream(&self) -> OpenStream {
         self.streams.inc();
         OpenStream(self.streams.clone())
     }
 
     /// Returns the totals for `trunkline status`, by metric name.
-    pub(crate) fn figures(&self) -> [(&'static str, u64); 3] {
-        let load = |figure: &AtomicU64| figure.load(std::sync::atomic::Ordering::Relaxed);
+    pub(crate) fn stats(&self) -> [(&'static str, u64); 3] {
+        let load = |counter: &AtomicU64| counter.load(std::sync::atomic::Ordering::Relaxed);
         [
-            ("push_messages", load(&self.figures.messages)),
-            ("push_messages_failed", load(&self.figures.failed)),
+            ("push_messages", load(&self.stats.messages)),
+            ("push_messages_failed", load(&self.stats.failed)),
             ("push_bytes", self.bytes.get()),
         ]
     }
 
     fn count(&self, ok: bool, messages: u64) {
-        let figure = if ok { &self.figures.messages } else { &self.figures.failed };
-        figure.fetch_add(messages, std::sync::atomic::Ordering::Relaxed);
+        let counter = if ok { &self.stats.messages } else { &self.stats.failed };
+        counter.fetch_add(messages, std::sync::atomic::Ordering::Relaxed);
     }
 }
 

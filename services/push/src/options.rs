@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_valid_and_nonsense_is_refused_in_the_words_of_the_file() {
+    fn validation_errors_name_the_key() {
         assert_eq!(Options::default().validate(), Ok(()));
         let small = Options { inflight_bytes_max: ByteSize(1), ..Options::default() };
         assert_eq!(small.validate(), Err("inflight-bytes-max: 1 is not between 4MiB and 4GiB".to_owned()));

@@ -4,7 +4,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use trunkline_runtime::answer_by;
+use trunkline_runtime::respond_by;
 use trunkline_types::{Lane, NodeId, TopicName};
 use trunkline_wire::status::{from_message, is_not_stored, reason, reason_of};
 use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushResponse, PushResult};
@@ -12,10 +12,10 @@ use trunkline_wire::{Code, Status};
 
 use crate::coordinator::Coordinator;
 use crate::error;
-use crate::handle::{Encoded, Server};
-use crate::link::{Batch, Outgoing, Told};
-use crate::progress::{self, Outcome, Progress, Step};
-use crate::topics::Topic;
+use crate::handle::{EncodedRecord, Server};
+use crate::link::{AppendBatch, AppendUpdate, OutgoingRecord};
+use crate::progress::{self, AppendOutcome, MessageProgress, Step};
+use crate::topics::TopicInfo;
 use crate::trace;
 use crate::validate;
 
@@ -25,70 +25,73 @@ const ATTEMPTS_MAX: usize = 3;
 pub(crate) const OUTCOMES_MAX: usize = 4;
 
 /// The validated and encoded records of one append attempt.
-struct Pushed<'a> {
-    topic: Topic,
+struct AppendAttempt<'a> {
+    topic: TopicInfo,
     level: AckLevel,
-    records: &'a [Encoded],
-    room: std::sync::Arc<crate::admission::Room>,
-    until: Instant,
+    records: &'a [EncodedRecord],
+    permit: std::sync::Arc<crate::admission::Permit>,
+    deadline: Instant,
 }
 
 impl Server {
     /// Returns one result per message. The call as a whole fails only if it is certain that no message was
     /// stored.
     pub(crate) async fn push(&self, request: PushRequest, deadline: Instant) -> Result<PushResponse, Status> {
-        let _inside = self.admission.enter()?;
+        let _call = self.admission.enter()?;
         let since = Instant::now();
         let count = request.messages.len();
-        let asked = request.ack_level();
-        let answer = self.push_messages(request, answer_by(deadline)).await;
-        match &answer {
-            Ok((level, results)) => results.iter().for_each(|one| self.metrics.answered(*level, one, since)),
-            Err(_) => self.metrics.refused(asked, count),
+        let requested_level = request.ack_level();
+        let outcome = self.push_messages(request, respond_by(deadline)).await;
+        match &outcome {
+            Ok((level, results)) => {
+                results.iter().for_each(|result| self.metrics.record_result(*level, result, since))
+            }
+            Err(_) => self.metrics.record_rejected(requested_level, count),
         }
-        answer.map(|(_, results)| PushResponse { results })
+        outcome.map(|(_, results)| PushResponse { results })
     }
 
     async fn push_messages(
         &self,
         request: PushRequest,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(AckLevel, Vec<PushResult>), Status> {
         let name = validate::topic(request.topic)?;
         let level = validate::ack_level("ack_level", request.ack_level)?;
         validate::messages(&request.messages)?;
         let bytes = request.messages.iter().map(validate::size).sum();
-        let topic = self.topics.find_or_create(&name, until).await?;
+        let topic = self.topics.find_or_create(&name, deadline).await?;
         let level = if level == AckLevel::Unspecified { topic.default_level } else { level };
-        let room = self.admission.take(topic.id, level, &request.messages)?;
-        self.metrics.took(bytes);
+        let permit = self.admission.try_acquire(topic.id, level, &request.messages)?;
+        self.metrics.record_bytes(bytes);
         let largest = largest(&request.messages);
         let now = self.host.process.wall_clock_ms();
         let records: Vec<_> = request.messages.into_iter().map(|message| self.encode(message, now)).collect();
         let mut attempts = Attempts { level, done: Vec::new(), failed: Vec::new() };
-        let (mut known, mut instead) = (Some(topic), None);
+        let (mut cached_topic, mut fallback) = (Some(topic), None);
         for attempt in 1.. {
-            let open = &records[attempts.done.len()..];
+            let remaining = &records[attempts.done.len()..];
             let (topic, coordinator) =
-                match self.route(&name, known.take(), &largest, instead.take(), until).await {
+                match self.route(&name, cached_topic.take(), &largest, fallback.take(), deadline).await {
                     Ok(route) => route,
-                    Err(why) => return attempts.end(&why),
+                    Err(cause) => return attempts.finish(&cause),
                 };
             // Earlier large messages of the same producers must be ordered first.
-            let in_lane = self.in_lane(Lane::SMALL, &coordinator, topic.id, open, &room, until);
-            if let Err(why) = in_lane.await {
-                return attempts.end(&why);
+            let lane_switch =
+                self.await_lane_switch(Lane::SMALL, &coordinator, topic.id, remaining, &permit, deadline);
+            if let Err(cause) = lane_switch.await {
+                return attempts.finish(&cause);
             }
-            let room = room.clone();
-            let pushed = Pushed { topic, level: attempts.level, records: open, room, until };
-            let results = self.bring(&coordinator, pushed).await;
-            let why = attempts.take(results, open);
+            let permit = permit.clone();
+            let pushed = AppendAttempt { topic, level: attempts.level, records: remaining, permit, deadline };
+            let results = self.append_and_wait(&coordinator, pushed).await;
+            let cause = attempts.record(results, remaining);
             let node = coordinator.link.node;
-            match why {
-                Some(why)
+            match cause {
+                Some(cause)
                     if attempt < ATTEMPTS_MAX
-                        && self.worth_another(&name, topic, &why, node, &mut instead) => {}
-                Some(why) => return attempts.end(&why),
+                        && self.prepare_retry(&name, topic, &cause, node, &mut fallback) => {}
+                Some(cause) => return attempts.finish(&cause),
                 None => break,
             }
         }
@@ -100,88 +103,104 @@ impl Server {
     async fn route(
         &self,
         name: &TopicName,
-        known: Option<Topic>,
+        cached_topic: Option<TopicInfo>,
         largest: &Option<(usize, Message)>,
-        instead: Option<Coordinator>,
-        until: Instant,
-    ) -> Result<(Topic, Coordinator), Status> {
-        let topic = match known {
+        fallback: Option<Coordinator>,
+        deadline: Instant,
+    ) -> Result<(TopicInfo, Coordinator), Status> {
+        let topic = match cached_topic {
             Some(topic) => topic,
-            None => self.topics.find_or_create(name, until).await?,
+            None => self.topics.find_or_create(name, deadline).await?,
         };
         if let Some((index, message)) = largest {
             validate::payload_of_topic(*index, message, topic.message_bytes_max)?;
         }
-        let coordinator = match instead {
+        let coordinator = match fallback {
             Some(coordinator) => coordinator,
-            None => self.coordinators.of(topic.id.bucket(), until).await?,
+            None => self.coordinators.for_bucket(topic.id.bucket(), deadline).await?,
         };
         Ok((topic, coordinator))
     }
 
     /// Returns whether a failed attempt should be retried. Prepares the retry by evicting a deleted topic
     /// from the cache or by selecting another coordinator.
-    fn worth_another(
+    fn prepare_retry(
         &self,
         name: &TopicName,
-        topic: Topic,
-        why: &Status,
+        topic: TopicInfo,
+        cause: &Status,
         node: NodeId,
-        instead: &mut Option<Coordinator>,
+        fallback: &mut Option<Coordinator>,
     ) -> bool {
-        match refusal(why) {
-            Refusal::TopicEnded => {
+        match classify_failure(cause) {
+            FailureKind::TopicDeleted => {
                 self.topics.forget(name, topic.id);
                 true
             }
-            Refusal::StoreUnfit => {
-                *instead = self.coordinators.instead_of(node, topic.id.bucket());
-                instead.is_some()
+            FailureKind::StoreRejected => {
+                *fallback = self.coordinators.fail_over(node, topic.id.bucket());
+                fallback.is_some()
             }
-            Refusal::StoreGone => true,
-            Refusal::Final => false,
+            FailureKind::StoreUnavailable => true,
+            FailureKind::Permanent => false,
         }
     }
 
     /// Sends the records to the coordinator and waits until each reaches the ack level or the deadline
     /// passes.
-    async fn bring(&self, coordinator: &Coordinator, pushed: Pushed<'_>) -> Vec<PushResult> {
-        let count = pushed.records.len();
-        let (reply, mut told) = mpsc::channel(count * OUTCOMES_MAX);
-        let span = trace::append(&self.host, &coordinator.link.address, progress::name(pushed.level), count);
-        let batch = Batch {
-            records: outgoing(pushed.topic, 0, pushed.records),
+    async fn append_and_wait(
+        &self,
+        coordinator: &Coordinator,
+        attempt: AppendAttempt<'_>,
+    ) -> Vec<PushResult> {
+        let count = attempt.records.len();
+        let (reply, mut updates) = mpsc::channel(count * OUTCOMES_MAX);
+        let span = trace::append_span(
+            &self.host,
+            &coordinator.link.address,
+            progress::level_name(attempt.level),
+            count,
+        );
+        let batch = AppendBatch {
+            records: outgoing(attempt.topic, 0, attempt.records),
             barrier: None,
-            level: pushed.level,
-            until: pushed.until,
+            level: attempt.level,
+            deadline: attempt.deadline,
             reply,
-            room: pushed.room,
+            permit: attempt.permit,
             writer: coordinator.writer,
             span: span.clone(),
         };
-        if timeout_at(pushed.until, coordinator.link.append(batch)).await.is_err() {
-            return vec![progress::refused(&error::no_time_left("sending to the coordinator")); count];
+        if timeout_at(attempt.deadline, coordinator.link.append(batch)).await.is_err() {
+            return vec![
+                progress::rejected(&error::timed_out_before_send("sending to the coordinator"));
+                count
+            ];
         }
         let cluster = self.host.map().cluster;
-        let start = |record: &Encoded| Progress::new(cluster, pushed.topic.id, record.checksum, pushed.level);
-        let mut waiting =
-            Waiting { open: count, entries: pushed.records.iter().map(|r| (start(r), None)).collect() };
-        let mut asking = FuturesUnordered::new();
-        while waiting.open > 0 {
+        let start = |record: &EncodedRecord| {
+            MessageProgress::new(cluster, attempt.topic.id, record.checksum, attempt.level)
+        };
+        let mut waiting = InFlightMessages {
+            remaining: count,
+            entries: attempt.records.iter().map(|r| (start(r), None)).collect(),
+        };
+        let mut polls = FuturesUnordered::new();
+        while waiting.remaining > 0 {
             tokio::select! {
                 biased;
-                Some(Told { index, outcome }) = told.recv() => {
+                Some(AppendUpdate { index, outcome }) = updates.recv() => {
                     if let Some(receipt) = waiting.step(index, outcome) {
-                        let following = self.follow(receipt, pushed.level, pushed.until);
-                        asking.push(async move { (index, following.await) });
+                        let poll = self.poll_receipt(receipt, attempt.level, attempt.deadline);
+                        polls.push(async move { (index, poll.await) });
                     }
                 }
-                Some((index, outcomes)) = asking.next() => {
+                Some((index, outcomes)) = polls.next() => {
                     for outcome in outcomes.into_iter().flatten() {
                         waiting.step(index, outcome);
                     }
                 }
-                () = sleep_until(pushed.until) => break,
+                () = sleep_until(attempt.deadline) => break,
             }
         }
         waiting.results()
@@ -204,20 +223,24 @@ impl Attempts {
     /// A failed message is retryable if it was certainly not stored, or if it has a producer ID and is
     /// therefore deduplicated. It is never retried if a later message of the request was stored, because that
     /// would reorder them.
-    fn take(&mut self, mut results: Vec<PushResult>, records: &[Encoded]) -> Option<Status> {
-        for (now, before) in results.iter_mut().zip(&self.failed) {
-            if error_of(now).is_some_and(|why| is_not_stored(&why)) && !is_certain(before) {
+    fn record(&mut self, mut results: Vec<PushResult>, records: &[EncodedRecord]) -> Option<Status> {
+        for (current, previous) in results.iter_mut().zip(&self.failed) {
+            if error_of(current).is_some_and(|cause| is_not_stored(&cause))
+                && !is_certainly_not_stored(previous)
+            {
                 // This attempt stored nothing, but the previous one may have.
-                now.clone_from(before);
+                current.clone_from(previous);
             }
         }
-        let produced = records.iter().all(|record| record.produced.is_some());
-        let fails = |result: &PushResult| {
-            error_of(result).is_some() && result.receipt.is_empty() && (produced || is_certain(result))
+        let has_producer = records.iter().all(|record| record.producer_seq.is_some());
+        let is_retryable = |result: &PushResult| {
+            error_of(result).is_some()
+                && result.receipt.is_empty()
+                && (has_producer || is_certainly_not_stored(result))
         };
-        let failing = results.iter().rev().take_while(|result| fails(result)).count();
+        let failing = results.iter().rev().take_while(|result| is_retryable(result)).count();
         let mut first = results.len() - failing;
-        if first > 0 && !produced {
+        if first > 0 && !has_producer {
             first = results.len();
         }
         self.failed = results.split_off(first);
@@ -226,10 +249,11 @@ impl Attempts {
     }
 
     /// Returns the final results, or fails with `cause` if it is certain that nothing was stored.
-    fn end(mut self, why: &Status) -> Result<(AckLevel, Vec<PushResult>), Status> {
+    fn finish(mut self, cause: &Status) -> Result<(AckLevel, Vec<PushResult>), Status> {
         self.done.append(&mut self.failed);
-        let nothing_stored = self.done.iter().all(|result| result.error.is_some() && is_certain(result));
-        if nothing_stored { Err(why.clone()) } else { Ok((self.level, self.done)) }
+        let nothing_stored =
+            self.done.iter().all(|result| result.error.is_some() && is_certainly_not_stored(result));
+        if nothing_stored { Err(cause.clone()) } else { Ok((self.level, self.done)) }
     }
 }
 
@@ -238,50 +262,51 @@ fn error_of(result: &PushResult) -> Option<Status> {
 }
 
 /// Returns whether it is certain that the message was not stored.
-fn is_certain(result: &PushResult) -> bool {
-    error_of(result).is_some_and(|why| is_not_stored(&why))
+fn is_certainly_not_stored(result: &PushResult) -> bool {
+    error_of(result).is_some_and(|cause| is_not_stored(&cause))
 }
 
 /// The messages of one attempt, each with its result once it has completed.
-struct Waiting {
-    open: usize,
-    entries: Vec<(Progress, Option<PushResult>)>,
+struct InFlightMessages {
+    remaining: usize,
+    entries: Vec<(MessageProgress, Option<PushResult>)>,
 }
 
-impl Waiting {
+impl InFlightMessages {
     /// Applies an outcome to message `index`. Returns a receipt if the replicas must be polled next.
-    fn step(&mut self, index: u64, outcome: Outcome) -> Option<trunkline_types::Receipt> {
+    fn step(&mut self, index: u64, outcome: AppendOutcome) -> Option<trunkline_types::Receipt> {
         let entry = usize::try_from(index).ok().and_then(|index| self.entries.get_mut(index));
         let Some((progress, result @ None)) = entry else { return None };
         match progress.step(outcome) {
             Step::Wait => None,
-            Step::Ask(receipt) => Some(receipt),
+            Step::PollReplicas(receipt) => Some(receipt),
             Step::Done(done) => {
                 *result = Some(done);
-                self.open -= 1;
+                self.remaining -= 1;
                 None
             }
         }
     }
 
     fn results(self) -> Vec<PushResult> {
-        let result =
-            |(progress, result): (Progress, Option<PushResult>)| result.unwrap_or_else(|| progress.overdue());
+        let result = |(progress, result): (MessageProgress, Option<PushResult>)| {
+            result.unwrap_or_else(|| progress.timed_out())
+        };
         self.entries.into_iter().map(result).collect()
     }
 }
 
 /// Converts records to the form that a link takes, with indexes starting at `first`.
-pub(crate) fn outgoing(topic: Topic, first: u64, records: &[Encoded]) -> Vec<Outgoing> {
-    let one = |(index, record): (u64, &Encoded)| Outgoing {
+pub(crate) fn outgoing(topic: TopicInfo, first: u64, records: &[EncodedRecord]) -> Vec<OutgoingRecord> {
+    let convert = |(index, record): (u64, &EncodedRecord)| OutgoingRecord {
         index,
         topic: topic.id,
         checksum: record.checksum,
         body: record.body.clone(),
-        produced: record.produced,
+        producer_seq: record.producer_seq,
         upload: 0,
     };
-    (first..).zip(records).map(one).collect()
+    (first..).zip(records).map(convert).collect()
 }
 
 /// Returns the index and payload of the largest message, the only one that must be checked against the
@@ -293,26 +318,26 @@ fn largest(messages: &[Message]) -> Option<(usize, Message)> {
 
 /// The class of a failed attempt, which decides how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum FailureKind {
     /// The topic was deleted. Look up its name again.
-    TopicEnded,
+    TopicDeleted,
     /// This store is full or has a stale map. Its sibling may accept the records.
-    StoreUnfit,
+    StoreRejected,
     /// The store is unreachable or draining. The link's state already reflects that, so a retry selects
     /// another store.
-    StoreGone,
+    StoreUnavailable,
     /// The failure must not be retried.
-    Final,
+    Permanent,
 }
 
-pub(crate) fn refusal(why: &Status) -> Refusal {
-    let because = reason_of(why);
-    match (why.code(), because.as_deref()) {
-        (Code::NotFound, _) => Refusal::TopicEnded,
-        (_, Some(reason::DISK_FULL | reason::STALE)) => Refusal::StoreUnfit,
-        (Code::Unavailable, Some(reason::LEVEL_NOT_REACHED)) => Refusal::Final,
-        (Code::Unavailable, _) => Refusal::StoreGone,
-        _ => Refusal::Final,
+pub(crate) fn classify_failure(cause: &Status) -> FailureKind {
+    let reason_code = reason_of(cause);
+    match (cause.code(), reason_code.as_deref()) {
+        (Code::NotFound, _) => FailureKind::TopicDeleted,
+        (_, Some(reason::DISK_FULL | reason::STALE)) => FailureKind::StoreRejected,
+        (Code::Unavailable, Some(reason::LEVEL_NOT_REACHED)) => FailureKind::Permanent,
+        (Code::Unavailable, _) => FailureKind::StoreUnavailable,
+        _ => FailureKind::Permanent,
     }
 }
 
@@ -321,7 +346,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use trunkline_types::{Produced, ProducerId};
+    use trunkline_types::{ProducerId, ProducerSeq};
     use trunkline_wire::status::{
         disk_full, failed_precondition, invalid, not_found, not_stored, overloaded, unavailable,
     };
@@ -329,24 +354,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_decides_where_the_next_attempt_goes() {
+    fn failures_are_classified_for_retry() {
         let table = [
-            (not_found("deleted"), Refusal::TopicEnded),
-            (disk_full("full"), Refusal::StoreUnfit),
-            (failed_precondition(reason::STALE, "an older map"), Refusal::StoreUnfit),
-            (unavailable(reason::UNREACHABLE, "gone"), Refusal::StoreGone),
-            (unavailable(reason::DRAINING, "ending"), Refusal::StoreGone),
-            (overloaded("queue", Duration::from_millis(1)), Refusal::Final),
-            (invalid("topic", "is wrong"), Refusal::Final),
+            (not_found("deleted"), FailureKind::TopicDeleted),
+            (disk_full("full"), FailureKind::StoreRejected),
+            (failed_precondition(reason::STALE, "an older map"), FailureKind::StoreRejected),
+            (unavailable(reason::UNREACHABLE, "gone"), FailureKind::StoreUnavailable),
+            (unavailable(reason::DRAINING, "ending"), FailureKind::StoreUnavailable),
+            (overloaded("queue", Duration::from_millis(1)), FailureKind::Permanent),
+            (invalid("topic", "is wrong"), FailureKind::Permanent),
         ];
-        for (why, expected) in table {
-            assert_eq!(refusal(&not_stored(&why)), expected, "{why:?}");
+        for (cause, expected) in table {
+            assert_eq!(classify_failure(&not_stored(&cause)), expected, "{cause:?}");
         }
     }
 
-    fn record(produced: bool) -> Encoded {
-        let of = Produced { producer: ProducerId([1; 16]), sequence: 1 };
-        Encoded { checksum: 0, body: Bytes::new(), produced: produced.then_some(of) }
+    fn record(has_producer: bool) -> EncodedRecord {
+        let producer_seq = ProducerSeq { producer: ProducerId([1; 16]), sequence: 1 };
+        EncodedRecord { checksum: 0, body: Bytes::new(), producer_seq: has_producer.then_some(producer_seq) }
     }
 
     fn attempts() -> Attempts {
@@ -354,54 +379,54 @@ mod tests {
     }
 
     #[test]
-    fn only_the_end_of_a_request_is_pushed_again_and_only_what_cannot_come_twice() {
-        let no = || progress::refused(&error::not_handed_over());
-        let lost = || progress::refused(&error::coordinator_lost());
-        let late = || PushResult { receipt: "r".to_owned(), ..lost() };
+    fn retries_only_a_safe_suffix() {
+        let not_stored_result = || progress::rejected(&error::not_sent());
+        let lost = || progress::rejected(&error::coordinator_lost());
+        let timed_out = || PushResult { receipt: "r".to_owned(), ..lost() };
         let ok = PushResult::default;
         // (has a producer ID, results, expected number of final results, whether the rest is retried)
-        for (produced, results, done, again) in [
-            (false, vec![no(), no()], 0, true),
-            (false, vec![no(), lost()], 2, false),
-            (false, vec![ok(), no()], 2, false),
-            (true, vec![no(), lost()], 0, true),
+        for (has_producer, results, done, again) in [
+            (false, vec![not_stored_result(), not_stored_result()], 0, true),
+            (false, vec![not_stored_result(), lost()], 2, false),
+            (false, vec![ok(), not_stored_result()], 2, false),
+            (true, vec![not_stored_result(), lost()], 0, true),
             (true, vec![ok(), lost()], 1, true),
             (true, vec![lost(), ok()], 2, false),
-            (true, vec![lost(), ok(), lost(), no()], 2, true),
-            (true, vec![late(), lost()], 1, true),
-            (true, vec![lost(), late()], 2, false),
+            (true, vec![lost(), ok(), lost(), not_stored_result()], 2, true),
+            (true, vec![timed_out(), lost()], 1, true),
+            (true, vec![lost(), timed_out()], 2, false),
             (true, vec![ok(), ok()], 2, false),
         ] {
-            let (mut attempts, records) = (attempts(), vec![record(produced); results.len()]);
-            let why = attempts.take(results.clone(), &records);
-            assert_eq!((attempts.done.len(), why.is_some()), (done, again), "{produced}: {results:?}");
+            let (mut attempts, records) = (attempts(), vec![record(has_producer); results.len()]);
+            let cause = attempts.record(results.clone(), &records);
+            assert_eq!((attempts.done.len(), cause.is_some()), (done, again), "{has_producer}: {results:?}");
         }
     }
 
     #[test]
-    fn what_an_attempt_may_have_stored_no_later_one_takes_back() {
-        let no = || progress::refused(&error::not_handed_over());
-        let lost = || progress::refused(&error::coordinator_lost());
+    fn retry_keeps_earlier_uncertainty() {
+        let not_stored_result = || progress::rejected(&error::not_sent());
+        let lost = || progress::rejected(&error::coordinator_lost());
         let (mut attempts, records) = (attempts(), vec![record(true); 2]);
-        attempts.take(vec![no(), lost()], &records);
-        let why = attempts.take(vec![no(), no()], &records).expect("again");
-        let (_, results) = attempts.end(&why).expect("the second may have been stored");
-        assert_eq!(results.iter().map(is_certain).collect::<Vec<_>>(), [true, false]);
+        attempts.record(vec![not_stored_result(), lost()], &records);
+        let cause = attempts.record(vec![not_stored_result(), not_stored_result()], &records).expect("again");
+        let (_, results) = attempts.finish(&cause).expect("the second may have been stored");
+        assert_eq!(results.iter().map(is_certainly_not_stored).collect::<Vec<_>>(), [true, false]);
     }
 
     #[test]
-    fn the_call_fails_as_a_whole_only_when_none_of_it_was_stored() {
-        let no = progress::refused(&error::not_handed_over());
-        let unknown = progress::refused(&error::coordinator_lost());
+    fn call_fails_only_if_nothing_stored() {
+        let not_stored_result = progress::rejected(&error::not_sent());
+        let unknown = progress::rejected(&error::coordinator_lost());
         let table = [
-            (vec![no.clone(), no.clone()], true),
-            (vec![no.clone(), unknown], false),
-            (vec![no, PushResult::default()], false),
+            (vec![not_stored_result.clone(), not_stored_result.clone()], true),
+            (vec![not_stored_result.clone(), unknown], false),
+            (vec![not_stored_result, PushResult::default()], false),
         ];
         for (results, fails) in table {
             let mut attempts = attempts();
-            attempts.take(results.clone(), &[record(false)]);
-            assert_eq!(attempts.end(&error::not_handed_over()).is_err(), fails, "{results:?}");
+            attempts.record(results.clone(), &[record(false)]);
+            assert_eq!(attempts.finish(&error::not_sent()).is_err(), fails, "{results:?}");
         }
     }
 }

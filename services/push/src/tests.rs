@@ -15,7 +15,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_placement::{replicas, replicas_in};
-use trunkline_ports::{CallOptions, Class, Network, Peer};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Shutdown;
 use trunkline_testkit::fixture::node;
 use trunkline_testkit::{MapBuilder, Random, RecordedTraces, SimulatedNetwork, SimulatedNode};
@@ -24,14 +24,14 @@ use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushResponse, push_serv
 use trunkline_wire::{Code, Status};
 
 use crate::{Options, start};
-use fakes::{FakeStore, Table, listen_voter};
+use fakes::{FakeStore, TopicTable, listen_voter};
 
 /// A cluster of three datacenters. The push server and its client are in nyc.
 struct Cluster {
     map: ClusterMap,
     network: SimulatedNetwork,
     stores: Vec<FakeStore>,
-    table: Arc<Table>,
+    table: Arc<TopicTable>,
     voters: Vec<SimulatedNode>,
     server: SimulatedNode,
     client: Network,
@@ -48,20 +48,19 @@ impl Cluster {
     async fn with(options: Options) -> Self {
         let map = MapBuilder::three_datacenters().build();
         let network = SimulatedNetwork::new(&Random::new(7));
-        network.follow(&map);
-        let table = Arc::new(Table::default());
+        network.apply_map(&map);
+        let table = Arc::new(TopicTable::default());
         let stores: Vec<_> =
             map.nodes_of(Role::MessageStore).map(|node| FakeStore::start(&network, &map, node, 1)).collect();
         let voters: Vec<_> =
             map.nodes_of(Role::MessageId).map(|node| listen_voter(&network, &map, node, &table)).collect();
         let mut server = SimulatedNode::start(&network, &map, &node(Role::Push, &"nyc".into(), 1), 1);
         let traces = RecordedTraces::default();
-        server.host.traces = traces.at("push");
+        server.ctx.traces = traces.for_node("push");
         let shutdown = Shutdown::new();
         let mut registry = Registry::default();
-        let service = start(server.host.clone(), options, shutdown.clone(), &mut registry)
-            .await
-            .expect("valid options");
+        let service =
+            start(server.ctx.clone(), options, shutdown.clone(), &mut registry).await.expect("valid options");
         server.listen(service.public);
         let process = network.process("client", &"nyc".into());
         let client = network.network(&process);
@@ -76,12 +75,12 @@ impl Cluster {
     }
 
     fn peer(&self) -> Peer {
-        Peer::new(self.server.host.identity.address.as_str(), Class::Records)
+        Peer::new(self.server.ctx.identity.address.as_str(), TrafficClass::Records)
     }
 
-    async fn push(&self, topic: &str, level: AckLevel, within: Duration) -> Result<PushResponse, Status> {
+    async fn push(&self, topic: &str, level: AckLevel, timeout: Duration) -> Result<PushResponse, Status> {
         let message = Message { payload: "hello".into(), ..Message::default() };
-        self.push_all(topic, vec![message], level, within).await
+        self.push_all(topic, vec![message], level, timeout).await
     }
 
     async fn push_all(
@@ -89,10 +88,10 @@ impl Cluster {
         topic: &str,
         messages: Vec<Message>,
         level: AckLevel,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<PushResponse, Status> {
         let request = PushRequest { topic: topic.to_owned(), messages, ack_level: level.into() };
-        let options = CallOptions::until(Instant::now() + within);
+        let options = CallOptions::until(Instant::now() + timeout);
         self.client.call(&self.peer(), push_service::PUSH, &request, options).await
     }
 
@@ -104,21 +103,21 @@ impl Cluster {
     }
 
     fn store(&self, id: trunkline_types::NodeId) -> &FakeStore {
-        self.stores.iter().find(|store| store.node.host.identity.node == id).expect("a store of the map")
+        self.stores.iter().find(|store| store.node.ctx.identity.node == id).expect("a store of the map")
     }
 
-    fn all_of(&self, topic: &str) -> Vec<&FakeStore> {
+    fn replicas_of(&self, topic: &str) -> Vec<&FakeStore> {
         let bucket = TopicName::new(topic).expect("a valid name").bucket(self.map.buckets);
         replicas(&self.map, bucket).into_iter().map(|node| self.store(node.id)).collect()
     }
 }
 
 /// Returns the only result of a push, and its error.
-fn only(response: &PushResponse) -> (&trunkline_wire::v1::PushResult, Option<Status>) {
+fn single_result(response: &PushResponse) -> (&trunkline_wire::v1::PushResult, Option<Status>) {
     let [result] = &response.results[..] else { panic!("one result") };
     (result, result.error.as_ref().map(trunkline_wire::status::from_message))
 }
 
 fn code(response: &PushResponse) -> Option<Code> {
-    only(response).1.map(|error| error.code())
+    single_result(response).1.map(|error| error.code())
 }

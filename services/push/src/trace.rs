@@ -4,15 +4,15 @@
 use std::future::Future;
 
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Host, Span};
+use trunkline_ports::{CallOptions, NodeContext, Span};
 
 tokio::task_local! {
     static TRACEPARENT: Option<String>;
 }
 
 /// Runs `handler` with `traceparent` as the current trace context.
-pub(crate) async fn under<A>(traceparent: Option<String>, answering: impl Future<Output = A>) -> A {
-    TRACEPARENT.scope(traceparent, answering).await
+pub(crate) async fn with_traceparent<A>(traceparent: Option<String>, handler: impl Future<Output = A>) -> A {
+    TRACEPARENT.scope(traceparent, handler).await
 }
 
 /// Returns the current call's `traceparent`, for example to pass it to a spawned task.
@@ -21,14 +21,19 @@ pub(crate) fn current() -> Option<String> {
 }
 
 /// Returns the options for an outgoing call, with `deadline` and the current trace context.
-pub(crate) fn until(deadline: Instant) -> CallOptions {
+pub(crate) fn call_options(deadline: Instant) -> CallOptions {
     CallOptions { deadline: Some(deadline), trace: current() }
 }
 
 /// Starts the span that lasts from sending a batch to its last response. Returns `None` if the current call
 /// is not sampled.
-pub(crate) fn append(host: &Host, store: &str, level: &'static str, records: usize) -> Option<Span> {
-    let span = host.traces.under(current().as_deref(), "append")?;
+pub(crate) fn append_span(
+    host: &NodeContext,
+    store: &str,
+    level: &'static str,
+    records: usize,
+) -> Option<Span> {
+    let span = host.traces.child_span(current().as_deref(), "append")?;
     span.attribute("store", store.to_owned());
     span.attribute("level", level.to_owned());
     span.attribute("records", records.to_string());

@@ -3,7 +3,7 @@
 //! The message is not stored until its record is appended, so every error here is marked "not stored".
 
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{Checksum, TopicId, checksum};
 use trunkline_wire::Status;
@@ -19,13 +19,13 @@ use crate::error;
 pub(crate) struct Upload {
     sender: Sender<UploadRequest>,
     receiver: Receiver<UploadResponse>,
-    number: u64,
+    id: u64,
     bytes: u64,
     chunk_bytes: u32,
     /// The checksums of the chunks sent so far.
-    chunks: Vec<u64>,
+    chunk_checksums: Vec<u64>,
     /// The running checksum of the whole payload.
-    whole: Checksum,
+    payload_checksum: Checksum,
     /// The number of chunks that the store has written to disk.
     written: u32,
 }
@@ -36,7 +36,7 @@ impl Upload {
     /// If the store has a newer cluster map, this waits for the map and retries on the same store. The store
     /// is still a valid coordinator, and failing over would end the bucket's streams.
     pub(crate) async fn begin(
-        host: &Host,
+        host: &NodeContext,
         address: &str,
         topic: TopicId,
         bytes: u64,
@@ -44,122 +44,141 @@ impl Upload {
     ) -> Result<Self, Status> {
         let mut map = host.map.clone();
         map.mark_unchanged();
-        let begun = Self::ask(host, address, topic, bytes, chunk_bytes).await;
-        let is_stale = |why: &Status| status::reason_of(why).as_deref() == Some(reason::STALE);
-        if begun.as_ref().is_err_and(is_stale) && timeout(CONNECT_TIMEOUT, map.changed()).await.is_ok() {
-            return Self::ask(host, address, topic, bytes, chunk_bytes).await;
+        let opened = Self::try_begin(host, address, topic, bytes, chunk_bytes).await;
+        let is_stale = |cause: &Status| status::reason_of(cause).as_deref() == Some(reason::STALE);
+        if opened.as_ref().is_err_and(is_stale) && timeout(CONNECT_TIMEOUT, map.changed()).await.is_ok() {
+            return Self::try_begin(host, address, topic, bytes, chunk_bytes).await;
         }
-        begun
+        opened
     }
 
-    async fn ask(
-        host: &Host,
+    async fn try_begin(
+        host: &NodeContext,
         address: &str,
         topic: TopicId,
         bytes: u64,
         chunk_bytes: u32,
     ) -> Result<Self, Status> {
-        let peer = Peer::new(address, Class::Payloads);
-        let beginning = async {
+        let peer = Peer::new(address, TrafficClass::Payloads);
+        let handshake = async {
             let opening = host.network.open(&peer, store_service::UPLOAD, CallOptions::default());
             let (sender, mut receiver) = opening.await?;
             let (hello, topic_id) = (Some(host.envelope()), topic.0);
             let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
             // Ignore a send error, because the store's response has the more precise status.
             let _ = sender.send(&first).await;
-            let welcome = receiver.next().await?.ok_or_else(ended)?;
-            let (number, chunks, whole) = (welcome.upload, Vec::new(), Checksum::default());
-            Ok(Self { sender, receiver, number, bytes, chunk_bytes, chunks, whole, written: 0 })
+            let response = receiver.next().await?.ok_or_else(upload_ended)?;
+            let (id, chunk_checksums, payload_checksum) = (response.upload, Vec::new(), Checksum::default());
+            Ok(Self {
+                sender,
+                receiver,
+                id,
+                bytes,
+                chunk_bytes,
+                chunk_checksums,
+                payload_checksum,
+                written: 0,
+            })
         };
-        let begun = timeout(CONNECT_TIMEOUT, beginning).await.unwrap_or_else(|_| Err(silent()));
-        begun.map_err(|why| error::before_storing(&why))
+        let opened = timeout(CONNECT_TIMEOUT, handshake).await.unwrap_or_else(|_| Err(timed_out()));
+        opened.map_err(|cause| error::before_storing(&cause))
     }
 
     /// Returns the ID by which the record refers to this upload. It is valid only for the store's current
     /// incarnation.
-    pub(crate) fn number(&self) -> u64 {
-        self.number
+    pub(crate) fn id(&self) -> u64 {
+        self.id
     }
 
     /// Returns whether all chunks have been sent.
     pub(crate) fn is_sent(&self) -> bool {
-        self.chunks.len() as u64 == u64::from(self.count())
+        self.chunk_checksums.len() as u64 == u64::from(self.chunk_count())
     }
 
-    fn count(&self) -> u32 {
+    fn chunk_count(&self) -> u32 {
         count(self.bytes, self.chunk_bytes)
     }
 
     fn sent(&self) -> u32 {
-        u32::try_from(self.chunks.len()).unwrap_or(u32::MAX)
+        u32::try_from(self.chunk_checksums.len()).unwrap_or(u32::MAX)
     }
 
     /// Validates the next chunk, and sends it once the store has written enough of the earlier ones.
     pub(crate) async fn send(&mut self, chunk: PayloadChunk) -> Result<(), Status> {
-        let at = self.sent();
-        let expected = length(self.bytes, self.chunk_bytes, at);
+        let index = self.sent();
+        let expected = length(self.bytes, self.chunk_bytes, index);
         let found = chunk.data.len() as u64;
         if found != expected {
-            return Err(invalid("chunk.data", format!("is {found} bytes long, chunk {at} has {expected}")));
+            return Err(invalid(
+                "chunk.data",
+                format!("is {found} bytes long, chunk {index} has {expected}"),
+            ));
         }
         let sum = checksum(&chunk.data);
         if chunk.checksum.is_some_and(|declared| declared != sum) {
             return Err(invalid("chunk.checksum", "does not fit the data"));
         }
-        self.whole.update(&chunk.data);
-        self.chunks.push(sum);
-        if self.is_sent() && chunk.payload_checksum.is_some_and(|declared| declared != self.whole.get()) {
+        self.payload_checksum.update(&chunk.data);
+        self.chunk_checksums.push(sum);
+        if self.is_sent()
+            && chunk.payload_checksum.is_some_and(|declared| declared != self.payload_checksum.get())
+        {
             return Err(invalid("chunk.payload_checksum", "does not fit the payload"));
         }
-        while at - self.written >= UPLOAD_CHUNKS_AHEAD {
-            self.hear().await?;
+        while index - self.written >= UPLOAD_CHUNKS_AHEAD {
+            self.await_progress().await?;
         }
         let (chunk, checksum) = (chunk.data, sum);
         let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
         let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
-        if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(error::before_storing(&self.why().await)) }
+        if matches!(sent, Ok(Ok(()))) {
+            Ok(())
+        } else {
+            Err(error::before_storing(&self.final_status().await))
+        }
     }
 
     /// Waits until all chunks are durable at the store, and returns the payload's description for the record.
     pub(crate) async fn finish(&mut self) -> Result<ChunkedPayload, Status> {
-        while self.written < self.count() {
-            self.hear().await?;
+        while self.written < self.chunk_count() {
+            self.await_progress().await?;
         }
-        let (bytes, chunk_bytes, checksum) = (self.bytes, self.chunk_bytes, self.whole.get());
-        Ok(ChunkedPayload { bytes, chunk_bytes, checksum, chunks: self.chunks.clone() })
+        let (bytes, chunk_bytes, checksum) = (self.bytes, self.chunk_bytes, self.payload_checksum.get());
+        Ok(ChunkedPayload { bytes, chunk_bytes, checksum, chunks: self.chunk_checksums.clone() })
     }
 
     /// Waits for the store's next progress report.
-    async fn hear(&mut self) -> Result<(), Status> {
-        let heard = timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.unwrap_or_else(|_| Err(silent()));
-        match heard {
+    async fn await_progress(&mut self) -> Result<(), Status> {
+        let received =
+            timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.unwrap_or_else(|_| Err(timed_out()));
+        match received {
             Ok(Some(response)) => {
                 self.written = response.written.clamp(self.written, self.sent());
                 Ok(())
             }
-            Ok(None) => Err(error::before_storing(&ended())),
-            Err(why) => Err(error::before_storing(&why)),
+            Ok(None) => Err(error::before_storing(&upload_ended())),
+            Err(cause) => Err(error::before_storing(&cause)),
         }
     }
 
     /// Returns the error with which the store ended the stream.
-    async fn why(&mut self) -> Status {
+    async fn final_status(&mut self) -> Status {
         let until = Instant::now() + CONNECT_TIMEOUT;
-        while let Ok(said) = timeout_at(until, self.receiver.next()).await {
-            match said {
+        while let Ok(received) = timeout_at(until, self.receiver.next()).await {
+            match received {
                 Ok(Some(_)) => {}
                 Ok(None) => break,
-                Err(why) => return why,
+                Err(cause) => return cause,
             }
         }
-        ended()
+        upload_ended()
     }
 }
 
-fn ended() -> Status {
+fn upload_ended() -> Status {
     Status::unavailable("the store has ended the upload")
 }
 
-fn silent() -> Status {
+fn timed_out() -> Status {
     Status::unavailable("the store does not respond to the upload")
 }

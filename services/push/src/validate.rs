@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_limit_of_a_list_is_named_with_its_field() {
+    fn errors_name_field_and_limit() {
         assert_eq!(
             topic("a b".to_owned()).expect_err("a space").message(),
             "topic contains ' ', allowed are A-Z a-z 0-9 . _ -"

@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use trunkline_delivery::position::{
-    AckMode, Counts, DeadLetter, DispatcherNode, Options, Retry, Start, Subscription,
+    AckMode, AttemptCounts, DeadLetter, DispatcherNode, Options, Retry, Start, Subscription,
 };
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, ACKNOWLEDGED_RANGES_MAX,
     DEAD_LETTER_ATTEMPTS_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, RETRY_DELAY_MAX,
 };
 use trunkline_types::{ConsumerName, IntervalSet, NodeId, TopicName};
-use trunkline_wire::convert::{Malformed, duration, from_letter_names, timestamp};
+use trunkline_wire::convert::{Malformed, duration, from_dead_letter_keys, timestamp};
 use trunkline_wire::{internal, v1};
 
 /// Maximum length of a `HOST:PORT` address: a DNS name and a port.
@@ -56,24 +56,24 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Option
     Ok(Options { start, ack_mode, ack_deadline_ms, retry, dead_letter })
 }
 
-fn retry(said: v1::Retry) -> Result<Retry, Malformed> {
-    let ms = |said: Option<prost_types::Duration>| {
-        let said = duration::to_std(said.unwrap_or_default()).filter(|delay| *delay <= RETRY_DELAY_MAX);
-        said.and_then(|delay| u32::try_from(delay.as_millis()).ok()).ok_or(Malformed("options.retry"))
+fn retry(value: v1::Retry) -> Result<Retry, Malformed> {
+    let ms = |value: Option<prost_types::Duration>| {
+        let value = duration::to_std(value.unwrap_or_default()).filter(|delay| *delay <= RETRY_DELAY_MAX);
+        value.and_then(|delay| u32::try_from(delay.as_millis()).ok()).ok_or(Malformed("options.retry"))
     };
-    let retry = Retry { min_ms: ms(said.min)?, max_ms: ms(said.max)? };
+    let retry = Retry { min_ms: ms(value.min)?, max_ms: ms(value.max)? };
     if retry.min_ms <= retry.max_ms { Ok(retry) } else { Err(Malformed("options.retry")) }
 }
 
-fn dead_letter(said: v1::DeadLetter) -> Result<DeadLetter, Malformed> {
-    if !(1..=DEAD_LETTER_ATTEMPTS_MAX).contains(&said.attempts) {
+fn dead_letter(value: v1::DeadLetter) -> Result<DeadLetter, Malformed> {
+    if !(1..=DEAD_LETTER_ATTEMPTS_MAX).contains(&value.attempts) {
         return Err(Malformed("options.dead_letter"));
     }
-    Ok(DeadLetter { topic: topic(said.topic)?, attempts_max: said.attempts })
+    Ok(DeadLetter { topic: topic(value.topic)?, attempts_max: value.attempts })
 }
 
 /// Formats options for an error message, in the terms of the public API.
-pub(crate) fn in_words(options: &Options) -> String {
+pub(crate) fn describe_options(options: &Options) -> String {
     let start = match options.start {
         Start::Latest => "latest".to_owned(),
         Start::Earliest => "earliest".to_owned(),
@@ -87,15 +87,15 @@ pub(crate) fn in_words(options: &Options) -> String {
     };
     let seconds = |ms: u32| Duration::from_millis(ms.into()).as_secs_f64();
     let deadline = seconds(options.ack_deadline_ms);
-    let mut words = format!("start {start}, ack mode {ack_mode}, ack deadline {deadline} s");
+    let mut text = format!("start {start}, ack mode {ack_mode}, ack deadline {deadline} s");
     if options.retry != Retry::default() {
         let Retry { min_ms, max_ms } = options.retry;
-        words += &format!(", retry after {} s to {} s", seconds(min_ms), seconds(max_ms));
+        text += &format!(", retry after {} s to {} s", seconds(min_ms), seconds(max_ms));
     }
     if let Some(DeadLetter { topic, attempts_max }) = &options.dead_letter {
-        words += &format!(", dead letters to {topic} after {attempts_max} attempts");
+        text += &format!(", dead letters to {topic} after {attempts_max} attempts");
     }
-    words
+    text
 }
 
 pub(crate) fn dispatcher(dispatcher: Option<internal::Dispatcher>) -> Result<DispatcherNode, Malformed> {
@@ -115,41 +115,41 @@ pub(crate) fn ranges(ranges: &[internal::Range]) -> Result<IntervalSet, Malforme
     Ok(ranges.iter().map(|range| range.from..range.to).collect())
 }
 
-pub(crate) fn counts(counts: &[internal::DeliveryCount]) -> Result<BTreeMap<u64, Counts>, Malformed> {
+pub(crate) fn counts(counts: &[internal::DeliveryCount]) -> Result<BTreeMap<u64, AttemptCounts>, Malformed> {
     if counts.len() > DELIVERY_COUNTS_MAX {
         return Err(Malformed("delivery_counts"));
     }
     let count = |one: &internal::DeliveryCount| {
-        (one.message_id, Counts { deliveries: one.deliveries, nacks: one.nacks })
+        (one.message_id, AttemptCounts { deliveries: one.deliveries, nacks: one.nacks })
     };
     Ok(counts.iter().map(count).collect())
 }
 
-fn said_counts(counts: &BTreeMap<u64, Counts>) -> Vec<internal::DeliveryCount> {
-    let said = |(&message_id, counts): (&u64, &Counts)| internal::DeliveryCount {
+fn encode_counts(counts: &BTreeMap<u64, AttemptCounts>) -> Vec<internal::DeliveryCount> {
+    let encode = |(&message_id, counts): (&u64, &AttemptCounts)| internal::DeliveryCount {
         message_id,
         deliveries: counts.deliveries,
         nacks: counts.nacks,
     };
-    counts.iter().map(said).collect()
+    counts.iter().map(encode).collect()
 }
 
 /// Encodes the complete state of a subscription.
-pub(crate) fn stored(subscription: &Subscription) -> internal::StoredSubscription {
+pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscription {
     let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
     let acknowledged = subscription.acknowledged.iter().map(range).collect();
-    let delivery_counts = said_counts(&subscription.counts);
-    let letter_names = from_letter_names(&subscription.letter_names);
+    let delivery_counts = encode_counts(&subscription.counts);
+    let dead_letter_keys = from_dead_letter_keys(&subscription.dead_letter_keys);
     internal::StoredSubscription {
         delivery_counts,
-        letter_names,
+        dead_letter_keys,
         ..with_acknowledged(subscription, acknowledged)
     }
 }
 
 /// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts or
 /// deduplication keys.
-pub(crate) fn listed(subscription: &Subscription) -> internal::StoredSubscription {
+pub(crate) fn encode_summary(subscription: &Subscription) -> internal::StoredSubscription {
     let (from, to) = (subscription.start_id, subscription.position() + 1);
     let acknowledged = if from < to { vec![internal::Range { from, to }] } else { Vec::new() };
     with_acknowledged(subscription, acknowledged)
@@ -165,14 +165,14 @@ fn with_acknowledged(
         topic: subscription.topic.as_str().to_owned(),
         consumer: subscription.consumer.as_str().to_owned(),
         instance: subscription.instance,
-        options: Some(said(&subscription.options)),
+        options: Some(encode_options(&subscription.options)),
         generation: subscription.generation.0,
         start_id: subscription.start_id,
         acknowledged,
         dispatcher,
-        fencing_token: subscription.token.0,
+        fencing_token: subscription.fencing_token.0,
         delivery_counts: Vec::new(),
-        letter_names: Vec::new(),
+        dead_letter_keys: Vec::new(),
         revision: subscription.revision,
         last_seek: subscription.last_seek,
         token_key_0: subscription.token_key.0,
@@ -188,7 +188,7 @@ pub(crate) fn to_dispatcher(dispatcher: &DispatcherNode) -> internal::Dispatcher
     }
 }
 
-fn said(options: &Options) -> v1::SubscriptionOptions {
+fn encode_options(options: &Options) -> v1::SubscriptionOptions {
     let at = match options.start {
         Start::Latest => v1::start::At::Latest(v1::Latest {}),
         Start::Earliest => v1::start::At::Earliest(v1::Earliest {}),
@@ -219,22 +219,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_that_are_not_set_equal_the_defaults_said_aloud() {
+    fn options_round_trip() {
         let defaults = options(None).unwrap();
-        assert_eq!(options(Some(said(&defaults))), Ok(defaults));
+        assert_eq!(options(Some(encode_options(&defaults))), Ok(defaults));
         let retry = Retry { min_ms: 100, max_ms: 60_000 };
         let topic = TopicName::new("dead").unwrap();
         for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
             for start in [Start::Id(7), Start::Time(1_800_000_000_250)] {
                 let dead_letter = Some(DeadLetter { topic: topic.clone(), attempts_max: 5 });
                 let all = Options { start, ack_mode, ack_deadline_ms: 1_000, retry, dead_letter };
-                assert_eq!(options(Some(said(&all))), Ok(all));
+                assert_eq!(options(Some(encode_options(&all))), Ok(all));
             }
         }
     }
 
     #[test]
-    fn what_is_out_of_bounds_is_malformed() {
+    fn out_of_range_values_are_malformed() {
         let deadline = |seconds| v1::SubscriptionOptions {
             start: None,
             ack_deadline: Some(prost_types::Duration { seconds, nanos: 0 }),

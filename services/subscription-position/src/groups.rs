@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use trunkline_delivery::position::{Answer, Entry};
+use trunkline_delivery::position::{ApplyResult, Entry};
 use trunkline_placement::voters;
-use trunkline_ports::{Consensus, Group, Host};
+use trunkline_ports::{Consensus, Group, NodeContext};
 use trunkline_runtime::metadata::Feed;
 use trunkline_types::{ConsumerName, GroupId, TopicId};
 use trunkline_wire::Status;
@@ -15,7 +15,7 @@ use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 use trunkline_wire::status::{self, reason};
 
 use crate::error::{self, StartError};
-use crate::machine::{Machine, State};
+use crate::machine::{PositionStateMachine, SharedState};
 use crate::metrics::Metrics;
 
 /// Maximum wait for this voter to reach the index that a read requires.
@@ -23,14 +23,14 @@ const CATCH_UP_WAIT: Duration = Duration::from_millis(100);
 
 /// This node's member of one position group.
 #[derive(Clone)]
-pub(crate) struct Member {
+pub(crate) struct GroupMember {
     /// The Raft handle, for proposals and linearizable reads.
     pub(crate) group: Arc<dyn Group>,
     /// The applied state, for reads.
-    pub(crate) state: State,
+    pub(crate) state: SharedState,
 }
 
-impl Member {
+impl GroupMember {
     /// Returns when this voter has applied `index`, or `UNAVAILABLE` so that the caller tries the next voter.
     pub(crate) async fn catch_up(&self, index: u64) -> Result<(), Status> {
         let mut applied = self.group.applied();
@@ -43,31 +43,31 @@ impl Member {
 }
 
 /// All of this node's members of position groups.
-pub(crate) struct Groups {
-    members: BTreeMap<GroupId, Member>,
+pub(crate) struct PositionGroups {
+    members: BTreeMap<GroupId, GroupMember>,
     pub(crate) metrics: Metrics,
     /// The feed of subscription changes that pop servers watch.
     pub(crate) feed: Feed,
 }
 
-impl Groups {
+impl PositionGroups {
     /// Starts a member of each group that this node is a voter of, in the current or the target cluster map.
     pub(crate) async fn start(
-        host: &Host,
+        ctx: &NodeContext,
         consensus: &dyn Consensus,
         metrics: Metrics,
     ) -> Result<Self, StartError> {
-        let (map, target) = (host.map(), host.map().target());
-        let votes = |map, id| voters(map, id).iter().any(|voter| voter.id == host.identity.node);
+        let (map, target) = (ctx.map(), ctx.map().target());
+        let is_voter = |map, id| voters(map, id).iter().any(|voter| voter.id == ctx.identity.node);
         let (mut members, feed) = (BTreeMap::new(), Feed::default());
         for id in (0..map.position_groups).map(GroupId::position) {
-            if !votes(&map, id) && !votes(&target, id) {
+            if !is_voter(&map, id) && !is_voter(&target, id) {
                 continue;
             }
-            let state = State::default();
-            let machine = Machine::new(
+            let state = SharedState::default();
+            let machine = PositionStateMachine::new(
                 state.clone(),
-                host.process.clone(),
+                ctx.process.clone(),
                 metrics.subscriptions.clone(),
                 id,
                 feed.clone(),
@@ -75,60 +75,65 @@ impl Groups {
             let started = consensus.start(id, Box::new(machine)).await;
             let group = started.map_err(|source| StartError::Group { group: id, source })?;
             feed.attach(&group);
-            members.insert(id, Member { group, state });
+            members.insert(id, GroupMember { group, state });
         }
         Ok(Self { members, metrics, feed })
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Member> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &GroupMember> + '_ {
         self.members.values()
     }
 
     /// Returns the member of group `id`. Fails if this node is not a voter of it or its state has diverged.
-    pub(crate) fn get(&self, id: GroupId) -> Result<&Member, Status> {
+    pub(crate) fn get(&self, id: GroupId) -> Result<&GroupMember, Status> {
         let member = self.members.get(&id).ok_or_else(|| error::not_a_voter(id))?;
         if member.group.has_diverged() { Err(status::diverged(id)) } else { Ok(member) }
     }
 
     /// Like [`Self::get`], for the group that stores the given subscription.
-    pub(crate) fn of(&self, host: &Host, topic: TopicId, consumer: &ConsumerName) -> Result<&Member, Status> {
-        self.get(host.map().position_group(topic, consumer.as_str()))
+    pub(crate) fn for_subscription(
+        &self,
+        ctx: &NodeContext,
+        topic: TopicId,
+        consumer: &ConsumerName,
+    ) -> Result<&GroupMember, Status> {
+        self.get(ctx.map().position_group(topic, consumer.as_str()))
     }
 
     /// Commits an entry and returns the result of applying it. `call` is the metrics label.
     pub(crate) async fn propose(
         &self,
-        member: &Member,
+        member: &GroupMember,
         call: &'static str,
         entry: &Entry,
         deadline: Instant,
-    ) -> Result<Answer, Status> {
+    ) -> Result<ApplyResult, Status> {
         Ok(self.propose_indexed(member, call, entry, deadline).await?.1)
     }
 
     /// Commits an entry, and returns its Raft index and its result.
     pub(crate) async fn propose_indexed(
         &self,
-        member: &Member,
+        member: &GroupMember,
         call: &'static str,
         entry: &Entry,
         deadline: Instant,
-    ) -> Result<(u64, Answer), Status> {
+    ) -> Result<(u64, ApplyResult), Status> {
         let committed = member.group.propose(entry.encode().into(), deadline).await.map_err(|error| {
-            self.metrics.proposed(call, "failed");
+            self.metrics.record_proposal(call, "failed");
             error::propose(&error)
         })?;
-        let answer = Answer::decode(&committed.answer);
-        Ok((committed.index, answer.map_err(|unreadable| Status::internal(unreadable.to_string()))?))
+        let result = ApplyResult::decode(&committed.result);
+        Ok((committed.index, result.map_err(|error| Status::internal(error.to_string()))?))
     }
 
     /// Returns whether this node knows a leader of every group.
-    pub(crate) fn are_led(&self) -> bool {
+    pub(crate) fn all_have_leaders(&self) -> bool {
         self.iter().all(|member| member.group.leadership().borrow().leader.is_some())
     }
 
     pub(crate) fn status(&self) -> GetStatusResponse {
-        let group = |member: &Member| {
+        let group = |member: &GroupMember| {
             let leadership = *member.group.leadership().borrow();
             GroupStatus {
                 group: member.group.id().to_u32(),
@@ -140,10 +145,10 @@ impl Groups {
         };
         let subscriptions: usize = self.iter().map(|member| member.state.read().len()).sum();
         #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
-        let figures = [("subscriptions".to_owned(), subscriptions as f64)].into();
+        let stats = [("subscriptions".to_owned(), subscriptions as f64)].into();
         GetStatusResponse {
             groups: self.iter().map(group).collect(),
-            figures,
+            figures: stats,
             ..GetStatusResponse::default()
         }
     }

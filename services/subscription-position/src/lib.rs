@@ -21,12 +21,12 @@ mod tests;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
-use trunkline_ports::{Consensus, Host, Router};
+use trunkline_ports::{Consensus, NodeContext, Router};
 use trunkline_runtime::{Service, replaced};
 
 pub use error::StartError;
 
-use groups::Groups;
+use groups::PositionGroups;
 use metrics::Metrics;
 
 /// Starts this node's member of every position group that it is a voter of.
@@ -34,20 +34,20 @@ use metrics::Metrics;
 /// # Errors
 /// Returns [`StartError`] if a group cannot be started from its state on disk.
 pub async fn start(
-    host: Host,
+    ctx: NodeContext,
     consensus: Arc<dyn Consensus>,
     metrics: &mut Registry,
 ) -> Result<Service, StartError> {
     let metrics = Metrics::new(metrics);
-    let groups = Arc::new(Groups::start(&host, consensus.as_ref(), metrics).await?);
-    host.process.spawn("replaced", replaced::refuse(host.clone()));
+    let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
+    ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let (status, ready) = (groups.clone(), groups.clone());
-    host.process.spawn("sweep", sweep::run(host.clone(), groups.clone()));
+    ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
     Ok(Service {
-        internal: groups.feed.router(&host).merge(grpc::router(host, groups)),
+        internal: groups.feed.router(&ctx).merge(grpc::router(ctx, groups)),
         public: Router::new(),
         status: Arc::new(move || status.status()),
-        ready: Arc::new(move || ready.are_led()),
-        drained: Box::pin(async move { consensus.hand_over().await }),
+        ready: Arc::new(move || ready.all_have_leaders()),
+        drained: Box::pin(async move { consensus.transfer_all().await }),
     })
 }

@@ -13,26 +13,26 @@ use trunkline_wire::internal::MetadataChange;
 
 /// One group's applied state. Only the state machine writes it; request handlers read it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State(Arc<Mutex<Positions>>);
+pub(crate) struct SharedState(Arc<Mutex<Positions>>);
 
-impl State {
+impl SharedState {
     pub(crate) fn read(&self) -> MutexGuard<'_, Positions> {
         self.0.lock().expect("the lock is not poisoned")
     }
 }
 
 /// The Raft state machine of one position group.
-pub(crate) struct Machine {
-    state: State,
+pub(crate) struct PositionStateMachine {
+    state: SharedState,
     process: Process,
     subscriptions: Gauge,
     group: GroupId,
     feed: Feed,
 }
 
-impl Machine {
+impl PositionStateMachine {
     pub(crate) fn new(
-        state: State,
+        state: SharedState,
         process: Process,
         subscriptions: Gauge,
         group: GroupId,
@@ -45,15 +45,15 @@ impl Machine {
     fn change(&self, change: impl FnOnce(&mut Positions) -> Bytes) -> Bytes {
         let mut positions = self.state.read();
         let before = positions.len();
-        let answer = change(&mut positions);
+        let result = change(&mut positions);
         let difference =
             i64::try_from(positions.len()).unwrap_or(i64::MAX) - i64::try_from(before).unwrap_or(0);
         self.subscriptions.inc_by(difference);
-        answer
+        result
     }
 }
 
-impl StateMachine for Machine {
+impl StateMachine for PositionStateMachine {
     fn validator(&self) -> EntryValidator {
         |entry| Entry::decode(entry).map(drop).map_err(|error| error.to_string())
     }
@@ -62,15 +62,15 @@ impl StateMachine for Machine {
         match Entry::decode(entry) {
             Ok(entry) => {
                 let change = subscription_change(index, &entry);
-                let answer = self.change(|positions| positions.apply(index, entry).encode().into());
+                let result = self.change(|positions| positions.apply(index, entry).encode().into());
                 if let Some(change) = change {
                     self.feed.record(self.group, change);
                 }
-                answer
+                result
             }
-            Err(unreadable) => {
+            Err(error) => {
                 // Skipping the entry would make this voter's state diverge from the others.
-                self.process.refuse(&unreadable.to_string());
+                self.process.refuse(&error.to_string());
                 Bytes::new()
             }
         }
@@ -83,7 +83,7 @@ impl StateMachine for Machine {
     fn restore(&mut self, index: u64, bytes: &[u8]) -> Result<(), String> {
         let mut outcome = Ok(());
         self.change(|positions| {
-            outcome = snapshot::restore(positions, bytes).map_err(|unreadable| unreadable.to_string());
+            outcome = snapshot::restore(positions, bytes).map_err(|error| error.to_string());
             Bytes::new()
         });
         self.feed.restored(self.group, index);

@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 
 /// The labels of the `proposals` counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Outcome {
+pub(crate) struct ProposalLabels {
     pub(crate) call: &'static str,
     pub(crate) outcome: &'static str,
 }
@@ -16,7 +16,7 @@ pub(crate) struct Outcome {
 /// The service's metrics. [`Metrics::new`] has the description of each.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
-    pub(crate) proposals: Family<Outcome, Counter>,
+    pub(crate) proposals: Family<ProposalLabels, Counter>,
     pub(crate) subscriptions: Gauge,
 }
 
@@ -33,7 +33,7 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn proposed(&self, call: &'static str, outcome: &'static str) {
-        self.proposals.get_or_create(&Outcome { call, outcome }).inc();
+    pub(crate) fn record_proposal(&self, call: &'static str, outcome: &'static str) {
+        self.proposals.get_or_create(&ProposalLabels { call, outcome }).inc();
     }
 }

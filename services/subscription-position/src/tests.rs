@@ -3,7 +3,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_placement::voters;
-use trunkline_ports::{CallOptions, Class, Network, Peer};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Service;
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode};
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
@@ -42,7 +42,7 @@ impl Cluster {
     fn new() -> Self {
         let map = MapBuilder::three_datacenters().build();
         let network = SimulatedNetwork::new(&Random::new(1));
-        network.follow(&map);
+        network.apply_map(&map);
         let process = network.process("caller", &"nyc".into());
         let caller = network.network(&process);
         let memory = MemoryCluster::new(&map);
@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     /// Starts all nodes and waits until they are ready.
-    async fn all() -> Self {
+    async fn start_all() -> Self {
         let mut cluster = Self::new();
         for node in cluster.nodes() {
             cluster.start(&node).await;
@@ -67,14 +67,14 @@ impl Cluster {
         let started = SimulatedNode::start(&self.network, &self.map, node, 1);
         let consensus = std::sync::Arc::new(self.memory.consensus(node.id));
         let mut metrics = Registry::default();
-        let service = super::start(started.host.clone(), consensus, &mut metrics).await.unwrap();
+        let service = super::start(started.ctx.clone(), consensus, &mut metrics).await.unwrap();
         started.listen(service.internal.clone());
         self.voters.push(Voter { node: started, service });
     }
 
-    async fn wait(&self, holds: impl Fn(&Self) -> bool) {
+    async fn wait(&self, condition: impl Fn(&Self) -> bool) {
         for _ in 0..10_000 {
-            if holds(self) {
+            if condition(self) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -88,14 +88,14 @@ impl Cluster {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        let to = Peer::new(self.nodes()[voter].address.as_str(), Class::Calls);
+        let to = Peer::new(self.nodes()[voter].address.as_str(), TrafficClass::Calls);
         self.caller
             .call(&to, method, request, CallOptions::until(Instant::now() + Duration::from_secs(5)))
             .await
     }
 
     fn envelope(&self) -> Option<Envelope> {
-        let voter = &self.voters[0].node.host;
+        let voter = &self.voters[0].node.ctx;
         Some(voter.envelope())
     }
 
@@ -132,8 +132,8 @@ impl Cluster {
             fencing_token: token,
             acknowledged: vec![Range { from, to }],
             delivery_counts: vec![DeliveryCount { message_id: to, deliveries: 2, nacks: 1 }],
-            given_back: Vec::new(),
-            letter_names: Vec::new(),
+            released: Vec::new(),
+            dead_letter_keys: Vec::new(),
         }
     }
 
@@ -141,7 +141,7 @@ impl Cluster {
         &self,
         instance: u64,
         generation_seen: u64,
-        number: u64,
+        seek_id: u64,
         start_id: u64,
     ) -> SeekSubscriptionRequest {
         SeekSubscriptionRequest {
@@ -150,7 +150,7 @@ impl Cluster {
             consumer: "c".to_owned(),
             instance,
             generation_seen,
-            number,
+            seek_id,
             start_id,
         }
     }
@@ -177,7 +177,7 @@ impl Cluster {
             topic_id: TOPIC,
             consumer,
             confirmed,
-            at_least: 0,
+            min_index: 0,
         }
     }
 
@@ -191,8 +191,8 @@ fn latest() -> v1::start::At {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscription_is_created_acquired_and_committed_through_any_voter() {
-    let cluster = Cluster::all().await;
+async fn any_voter_creates_acquires_and_commits() {
+    let cluster = Cluster::start_all().await;
     let created = cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
     assert!(created.created);
     let again = cluster.call(1, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 77)).await.unwrap();
@@ -203,8 +203,8 @@ async fn a_subscription_is_created_acquired_and_committed_through_any_voter() {
         (differs.code(), status::reason_of(&differs).as_deref()),
         (Code::FailedPrecondition, Some(reason::OPTIONS_DIFFER))
     );
-    let words = "already, with other options: start latest, ack mode ON_NEXT_POP, ack deadline 30 s";
-    assert!(differs.message().ends_with(words), "{}", differs.message());
+    let suffix = "already, with other options: start latest, ack mode ON_NEXT_POP, ack deadline 30 s";
+    assert!(differs.message().ends_with(suffix), "{}", differs.message());
 
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap();
     let subscription = acquired.subscription.unwrap();
@@ -214,8 +214,8 @@ async fn a_subscription_is_created_acquired_and_committed_through_any_voter() {
 
     let instance = subscription.instance;
     assert!(cluster.call(0, COMMIT, &cluster.commit(instance, 1, 5, 9)).await.unwrap().committed);
-    let refused = cluster.call(0, COMMIT, &cluster.commit(instance, 0, 9, 10)).await.unwrap();
-    assert_eq!((refused.committed, refused.subscription.unwrap().fencing_token), (false, 1));
+    let rejected = cluster.call(0, COMMIT, &cluster.commit(instance, 0, 9, 10)).await.unwrap();
+    assert_eq!((rejected.committed, rejected.subscription.unwrap().fencing_token), (false, 1));
     for confirmed in [false, true] {
         let found = cluster.call(2, FIND_SUBSCRIPTION, &cluster.find(confirmed)).await.unwrap();
         assert_eq!(found.subscription.unwrap().acknowledged, [Range { from: 5, to: 9 }]);
@@ -223,24 +223,24 @@ async fn a_subscription_is_created_acquired_and_committed_through_any_voter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_subscription_is_sought_updated_and_deleted_through_any_voter() {
-    let cluster = Cluster::all().await;
+async fn any_voter_seeks_updates_and_deletes() {
+    let cluster = Cluster::start_all().await;
     cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap();
     let instance = acquired.instance;
     cluster.call(0, COMMIT, &cluster.commit(instance, 1, 5, 9)).await.unwrap();
 
-    let sought = cluster.call(2, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
-    let present = sought.subscription.unwrap();
-    assert_eq!((sought.sought, sought.deposed.unwrap().node), (true, 11));
-    assert_eq!((present.generation, present.start_id, present.acknowledged), (1, 2, Vec::new()));
-    assert_eq!((present.dispatcher, present.fencing_token, present.last_seek), (None, 2, 7));
+    let seek = cluster.call(2, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
+    let current = seek.subscription.unwrap();
+    assert_eq!((seek.applied, seek.previous_dispatcher.unwrap().node), (true, 11));
+    assert_eq!((current.generation, current.start_id, current.acknowledged), (1, 2, Vec::new()));
+    assert_eq!((current.dispatcher, current.fencing_token, current.last_seek), (None, 2, 7));
     let again = cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
-    assert_eq!((again.sought, again.deposed), (true, None));
+    assert_eq!((again.applied, again.previous_dispatcher), (true, None));
     let late = cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 8, 9)).await.unwrap();
-    assert_eq!((late.sought, late.subscription.unwrap().generation), (false, 1));
-    let refused = cluster.call(0, COMMIT, &cluster.commit(instance, 1, 9, 10)).await.unwrap();
-    assert_eq!((refused.committed, refused.subscription.unwrap().generation), (false, 1));
+    assert_eq!((late.applied, late.subscription.unwrap().generation), (false, 1));
+    let rejected = cluster.call(0, COMMIT, &cluster.commit(instance, 1, 9, 10)).await.unwrap();
+    assert_eq!((rejected.committed, rejected.subscription.unwrap().generation), (false, 1));
 
     let updated = cluster.call(1, UPDATE_SUBSCRIPTION, &cluster.update(instance, 30, 5)).await.unwrap();
     let options = updated.subscription.as_ref().unwrap().options.clone().unwrap();
@@ -257,50 +257,47 @@ async fn a_subscription_is_sought_updated_and_deleted_through_any_voter() {
         instance,
     };
     let deleted = cluster.call(2, DELETE_SUBSCRIPTION, &delete).await.unwrap();
-    assert_eq!(deleted.deposed, None, "there is no dispatcher since the seek");
+    assert_eq!(deleted.previous_dispatcher, None, "there is no dispatcher since the seek");
     let gone = cluster.call(2, DELETE_SUBSCRIPTION, &delete).await.unwrap_err();
     assert_eq!(gone.code(), Code::NotFound);
     assert!(!cluster.call(0, FIND_SUBSCRIPTION, &cluster.find(true)).await.unwrap().found);
-    let unnamed = cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 0, 2)).await.unwrap_err();
-    assert_eq!(unnamed.code(), Code::InvalidArgument);
+    let zero_seek_id =
+        cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 0, 2)).await.unwrap_err();
+    assert_eq!(zero_seek_id.code(), Code::InvalidArgument);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_quorum_nothing_is_stored_and_the_local_state_still_answers() {
-    let cluster = Cluster::all().await;
+async fn only_local_reads_work_without_quorum() {
+    let cluster = Cluster::start_all().await;
     cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
-    cluster.memory.lead(cluster.group(), None);
-    let refused = cluster.call(0, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap_err();
+    cluster.memory.set_leader(cluster.group(), None);
+    let rejected = cluster.call(0, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap_err();
     assert_eq!(
-        (refused.code(), status::reason_of(&refused).as_deref()),
+        (rejected.code(), status::reason_of(&rejected).as_deref()),
         (Code::Unavailable, Some(reason::NO_QUORUM))
     );
-    assert!(status::is_not_stored(&refused));
+    assert!(status::is_not_stored(&rejected));
     assert!(cluster.call(0, FIND_SUBSCRIPTION, &cluster.find(false)).await.unwrap().found);
     let unconfirmed = cluster.call(0, FIND_SUBSCRIPTION, &cluster.find(true)).await.unwrap_err();
-    assert_eq!(
-        unconfirmed.code(),
-        Code::Unavailable,
-        "a linearizable read needs a quorum"
-    );
+    assert_eq!(unconfirmed.code(), Code::Unavailable, "a linearizable read needs a quorum");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_malformed_or_of_another_cluster_is_refused() {
-    let cluster = Cluster::all().await;
-    let mut stranger = cluster.find(false);
-    stranger.envelope = stranger.envelope.map(|envelope| Envelope { cluster: 1, ..envelope });
-    let refused = cluster.call(0, FIND_SUBSCRIPTION, &stranger).await.unwrap_err();
-    assert_eq!(status::reason_of(&refused).as_deref(), Some(reason::STALE));
+async fn malformed_and_foreign_requests_are_rejected() {
+    let cluster = Cluster::start_all().await;
+    let mut foreign = cluster.find(false);
+    foreign.envelope = foreign.envelope.map(|envelope| Envelope { cluster: 1, ..envelope });
+    let rejected = cluster.call(0, FIND_SUBSCRIPTION, &foreign).await.unwrap_err();
+    assert_eq!(status::reason_of(&rejected).as_deref(), Some(reason::STALE));
     let backwards = cluster.commit(1, 1, 9, 5);
     assert_eq!(cluster.call(0, COMMIT, &backwards).await.unwrap_err().code(), Code::InvalidArgument);
-    let nobody = AcquireRequest { dispatcher: None, ..cluster.acquire(0, 1) };
-    assert_eq!(cluster.call(0, ACQUIRE, &nobody).await.unwrap_err().code(), Code::InvalidArgument);
+    let no_dispatcher = AcquireRequest { dispatcher: None, ..cluster.acquire(0, 1) };
+    assert_eq!(cluster.call(0, ACQUIRE, &no_dispatcher).await.unwrap_err().code(), Code::InvalidArgument);
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_commits_are_answered_one_by_one_and_together_only_where_there_is_no_quorum() {
-    let cluster = Cluster::all().await;
+async fn commit_all_reports_outcomes_individually() {
+    let cluster = Cluster::start_all().await;
     cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 5)).await.unwrap();
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap().subscription.unwrap();
     let instance = acquired.instance;
@@ -309,32 +306,39 @@ async fn many_commits_are_answered_one_by_one_and_together_only_where_there_is_n
     let gone = CommitRequest { consumer: "gone".to_owned(), ..commit(1, 5, 9) };
     let commits = vec![commit(1, 5, 9), commit(0, 9, 10), commit(1, 9, 5), gone];
     let all = |commits| CommitAllRequest { envelope: cluster.envelope(), commits };
-    let answer = cluster.call(2, COMMIT_ALL, &all(commits)).await.unwrap();
-    let said: Vec<_> = answer.outcomes.into_iter().map(|outcome| outcome.outcome.unwrap()).collect();
+    let response = cluster.call(2, COMMIT_ALL, &all(commits)).await.unwrap();
+    let outcomes: Vec<_> = response.outcomes.into_iter().map(|outcome| outcome.outcome.unwrap()).collect();
     let [
-        Outcome::Answered(done),
-        Outcome::Answered(late),
-        Outcome::Refused(backwards),
-        Outcome::Refused(gone),
-    ] = &said[..]
+        Outcome::Response(done),
+        Outcome::Response(late),
+        Outcome::Rejected(backwards),
+        Outcome::Rejected(gone),
+    ] = &outcomes[..]
     else {
-        panic!("{said:?}")
+        panic!("{outcomes:?}")
     };
     assert_eq!((done.committed, late.committed), (true, false));
-    let codes = [backwards, gone].map(|refusal| status::from_message(refusal).code());
+    let codes = [backwards, gone].map(|error| status::from_message(error).code());
     assert_eq!(codes, [Code::InvalidArgument, Code::NotFound]);
 
     let too_many = all(vec![commit(1, 5, 9); COMMITS_PER_CALL_MAX + 1]);
-    let refused = cluster.call(0, COMMIT_ALL, &too_many).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "commits are 257, at most 256"));
-    cluster.memory.lead(cluster.group(), None);
-    let nobody = cluster.call(0, COMMIT_ALL, &all(vec![commit(1, 5, 9); 2])).await.unwrap_err();
-    assert_eq!(status::reason_of(&nobody).as_deref(), Some(reason::NO_QUORUM), "another voter may have a quorum");
+    let rejected = cluster.call(0, COMMIT_ALL, &too_many).await.unwrap_err();
+    assert_eq!(
+        (rejected.code(), rejected.message()),
+        (Code::InvalidArgument, "commits are 257, at most 256")
+    );
+    cluster.memory.set_leader(cluster.group(), None);
+    let no_quorum = cluster.call(0, COMMIT_ALL, &all(vec![commit(1, 5, 9); 2])).await.unwrap_err();
+    assert_eq!(
+        status::reason_of(&no_quorum).as_deref(),
+        Some(reason::NO_QUORUM),
+        "another voter may have a quorum"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_go_page_by_page_and_say_positions_only() {
-    let cluster = Cluster::all().await;
+async fn list_paginates_and_returns_only_positions() {
+    let cluster = Cluster::start_all().await;
     for consumer in ["a", "b", "c", "d", "e"] {
         cluster.call(0, CREATE_SUBSCRIPTION, &cluster.create(consumer, latest(), 5)).await.unwrap();
     }
@@ -371,7 +375,7 @@ async fn lists_go_page_by_page_and_say_positions_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_is_ready_once_its_groups_have_leaders_and_leads_no_more_when_it_has_drained() {
+async fn readiness_and_drain_follow_leadership() {
     let mut cluster = Cluster::new();
     let group = GroupId::position(0);
     let ranked: Vec<_> = voters(&cluster.map, group).iter().map(|voter| voter.id).collect();

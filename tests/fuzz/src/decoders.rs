@@ -7,10 +7,12 @@ use std::sync::LazyLock;
 use trunkline_delivery::dispatcher::Token;
 use trunkline_delivery::position::{self, Positions};
 use trunkline_node::map_file::MapFile;
-use trunkline_ordering::group::{self, Shape, State};
+use trunkline_ordering::group::{self, GroupLayout, GroupState};
 use trunkline_storage::{Directory, RocksStorage, SharedMemory};
 use trunkline_testkit::SimulatedProcess;
-use trunkline_types::{Boot, Bucket, ClusterId, ClusterMap, GroupId, Lane, LogName, Node, NodeId, Ordinal};
+use trunkline_types::{
+    Bucket, ClusterId, ClusterMap, GroupId, Incarnation, Lane, LogId, Node, NodeId, Ordinal,
+};
 use trunkline_types::{Receipt, Role, Sequence, TopicId};
 use trunkline_wire::internal::ChunkedPayload;
 
@@ -39,13 +41,13 @@ fn entry(recorded: &[Vec<u8>], input: &mut Input<'_>) -> Vec<u8> {
 
 /// Applies entries to an ordering group, and replaces its state by changed snapshots.
 pub(crate) fn ordering_log(input: &mut Input<'_>) {
-    let shape = Shape { group: 0, groups: 1, buckets: session::map().buckets };
+    let shape = GroupLayout { group: 0, groups: 1, buckets: session::map().buckets };
     let recorded = &RECORDING.ordering_entries;
-    let mut state = State::new(shape);
-    let apply = |state: &mut State, index, bytes: &[u8]| {
+    let mut state = GroupState::new(shape);
+    let apply = |state: &mut GroupState, index, bytes: &[u8]| {
         if let Ok(entry) = group::Entry::decode(bytes) {
-            let answer = state.apply(index, &entry);
-            assert_eq!(group::Answer::decode(&answer.encode()).ok(), Some(answer));
+            let result = state.apply(index, &entry);
+            assert_eq!(group::ApplyResult::decode(&result.encode()).ok(), Some(result));
         }
     };
     let mut indexes = 1..;
@@ -57,15 +59,15 @@ pub(crate) fn ordering_log(input: &mut Input<'_>) {
             break;
         } else if input.below(8) < 7 {
             let bytes = entry(recorded, input);
-            let _ = group::Answer::decode(&bytes);
+            let _ = group::ApplyResult::decode(&bytes);
             apply(&mut state, index, &bytes);
-        } else if let Ok(restored) = State::restore(shape, &input.mutated(&state.snapshot())) {
+        } else if let Ok(restored) = GroupState::restore(shape, &input.mutated(&state.snapshot())) {
             state = restored;
         }
     }
-    state.facts_since(state.history().from());
-    state.log_numbers(0);
-    State::restore(shape, &state.snapshot()).expect("a voter can read its own snapshot");
+    state.events_since(state.history().first_index());
+    state.log_opened_events(0);
+    GroupState::restore(shape, &state.snapshot()).expect("a voter can read its own snapshot");
 }
 
 /// Applies entries to a position group, and replaces its state by changed snapshots.
@@ -74,8 +76,8 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
     let mut state = Positions::default();
     let apply = |state: &mut Positions, index, bytes: &[u8]| {
         if let Ok(entry) = position::Entry::decode(bytes) {
-            let answer = state.apply(index, entry).encode();
-            position::Answer::decode(&answer).expect("a proposer can read the result");
+            let result = state.apply(index, entry).encode();
+            position::ApplyResult::decode(&result).expect("a proposer can read the result");
         }
     };
     let mut indexes = 1..;
@@ -87,7 +89,7 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
             break;
         } else if input.below(8) < 7 {
             let bytes = entry(recorded, input);
-            let _ = position::Answer::decode(&bytes);
+            let _ = position::ApplyResult::decode(&bytes);
             apply(&mut state, index, &bytes);
         } else {
             let snapshot = input.mutated(&position::snapshot::encode(&state));
@@ -120,9 +122,9 @@ pub(crate) fn cluster_map(input: &mut Input<'_>) {
 fn successors(map: &ClusterMap) -> Vec<ClusterMap> {
     let old = &map.nodes[0];
     let replacing = map.replace(old.id, Node { id: NodeId(5), ..old.clone() }).ok().flatten();
-    let replaced = replacing.as_ref().unwrap_or(map).replacement_done();
+    let replaced = replacing.as_ref().unwrap_or(map).finish_replacement();
     let growing = map.grow(&workload::grown(map)).ok().flatten();
-    let grown = growing.as_ref().unwrap_or(map).growth_goes_on();
+    let grown = growing.as_ref().unwrap_or(map).advance_growth();
     [replacing, replaced, growing, grown].into_iter().flatten().collect()
 }
 
@@ -130,7 +132,7 @@ fn place(map: &ClusterMap) {
     let bucket = Bucket(1);
     trunkline_placement::replicas(&map.target(), bucket);
     for group in [GroupId::MAP, map.ordering_group(bucket), map.position_group(TopicId(1), "consumer")] {
-        trunkline_placement::voters_by_nearness(&map.electing(), group, &map.datacenters[0].name);
+        trunkline_placement::voters_by_distance(&map.voting_map(), group, &map.datacenters[0].name);
     }
     let _ = (map.round_trip_worst(), map.datacenters_needed(), map.grown_since());
 }
@@ -163,7 +165,7 @@ pub(crate) fn state_files(input: &mut Input<'_>) {
         // A file in place of the database makes the open fail early, after the sequence number was read.
         fs::write(directory.store(), "").expect("the directory is writable");
         let options = trunkline_storage::Options::small();
-        let process = session::runtime().block_on(async { SimulatedProcess::alone(1).process() });
+        let process = session::runtime().block_on(async { SimulatedProcess::standalone(1).process() });
         let _ = RocksStorage::open_in(&directory, &[], &options, &SharedMemory::new(&options), process);
     }
 }
@@ -184,15 +186,15 @@ pub(crate) fn tokens(input: &mut Input<'_>) {
     if let Ok(token) = Token::decode(input.0) {
         let encoded = match token {
             Token::Delivery(token) => token.encode(),
-            Token::Notice(token) => token.encode(),
+            Token::ExpiredRange(token) => token.encode(),
         };
         assert_eq!(Token::decode(&encoded), Ok(token));
     }
-    if let Ok(payload) = ChunkedPayload::of_body(input.0.to_vec().into()) {
+    if let Ok(payload) = ChunkedPayload::from_body(input.0.to_vec().into()) {
         assert_eq!(payload.count() as usize, payload.chunks.len());
     }
-    let boot = Boot::default();
-    let log = LogName { bucket: Bucket(0), node: NodeId(1), boot, lane: Lane(0), ordinal: Ordinal(0) };
+    let incarnation = Incarnation::default();
+    let log = LogId { bucket: Bucket(0), node: NodeId(1), incarnation, lane: Lane(0), ordinal: Ordinal(0) };
     let valid = Receipt { cluster: ClusterId(1), topic: TopicId(1), log, sequence: Sequence(1), checksum: 0 };
     let text = input.mutated(valid.to_text().as_bytes());
     if let Ok(receipt) = Receipt::from_text(&String::from_utf8_lossy(&text)) {

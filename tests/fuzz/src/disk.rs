@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use trunkline_ports::storage::Row;
-use trunkline_ports::{Batch, ScanLimit, Space, Storage as _};
-use trunkline_simulation::parts::{self, AsTheyAre};
+use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage as _};
+use trunkline_simulation::services::{self, NoHooks};
 use trunkline_testkit::{MemoryStorage, Random, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{Node, Role};
 
@@ -23,36 +23,36 @@ const WAIT: Duration = Duration::from_millis(50);
 /// The rows of one node, in the spaces that have any.
 pub(crate) struct Disk {
     node: Node,
-    spaces: Vec<(Space, Vec<Row>)>,
+    families: Vec<(ColumnFamily, Vec<Row>)>,
 }
 
 impl Disk {
     pub(crate) async fn copy(storage: &MemoryStorage, node: Node) -> Self {
         let all = match node.role {
-            Role::MessageStore => trunkline_message_store::SPACES,
-            _ => &trunkline_consensus::SPACES,
+            Role::MessageStore => trunkline_message_store::COLUMN_FAMILIES,
+            _ => &trunkline_consensus::COLUMN_FAMILIES,
         };
-        let mut spaces = Vec::new();
-        for &space in all {
-            let rows = storage.scan(space, Bytes::new(), vec![0xff; 64].into(), ScanLimit::rows(usize::MAX));
-            spaces.push((space, rows.await.expect("the node runs")));
+        let mut families = Vec::new();
+        for &family in all {
+            let rows = storage.scan(family, Bytes::new(), vec![0xff; 64].into(), ScanLimit::rows(usize::MAX));
+            families.push((family, rows.await.expect("the node runs")));
         }
-        spaces.retain(|(_, rows)| !rows.is_empty());
-        Self { node, spaces }
+        families.retain(|(_, rows)| !rows.is_empty());
+        Self { node, families }
     }
 
     async fn damaged(&self, input: &mut Input<'_>) -> MemoryStorage {
         let mut batch = Batch::new();
-        for (space, rows) in &self.spaces {
-            rows.iter().for_each(|(key, value)| batch.put(*space, key.clone(), value.clone()));
+        for (family, rows) in &self.families {
+            rows.iter().for_each(|(key, value)| batch.put(*family, key.clone(), value.clone()));
         }
         for _ in 0..=input.below(2) {
-            let (space, rows) = &self.spaces[input.below(self.spaces.len())];
+            let (family, rows) = &self.families[input.below(self.families.len())];
             let (key, value) = &rows[input.below(rows.len())];
             match input.below(8) {
-                7 => batch.delete(*space, key.clone()),
-                5 | 6 => batch.put(*space, input.mutated(key), value.clone()),
-                _ => batch.put(*space, key.clone(), input.mutated(value)),
+                7 => batch.delete(*family, key.clone()),
+                5 | 6 => batch.put(*family, input.mutated(key), value.clone()),
+                _ => batch.put(*family, key.clone(), input.mutated(value)),
             }
         }
         let storage = MemoryStorage::new();
@@ -69,10 +69,10 @@ pub(crate) fn run(input: &mut Input<'_>) {
         let storage = Arc::new(disk.damaged(input).await);
         let network = SimulatedNetwork::new(&Random::new(1));
         let node = SimulatedNode::start(&network, &session::map(), &disk.node, 2);
-        let (host, listener) = (node.host.clone(), node.listener());
-        node.host.process.spawn("start", async move {
+        let (ctx, listener) = (node.ctx.clone(), node.listener());
+        node.ctx.process.spawn("start", async move {
             let is_copy = watch::Sender::new(false);
-            if let Ok(started) = parts::start(&AsTheyAre, session::options(), host, storage, is_copy).await {
+            if let Ok(started) = services::start(&NoHooks, session::options(), ctx, storage, is_copy).await {
                 listener.listen(started.router);
                 std::future::pending::<()>().await;
             }

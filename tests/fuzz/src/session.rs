@@ -9,11 +9,11 @@ use prost::encoding::{DecodeContext, WireType, skip_field};
 use prost::{DecodeError, Message as _};
 use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{CallOptions, Class, Network, Peer};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::parts::Options;
+use trunkline_simulation::services::Options;
 use trunkline_simulation::{History, World};
-use trunkline_testkit::{MapBuilder, Parts as _, Random, SimulatedNetwork, SimulatedNode, fixture};
+use trunkline_testkit::{MapBuilder, PortHooks as _, Random, SimulatedNetwork, SimulatedNode, fixture};
 use trunkline_types::{ClusterMap, GroupId, Role};
 use trunkline_wire::internal::{RaftFrames, raft_frame, raft_service};
 use trunkline_wire::method::{Streaming, Unary};
@@ -58,7 +58,7 @@ pub(crate) fn runtime() -> Runtime {
 
 /// Returns a small map that still has Raft majorities, and in its first datacenter two stores.
 pub(crate) fn map() -> ClusterMap {
-    let mut map = MapBuilder::of(&["nyc", "mci", "sea"]).buckets(2).groups(1, 1).build();
+    let mut map = MapBuilder::with_datacenters(&["nyc", "mci", "sea"]).buckets(2).groups(1, 1).build();
     map.nodes.retain(|node| node.datacenter.0 == "nyc" || !node.name.ends_with("-2"));
     map
 }
@@ -88,7 +88,7 @@ async fn record() -> Recording {
     for round in 0..12 {
         session.canary(&format!("round-{round}")).await;
     }
-    session.cluster.begin_all().await;
+    session.cluster.start_all().await;
     sleep(SETTLE).await;
 
     let mut samples = Samples::default();
@@ -137,17 +137,17 @@ impl Session {
         let random = Random::new(1);
         let network = SimulatedNetwork::new(&random);
         let world =
-            World { seed: 1, random, network, history: History::default(), heard: Default::default() };
+            World { seed: 1, random, network, history: History::default(), log_events: Default::default() };
         let map = map();
         let mut operators = Vec::new();
         for (node, known) in workload::operator_nodes().into_iter().zip([&map, &ClusterMap::default()]) {
             let node = SimulatedNode::start(&world.network, known, &node, 1);
-            let router = trunkline_node::simulated::router(&node.host, &map.name).await;
-            node.listen(tap.router(&node.host.identity, router.expect("the map is valid")));
+            let router = trunkline_node::simulated::router(&node.ctx, &map.name).await;
+            node.listen(tap.router(&node.ctx.identity, router.expect("the map is valid")));
             operators.push(node);
         }
-        let mut cluster = Cluster::of(&world, &map, Arc::new(tap.clone()), options());
-        cluster.begin_all().await;
+        let mut cluster = Cluster::new(&world, &map, Arc::new(tap.clone()), options());
+        cluster.start_all().await;
         let clients = cluster.clients_everywhere();
         workload::populate(&clients[0], &clients[1]).await.expect("a healthy cluster accepts valid calls");
         Self { world, cluster, tap, operators, accepted: Arc::default() }
@@ -174,7 +174,7 @@ impl Session {
                 accepted.lock().unwrap_or_else(PoisonError::into_inner).insert(&method.path);
             }
         });
-        let _ = timeout(WAIT, task.ended()).await;
+        let _ = timeout(WAIT, task.join()).await;
     }
 
     /// Edits the next request or response of one method between nodes, and makes a public call to cause traffic.
@@ -212,7 +212,7 @@ impl Session {
         let processes = self.cluster.names().filter_map(|name| self.cluster.process(name));
         let mut is_whole = true;
         for process in processes.chain(self.operators.iter().map(|node| &node.process)) {
-            let Some(why) = process.why_ended() else { continue };
+            let Some(why) = process.exit_reason() else { continue };
             let is_deliberate = peers_lie && DELIBERATE_STOPS.iter().any(|part| why.contains(part));
             assert!(is_deliberate, "{} has stopped: {why}", process.name());
             is_whole = false;
@@ -231,7 +231,7 @@ impl Session {
         }
         let names: Vec<_> = self.cluster.names().map(str::to_owned).collect();
         names.iter().for_each(|name| self.cluster.crash(name));
-        names.iter().for_each(|name| self.cluster.begin(name));
+        names.iter().for_each(|name| self.cluster.start_node(name));
         sleep(SETTLE).await;
         if !peers_lie {
             self.canary("after-restart").await;
@@ -265,7 +265,7 @@ pub(crate) async fn send(
             .try_for_each(|request| trunkline_wire::entries::check(call.path, request).map(drop))?;
     }
     let (peer, options) =
-        (Peer::new(call.address, Class::Calls), CallOptions::until(Instant::now() + DEADLINE));
+        (Peer::new(call.address, TrafficClass::Calls), CallOptions::until(Instant::now() + DEADLINE));
     let mut requests = call.requests.into_iter().map(Encoded);
     if !method.is_stream {
         let request = requests.next().expect("a call has a request");

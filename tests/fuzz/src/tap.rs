@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::{mpsc, watch};
-use trunkline_ports::{Handler, Host, Identity, Router};
-use trunkline_testkit::Parts;
+use trunkline_ports::{Handler, Identity, NodeContext, Router};
+use trunkline_testkit::PortHooks;
 use trunkline_types::ClusterMap;
 
 use crate::samples::Call;
@@ -107,8 +107,8 @@ impl Tapped {
     }
 }
 
-impl Parts for Tap {
-    fn host(&self, host: Host) -> Host {
+impl PortHooks for Tap {
+    fn ctx(&self, host: NodeContext) -> NodeContext {
         self.state().maps.push(host.map.clone());
         host
     }

@@ -40,8 +40,8 @@ fn every_rpc_is_fuzzed_beyond_validation() {
 fn panic_in_a_task_is_a_fault() {
     let target = Target(Kind::WithoutCluster(|_| {
         session::runtime().block_on(async {
-            let process = trunkline_testkit::SimulatedProcess::alone(1).process();
-            process.spawn("task", async { panic!("deliberate") }).ended().await;
+            let process = trunkline_testkit::SimulatedProcess::standalone(1).process();
+            process.spawn("task", async { panic!("deliberate") }).join().await;
         });
     }));
     assert_eq!(replay(target, &[Vec::new()]).unwrap_err().message, "deliberate");

@@ -79,7 +79,7 @@ impl Child {
     }
 
     /// Sends SIGKILL without waiting.
-    pub fn kill_soon(&self) {
+    pub fn start_kill(&self) {
         self.signal("KILL");
     }
 
@@ -89,7 +89,7 @@ impl Child {
     /// Panics if the process does not exit successfully in time.
     pub async fn terminate(&mut self) {
         self.signal("TERM");
-        let status = self.ended().await;
+        let status = self.wait().await;
         assert!(status.success(), "{} has ended with {status}:\n{}", self.name, tail(&self.log));
     }
 
@@ -99,7 +99,7 @@ impl Child {
     }
 
     /// Resumes the process with SIGCONT.
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         self.signal("CONT");
     }
 
@@ -109,7 +109,7 @@ impl Child {
     }
 
     /// Waits for the process to exit and returns its status.
-    pub async fn ended(&mut self) -> ExitStatus {
+    pub async fn wait(&mut self) -> ExitStatus {
         eventually(DRAIN_MAX, "the end of a process", async || self.process.try_wait().ok().flatten()).await
     }
 
@@ -151,11 +151,11 @@ pub fn tail(log: &Path) -> String {
 /// Panics if the log contains a WARN line, an ERROR line or a panic.
 pub fn assert_clean(log: &Path) {
     let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
-    let found = complaints(&text);
+    let found = problem_lines(&text);
     assert!(found.is_empty(), "warnings or errors in {}:\n{}", log.display(), found.join("\n"));
 }
 
-fn complaints(log: &str) -> Vec<&str> {
+fn problem_lines(log: &str) -> Vec<&str> {
     let is_bad = |line: &str| {
         let level = |level: &str| {
             // The level is the second word of a text line, or a field of a JSON line.
@@ -171,12 +171,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_that_warns_is_found() {
+    fn finds_warnings_errors_and_panics() {
         let log = "2027-01-15T08:00:00.000000Z  INFO trunkline_push: WARN and ERROR are words\n\
                    2027-01-15T08:00:00.000000Z  WARN trunkline_push: the disk is slow\n\
                    {\"timestamp\":\"2027\",\"level\":\"ERROR\",\"message\":\"the disk is full\"}\n\
                    thread 'main' panicked at src/main.rs:1:1:\n";
-        let found = complaints(log);
+        let found = problem_lines(log);
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(!found.iter().any(|line| line.contains("are words")), "{found:?}");
     }

@@ -10,7 +10,7 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span as WireSpan;
 use trunkline_ports::Router;
 use trunkline_runtime::OsProcess;
-use trunkline_transport::{Bound, Door, Listener, Routes};
+use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
 use trunkline_wire::method::Unary;
 
 const EXPORT: Unary<ExportTraceServiceRequest, ExportTraceServiceResponse> =
@@ -48,17 +48,17 @@ impl Collector {
     /// Panics if no port is available.
     pub async fn start() -> Self {
         let spans: Arc<Mutex<Vec<Span>>> = Arc::default();
-        let taken = spans.clone();
+        let received = spans.clone();
         let router = Router::new().unary(EXPORT, move |_, request| {
-            taken.lock().unwrap_or_else(PoisonError::into_inner).extend(all(request));
+            received.lock().unwrap_or_else(PoisonError::into_inner).extend(spans_in(request));
             async { Ok(ExportTraceServiceResponse::default()) }
         });
         let routes = Routes::default();
         routes.replace(router);
-        let bound = Bound::to("127.0.0.1:0").await.expect("a port");
+        let bound = BoundSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = bound.address().expect("it is bound");
-        let process = OsProcess::new(|why| panic!("the collector ends: {why}")).process();
-        let listener = Listener::serve(bound, Door::Internal, routes, Arc::new(|| true), &process);
+        let process = OsProcess::new(|reason| panic!("the collector ends: {reason}")).process();
+        let listener = Listener::serve(bound, ListenerKind::Internal, routes, Arc::new(|| true), &process);
         Self { address, _listener: listener, spans }
     }
 
@@ -73,7 +73,7 @@ impl Collector {
     }
 }
 
-fn all(request: ExportTraceServiceRequest) -> impl Iterator<Item = Span> {
+fn spans_in(request: ExportTraceServiceRequest) -> impl Iterator<Item = Span> {
     let scopes = request.resource_spans.into_iter().flat_map(|resource| resource.scope_spans);
     scopes.flat_map(|scope| scope.spans).map(span)
 }

@@ -10,10 +10,10 @@ use trunkline_testkit::{Client, Load};
 use trunkline_transport::GrpcTransport;
 
 /// Interval between the pushes of one publisher. Two cores can sustain this rate.
-const PACE: Duration = Duration::from_millis(5);
+const PUSH_INTERVAL: Duration = Duration::from_millis(5);
 
 fn process() -> OsProcess {
-    OsProcess::new(|why| panic!("the client's process ends: {why}"))
+    OsProcess::new(|reason| panic!("the client's process ends: {reason}"))
 }
 
 /// Returns a test client for the datacenter `name`. See [`Client::new`].
@@ -37,8 +37,10 @@ fn rust_client_at(
     address: impl Fn(&Client) -> &str,
     options: Options,
 ) -> trunkline_client::Client {
-    let endpoint =
-        |at: &Client| Endpoint { datacenter: at.name().to_owned(), address: address(at).to_owned() };
+    let endpoint = |client: &Client| Endpoint {
+        datacenter: client.name().to_owned(),
+        address: address(client).to_owned(),
+    };
     let endpoints = Endpoints::new(clients.iter().map(endpoint).collect()).expect("at least one");
     let process = process().process();
     let network = Network::new(GrpcTransport::new(process.clone(), clients[0].name().into(), None));
@@ -47,5 +49,5 @@ fn rust_client_at(
 
 /// Runs a publisher and a consumer on each of `clients` until the returned load is dropped.
 pub async fn load(topic: &str, clients: &[Client]) -> Load {
-    Load::start(&process().process(), topic, clients, PACE, Arc::new(|_| ())).await
+    Load::start(&process().process(), topic, clients, PUSH_INTERVAL, Arc::new(|_| ())).await
 }

@@ -13,11 +13,11 @@ use crate::ports;
 use crate::{connect, http};
 
 /// Startup timeout, sized for a machine with two busy cores.
-const START_MAX: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Distance between the ports of two datacenters.
-const STEP: u16 = 100;
-const ADMIN: u16 = 20;
-const MESSAGE_ID: u16 = 4;
+const PORT_STRIDE: u16 = 100;
+const ADMIN_PORT_OFFSET: u16 = 20;
+const MESSAGE_ID_PORT_OFFSET: u16 = 4;
 
 /// A running `trunkline dev` cluster, which is killed when dropped. Tests end with [`Dev::stop`], which
 /// checks the log.
@@ -26,7 +26,7 @@ pub struct Dev {
     directory: TempDir,
     base_port: u16,
     wan: &'static str,
-    more_args: Vec<String>,
+    extra_args: Vec<String>,
     child: Option<Child>,
     clients: Vec<Client>,
 }
@@ -39,25 +39,25 @@ impl Dev {
     }
 
     /// Like [`Dev::start`], with additional command-line arguments.
-    pub async fn start_with(wan: &'static str, more_args: &[&str]) -> Self {
+    pub async fn start_with(wan: &'static str, extra_args: &[&str]) -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
-        let base_port = ports::free(STEP * 3);
+        let base_port = ports::free(PORT_STRIDE * 3);
         let clients = DATACENTERS.iter().enumerate().map(|(index, name)| {
             let datacenter = u16::try_from(index).expect("three");
             {
-                let address = format!("127.0.0.1:{}", base_port + STEP * datacenter + 1);
+                let address = format!("127.0.0.1:{}", base_port + PORT_STRIDE * datacenter + 1);
                 connect::client(name, &address, &address)
             }
         });
         let clients = clients.collect();
-        let more_args = more_args.iter().map(|&arg| arg.to_owned()).collect();
-        let mut dev = Self { directory, base_port, wan, more_args, child: None, clients };
-        dev.begin().await;
+        let extra_args = extra_args.iter().map(|&arg| arg.to_owned()).collect();
+        let mut dev = Self { directory, base_port, wan, extra_args, child: None, clients };
+        dev.launch().await;
         dev
     }
 
     /// Starts the cluster on its existing data and waits until it is healthy.
-    pub async fn begin(&mut self) {
+    pub async fn launch(&mut self) {
         self.child = Some(Child::start("trunkline dev", self.args(), &self.log()));
         self.wait_until_healthy().await;
     }
@@ -65,7 +65,7 @@ impl Dev {
     async fn wait_until_healthy(&mut self) {
         let (child, clients) = (self.child.as_mut().expect("it was started"), &self.clients);
         for client in clients {
-            eventually(START_MAX, &format!("{} to be healthy", client.name()), async || {
+            eventually(START_TIMEOUT, &format!("{} to be healthy", client.name()), async || {
                 child.assert_running();
                 client.is_healthy().await.then_some(())
             })
@@ -77,7 +77,7 @@ impl Dev {
     pub fn args(&self) -> Vec<String> {
         let (data, port) = (self.data().display().to_string(), self.base_port.to_string());
         let args = ["dev", "--base-port", &port, "--data", &data, "--wan", self.wan].map(str::to_owned);
-        args.into_iter().chain(self.more_args.clone()).collect()
+        args.into_iter().chain(self.extra_args.clone()).collect()
     }
 
     /// Returns the process ID.
@@ -127,7 +127,7 @@ impl Dev {
     }
 
     /// Starts a CLI command in the background and appends its output to `log`.
-    pub fn begin_command(&self, name: &str, args: &[&str], log: &Path) -> Child {
+    pub fn spawn_command(&self, name: &str, args: &[&str], log: &Path) -> Child {
         let environment = [("TRUNKLINE_ENDPOINTS", self.endpoints()), ("TRUNKLINE_ADMIN", self.admins())];
         Child::start_with(name, args, environment, log)
     }
@@ -157,12 +157,16 @@ impl Dev {
     /// Returns the admin address of the datacenter at `index`. Every admin address serves the metrics of all
     /// datacenters.
     pub fn admin(&self, index: u16) -> String {
-        format!("127.0.0.1:{}", self.base_port + STEP * index + ADMIN)
+        format!("127.0.0.1:{}", self.base_port + PORT_STRIDE * index + ADMIN_PORT_OFFSET)
     }
 
     /// Returns the `cluster.seeds` addresses for nodes that join this cluster.
     pub fn seeds(&self) -> Vec<String> {
-        (0..3).map(|index| format!("127.0.0.1:{}", self.base_port + STEP * index + MESSAGE_ID)).collect()
+        (0..3)
+            .map(|index| {
+                format!("127.0.0.1:{}", self.base_port + PORT_STRIDE * index + MESSAGE_ID_PORT_OFFSET)
+            })
+            .collect()
     }
 
     /// Fetches `path` from the first datacenter's admin address. Returns the response, including its headers.
@@ -180,7 +184,7 @@ impl Dev {
     pub async fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         child.interrupt();
-        let status = child.ended().await;
+        let status = child.wait().await;
         assert!(status.success(), "Ctrl-C ended it with {status}:\n{}", tail(&self.log()));
         assert_clean(&self.log());
     }

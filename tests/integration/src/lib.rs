@@ -18,15 +18,15 @@ pub mod child;
 pub mod collector;
 pub mod connect;
 pub mod dev;
+pub mod fault_proxy;
 pub mod http;
 pub mod lines;
-pub mod meddler;
 pub mod ports;
 pub mod processes;
 pub mod prometheus;
 
 pub use dev::Dev;
-pub use meddler::{Meddler, Trouble};
+pub use fault_proxy::{Fault, FaultProxy};
 pub use processes::Processes;
 pub use prometheus::Prometheus;
 pub use trunkline_testkit::{Client, Load, eventually};

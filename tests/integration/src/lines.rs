@@ -53,8 +53,8 @@ fn paths() -> Vec<PathBuf> {
 }
 
 fn read(path: &PathBuf, at_most: usize) -> Vec<Line> {
-    let is_packed = path.extension().is_some_and(|extension| extension == "gz");
-    let bytes = if is_packed {
+    let is_gzipped = path.extension().is_some_and(|extension| extension == "gz");
+    let bytes = if is_gzipped {
         Command::new("gzip").arg("-dc").arg(path).output().map(|output| output.stdout).unwrap_or_default()
     } else {
         fs::read(path).unwrap_or_default()

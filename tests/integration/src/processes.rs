@@ -15,11 +15,11 @@ use crate::connect;
 use crate::ports;
 
 /// Startup timeout, sized for a machine with two busy cores.
-const START_MAX: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Distance between the ports of two datacenters.
-const STEP: u16 = 100;
+const PORT_STRIDE: u16 = 100;
 /// Distance from a node's internal port to its admin port.
-const ADMIN: u16 = 50;
+const ADMIN_PORT_OFFSET: u16 = 50;
 /// The nodes of each datacenter: name, role, internal port offset and client port offset.
 const NODES: [(&str, &str, u16, u16); 6] = [
     ("push", "push", 2, 1),
@@ -57,9 +57,9 @@ impl Processes {
     /// Starts a new cluster and waits until it is healthy.
     pub async fn start() -> Self {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
-        let base = ports::free(STEP * 3);
+        let base = ports::free(PORT_STRIDE * 3);
         let address = |index: usize, port: u16| {
-            format!("127.0.0.1:{}", base + STEP * u16::try_from(index).expect("three") + port)
+            format!("127.0.0.1:{}", base + PORT_STRIDE * u16::try_from(index).expect("three") + port)
         };
         let clients = DATACENTERS.iter().enumerate();
         let clients =
@@ -76,7 +76,7 @@ impl Processes {
                     seeds: &seeds,
                     listen: address(index, port),
                     clients: address(index, client_port),
-                    admin: address(index, port + ADMIN),
+                    admin: address(index, port + ADMIN_PORT_OFFSET),
                 };
                 cluster.add(&config);
             }
@@ -109,8 +109,8 @@ impl Processes {
         for _ in 0..2 {
             let output =
                 command().args(["cluster", "init", "--map"]).arg(map).output().expect("trunkline can be run");
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(output.status.success(), "cluster init: {}: {said}", output.status);
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(output.status.success(), "cluster init: {}: {stderr}", output.status);
         }
     }
 
@@ -119,12 +119,12 @@ impl Processes {
         let stopped = self.processes.iter().filter(|(_, process)| process.child.is_none());
         let names: Vec<String> = stopped.map(|(name, _)| name.clone()).collect();
         for name in names {
-            self.begin(&name);
+            self.launch(&name);
         }
     }
 
     /// Starts the process `name` without waiting for it.
-    pub fn begin(&mut self, name: &str) {
+    pub fn launch(&mut self, name: &str) {
         let process = self.process(name);
         let args =
             ["serve", process.role, "--config", &process.config.display().to_string()].map(str::to_owned);
@@ -135,7 +135,7 @@ impl Processes {
     pub async fn wait_until_healthy(&mut self) {
         for (name, process) in &mut self.processes {
             let Some(child) = &mut process.child else { continue };
-            eventually(START_MAX, &format!("{name} to be healthy"), async || {
+            eventually(START_TIMEOUT, &format!("{name} to be healthy"), async || {
                 child.assert_running();
                 process.health.is_healthy().await.then_some(())
             })
@@ -152,7 +152,7 @@ impl Processes {
     pub fn kill_all(&mut self) {
         let children: Vec<Child> =
             self.processes.values_mut().filter_map(|process| process.child.take()).collect();
-        children.iter().for_each(Child::kill_soon);
+        children.iter().for_each(Child::start_kill);
     }
 
     /// Sends SIGTERM to the process `name` and waits for it to exit.

@@ -11,7 +11,7 @@ use trunkline_testkit::eventually;
 
 use crate::{http, ports};
 
-const START_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running Prometheus server, which is killed when dropped.
 #[derive(Debug)]
@@ -45,10 +45,10 @@ impl Prometheus {
             .stdin(Stdio::null())
             .spawn();
         let mut prometheus = Self { process: process.ok()?, address, _directory: directory };
-        eventually(START_MAX, "Prometheus to be ready", async || {
+        eventually(START_TIMEOUT, "Prometheus to be ready", async || {
             let ended = prometheus.process.try_wait().expect("it can be asked");
             assert_eq!(ended, None, "Prometheus has ended");
-            http::get(&prometheus.address, "/-/ready").filter(|answer| answer.contains(" 200 "))
+            http::get(&prometheus.address, "/-/ready").filter(|response| response.contains(" 200 "))
         })
         .await;
         Some(prometheus)
@@ -59,13 +59,13 @@ impl Prometheus {
     /// # Panics
     /// Panics if Prometheus rejects the query.
     pub fn query(&self, expression: &str) -> Vec<f64> {
-        let path = format!("/api/v1/query?query={}", http::escaped(expression));
-        let answer = http::get(&self.address, &path).expect("Prometheus answers");
-        let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        let said: Value = serde_json::from_str(body).expect("it answers with JSON");
-        assert_eq!(said["status"], "success", "{expression}: {body}");
-        let series = said["data"]["result"].as_array().expect("an instant vector");
-        let value = |one: &Value| one["value"][1].as_str()?.parse::<f64>().ok();
+        let path = format!("/api/v1/query?query={}", http::percent_encode(expression));
+        let response = http::get(&self.address, &path).expect("Prometheus answers");
+        let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+        let json: Value = serde_json::from_str(body).expect("it answers with JSON");
+        assert_eq!(json["status"], "success", "{expression}: {body}");
+        let series = json["data"]["result"].as_array().expect("an instant vector");
+        let value = |sample: &Value| sample["value"][1].as_str()?.parse::<f64>().ok();
         series.iter().filter_map(value).filter(|value| !value.is_nan()).collect()
     }
 
@@ -96,26 +96,26 @@ fn firing(alert: &str, labels: &[(&str, &str)]) -> String {
 }
 
 /// Divides all durations in `rules` by 60, so that minutes become seconds.
-pub fn hastened(rules: &str) -> String {
+pub fn speed_up_rules(rules: &str) -> String {
     let lines = rules.lines().map(|line| match line.split_once("for: ") {
-        Some((before, time)) if before.trim().is_empty() => format!("{before}for: {}", a_sixtieth(time)),
-        _ => windows(line),
+        Some((before, time)) if before.trim().is_empty() => format!("{before}for: {}", divide_by_60(time)),
+        _ => speed_up_ranges(line),
     });
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Divides all range selectors in `line`, such as `[5m]`, by 60.
-fn windows(line: &str) -> String {
+fn speed_up_ranges(line: &str) -> String {
     let mut parts = line.split('[');
     let mut all = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let (time, rest) = part.split_once(']').expect("a window ends");
-        let _ = write!(all, "[{}]{rest}", a_sixtieth(time));
+        let _ = write!(all, "[{}]{rest}", divide_by_60(time));
     }
     all
 }
 
-fn a_sixtieth(time: &str) -> String {
+fn divide_by_60(time: &str) -> String {
     let (number, unit) = time.split_at(time.len() - 1);
     let number: u32 = number.parse().expect("a number and a unit");
     match unit {
@@ -131,10 +131,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minutes_become_seconds_and_all_else_stays() {
+    fn speed_up_changes_only_durations() {
         let rules = "expr: rate(a[5m]) / rate(b[3d]) > 0.1\n  for: 10m\n  summary: for 5 minutes";
-        let hasty = "expr: rate(a[5s]) / rate(b[72m]) > 0.1\n  for: 10s\n  summary: for 5 minutes";
-        assert_eq!(hastened(rules), hasty);
-        assert_eq!(windows("x[1h]"), "x[1m]");
+        let expected = "expr: rate(a[5s]) / rate(b[72m]) > 0.1\n  for: 10s\n  summary: for 5 minutes";
+        assert_eq!(speed_up_rules(rules), expected);
+        assert_eq!(speed_up_ranges("x[1h]"), "x[1m]");
     }
 }

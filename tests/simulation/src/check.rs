@@ -2,6 +2,8 @@
 //! for the guarantees G1 to G3 below. Each checker reads the oracle's record, and each has a test that shows
 //! that it can fail.
 
+#[cfg(test)]
+mod fixtures;
 mod g1_read_your_writes;
 mod g2_stale_voter_stops;
 mod g3_time_recovers;
@@ -16,14 +18,12 @@ mod i7_push_is_local;
 mod i8_producer_order;
 mod i8b_real_time;
 mod i9_honest_errors;
-#[cfg(test)]
-mod small;
 
 use std::fmt;
 
 use trunkline_types::invariants::{self, Invariant};
 
-use crate::oracle::Record;
+use crate::oracle::RunRecord;
 
 /// A violation of an invariant or guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,39 +31,39 @@ pub struct Violation {
     /// The invariant that was violated.
     pub invariant: Invariant,
     /// A human-readable description of the evidence.
-    pub what: String,
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.invariant, self.what)
+        write!(f, "{}: {}", self.invariant, self.description)
     }
 }
 
 /// The result of a checker: one sentence per violation.
 type Findings = Vec<String>;
-type Check = fn(&Record) -> Findings;
+type Check = fn(&RunRecord) -> Findings;
 
 const READ_YOUR_WRITES: Invariant = Invariant {
     id: "G1",
     name: "metadata is read-your-writes",
-    says: "After DeleteTopic returns, no later call acts on the deleted topic.",
+    description: "After DeleteTopic returns, no later call acts on the deleted topic.",
 };
 const STALE_VOTER_STOPS: Invariant = Invariant {
     id: "G2",
     name: "a stale voter stops",
-    says: "A voter on a copied directory votes again if and only if the copy is current.",
+    description: "A voter on a copied directory votes again if and only if the copy is current.",
 };
 const TIME_RECOVERS: Invariant = Invariant {
     id: "G3",
     name: "time recovers",
-    says: "When the clocks are correct again, a read by time is exact.",
+    description: "When the clocks are correct again, a read by time is exact.",
 };
 /// Checked by [`crate::slow_clients`], because the budgets are part of the real transport.
 pub(crate) const SLOW_CLIENTS_ARE_BOUNDED: Invariant = Invariant {
     id: "G4",
     name: "slow clients are bounded",
-    says: "Clients that do not read hold at most the response budget, and do not starve other clients.",
+    description: "Clients that do not read hold at most the response budget, and do not starve other clients.",
 };
 
 const CHECKS: [(Invariant, Check); 14] = [
@@ -84,9 +84,9 @@ const CHECKS: [(Invariant, Check); 14] = [
 ];
 
 /// Runs all checkers on `record` and returns the violations.
-pub fn all(record: &Record) -> Vec<Violation> {
+pub fn all(record: &RunRecord) -> Vec<Violation> {
     let found = CHECKS.iter().flat_map(|(invariant, check)| {
-        check(record).into_iter().map(|what| Violation { invariant: *invariant, what })
+        check(record).into_iter().map(|description| Violation { invariant: *invariant, description })
     });
     found.collect()
 }
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn every_invariant_has_a_check() {
         let checked: Vec<&str> = CHECKS.iter().map(|(invariant, _)| invariant.id).collect();
-        let promised: Vec<&str> = invariants::ALL.iter().map(|invariant| invariant.id).collect();
-        assert_eq!(checked[..promised.len()], promised);
+        let expected: Vec<&str> = invariants::ALL.iter().map(|invariant| invariant.id).collect();
+        assert_eq!(checked[..expected.len()], expected);
     }
 }

@@ -16,22 +16,22 @@ use trunkline_testkit::{
 };
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, hash64};
 
-use self::maps::KnownMap;
-use crate::parts::{self, AsTheyAre, Options, Parts};
+use self::maps::StoredMap;
+use crate::services::{self, NoHooks, Options, PortHooks};
 use crate::simulation::World;
 
-const START_MAX: Duration = Duration::from_secs(60);
-const SYNC: Duration = Duration::from_millis(1);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const FSYNC_LATENCY: Duration = Duration::from_millis(1);
 
 /// All nodes of a cluster map, plus one push server and one pop server per datacenter.
 pub struct Cluster {
     world: World,
     map: ClusterMap,
-    parts: Arc<dyn Parts>,
+    hooks: Arc<dyn PortHooks>,
     options: Options,
     nodes: BTreeMap<String, Node>,
     disks: BTreeMap<String, Disk>,
-    running: BTreeMap<String, Running>,
+    running: BTreeMap<String, RunningNode>,
     /// The process in which client tasks run. It never crashes.
     clients: SimulatedProcess,
 }
@@ -40,7 +40,7 @@ struct Disk {
     storage: MemoryStorage,
     random: Random,
     starts: u32,
-    map: KnownMap,
+    map: StoredMap,
     /// Number of times that this disk was lost.
     lost: u32,
     /// Stands in for the fingerprint file: set by a restore, and cleared when a voter leaves its quarantine.
@@ -58,10 +58,10 @@ impl Disk {
     /// Creates a disk that contains only a cluster map.
     fn new(world: &World, name: &str, map: &ClusterMap) -> Self {
         Self {
-            storage: MemoryStorage::new().with_sync_latency(SYNC),
+            storage: MemoryStorage::new().with_sync_latency(FSYNC_LATENCY),
             random: world.random.fork(name),
             starts: 0,
-            map: KnownMap::new(map.clone()),
+            map: StoredMap::new(map.clone()),
             lost: 0,
             is_copy: watch::Sender::new(false),
         }
@@ -77,13 +77,13 @@ fn all_nodes(map: &ClusterMap) -> Vec<Node> {
     map.nodes.iter().cloned().chain(stateless).collect()
 }
 
-struct Running {
+struct RunningNode {
     node: SimulatedNode,
     /// `None` until the service has started.
     service: Arc<Mutex<Option<Service>>>,
 }
 
-impl Running {
+impl RunningNode {
     fn is_ready(&self) -> bool {
         let service = self.service.lock().unwrap_or_else(PoisonError::into_inner);
         service.as_ref().is_some_and(|service| (service.ready)())
@@ -102,20 +102,20 @@ impl Cluster {
     /// # Panics
     /// Panics if a node does not start.
     pub async fn start(world: &World, map: &ClusterMap) -> Self {
-        let mut cluster = Self::of(world, map, Arc::new(AsTheyAre), Options::default());
-        cluster.begin_all().await;
+        let mut cluster = Self::new(world, map, Arc::new(NoHooks), Options::default());
+        cluster.start_all().await;
         cluster
     }
 
     /// Creates a cluster without starting any node.
-    pub fn of(world: &World, map: &ClusterMap, parts: Arc<dyn Parts>, options: Options) -> Self {
-        world.network.follow(map);
+    pub fn new(world: &World, map: &ClusterMap, hooks: Arc<dyn PortHooks>, options: Options) -> Self {
+        world.network.apply_map(map);
         let nodes = all_nodes(map);
         let disk = |name: &str| Disk::new(world, name, map);
         Self {
             world: world.clone(),
             map: map.clone(),
-            parts,
+            hooks,
             options,
             disks: nodes.iter().map(|node| (node.name.clone(), disk(&node.name))).collect(),
             nodes: nodes.into_iter().map(|node| (node.name.clone(), node)).collect(),
@@ -128,10 +128,10 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if a node does not start.
-    pub async fn begin_all(&mut self) {
+    pub async fn start_all(&mut self) {
         let names: Vec<String> = self.nodes.keys().cloned().collect();
         for name in names.iter().filter(|name| !self.running.contains_key(*name)).collect::<Vec<_>>() {
-            self.begin(name);
+            self.start_node(name);
         }
         self.wait_until_ready().await;
     }
@@ -153,12 +153,12 @@ impl Cluster {
     pub fn lose_disk(&mut self, name: &str) -> Node {
         assert!(!self.running.contains_key(name), "{name} must not be running");
         let disk = self.disks.get_mut(name).expect("every node has a disk");
-        (disk.storage, disk.starts) = (MemoryStorage::new().with_sync_latency(SYNC), 0);
-        (disk.map, disk.lost) = (KnownMap::new(ClusterMap::default()), disk.lost + 1);
+        (disk.storage, disk.starts) = (MemoryStorage::new().with_sync_latency(FSYNC_LATENCY), 0);
+        (disk.map, disk.lost) = (StoredMap::new(ClusterMap::default()), disk.lost + 1);
         disk.is_copy.send_replace(false);
         let node = self.nodes.get_mut(name).expect("every disk belongs to a node");
         node.id = NodeId(hash64(format!("{name}, disk {}", disk.lost).as_bytes()));
-        self.world.tell(format_args!("{name} has lost its disk"));
+        self.world.log(format_args!("{name} has lost its disk"));
         node.clone()
     }
 
@@ -185,9 +185,9 @@ impl Cluster {
     }
 
     /// Returns a value from a node's status, or `None` if its service is not running or has no such value.
-    pub fn figure(&self, name: &str, figure: &str) -> Option<f64> {
+    pub fn stat(&self, name: &str, stat: &str) -> Option<f64> {
         let service = self.running.get(name)?.service.lock().unwrap_or_else(PoisonError::into_inner);
-        (service.as_ref()?.status)().figures.get(figure).copied()
+        (service.as_ref()?.status)().figures.get(stat).copied()
     }
 
     /// Returns the names of all nodes, running or not.
@@ -206,9 +206,14 @@ impl Cluster {
     }
 
     /// Returns the incarnation counter of a node, or `None` if it is not running.
-    pub fn boot_of(&self, node: NodeId) -> Option<u32> {
-        let identity = |running: &Running| (running.node.host.identity.node, running.node.host.identity.boot);
-        self.running.values().map(identity).find(|(id, _)| *id == node).map(|(_, boot)| boot.counter)
+    pub fn incarnation_of(&self, node: NodeId) -> Option<u32> {
+        let identity =
+            |running: &RunningNode| (running.node.ctx.identity.node, running.node.ctx.identity.incarnation);
+        self.running
+            .values()
+            .map(identity)
+            .find(|(id, _)| *id == node)
+            .map(|(_, incarnation)| incarnation.counter)
     }
 
     /// Returns a node's storage.
@@ -220,39 +225,39 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if the node is already running.
-    pub fn begin(&mut self, name: &str) {
+    pub fn start_node(&mut self, name: &str) {
         assert!(!self.running.contains_key(name), "{name} is already running");
         let node = &self.nodes[name];
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         disk.starts += 1;
-        self.world.tell(format_args!("{name} starts, {}", disk.starts));
+        self.world.log(format_args!("{name} starts, {}", disk.starts));
         let storage = disk.storage.reopen();
         let started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
-        let learner = disk.map.learner(started.maps());
-        storage.belongs_to(&started.process, disk.random.clone());
+        let learner = disk.map.updater(started.map_sender());
+        storage.crash_with(&started.process, disk.random.clone());
         let (service, is_copy) = (Arc::new(Mutex::new(None)), disk.is_copy.clone());
         // Start the service in a task of the node's process, as production does.
-        let (host, parts, options) = (started.host.clone(), self.parts.clone(), self.options.clone());
+        let (ctx, hooks, options) = (started.ctx.clone(), self.hooks.clone(), self.options.clone());
         let (node, running) = (started.listener(), service.clone());
         let voters = self.map.nodes_of(Role::MessageId).map(|node| node.address.clone()).collect();
-        started.host.process.spawn("follow map", learner.clone().follow(host.clone(), voters));
-        started.host.process.spawn("start", async move {
-            let (name, id, role) = (host.identity.name.clone(), host.identity.node, host.identity.role);
-            if host.map.clone().wait_for(|map| map.has_work_for(id, role)).await.is_err() {
+        started.ctx.process.spawn("follow map", learner.clone().poll_voters(ctx.clone(), voters));
+        started.ctx.process.spawn("start", async move {
+            let (name, id, role) = (ctx.identity.name.clone(), ctx.identity.node, ctx.identity.role);
+            if ctx.map.clone().wait_for(|map| map.should_run(id, role)).await.is_err() {
                 return;
             }
-            let own = maps::router(&host);
-            let process = host.process.clone();
-            let started = parts::start(parts.as_ref(), options, host, Arc::new(storage), is_copy).await;
-            let parts::Started { service, router, map_committed } =
-                started.unwrap_or_else(|why| panic!("{name}: {why}"));
-            node.listen(router.merge(own).merge(maps::status(&service)));
+            let map_router = maps::router(&ctx);
+            let process = ctx.process.clone();
+            let started = services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy).await;
+            let services::Started { service, router, map_committed } =
+                started.unwrap_or_else(|error| panic!("{name}: {error}"));
+            node.listen(router.merge(map_router).merge(maps::status(&service)));
             if let Some(committed) = map_committed {
-                process.spawn("committed map", learner.take(committed));
+                process.spawn("committed map", learner.apply_committed(committed));
             }
             *running.lock().unwrap_or_else(PoisonError::into_inner) = Some(service);
         });
-        self.running.insert(name.to_owned(), Running { node: started, service });
+        self.running.insert(name.to_owned(), RunningNode { node: started, service });
     }
 
     /// Adds and starts another push or pop server.
@@ -260,16 +265,16 @@ impl Cluster {
         let name = node.name.clone();
         self.disks.insert(name.clone(), Disk::new(&self.world, &name, &self.map));
         self.nodes.insert(name.clone(), node);
-        self.begin(&name);
+        self.start_node(&name);
     }
 
     /// Waits until every running node reports that it is ready.
     pub async fn wait_until_ready(&self) {
         for (name, running) in &self.running {
             let ready = async || running.is_ready().then_some(());
-            eventually(START_MAX, &format!("{name} to be ready"), ready).await;
+            eventually(START_TIMEOUT, &format!("{name} to be ready"), ready).await;
         }
-        self.world.tell("all are ready");
+        self.world.log("all are ready");
     }
 
     /// Crashes a node's machine. Unsynced writes may be lost.
@@ -279,7 +284,7 @@ impl Cluster {
     pub fn crash(&mut self, name: &str) {
         let running = self.running.remove(name).unwrap_or_else(|| panic!("{name} is not running"));
         running.node.process.crash();
-        self.world.tell(format_args!("{name} crashes"));
+        self.world.log(format_args!("{name} crashes"));
     }
 
     /// Returns the process of a running node, for example to pause it.
@@ -293,20 +298,20 @@ impl Cluster {
     /// Panics if one has.
     pub fn assert_alive(&self) {
         for (name, running) in &self.running {
-            assert_eq!(running.node.process.why_ended(), None, "{name} exited unexpectedly");
+            assert_eq!(running.node.process.exit_reason(), None, "{name} exited unexpectedly");
         }
     }
 
     /// Cuts all links between `datacenter` and the other datacenters.
     pub fn cut_off(&self, datacenter: &str) {
         self.world.network.cut(&Side::datacenter(datacenter), &Side::Others);
-        self.world.tell(format_args!("{datacenter} is cut off"));
+        self.world.log(format_args!("{datacenter} is cut off"));
     }
 
     /// Removes all network faults.
     pub fn heal(&self) {
         self.world.network.heal_all();
-        self.world.tell("healed");
+        self.world.log("healed");
     }
 
     /// Returns the process in which client tasks run.

@@ -1,11 +1,11 @@
 //! The kinds of faults, and the injector that applies them to a cluster.
 
 mod disk_lost;
-mod holder_lost;
 mod inject;
 mod links;
 mod nodes;
 mod outages;
+mod remote_replica_lost;
 mod voter_restored;
 
 use std::fmt;
@@ -16,7 +16,7 @@ use crate::plan::Topology;
 
 /// A kind of fault. Every fault is undone after some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FaultKind {
     /// A node crashes, loses a random suffix of its unsynced writes, and restarts.
     Crash,
     /// A node is suspended.
@@ -28,9 +28,9 @@ pub enum Kind {
     /// Traffic from or to a node or datacenter is blocked in one direction.
     OneWay,
     /// A link has extra latency.
-    Slow,
+    SlowLink,
     /// A link loses messages.
-    Lost,
+    MessageLoss,
     /// Two datacenters are cut off from each other, but both can reach a third.
     Bridge,
     /// All nodes of a datacenter crash and restart.
@@ -48,7 +48,7 @@ pub enum Kind {
     /// The leader of an ordering group crashes, pauses or is cut off.
     LeaderChange,
     /// The wall clocks of one or more nodes jump.
-    Clock,
+    ClockJump,
     /// A store's disk is full.
     DiskFull,
     /// A node's disk is lost, and a new node replaces it.
@@ -56,12 +56,12 @@ pub enum Kind {
     /// A store restarts from an older copy of its directory.
     DirectoryRestored,
     /// The only store that replicates another datacenter's messages loses its disk.
-    HolderLost,
+    OnlyRemoteReplicaLost,
     /// A voter starts on a copy of its directory, which is usually stale.
     VoterRestored,
 }
 
-impl Kind {
+impl FaultKind {
     /// All kinds of faults.
     pub const ALL: [Self; 21] = [
         Self::Crash,
@@ -69,8 +69,8 @@ impl Kind {
         Self::CutNodes,
         Self::CutDatacenters,
         Self::OneWay,
-        Self::Slow,
-        Self::Lost,
+        Self::SlowLink,
+        Self::MessageLoss,
         Self::Bridge,
         Self::Outage,
         Self::OutageTwice,
@@ -79,11 +79,11 @@ impl Kind {
         Self::StoreAway,
         Self::RelaySwitch,
         Self::LeaderChange,
-        Self::Clock,
+        Self::ClockJump,
         Self::DiskFull,
         Self::DiskLost,
         Self::DirectoryRestored,
-        Self::HolderLost,
+        Self::OnlyRemoteReplicaLost,
         Self::VoterRestored,
     ];
 
@@ -95,8 +95,8 @@ impl Kind {
             Self::CutNodes => "cut between nodes",
             Self::CutDatacenters => "cut between datacenters",
             Self::OneWay => "one-way loss",
-            Self::Slow => "slow link",
-            Self::Lost => "lost messages",
+            Self::SlowLink => "slow link",
+            Self::MessageLoss => "lost messages",
             Self::Bridge => "bridge",
             Self::Outage => "datacenter outage",
             Self::OutageTwice => "outage twice in a row",
@@ -105,20 +105,20 @@ impl Kind {
             Self::StoreAway => "store away",
             Self::RelaySwitch => "relay switch",
             Self::LeaderChange => "leader change",
-            Self::Clock => "clock jump",
+            Self::ClockJump => "clock jump",
             Self::DiskFull => "disk full",
             Self::DiskLost => "disk lost",
             Self::DirectoryRestored => "directory restored",
-            Self::HolderLost => "only holder elsewhere lost",
+            Self::OnlyRemoteReplicaLost => "only holder elsewhere lost",
             Self::VoterRestored => "voter restored",
         }
     }
 
     /// Returns whether this fault can be injected into `topology`.
-    pub fn fits(self, topology: &Topology) -> bool {
+    pub fn is_possible_in(self, topology: &Topology) -> bool {
         let datacenters = topology.datacenters.len();
         match self {
-            Self::Bridge | Self::HolderLost => datacenters >= 3,
+            Self::Bridge | Self::OnlyRemoteReplicaLost => datacenters >= 3,
             // With one datacenter, a bucket may have no other copy.
             Self::CutDatacenters | Self::DiskLost | Self::DirectoryRestored => datacenters >= 2,
             Self::RelaySwitch => datacenters >= 2 && topology.stores >= 2,
@@ -128,7 +128,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

@@ -11,31 +11,31 @@ const LINES_SHOWN: usize = 100;
 
 /// The append-only log of one run. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct History(Arc<Mutex<Told>>);
+pub struct History(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
-struct Told {
+struct Inner {
     lines: Vec<String>,
     hash: u64,
 }
 
 impl History {
     /// Appends a line with the timestamp `at`, measured from the start of the run.
-    pub fn tell(&self, at: Duration, line: impl std::fmt::Display) {
+    pub fn push(&self, at: Duration, line: impl std::fmt::Display) {
         let line = format!("{:>8} ms  {line}", at.as_millis());
-        let mut told = self.told();
-        told.hash = hash64(format!("{}{line}", told.hash).as_bytes());
-        told.lines.push(line);
+        let mut inner = self.lock();
+        inner.hash = hash64(format!("{}{line}", inner.hash).as_bytes());
+        inner.lines.push(line);
     }
 
     /// Returns a hash over all lines.
     pub fn hash(&self) -> u64 {
-        self.told().hash
+        self.lock().hash
     }
 
     /// Returns the number of lines.
     pub fn len(&self) -> usize {
-        self.told().lines.len()
+        self.lock().lines.len()
     }
 
     /// Returns whether there are no lines.
@@ -44,15 +44,15 @@ impl History {
     }
 
     /// Calls `read` for every line, in order.
-    pub fn each(&self, mut read: impl FnMut(&str)) {
-        self.told().lines.iter().for_each(|line| read(line));
+    pub fn for_each(&self, mut read: impl FnMut(&str)) {
+        self.lock().lines.iter().for_each(|line| read(line));
     }
 
     /// Returns the last 100 lines as one string.
     pub fn tail(&self) -> String {
-        let told = self.told();
+        let inner = self.lock();
         let mut text = String::new();
-        for line in &told.lines[told.lines.len().saturating_sub(LINES_SHOWN)..] {
+        for line in &inner.lines[inner.lines.len().saturating_sub(LINES_SHOWN)..] {
             let _ = writeln!(text, "{line}");
         }
         text
@@ -60,12 +60,12 @@ impl History {
 
     /// Returns the lines that contain `text`.
     pub fn lines_with(&self, text: &str) -> Vec<String> {
-        self.told().lines.iter().filter(|line| line.contains(text)).cloned().collect()
+        self.lock().lines.iter().filter(|line| line.contains(text)).cloned().collect()
     }
 
     /// Returns the first pair of lines that differ between the two histories, or `None` if they are equal.
     pub fn first_difference(&self, other: &Self) -> Option<(String, String)> {
-        let (a, b) = (self.told().lines.clone(), other.told().lines.clone());
+        let (a, b) = (self.lock().lines.clone(), other.lock().lines.clone());
         let end = "(the end)".to_owned();
         let longest = a.len().max(b.len());
         (0..longest)
@@ -73,7 +73,7 @@ impl History {
             .find(|(a, b)| a != b)
     }
 
-    fn told(&self) -> MutexGuard<'_, Told> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

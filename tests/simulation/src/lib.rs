@@ -33,17 +33,17 @@ compile_error!(
 pub mod check;
 pub mod cluster;
 pub mod faults;
-pub mod heard;
 pub mod history;
 pub mod load;
+pub mod log_capture;
 pub mod oracle;
-pub mod parts;
 pub mod pipes;
 pub mod plan;
 pub mod raft;
 pub mod rare;
 pub mod report;
 pub mod run;
+pub mod services;
 pub mod simulation;
 pub mod slow_clients;
 

@@ -1,10 +1,10 @@
 //! The simulated clients: unary and streaming publishers, retrying producers, Pop and Consume subscribers in
 //! all ack modes, and readers. They record everything that they observe in the oracle.
 
-mod brief;
 mod consumer;
+mod dead_letters;
+mod ephemeral;
 mod large;
-mod letters;
 mod producer;
 mod publisher;
 mod reader;
@@ -24,16 +24,16 @@ use trunkline_testkit::{Client, Random, eventually};
 use trunkline_wire::v1::{ReadRequest, ReceiptState, pop_service};
 
 use crate::cluster::Cluster;
-use crate::oracle::{Message, Oracle, Outcome};
+use crate::oracle::{MessageNumber, Oracle, PushOutcome};
 use crate::plan::Plan;
 use crate::simulation::World;
 
-pub use brief::FIRST;
+pub use ephemeral::FIRST_EPHEMERAL_MESSAGE;
 
 /// Timeout of one push.
-pub(crate) const PUSH: Duration = Duration::from_secs(5);
-const AFTER_ERROR: Duration = Duration::from_millis(200);
-const CREATE_MAX: Duration = Duration::from_secs(60);
+pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const ERROR_BACKOFF: Duration = Duration::from_millis(200);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of passes over all topics in the final read.
 const PASSES_MAX: usize = 20;
 /// Number of receipts sampled and resolved at the end of a run.
@@ -41,7 +41,7 @@ const RECEIPTS: usize = 30;
 
 /// The clients of a run. They stop when this is dropped.
 pub struct Load {
-    shared: Arc<Shared>,
+    shared: Arc<LoadContext>,
     _tasks: Vec<TaskGuard>,
 }
 
@@ -52,7 +52,7 @@ impl fmt::Debug for Load {
 }
 
 /// State shared by all clients.
-struct Shared {
+struct LoadContext {
     plan: Arc<Plan>,
     oracle: Oracle,
     /// Indexed by the datacenter where the client runs, then by the datacenter that it calls.
@@ -61,7 +61,7 @@ struct Shared {
     world: World,
 }
 
-impl Shared {
+impl LoadContext {
     fn random(&self, name: &str) -> Random {
         self.world.random.fork(name)
     }
@@ -81,7 +81,7 @@ impl Load {
         let clients_of = |from: &trunkline_types::Datacenter| -> Vec<Client> {
             datacenters.iter().map(|to| cluster.client(&from.name, &to.name)).collect()
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LoadContext {
             plan: plan.clone(),
             oracle: oracle.clone(),
             clients: datacenters.iter().map(clients_of).collect(),
@@ -90,15 +90,19 @@ impl Load {
         });
         for topic in 0..plan.topics {
             let (client, name) = (&shared.clients[0][0], plan.topic(topic));
-            eventually(CREATE_MAX, "a topic to be created", async || client.create_topic(&name).await.ok())
-                .await;
+            eventually(CREATE_TIMEOUT, "a topic to be created", async || {
+                client.create_topic(&name).await.ok()
+            })
+            .await;
         }
-        for topic in [brief::KEPT, brief::REBORN] {
-            eventually(CREATE_MAX, "a topic to be created", async || brief::create(&shared, topic).await)
-                .await;
+        for topic in [ephemeral::SHORT_RETENTION_TOPIC, ephemeral::RECREATED_TOPIC] {
+            eventually(CREATE_TIMEOUT, "a topic to be created", async || {
+                ephemeral::create(&shared, topic).await
+            })
+            .await;
         }
         let process = cluster.clients().process();
-        let mut tasks = vec![process.spawn("deleter", brief::delete(shared.clone())).abort_on_drop()];
+        let mut tasks = vec![process.spawn("deleter", ephemeral::delete(shared.clone())).abort_on_drop()];
         for subscriber in &plan.subscribers {
             let (shared, plan) = (shared.clone(), subscriber.clone());
             let task = if plan.by_stream {
@@ -112,7 +116,7 @@ impl Load {
             let (pops, moves) = (replayer.clone(), replayer.clone());
             let task = process.spawn("replayer", replayer::pop(shared.clone(), pops));
             tasks.push(task.abort_on_drop());
-            let task = process.spawn("mover", replayer::move_about(shared.clone(), moves));
+            let task = process.spawn("mover", replayer::rewind(shared.clone(), moves));
             tasks.push(task.abort_on_drop());
         }
         for publisher in &plan.publishers {
@@ -128,10 +132,10 @@ impl Load {
             let task = producer::run(shared.clone(), producer.clone());
             tasks.push(process.spawn("producer", task).abort_on_drop());
         }
-        tasks.push(process.spawn("letters", letters::run(shared.clone())).abort_on_drop());
+        tasks.push(process.spawn("letters", dead_letters::run(shared.clone())).abort_on_drop());
         for datacenter in 0..plan.topology.datacenters.len() {
             let (publishing, reading) =
-                (brief::publish(shared.clone(), datacenter), brief::read(shared.clone(), datacenter));
+                (ephemeral::publish(shared.clone(), datacenter), ephemeral::read(shared.clone(), datacenter));
             tasks.push(process.spawn("brief-publisher", publishing).abort_on_drop());
             tasks.push(process.spawn("brief-reader", reading).abort_on_drop());
             let task = reader::run(shared.clone(), datacenter);
@@ -146,7 +150,7 @@ impl Load {
     }
 
     /// Resumes pushing after [`Load::stop_pushing`].
-    pub fn push_again(&self) {
+    pub fn resume_pushing(&self) {
         self.shared.pushing.store(true, Ordering::Relaxed);
     }
 
@@ -154,14 +158,14 @@ impl Load {
     /// receipts.
     ///
     /// Repeats the reads while higher IDs appear, because unacknowledged messages may still be ordered.
-    pub async fn read_everything(&self, within: Duration) {
+    pub async fn read_everything(&self, timeout: Duration) {
         let shared = &self.shared;
         for _ in 0..PASSES_MAX {
             let highest: Vec<u64> = (0..shared.plan.topics).map(|topic| self.highest(topic)).collect();
             for datacenter in 0..shared.clients.len() {
                 for (topic, highest) in highest.iter().enumerate() {
-                    let rows = self.read(datacenter, topic, *highest, within).await;
-                    shared.oracle.with(|record| record.at_the_end.insert((datacenter, topic), rows));
+                    let rows = self.read(datacenter, topic, *highest, timeout).await;
+                    shared.oracle.with(|record| record.final_reads.insert((datacenter, topic), rows));
                 }
             }
             if highest.iter().enumerate().all(|(topic, highest)| self.highest(topic) == *highest) {
@@ -174,7 +178,7 @@ impl Load {
     /// Returns the highest ID of `topic` observed so far.
     fn highest(&self, topic: usize) -> u64 {
         self.shared.oracle.with(|record| {
-            let ids = record.named.keys().filter(|name| name.topic == topic).map(|name| name.id);
+            let ids = record.sightings.keys().filter(|name| name.topic == topic).map(|name| name.id);
             ids.max().unwrap_or_default()
         })
     }
@@ -185,30 +189,30 @@ impl Load {
         datacenter: usize,
         topic: usize,
         highest: u64,
-        within: Duration,
-    ) -> Vec<(u64, Message)> {
+        timeout: Duration,
+    ) -> Vec<(u64, MessageNumber)> {
         let client = &self.shared.clients[datacenter][datacenter];
         let (mut rows, mut from) = (Vec::new(), 1);
-        let deadline = tokio::time::Instant::now() + within;
+        let deadline = tokio::time::Instant::now() + timeout;
         while from <= highest && tokio::time::Instant::now() < deadline {
             let request =
                 ReadRequest { topic: self.shared.plan.topic(topic), from, ..ReadRequest::default() };
             let Ok(response) = client.call(pop_service::READ, &request).await else {
-                tokio::time::sleep(AFTER_ERROR).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             };
             for received in &response.messages {
-                self.shared.oracle.receives(topic, received, "the last read");
-                while !large::look(&self.shared, datacenter, topic, received).await
+                self.shared.oracle.record_received(topic, received, "the last read");
+                while !large::fetch_and_verify(&self.shared, datacenter, topic, received).await
                     && tokio::time::Instant::now() < deadline
                 {
-                    tokio::time::sleep(AFTER_ERROR).await;
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                 }
-                let message = Message::of_received(received);
+                let message = MessageNumber::of_received(received);
                 message.into_iter().for_each(|message| rows.push((received.message_id, message)));
             }
             if response.messages.is_empty() {
-                tokio::time::sleep(AFTER_ERROR).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
             }
             from = response.next.max(from);
         }
@@ -218,26 +222,29 @@ impl Load {
 
     async fn resolve_receipts(&self) {
         let shared = &self.shared;
-        let receipts: Vec<(Message, String)> = shared.oracle.with(|record| {
-            let receipt = |(message, push): (Message, &crate::oracle::Push)| match &push.outcome {
-                Outcome::Acked(acked) if !acked.receipt.is_empty() => Some((message, acked.receipt.clone())),
+        let receipts: Vec<(MessageNumber, String)> = shared.oracle.with(|record| {
+            let receipt = |(message, push): (MessageNumber, &crate::oracle::PushAttempt)| match &push.outcome
+            {
+                PushOutcome::Acked(acked) if !acked.receipt.is_empty() => {
+                    Some((message, acked.receipt.clone()))
+                }
                 _ => None,
             };
             record.messages().filter_map(receipt).collect()
         });
         let random = shared.random("receipts");
-        let mut asked = BTreeSet::new();
+        let mut sampled = BTreeSet::new();
         for _ in 0..RECEIPTS {
             let Some((message, receipt)) =
-                random.pick(&receipts).filter(|(message, _)| asked.insert(*message))
+                random.pick(&receipts).filter(|(message, _)| sampled.insert(*message))
             else {
                 continue;
             };
             let datacenter = crate::plan::index(&random, shared.clients.len());
-            if let Ok(answer) = shared.clients[datacenter][datacenter].receipt(receipt).await
-                && answer.state() != ReceiptState::Unspecified
+            if let Ok(response) = shared.clients[datacenter][datacenter].receipt(receipt).await
+                && response.state() != ReceiptState::Unspecified
             {
-                shared.oracle.resolved(*message, answer.state(), answer.message_id, datacenter);
+                shared.oracle.record_receipt(*message, response.state(), response.message_id, datacenter);
             }
         }
     }

@@ -4,25 +4,26 @@
 //! guarantee, its outcome is unknown and its message may or may not appear. The checkers in `check` use only
 //! this record.
 
-mod brief;
 mod deletions;
 mod disks;
+mod ephemeral;
 mod record;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use trunkline_types::Produced;
+use trunkline_types::ProducerSeq;
 use trunkline_wire::Status;
 use trunkline_wire::status::{is_not_stored, reason_of};
 use trunkline_wire::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 
-pub use brief::{Brief, BriefPush};
 pub use deletions::{Deletion, Deletions, TopicUse};
 pub use disks::{Copies, Disks};
+pub use ephemeral::{EphemeralPush, EphemeralTopics};
 pub use record::{
-    Acked, Deployment, Era, Fault, Hold, Message, Mode, Name, Outcome, Position, Push, Record, Replayed,
-    ResolvedReceipt, RestoreOutcome, Settled, Sighting, Subscription, TimeRead, VANISHED, VoterRestore,
+    Acked, Deployment, Era, Fault, KeyHold, LivenessResult, MessageNumber, Mode, PUBLISHER_ABORTED,
+    PushAttempt, PushOutcome, ReportedPosition, ResolvedReceipt, RestoreOutcome, RewoundSubscription,
+    RunRecord, Sighting, Subscription, TimeRead, TopicMessageId, VoterRestore,
 };
 
 use crate::simulation::World;
@@ -37,12 +38,12 @@ const KEYS: u64 = 5;
 pub struct Oracle {
     world: World,
     disks: Disks,
-    record: Arc<Mutex<Record>>,
+    record: Arc<Mutex<RunRecord>>,
 }
 
 /// The parameters of a push of one message.
 #[derive(Clone, Debug)]
-pub struct Sending {
+pub struct PushParams {
     /// Index of the push server's datacenter.
     pub datacenter: usize,
     /// Index of the topic in the plan.
@@ -54,7 +55,7 @@ pub struct Sending {
     /// The requested ack level.
     pub level: AckLevel,
     /// The producer ID and sequence number, if any.
-    pub produced: Option<Produced>,
+    pub producer_seq: Option<ProducerSeq>,
     /// Whether the publisher pushes through any datacenter, out of order and repeatedly.
     pub roams: bool,
 }
@@ -62,7 +63,7 @@ pub struct Sending {
 impl Oracle {
     /// Creates an oracle with an empty record.
     pub fn new(world: &World, deployment: Deployment, disks: Disks) -> Self {
-        Self { world: world.clone(), disks, record: Arc::new(Mutex::new(Record::new(deployment))) }
+        Self { world: world.clone(), disks, record: Arc::new(Mutex::new(RunRecord::new(deployment))) }
     }
 
     /// Returns the simulated time since the start of the run.
@@ -71,46 +72,46 @@ impl Oracle {
     }
 
     /// Calls `f` with exclusive access to the record.
-    pub fn with<T>(&self, look: impl FnOnce(&mut Record) -> T) -> T {
-        look(&mut self.record())
+    pub fn with<T>(&self, f: impl FnOnce(&mut RunRecord) -> T) -> T {
+        f(&mut self.record())
     }
 
-    fn record(&self) -> MutexGuard<'_, Record> {
+    fn record(&self) -> MutexGuard<'_, RunRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the start of a push and returns the new message's number.
-    pub fn sends(&self, sending: &Sending) -> Message {
+    pub fn start_push(&self, params: &PushParams) -> MessageNumber {
         let mut record = self.record();
         let number = record.pushes.len() as u64;
-        record.pushes.push(Push {
-            topic: sending.topic,
-            datacenter: sending.datacenter,
-            publisher: sending.publisher.clone(),
-            stream: sending.stream,
-            level: sending.level,
-            produced: sending.produced,
-            roams: sending.roams,
+        record.pushes.push(PushAttempt {
+            topic: params.topic,
+            datacenter: params.datacenter,
+            publisher: params.publisher.clone(),
+            stream: params.stream,
+            level: params.level,
+            producer_seq: params.producer_seq,
+            roams: params.roams,
             sent: self.now(),
             ended: None,
-            outcome: Outcome::Waiting,
+            outcome: PushOutcome::InFlight,
         });
-        Message(number)
+        MessageNumber(number)
     }
 
     /// Records the result that a push server returned for `message`.
-    pub fn answered(&self, message: Message, result: &PushResult) {
+    pub fn record_result(&self, message: MessageNumber, result: &PushResult) {
         let reached =
             if result.error.is_some() { result.reached() } else { AckLevel::None.max(result.reached()) };
         let id = (result.message_id != 0).then_some(result.message_id);
         let outcome = match &result.error {
             Some(error) if reached < AckLevel::Local => failure(&trunkline_wire::status::from_message(error)),
-            _ => Outcome::Acked(Acked {
+            _ => PushOutcome::Acked(Acked {
                 reached,
                 id,
                 receipt: result.receipt.clone(),
                 copies: if result.duplicate {
-                    self.copies_of_name(message)
+                    self.copies_of_original(message)
                 } else {
                     self.disks.copies(message)
                 },
@@ -119,27 +120,30 @@ impl Oracle {
         };
         let topic = self.end(message, outcome);
         if let Some(id) = id.filter(|_| !result.duplicate) {
-            self.sees(topic, id, message, "an answer");
+            self.record_id(topic, id, message, "an answer");
         }
     }
 
     /// Returns the copies of the best-replicated message among those with the same deduplication key as
     /// `message`.
-    fn copies_of_name(&self, message: Message) -> Copies {
+    fn copies_of_original(&self, message: MessageNumber) -> Copies {
         let record = self.record();
-        let name = record.push(message).and_then(|push| push.produced.map(|of| (push.topic, of)));
-        let same = name.and_then(|name| record.by_name().remove(&name)).unwrap_or_default();
+        let dedup_key = record
+            .push(message)
+            .and_then(|push| push.producer_seq.map(|producer_seq| (push.topic, producer_seq)));
+        let same =
+            dedup_key.and_then(|dedup_key| record.by_dedup_key().remove(&dedup_key)).unwrap_or_default();
         drop(record);
         let copies = same.into_iter().map(|same| self.disks.copies(same));
         copies.max_by_key(|copies| (copies.datacenters(), copies.stores())).unwrap_or_default()
     }
 
     /// Records that the call or stream carrying `message` failed.
-    pub fn failed(&self, message: Message, status: &Status) {
+    pub fn record_failure(&self, message: MessageNumber, status: &Status) {
         self.end(message, failure(status));
     }
 
-    fn end(&self, message: Message, outcome: Outcome) -> usize {
+    fn end(&self, message: MessageNumber, outcome: PushOutcome) -> usize {
         let now = self.now();
         let mut record = self.record();
         let push = record.push_mut(message);
@@ -147,14 +151,14 @@ impl Oracle {
         let line = format!("{} {message} to {}: {}", push.publisher, push.topic, push.outcome);
         let topic = push.topic;
         drop(record);
-        self.world.tell(line);
+        self.world.log(line);
         topic
     }
 
     /// Records that a client saw `message` under `id`. `by` describes the source for violation messages.
-    pub fn sees(&self, topic: usize, id: u64, message: Message, by: &str) {
+    pub fn record_id(&self, topic: usize, id: u64, message: MessageNumber, by: &str) {
         let mut record = self.record();
-        let seen = record.named.entry(Name { topic, id }).or_default();
+        let seen = record.sightings.entry(TopicMessageId { topic, id }).or_default();
         if seen.iter().all(|sighting| sighting.message != message) {
             let (copies, destroyed) = (self.disks.copies(message), self.disks.destroyed(message));
             seen.push(Sighting { message, at: self.now(), by: by.to_owned(), copies, destroyed });
@@ -162,15 +166,15 @@ impl Oracle {
     }
 
     /// Records a message from a Pop or Read response, or an unexpected message if its content is not valid.
-    pub fn receives(&self, topic: usize, received: &ReceivedMessage, by: &str) {
-        match Message::of_received(received) {
-            Some(message) => self.sees(topic, received.message_id, message, by),
-            None => self.record().foreign.push(format!("topic {topic}, ID {}: {by}", received.message_id)),
+    pub fn record_received(&self, topic: usize, received: &ReceivedMessage, by: &str) {
+        match MessageNumber::of_received(received) {
+            Some(message) => self.record_id(topic, received.message_id, message, by),
+            None => self.record().unexpected.push(format!("topic {topic}, ID {}: {by}", received.message_id)),
         }
     }
 
     /// Records the result of resolving a message's receipt in the datacenter with index `at`.
-    pub fn resolved(&self, message: Message, state: ReceiptState, id: u64, at: usize) {
+    pub fn record_receipt(&self, message: MessageNumber, state: ReceiptState, id: u64, at: usize) {
         self.record().receipts.push(ResolvedReceipt { message, state, id, datacenter: at });
     }
 
@@ -180,13 +184,13 @@ impl Oracle {
     }
 }
 
-fn failure(status: &Status) -> Outcome {
-    let why =
+fn failure(status: &Status) -> PushOutcome {
+    let reason =
         format!("{:?} {}", status.code(), reason_of(status).unwrap_or_else(|| status.message().to_owned()));
-    if is_not_stored(status) { Outcome::Refused(why) } else { Outcome::Unknown(why) }
+    if is_not_stored(status) { PushOutcome::Rejected(reason) } else { PushOutcome::Unknown(reason) }
 }
 
-impl Message {
+impl MessageNumber {
     /// Returns the key for a large message. The key carries the message number because the payload is stored
     /// separately.
     pub fn key(self) -> String {
@@ -205,31 +209,31 @@ impl Message {
 }
 
 /// Returns a payload of at least `bytes` bytes that encodes the message number.
-pub fn payload(message: Message, bytes: usize) -> Vec<u8> {
+pub fn payload(message: MessageNumber, bytes: usize) -> Vec<u8> {
     let mut payload = format!("{:0DIGITS$} ", message.0).into_bytes();
     payload.resize(bytes.max(payload.len()), filler(message));
     payload
 }
 
 /// Returns the number of a message's key, or `None` if it has no key.
-pub fn key_of(message: Message) -> Option<u64> {
+pub fn key_of(message: MessageNumber) -> Option<u64> {
     Some(message.0 % KEYS).filter(|&key| key > 0)
 }
 
 /// Returns the byte that pads a message's payload.
-fn filler(message: Message) -> u8 {
+fn filler(message: MessageNumber) -> u8 {
     u8::try_from(message.0 % 251).unwrap_or(0)
 }
 
 /// Returns the message that a payload belongs to, or `None` if the payload is corrupt.
-pub fn number_of(body: &[u8]) -> Option<Message> {
+pub fn number_of(body: &[u8]) -> Option<MessageNumber> {
     let (digits, rest) = body.split_at_checked(DIGITS)?;
     let (b' ', rest) = rest.split_first()? else { return None };
     let number = digits
         .iter()
         .try_fold(0, |number, digit| digit.is_ascii_digit().then(|| number * 10 + u64::from(digit - b'0')))?;
-    let filler = [filler(Message(number)); 256];
-    rest.chunks(filler.len()).all(|part| part == &filler[..part.len()]).then_some(Message(number))
+    let filler = [filler(MessageNumber(number)); 256];
+    rest.chunks(filler.len()).all(|part| part == &filler[..part.len()]).then_some(MessageNumber(number))
 }
 
 #[cfg(test)]
@@ -237,9 +241,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_names_its_message_and_shows_any_change() {
-        let mut body = payload(Message(77), 40);
-        assert_eq!((number_of(&body), body.len()), (Some(Message(77)), 40));
+    fn payload_encodes_number_and_detects_corruption() {
+        let mut body = payload(MessageNumber(77), 40);
+        assert_eq!((number_of(&body), body.len()), (Some(MessageNumber(77)), 40));
         body[30] ^= 1;
         assert_eq!(number_of(&body), None);
         for other in [&b"other"[..], b"0000000077", b"+000000077 ", b"0000000077x"] {

@@ -30,18 +30,18 @@ use trunkline_testkit::Random;
 use trunkline_transport::{Accept, Dial, Socket};
 use trunkline_types::hash64;
 
-use connect::{Dialer, Waiting};
+use connect::{AcceptQueue, Dialer};
 use half::Half;
 
 /// Size of the kernel's buffer for one direction of a connection.
 pub const SEND_BUFFER_BYTES: usize = 256 * 1024;
 /// TCP stops sending new data after this long without an acknowledgement.
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(300);
-const WAITING_TO_BE_ACCEPTED_MAX: usize = 128;
+const ACCEPT_BACKLOG: usize = 128;
 
 /// The properties of one direction of the link between two hosts.
 #[derive(Clone, Copy, Debug)]
-pub struct Way {
+pub struct LinkConfig {
     /// The one-way latency.
     pub delay: Duration,
     /// Maximum random extra delay of a chunk. Chunks stay in order.
@@ -50,7 +50,7 @@ pub struct Way {
     pub bytes_per_second: Option<u64>,
 }
 
-impl Default for Way {
+impl Default for LinkConfig {
     fn default() -> Self {
         Self { delay: Duration::from_millis(1), jitter: Duration::ZERO, bytes_per_second: None }
     }
@@ -62,10 +62,10 @@ pub struct Pipes(Arc<Mutex<State>>);
 
 struct State {
     random: Random,
-    began: Instant,
-    ways: BTreeMap<(String, String), Way>,
+    started_at: Instant,
+    links: BTreeMap<(String, String), LinkConfig>,
     stalled: BTreeMap<(String, String), Instant>,
-    gone: BTreeSet<String>,
+    powered_off: BTreeSet<String>,
     middlebox: bool,
     listeners: BTreeMap<String, mpsc::Sender<Box<dyn Socket>>>,
     connections: BTreeMap<u64, Connection>,
@@ -80,7 +80,7 @@ struct Connection {
     hosts: [String; 2],
     halves: [Arc<Mutex<Half>>; 2],
     /// Whether each direction silently drops everything.
-    forgotten: [bool; 2],
+    blackholed: [bool; 2],
     /// The host that lost its state for this connection in a power failure.
     lost_by: Option<String>,
     ends: usize,
@@ -97,10 +97,10 @@ impl Pipes {
     pub fn new(random: &Random) -> Self {
         let state = State {
             random: random.fork("pipes"),
-            began: Instant::now(),
-            ways: BTreeMap::new(),
+            started_at: Instant::now(),
+            links: BTreeMap::new(),
             stalled: BTreeMap::new(),
-            gone: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
             middlebox: false,
             listeners: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -118,14 +118,14 @@ impl Pipes {
 
     /// Listens at `address`, which has the form `HOST:PORT`, replacing any earlier listener.
     pub fn listen(&self, address: &str) -> impl Accept {
-        let (sender, waiting) = mpsc::channel(WAITING_TO_BE_ACCEPTED_MAX);
+        let (sender, waiting) = mpsc::channel(ACCEPT_BACKLOG);
         self.state().listeners.insert(address.to_owned(), sender);
-        Waiting::new(waiting)
+        AcceptQueue::new(waiting)
     }
 
     /// Sets the properties of the link from host `from` to host `to`.
-    pub fn set_way(&self, from: &str, to: &str, way: Way) {
-        self.state().ways.insert(pair(from, to), way);
+    pub fn set_link(&self, from: &str, to: &str, link: LinkConfig) {
+        self.state().links.insert(pair(from, to), link);
     }
 
     /// Sets whether a middlebox acknowledges bytes on behalf of the hosts. If so, a stall does not affect the
@@ -152,26 +152,26 @@ impl Pipes {
 
     /// Simulates a power failure of `host`. Its connections and listeners disappear without notifying the
     /// peers.
-    pub fn vanish(&self, host: &str) {
+    pub fn power_off(&self, host: &str) {
         let mut state = self.state();
-        state.gone.insert(host.to_owned());
+        state.powered_off.insert(host.to_owned());
         state.listeners.retain(|address, _| host_of(address) != host);
-        for connection in state.connections.values_mut().filter(|connection| connection.is_of(host)) {
-            connection.forgotten = [true; 2];
+        for connection in state.connections.values_mut().filter(|connection| connection.involves(host)) {
+            connection.blackholed = [true; 2];
             connection.lost_by.get_or_insert_with(|| host.to_owned());
         }
         state.wake();
     }
 
     /// Brings `host` back. It responds with a reset to bytes on its old connections.
-    pub fn come_back(&self, host: &str) {
+    pub fn power_on(&self, host: &str) {
         let mut state = self.state();
-        state.gone.remove(host);
+        state.powered_off.remove(host);
         for connection in state.connections.values() {
             if connection.lost_by.as_deref() == Some(host) {
                 let survivor = usize::from(connection.hosts[0] == host);
                 let after = Duration::from_millis(state.random.below(1_500));
-                lock(&connection.halves[survivor]).is_unknown_there(Instant::now() + after);
+                lock(&connection.halves[survivor]).mark_reader_restarted(Instant::now() + after);
             }
         }
         state.wake();
@@ -179,12 +179,12 @@ impl Pipes {
 
     /// Makes the existing connections silently drop all bytes from `from` to `to`. New connections are
     /// unaffected.
-    pub fn forget(&self, from: &str, to: &str) {
+    pub fn blackhole(&self, from: &str, to: &str) {
         let mut state = self.state();
         for connection in state.connections.values_mut() {
             for direction in 0..2 {
-                if connection.way(direction) == pair(from, to) {
-                    connection.forgotten[direction] = true;
+                if connection.hosts_of(direction) == pair(from, to) {
+                    connection.blackholed[direction] = true;
                 }
             }
         }
@@ -193,8 +193,9 @@ impl Pipes {
 
     /// Returns the number of connections between hosts `a` and `b` whose sockets are both still open.
     pub fn connections(&self, a: &str, b: &str) -> usize {
-        let between =
-            |connection: &&Connection| connection.ends == 2 && connection.is_of(a) && connection.is_of(b);
+        let between = |connection: &&Connection| {
+            connection.ends == 2 && connection.involves(a) && connection.involves(b)
+        };
         self.state().connections.values().filter(between).count()
     }
 
@@ -210,21 +211,23 @@ impl Pipes {
 }
 
 impl State {
-    fn way(&self, from: &str, to: &str) -> Way {
-        self.ways.get(&pair(from, to)).copied().unwrap_or_default()
+    fn link(&self, from: &str, to: &str) -> LinkConfig {
+        self.links.get(&pair(from, to)).copied().unwrap_or_default()
     }
 
     fn passes(&self, from: &str, to: &str) -> bool {
-        !self.stalled.contains_key(&pair(from, to)) && !self.gone.contains(from) && !self.gone.contains(to)
+        !self.stalled.contains_key(&pair(from, to))
+            && !self.powered_off.contains(from)
+            && !self.powered_off.contains(to)
     }
 
     /// Schedules the retransmission after a stall. A longer stall allows a longer delay.
-    fn retransmit(&mut self, way: &(String, String), since: Instant) {
+    fn retransmit(&mut self, link: &(String, String), since: Instant) {
         let stalled = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
         for connection in self.connections.values() {
             for direction in 0..2 {
-                let (there, back) = (connection.way(direction), connection.way(1 - direction));
-                if there == *way || back == *way {
+                let (there, back) = (connection.hosts_of(direction), connection.hosts_of(1 - direction));
+                if there == *link || back == *link {
                     let after = Duration::from_millis(self.random.below(stalled.min(1_500) + 1));
                     lock(&connection.halves[direction]).open_at = Some(Instant::now() + after);
                 }
@@ -235,33 +238,34 @@ impl State {
     /// Returns whether bytes written at `written` can be delivered now.
     fn carries(&self, number: u64, direction: usize, written: Instant) -> bool {
         let Some(connection) = self.connections.get(&number) else { return false };
-        let (from, to) = connection.way(direction);
-        if connection.forgotten[direction] || !self.passes(&from, &to) {
+        let (from, to) = connection.hosts_of(direction);
+        if connection.blackholed[direction] || !self.passes(&from, &to) {
             return false;
         }
-        let silent = self.stalled.get(&pair(&to, &from));
+        let reverse_stall = self.stalled.get(&pair(&to, &from));
         self.middlebox
-            || (!connection.forgotten[1 - direction]
-                && silent.is_none_or(|since| written <= *since + RETRANSMISSION_TIMEOUT))
+            || (!connection.blackholed[1 - direction]
+                && reverse_stall.is_none_or(|since| written <= *since + RETRANSMISSION_TIMEOUT))
     }
 
     /// Returns whether acknowledgements for this direction reach the writer.
     fn acknowledges(&self, number: u64, direction: usize) -> bool {
         let Some(connection) = self.connections.get(&number) else { return false };
-        let (to, from) = connection.way(1 - direction);
-        self.middlebox || (!connection.forgotten[1 - direction] && self.passes(&to, &from))
+        let (to, from) = connection.hosts_of(1 - direction);
+        self.middlebox || (!connection.blackholed[1 - direction] && self.passes(&to, &from))
     }
 
-    fn way_of(&self, number: u64, direction: usize) -> Way {
-        let way = self.connections.get(&number).map(|connection| connection.way(direction));
-        way.map(|(from, to)| self.way(&from, &to)).unwrap_or_default()
+    fn link_of(&self, number: u64, direction: usize) -> LinkConfig {
+        let link = self.connections.get(&number).map(|connection| connection.hosts_of(direction));
+        link.map(|(from, to)| self.link(&from, &to)).unwrap_or_default()
     }
 
     /// Returns `false` if the connection is closed, or if a host has lost it and is still down.
     fn is_open(&self, number: u64) -> bool {
-        let known =
-            |connection: &Connection| connection.lost_by.as_ref().is_none_or(|by| !self.gone.contains(by));
-        self.connections.get(&number).is_some_and(known)
+        let is_alive = |connection: &Connection| {
+            connection.lost_by.as_ref().is_none_or(|by| !self.powered_off.contains(by))
+        };
+        self.connections.get(&number).is_some_and(is_alive)
     }
 
     fn leave(&mut self, number: u64) {
@@ -281,19 +285,19 @@ impl State {
 
     fn count(&mut self, number: u64, direction: usize, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
-        let at = self.began.elapsed().as_millis();
+        let at = self.started_at.elapsed().as_millis();
         let line = format!("{:x} {at} {number} {direction} {:x}", self.fingerprint, hash64(bytes));
         self.fingerprint = hash64(line.as_bytes());
     }
 }
 
 impl Connection {
-    fn is_of(&self, host: &str) -> bool {
-        self.hosts.iter().any(|of| of == host)
+    fn involves(&self, host: &str) -> bool {
+        self.hosts.iter().any(|name| name == host)
     }
 
     /// Returns the source and destination hosts of a direction. Direction 0 starts at the dialing host.
-    fn way(&self, direction: usize) -> (String, String) {
+    fn hosts_of(&self, direction: usize) -> (String, String) {
         pair(&self.hosts[direction], &self.hosts[1 - direction])
     }
 }

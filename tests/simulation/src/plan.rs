@@ -7,9 +7,9 @@ use trunkline_testkit::{MapBuilder, Random};
 use trunkline_types::{ByteSize, ClusterMap, Role};
 use trunkline_wire::v1::AckLevel;
 
-use crate::faults::Kind;
+use crate::faults::FaultKind;
 use crate::oracle::Mode;
-use crate::parts::Options;
+use crate::services::Options;
 
 /// Minimum duration of the fault phase.
 const FAULTS_MIN: Duration = Duration::from_secs(60);
@@ -40,15 +40,15 @@ pub struct Plan {
     /// The subscriptions that are rewound or recreated.
     pub replayers: Vec<Replayer>,
     /// The kinds of faults to inject.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<FaultKind>,
     /// Duration of the fault phase.
-    pub with_faults: Duration,
+    pub fault_duration: Duration,
     /// The failure that persists during the phase without new faults.
-    pub stays_dead: StaysDead,
+    pub lasting_failure: LastingFailure,
     /// Whether to use small limits, so that snapshots and index copies are needed within the run.
-    pub soon: bool,
+    pub small_limits: bool,
     /// The retention of the short-retention topic.
-    pub kept_for: Duration,
+    pub short_retention: Duration,
 }
 
 /// The shape of a simulated cluster.
@@ -63,14 +63,14 @@ pub struct Topology {
     /// The numbers of ordering groups and position groups.
     pub groups: (u16, u16),
     /// Whether all round trips between datacenters take 150 ms instead of the measured times.
-    pub far: bool,
+    pub slow_wan: bool,
     /// Maximum random extra delay of a network message.
     pub jitter: Duration,
 }
 
 /// A failure that persists after the fault phase, to check that the cluster makes progress despite it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StaysDead {
+pub enum LastingFailure {
     /// All nodes and links recover.
     Nothing,
     /// One store stays down.
@@ -95,9 +95,9 @@ pub struct Publisher {
     /// Whether it uses `PushStream` instead of `Push`.
     pub by_stream: bool,
     /// Maximum number of messages in flight on a stream, or in one unary call.
-    pub at_once: usize,
+    pub batch_size: usize,
     /// Time between two calls, or between two bursts on a stream.
-    pub pace: Duration,
+    pub interval: Duration,
     /// One in this many messages has a 20 kB payload.
     pub large_one_in: u64,
     /// On a stream, one in this many messages is sent in chunks. With `None`, all messages use one lane.
@@ -114,7 +114,7 @@ pub struct Producer {
     /// Index of its topic.
     pub topic: usize,
     /// Average pause before each new sequence number.
-    pub pace: Duration,
+    pub interval: Duration,
 }
 
 /// The plan of one client of a subscription.
@@ -155,8 +155,12 @@ pub struct Replayer {
     pub explicit: bool,
 }
 
-const LOSE_A_DISK: [Kind; 4] =
-    [Kind::DiskLost, Kind::DirectoryRestored, Kind::HolderLost, Kind::VoterRestored];
+const DISK_LOSS_KINDS: [FaultKind; 4] = [
+    FaultKind::DiskLost,
+    FaultKind::DirectoryRestored,
+    FaultKind::OnlyRemoteReplicaLost,
+    FaultKind::VoterRestored,
+];
 
 impl Plan {
     /// Returns the plan that a simulation follows under `seed`, without running it.
@@ -174,24 +178,24 @@ impl Plan {
         let producers = producers(&random.fork("producers"), &topology, topics);
         let replayers = replayers(&random.fork("replayers"), &topology, topics);
         let random = random.fork("faults");
-        let every = Kind::ALL.into_iter().filter(|kind| !LOSE_A_DISK.contains(kind));
-        let mut kinds: Vec<Kind> = every.filter(|kind| kind.fits(&topology)).collect();
+        let candidates = FaultKind::ALL.into_iter().filter(|kind| !DISK_LOSS_KINDS.contains(kind));
+        let mut kinds: Vec<FaultKind> = candidates.filter(|kind| kind.is_possible_in(&topology)).collect();
         let wanted = usize::try_from(KINDS_MIN + random.below(KINDS_MORE)).unwrap_or(3);
         while kinds.len() > wanted {
             kinds.remove(index(&random, kinds.len()));
         }
         // Add at most one disk-loss fault, because these take long and leave little time for others.
         let lost = index(&random.fork("disk lost"), 8);
-        kinds.extend(LOSE_A_DISK.get(lost).filter(|kind| kind.fits(&topology)));
-        let stays_dead = match random.below(4) {
-            0 => StaysDead::Store,
-            1 => StaysDead::Datacenter,
-            2 if Kind::Bridge.fits(&topology) => StaysDead::Bridge,
-            _ => StaysDead::Nothing,
+        kinds.extend(DISK_LOSS_KINDS.get(lost).filter(|kind| kind.is_possible_in(&topology)));
+        let lasting_failure = match random.below(4) {
+            0 => LastingFailure::Store,
+            1 => LastingFailure::Datacenter,
+            2 if FaultKind::Bridge.is_possible_in(&topology) => LastingFailure::Bridge,
+            _ => LastingFailure::Nothing,
         };
-        let with_faults = FAULTS_MIN + Duration::from_millis(random.below(FAULTS_MORE_MS));
-        let soon = random.below(4) != 0;
-        let kept_for = Duration::from_millis(4_000 + random.fork("retention").below(8_000));
+        let fault_duration = FAULTS_MIN + Duration::from_millis(random.below(FAULTS_MORE_MS));
+        let small_limits = random.below(4) != 0;
+        let short_retention = Duration::from_millis(4_000 + random.fork("retention").below(8_000));
         Self {
             topology,
             topics,
@@ -200,10 +204,10 @@ impl Plan {
             subscribers,
             replayers,
             kinds,
-            with_faults,
-            stays_dead,
-            soon,
-            kept_for,
+            fault_duration,
+            lasting_failure,
+            small_limits,
+            short_retention,
         }
     }
 
@@ -217,7 +221,7 @@ impl Plan {
         let mut options = Options::default();
         options.push.inline_bytes_max = ByteSize(INLINE_BYTES_MAX);
         options.push.chunk_bytes = ByteSize(CHUNK_BYTES);
-        if self.soon {
+        if self.small_limits {
             options.consensus.snapshot_entries = 100;
             options.consensus.entries_kept = 20;
             options.message_id.fact_runs_kept = 20;
@@ -248,7 +252,7 @@ impl Topology {
             stores: if random.one_in(6) { 1 } else { 2 },
             voters: if random.one_in(MANY_VOTERS_ONE_IN) { 3 } else { 1 },
             groups: (one_or_two(random), one_or_two(random)),
-            far: random.one_in(3),
+            slow_wan: random.one_in(3),
             jitter: Duration::from_millis(random.below(4)),
         }
     }
@@ -261,10 +265,14 @@ impl Topology {
     fn map(&self) -> ClusterMap {
         let builder = match self.datacenters.len() {
             3 => MapBuilder::three_datacenters(),
-            2 => MapBuilder::of(&self.datacenters).round_trip(self.datacenters[0], self.datacenters[1], 33),
-            _ => MapBuilder::of(&self.datacenters),
+            2 => MapBuilder::with_datacenters(&self.datacenters).round_trip(
+                self.datacenters[0],
+                self.datacenters[1],
+                33,
+            ),
+            _ => MapBuilder::with_datacenters(&self.datacenters),
         };
-        let builder = if self.far { builder.round_trips(150) } else { builder };
+        let builder = if self.slow_wan { builder.round_trips(150) } else { builder };
         builder
             .nodes(Role::MessageStore, self.stores)
             .nodes(Role::MessageId, self.voters)
@@ -296,8 +304,8 @@ fn publishers(random: &Random, topology: &Topology, topics: usize) -> Vec<Publis
                 topic: index(random, topics),
                 level,
                 by_stream,
-                at_once: if by_stream { between(random, 1, 16) } else { between(random, 1, 12) },
-                pace: Duration::from_millis(1_700 + random.below(2_400)),
+                batch_size: if by_stream { between(random, 1, 16) } else { between(random, 1, 12) },
+                interval: Duration::from_millis(1_700 + random.below(2_400)),
                 large_one_in: 60,
                 chunked_one_in: (number % 2 == datacenter % 2).then_some(10),
             });
@@ -311,7 +319,7 @@ fn producers(random: &Random, topology: &Topology, topics: usize) -> Vec<Produce
         name: format!("producer-{number}"),
         datacenter: index(random, topology.datacenters.len()),
         topic: index(random, topics),
-        pace: Duration::from_millis(600 + random.below(600)),
+        interval: Duration::from_millis(600 + random.below(600)),
     };
     (0..between(random, 1, 3)).map(producer).collect()
 }
@@ -368,8 +376,8 @@ fn replayers(random: &Random, topology: &Topology, topics: usize) -> Vec<Replaye
 }
 
 /// Returns a random number in `min..=max`.
-pub(crate) fn between(random: &Random, least: usize, most: usize) -> usize {
-    least + index(random, most - least + 1)
+pub(crate) fn between(random: &Random, min: usize, max: usize) -> usize {
+    min + index(random, max - min + 1)
 }
 
 /// Returns a random number in `0..end`.
@@ -379,7 +387,7 @@ pub(crate) fn index(random: &Random, end: usize) -> usize {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Topology { datacenters, stores, voters, groups, far, jitter } = &self.topology;
+        let Topology { datacenters, stores, voters, groups, slow_wan, jitter } = &self.topology;
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
@@ -387,17 +395,17 @@ impl fmt::Display for Plan {
             datacenters.join(" "),
             groups.0,
             groups.1,
-            if *far { "150 ms" } else { "real round trips" },
+            if *slow_wan { "150 ms" } else { "real round trips" },
             jitter.as_millis(),
             self.topics,
             self.publishers.len(),
             self.producers.len(),
             kinds.join(", "),
-            match self.stays_dead {
-                StaysDead::Nothing => "all return",
-                StaysDead::Store => "a store stays dead",
-                StaysDead::Datacenter => "a datacenter stays dead",
-                StaysDead::Bridge => "a bridge stays",
+            match self.lasting_failure {
+                LastingFailure::Nothing => "all return",
+                LastingFailure::Store => "a store stays dead",
+                LastingFailure::Datacenter => "a datacenter stays dead",
+                LastingFailure::Bridge => "a bridge stays",
             },
         )
     }

@@ -13,8 +13,8 @@ use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role};
 use crate::simulation::World;
 
 /// Timeout of a proposal.
-const PATIENCE: Duration = Duration::from_secs(2);
-const SYNC: Duration = Duration::from_millis(1);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+const FSYNC_LATENCY: Duration = Duration::from_millis(1);
 /// Kept small, so that a node that was down catches up from a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 60;
 const ENTRIES_KEPT: u64 = 20;
@@ -29,17 +29,17 @@ pub struct RaftCluster {
     map: ClusterMap,
     group: GroupId,
     disks: BTreeMap<NodeId, (MemoryStorage, u32)>,
-    running: BTreeMap<NodeId, Running>,
-    told: Arc<Mutex<Told>>,
+    running: BTreeMap<NodeId, RunningNode>,
+    results: Arc<Mutex<ProposalResults>>,
 }
 
-struct Running {
+struct RunningNode {
     node: SimulatedNode,
     group: Arc<dyn Group>,
     applied: Applied,
 }
 
-impl std::fmt::Debug for Running {
+impl std::fmt::Debug for RunningNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.node.fmt(f)
     }
@@ -47,9 +47,9 @@ impl std::fmt::Debug for Running {
 
 /// The results that proposers have received.
 #[derive(Debug, Default)]
-struct Told {
+struct ProposalResults {
     committed: BTreeMap<String, u64>,
-    refused: Vec<String>,
+    rejected: Vec<String>,
     unknown: Vec<String>,
 }
 
@@ -60,7 +60,7 @@ impl RaftCluster {
     /// Panics if a node does not start.
     pub async fn start(world: &World) -> Self {
         let map = MapBuilder::three_datacenters().build();
-        world.network.follow(&map);
+        world.network.apply_map(&map);
         world.network.set_jitter(Duration::from_millis(3));
         let group = GroupId::ordering(0);
         let mut cluster = Self {
@@ -69,12 +69,12 @@ impl RaftCluster {
             group,
             disks: BTreeMap::new(),
             running: BTreeMap::new(),
-            told: Arc::default(),
+            results: Arc::default(),
         };
         let voters = cluster.voters();
         for node in &voters {
-            cluster.disks.insert(node.id, (MemoryStorage::new().with_sync_latency(SYNC), 0));
-            cluster.begin(node).await;
+            cluster.disks.insert(node.id, (MemoryStorage::new().with_sync_latency(FSYNC_LATENCY), 0));
+            cluster.start_node(node).await;
         }
         cluster
     }
@@ -88,27 +88,27 @@ impl RaftCluster {
     pub fn crash(&mut self, node: &Node) {
         let running = self.running.remove(&node.id).expect("the node is running");
         running.node.process.crash();
-        self.world.tell(format_args!("{} crashes", node.name));
+        self.world.log(format_args!("{} crashes", node.name));
     }
 
     /// Starts a node from the data on its disk, with a task that proposes entries continuously.
     ///
     /// # Panics
     /// Panics if the node does not start.
-    pub async fn begin(&mut self, node: &Node) {
+    pub async fn start_node(&mut self, node: &Node) {
         let (disk, starts) = self.disks.get_mut(&node.id).expect("every voter has a disk");
         *starts += 1;
         let storage = disk.reopen();
         let started = SimulatedNode::start(&self.world.network, &self.map, node, *starts);
-        storage.belongs_to(&started.process, self.world.random.clone());
-        self.world.tell(format_args!("{} starts, {starts}", node.name));
+        storage.crash_with(&started.process, self.world.random.clone());
+        self.world.log(format_args!("{} starts, {starts}", node.name));
         let options = trunkline_consensus::Options {
             snapshot_entries: SNAPSHOT_ENTRIES,
             entries_kept: ENTRIES_KEPT,
             ..trunkline_consensus::Options::default()
         };
         let opened = trunkline_consensus::open(
-            started.host.clone(),
+            started.ctx.clone(),
             Arc::new(storage),
             options,
             std::future::pending(),
@@ -116,21 +116,22 @@ impl RaftCluster {
         let (consensus, router) = opened.await.expect("the Raft log opens");
         started.listen(router);
         let applied = Applied::default();
-        let machine = Box::new(Remembers { applied: applied.clone() });
+        let machine = Box::new(RecordingStateMachine { applied: applied.clone() });
         let group = consensus.start(self.group, machine).await.expect("the group starts");
-        let running = Running { node: started, group, applied };
+        let running = RunningNode { node: started, group, applied };
         self.propose_steadily(node, &running);
         self.running.insert(node.id, running);
     }
 
-    fn propose_steadily(&self, node: &Node, running: &Running) {
-        let (group, world, told) = (running.group.clone(), self.world.clone(), self.told.clone());
+    fn propose_steadily(&self, node: &Node, running: &RunningNode) {
+        let (group, world, results) = (running.group.clone(), self.world.clone(), self.results.clone());
         let (name, starts) = (node.name.clone(), self.disks[&node.id].1);
-        running.node.host.process.spawn("propose", async move {
+        running.node.ctx.process.spawn("propose", async move {
             for number in 0_u64.. {
                 let entry = format!("{name} {starts} {number}");
-                let result = group.propose(Bytes::from(entry.clone()), Instant::now() + PATIENCE).await;
-                lock(&told).note(&world, entry, result.map(|committed| committed.index));
+                let result =
+                    group.propose(Bytes::from(entry.clone()), Instant::now() + PROPOSE_TIMEOUT).await;
+                lock(&results).record(&world, entry, result.map(|committed| committed.index));
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -145,7 +146,7 @@ impl RaftCluster {
         let first = self.running.values().next().expect("a node runs");
         let mut end = Err(ProposeError::NoQuorum(self.group));
         while end.is_err() {
-            end = first.group.propose(Bytes::from_static(b"end"), Instant::now() + PATIENCE).await;
+            end = first.group.propose(Bytes::from_static(b"end"), Instant::now() + PROPOSE_TIMEOUT).await;
         }
         let end = end.expect("left the loop").index;
         let mut logs = Vec::new();
@@ -158,34 +159,35 @@ impl RaftCluster {
         }
         assert!(logs.windows(2).all(|pair| pair[0] == pair[1]), "two nodes have applied different logs");
         let at: BTreeMap<&String, u64> = logs[0].iter().map(|(index, entry)| (entry, *index)).collect();
-        let told = lock(&self.told);
-        for (entry, index) in told.committed.iter().filter(|(_, index)| **index <= end) {
+        let results = lock(&self.results);
+        for (entry, index) in results.committed.iter().filter(|(_, index)| **index <= end) {
             assert_eq!(at.get(entry), Some(index), "{entry:?} was committed");
         }
-        for entry in &told.refused {
+        for entry in &results.rejected {
             assert!(!at.contains_key(entry), "{entry:?} was certainly not proposed, and is there");
         }
-        let (committed, refused, unknown) = (told.committed.len(), told.refused.len(), told.unknown.len());
-        self.world.tell(format_args!("{committed} committed, {refused} refused, {unknown} unknown"));
+        let (committed, rejected, unknown) =
+            (results.committed.len(), results.rejected.len(), results.unknown.len());
+        self.world.log(format_args!("{committed} committed, {rejected} refused, {unknown} unknown"));
         assert!(committed > 200, "{committed} committed");
     }
 }
 
-impl Told {
-    fn note(&mut self, world: &World, entry: String, result: Result<u64, ProposeError>) {
+impl ProposalResults {
+    fn record(&mut self, world: &World, entry: String, result: Result<u64, ProposeError>) {
         match result {
             Ok(index) => {
-                world.tell(format_args!("{entry} is {index}"));
+                world.log(format_args!("{entry} is {index}"));
                 let before = self.committed.insert(entry.clone(), index);
                 assert_eq!(before, None, "{entry:?} was committed twice");
             }
             Err(ProposeError::Unknown(_)) => {
-                world.tell(format_args!("{entry} is unknown"));
+                world.log(format_args!("{entry} is unknown"));
                 self.unknown.push(entry);
             }
-            Err(refusal) => {
-                world.tell(format_args!("{entry} is refused: {refusal}"));
-                self.refused.push(entry);
+            Err(error) => {
+                world.log(format_args!("{entry} is refused: {error}"));
+                self.rejected.push(entry);
             }
         }
     }
@@ -196,11 +198,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A state machine that records every entry with its index.
-struct Remembers {
+struct RecordingStateMachine {
     applied: Applied,
 }
 
-impl StateMachine for Remembers {
+impl StateMachine for RecordingStateMachine {
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
         let entry = String::from_utf8_lossy(entry).into_owned();
         lock(&self.applied).push((index, entry));

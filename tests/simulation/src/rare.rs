@@ -9,12 +9,12 @@ use std::time::Duration;
 use trunkline_types::{NodeId, Role};
 
 use crate::cluster::Cluster;
-use crate::heard::Said;
-use crate::oracle::{Message, Mode, Oracle, Push, Record, Subscription};
+use crate::log_capture::LogEvent;
+use crate::oracle::{MessageNumber, Mode, Oracle, PushAttempt, RunRecord, Subscription};
 
 /// A hard-to-reach state that a campaign must cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum RareState {
     /// A store switched a log's source from a local replica to one across the WAN.
     RelaySwitched,
     /// A store that was down copied the index from another store.
@@ -35,9 +35,9 @@ pub enum State {
     /// A reader received an expired range.
     Expired,
     /// A store skipped records that were trimmed while it was down.
-    PassedOver,
+    TrimmedRecordsSkipped,
     /// The recreated topic was deleted while it was in use.
-    TopicBornAgain,
+    TopicDeletedInUse,
     /// A duplicate that was pushed through another datacenter got no ID.
     DuplicateElsewhere,
     /// A message was moved to the dead-letter topic.
@@ -45,7 +45,7 @@ pub enum State {
     /// A large payload was pushed and fetched in chunks.
     LargeFetched,
     /// A subscription was rewound while a client popped it.
-    Sought,
+    SeekWhilePopping,
     /// A key moved from one client to another.
     KeyPassedOn,
     /// A subscription in IMMEDIATE mode delivered messages.
@@ -56,7 +56,7 @@ pub enum State {
     StoreReplaced,
 }
 
-impl State {
+impl RareState {
     /// All rare states.
     pub const ALL: [Self; 19] = [
         Self::RelaySwitched,
@@ -68,12 +68,12 @@ impl State {
         Self::ThirdDatacenter,
         Self::SnapshotInstalled,
         Self::Expired,
-        Self::PassedOver,
-        Self::TopicBornAgain,
+        Self::TrimmedRecordsSkipped,
+        Self::TopicDeletedInUse,
         Self::DuplicateElsewhere,
         Self::DeadLetter,
         Self::LargeFetched,
-        Self::Sought,
+        Self::SeekWhilePopping,
         Self::KeyPassedOn,
         Self::AtMostOnce,
         Self::VoterReplaced,
@@ -92,12 +92,12 @@ impl State {
             Self::ThirdDatacenter => "route through the third datacenter",
             Self::SnapshotInstalled => "snapshot installed",
             Self::Expired => "messages expired under a reader",
-            Self::PassedOver => "records that are gone passed over by a store that was away",
-            Self::TopicBornAgain => "topic deleted while pushed to",
+            Self::TrimmedRecordsSkipped => "records that are gone passed over by a store that was away",
+            Self::TopicDeletedInUse => "topic deleted while pushed to",
             Self::DuplicateElsewhere => "repetition through another datacenter took no ID",
             Self::DeadLetter => "message moved to the dead letter topic",
             Self::LargeFetched => "payload pushed and fetched in chunks",
-            Self::Sought => "subscription taken back while it is popped",
+            Self::SeekWhilePopping => "subscription taken back while it is popped",
             Self::KeyPassedOn => "key passed on to another client",
             Self::AtMostOnce => "messages committed before they leave",
             Self::VoterReplaced => "voter replaced",
@@ -106,7 +106,7 @@ impl State {
     }
 }
 
-impl fmt::Display for State {
+impl fmt::Display for RareState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -114,49 +114,51 @@ impl fmt::Display for State {
 
 /// Counts the rare states of one run and tracks the group leaders. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Rare(Arc<Mutex<Seen>>);
+pub struct RareStates(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
-struct Seen {
-    times: BTreeMap<State, u64>,
+struct Inner {
+    counts: BTreeMap<RareState, u64>,
     /// Per group, the node that most recently logged that it became the leader.
     leaders: BTreeMap<String, String>,
 }
 
-impl Rare {
+impl RareStates {
     /// Returns the last known leaders of the ordering groups.
     pub fn leaders(&self) -> BTreeSet<String> {
-        self.seen().leaders.values().cloned().collect()
+        self.lock().leaders.values().cloned().collect()
     }
 
     /// Returns how often each state was reached.
-    pub fn times(&self) -> BTreeMap<State, u64> {
-        self.seen().times.clone()
+    pub fn counts(&self) -> BTreeMap<RareState, u64> {
+        self.lock().counts.clone()
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Processes one log event of a service.
-    pub fn hear(&self, said: &Said, cluster: &Cluster, oracle: &Oracle) {
-        let state = match said.message.as_str() {
+    pub fn observe(&self, event: &LogEvent, cluster: &Cluster, oracle: &Oracle) {
+        let state = match event.message.as_str() {
             "became leader" => {
-                self.seen().leaders.insert(said.field("group").to_owned(), said.node.clone());
+                self.lock().leaders.insert(event.field("group").to_owned(), event.node.clone());
                 None
             }
-            "stepped down as leader" => (said.number("in_flight") > 0).then_some(State::LeaderChangedInFlight),
-            "a log comes another way" => another_way(said, cluster),
-            "the index was copied" => Some(State::IndexCopied),
-            "dispatches" => has_outstanding(said, oracle).then_some(State::DispatcherMoved),
-            "reports go through another voter" => {
-                goes_through_a_third(said, cluster).then_some(State::ThirdDatacenter)
+            "stepped down as leader" => {
+                (event.number("in_flight") > 0).then_some(RareState::LeaderChangedInFlight)
             }
-            "records are gone: they are passed over" => Some(State::PassedOver),
-            "a snapshot was installed" => Some(State::SnapshotInstalled),
+            "a log comes another way" => classify_source_change(event, cluster),
+            "the index was copied" => Some(RareState::IndexCopied),
+            "dispatches" => has_outstanding(event, oracle).then_some(RareState::DispatcherMoved),
+            "reports go through another voter" => {
+                goes_through_a_third(event, cluster).then_some(RareState::ThirdDatacenter)
+            }
+            "records are gone: they are passed over" => Some(RareState::TrimmedRecordsSkipped),
+            "a snapshot was installed" => Some(RareState::SnapshotInstalled),
             "an outage has ended: fresh messages overtake the backlog" => {
-                let datacenter = cluster.node(&said.node).datacenter.0.clone();
-                oracle.with(|record| record.overtakes.push((said.at, datacenter)));
+                let datacenter = cluster.node(&event.node).datacenter.0.clone();
+                oracle.with(|record| record.overtakes.push((event.at, datacenter)));
                 None
             }
             _ => None,
@@ -167,74 +169,76 @@ impl Rare {
     /// Counts the replacement of a node whose disk was lost.
     pub fn replaced(&self, role: Role) {
         self.count(Some(if role == Role::MessageStore {
-            State::StoreReplaced
+            RareState::StoreReplaced
         } else {
-            State::VoterReplaced
+            RareState::VoterReplaced
         }));
     }
 
     /// Counts the states that can be detected only from the complete record.
-    pub fn look_back(&self, record: &Record) {
+    pub fn observe_record(&self, record: &RunRecord) {
         let stragglers = stragglers(record);
-        self.count((stragglers > 0).then_some(State::StragglerOrdered));
-        self.count((!record.brief.expired.is_empty()).then_some(State::Expired));
-        self.count((!record.deletions.returned.is_empty()).then_some(State::TopicBornAgain));
-        self.count(has_duplicate_elsewhere(record).then_some(State::DuplicateElsewhere));
-        let is_any_dead = record.subscriptions.values().any(|subscription| !subscription.letters.is_empty());
-        self.count(is_any_dead.then_some(State::DeadLetter));
-        self.count((record.fetched > 0).then_some(State::LargeFetched));
-        let is_any_sought = record.replayed.values().any(|replayed| replayed.bases.len() > 1);
-        self.count(is_any_sought.then_some(State::Sought));
-        self.count(record.subscriptions.values().any(has_passed_on_a_key).then_some(State::KeyPassedOn));
+        self.count((stragglers > 0).then_some(RareState::StragglerOrdered));
+        self.count((!record.ephemeral.expired.is_empty()).then_some(RareState::Expired));
+        self.count((!record.deletions.returned.is_empty()).then_some(RareState::TopicDeletedInUse));
+        self.count(has_duplicate_elsewhere(record).then_some(RareState::DuplicateElsewhere));
+        let has_dead_letter =
+            record.subscriptions.values().any(|subscription| !subscription.dead_letters.is_empty());
+        self.count(has_dead_letter.then_some(RareState::DeadLetter));
+        self.count((record.fetched > 0).then_some(RareState::LargeFetched));
+        let has_seek = record.replayed.values().any(|replayed| replayed.bases.len() > 1);
+        self.count(has_seek.then_some(RareState::SeekWhilePopping));
+        self.count(record.subscriptions.values().any(has_passed_on_a_key).then_some(RareState::KeyPassedOn));
         let is_at_most_once = |subscription: &Subscription| {
-            subscription.mode == Mode::Immediate && !subscription.times.is_empty()
+            subscription.mode == Mode::Immediate && !subscription.delivery_counts.is_empty()
         };
-        self.count(record.subscriptions.values().any(is_at_most_once).then_some(State::AtMostOnce));
+        self.count(record.subscriptions.values().any(is_at_most_once).then_some(RareState::AtMostOnce));
     }
 
-    fn count(&self, state: Option<State>) {
+    fn count(&self, state: Option<RareState>) {
         if let Some(state) = state {
-            *self.seen().times.entry(state).or_default() += 1;
+            *self.lock().counts.entry(state).or_default() += 1;
         }
     }
 }
 
 /// Classifies a change of a log's source: to a sibling of its dead origin, or from a local store to the WAN.
-fn another_way(said: &Said, cluster: &Cluster) -> Option<State> {
-    let origin = node_id(said.field("origin"), cluster)?;
-    let holder = node_id(said.field("holder"), cluster)?;
-    let origin_lives = cluster.boot_of(origin).is_some_and(|boot| u64::from(boot) == said.number("boot"));
-    let place = |node: NodeId| cluster.map().node(node).map(|node| node.datacenter.clone());
-    if holder != origin && !origin_lives && place(holder) == place(origin) {
-        return Some(State::DeadOriginFinished);
+fn classify_source_change(event: &LogEvent, cluster: &Cluster) -> Option<RareState> {
+    let origin = node_id(event.field("origin"), cluster)?;
+    let source = node_id(event.field("holder"), cluster)?;
+    let origin_lives =
+        cluster.incarnation_of(origin).is_some_and(|counter| u64::from(counter) == event.number("boot"));
+    let datacenter_of = |node: NodeId| cluster.map().node(node).map(|node| node.datacenter.clone());
+    if source != origin && !origin_lives && datacenter_of(source) == datacenter_of(origin) {
+        return Some(RareState::DeadOriginFinished);
     }
-    let switched = said.field("was_near") == "Some(true)" && said.field("is_near") == "false";
-    switched.then_some(State::RelaySwitched)
+    let switched = event.field("was_near") == "Some(true)" && event.field("is_near") == "false";
+    switched.then_some(RareState::RelaySwitched)
 }
 
 fn node_id(text: &str, cluster: &Cluster) -> Option<NodeId> {
     cluster.map().nodes.iter().find(|node| node.id.to_string() == text).map(|node| node.id)
 }
 
-fn has_outstanding(said: &Said, oracle: &Oracle) -> bool {
-    let topic = said.field("topic").rsplit('-').next().and_then(|number| number.parse::<usize>().ok());
-    let key = (topic.unwrap_or(usize::MAX), said.field("consumer").to_owned());
-    said.number("token_seen") > 0
+fn has_outstanding(event: &LogEvent, oracle: &Oracle) -> bool {
+    let topic = event.field("topic").rsplit('-').next().and_then(|number| number.parse::<usize>().ok());
+    let key = (topic.unwrap_or(usize::MAX), event.field("consumer").to_owned());
+    event.number("token_seen") > 0
         && oracle.with(|record| {
             let subscription = record.subscriptions.get(&key);
             subscription.is_some_and(|subscription| {
-                subscription.got.keys().any(|id| !subscription.acknowledged.contains_key(id))
+                subscription.delivered.keys().any(|id| !subscription.acknowledged.contains_key(id))
             })
         })
 }
 
-fn goes_through_a_third(said: &Said, cluster: &Cluster) -> bool {
-    let place = |field: &str| {
-        let node = node_id(said.field(field), cluster)?;
+fn goes_through_a_third(event: &LogEvent, cluster: &Cluster) -> bool {
+    let datacenter_of = |field: &str| {
+        let node = node_id(event.field(field), cluster)?;
         cluster.map().node(node).map(|node| node.datacenter.clone())
     };
-    let here = Some(cluster.node(&said.node).datacenter.clone());
-    let (via, leader) = (place("via"), place("leader"));
+    let here = Some(cluster.node(&event.node).datacenter.clone());
+    let (via, leader) = (datacenter_of("via"), datacenter_of("leader"));
     via != here && leader != here && via != leader
 }
 
@@ -247,21 +251,22 @@ fn has_passed_on_a_key(subscription: &Subscription) -> bool {
 }
 
 /// Returns whether a message got an ID while its duplicate was acknowledged in another datacenter.
-fn has_duplicate_elsewhere(record: &Record) -> bool {
+fn has_duplicate_elsewhere(record: &RunRecord) -> bool {
     let ids = record.ids();
-    record.by_name().into_values().any(|messages| {
-        let known = || messages.iter().filter_map(|message| Some((message, record.push(*message)?)));
-        let first = known().find(|(message, _)| ids.contains_key(message));
-        first.is_some_and(|(first, of)| {
-            known()
-                .any(|(other, push)| other != first && push.is_durable() && push.datacenter != of.datacenter)
+    record.by_dedup_key().into_values().any(|messages| {
+        let pushes = || messages.iter().filter_map(|message| Some((message, record.push(*message)?)));
+        let first = pushes().find(|(message, _)| ids.contains_key(message));
+        first.is_some_and(|(first, original)| {
+            pushes().any(|(other, push)| {
+                other != first && push.is_durable() && push.datacenter != original.datacenter
+            })
         })
     })
 }
 
 /// Counts the messages that were acknowledged in a failed or isolated datacenter, and ordered after a later
 /// message that was pushed elsewhere during the fault.
-fn stragglers(record: &Record) -> usize {
+fn stragglers(record: &RunRecord) -> usize {
     let ids = record.ids();
     let id_of = |message| ids.get(&message).and_then(|ids: &Vec<u64>| ids.first().copied());
     let mut found = 0;
@@ -280,7 +285,7 @@ fn stragglers(record: &Record) -> usize {
                 of_topic.push((push.sent, lowest));
             }
         }
-        let is_behind = |(message, push): &(Message, &Push)| {
+        let is_behind = |(message, push): &(MessageNumber, &PushAttempt)| {
             let Some(ended) = push.ended.filter(|ended| push.is_durable() && *ended < until) else {
                 return false;
             };

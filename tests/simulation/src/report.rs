@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use crate::faults::Kind;
-use crate::rare::State;
-use crate::run::{ACKED_MIN, Outcomes};
+use crate::faults::FaultKind;
+use crate::rare::RareState;
+use crate::run::{ACKED_MIN, RunResults};
 
 /// The coverage thresholds apply to campaigns with at least this many seeds.
 const SEEDS_MIN: usize = 200;
 const FAULT_TIMES_MIN: u64 = 20;
 const RARE_TIMES_MIN: u64 = 5;
-const WITH_FAULTS_MIN: Duration = Duration::from_secs(60);
+const FAULT_DURATION_MIN: Duration = Duration::from_secs(60);
 
 /// The aggregated results of all finished seeds of a campaign.
 #[derive(Clone, Debug, Default)]
@@ -22,16 +22,16 @@ pub struct Report {
     acked: usize,
     unknown: usize,
     failed: usize,
-    faults: BTreeMap<Kind, u64>,
+    faults: BTreeMap<FaultKind, u64>,
     /// Number of seeds that reached each rare state.
-    rare: BTreeMap<State, u64>,
+    rare: BTreeMap<RareState, u64>,
     settled_in: Duration,
     /// Seeds whose fault phase was too short or that acknowledged too few messages.
-    small: Vec<u64>,
+    undersized_seeds: Vec<u64>,
 }
 
 /// Returns the summary line of one seed: simulated time, push counts, history hash, faults and rare states.
-pub fn line(seed: u64, outcomes: &Outcomes, hash: u64) -> String {
+pub fn line(seed: u64, outcomes: &RunResults, hash: u64) -> String {
     let mut line = format!(
         "seed {seed:>5}: {:>3} s, {:>5} acked, {:>4} unknown, {:>4} failed, settled in {:>4.1} s, hash {hash:016x}",
         outcomes.simulated.as_secs(),
@@ -51,7 +51,7 @@ pub fn line(seed: u64, outcomes: &Outcomes, hash: u64) -> String {
 
 impl Report {
     /// Adds the results of a seed that was run `runs` times.
-    pub fn add(&mut self, seed: u64, outcomes: &Outcomes, runs: u32) {
+    pub fn add(&mut self, seed: u64, outcomes: &RunResults, runs: u32) {
         self.seeds += 1;
         self.simulated += outcomes.simulated * runs;
         self.acked += outcomes.acked;
@@ -64,8 +64,8 @@ impl Report {
         for state in outcomes.rare.keys() {
             *self.rare.entry(*state).or_default() += 1;
         }
-        if outcomes.acked < ACKED_MIN || outcomes.with_faults < WITH_FAULTS_MIN {
-            self.small.push(seed);
+        if outcomes.acked < ACKED_MIN || outcomes.fault_duration < FAULT_DURATION_MIN {
+            self.undersized_seeds.push(seed);
         }
     }
 
@@ -85,10 +85,10 @@ impl Report {
             self.failed,
             self.settled_in.as_secs_f64(),
         );
-        for kind in Kind::ALL {
+        for kind in FaultKind::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} times", kind.name(), times(&self.faults, kind));
         }
-        for state in State::ALL {
+        for state in RareState::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} seeds", state.name(), times(&self.rare, state));
         }
         text
@@ -96,27 +96,27 @@ impl Report {
 
     /// Returns the coverage problems: undersized runs and, given enough seeds, faults and rare states that
     /// occurred too seldom.
-    pub fn too_rare(&self) -> Vec<String> {
+    pub fn coverage_gaps(&self) -> Vec<String> {
         let mut rare: Vec<String> = self
-            .small
+            .undersized_seeds
             .iter()
             .map(|seed| format!("seed {seed} was too short or acknowledged too little"))
             .collect();
         if self.seeds < SEEDS_MIN {
             return rare;
         }
-        for kind in Kind::ALL.into_iter().filter(|kind| times(&self.faults, *kind) < FAULT_TIMES_MIN) {
+        for kind in FaultKind::ALL.into_iter().filter(|kind| times(&self.faults, *kind) < FAULT_TIMES_MIN) {
             rare.push(format!("{kind}: only {} times", times(&self.faults, kind)));
         }
-        for state in State::ALL.into_iter().filter(|state| times(&self.rare, *state) < RARE_TIMES_MIN) {
+        for state in RareState::ALL.into_iter().filter(|state| times(&self.rare, *state) < RARE_TIMES_MIN) {
             rare.push(format!("{state}: only in {} seeds", times(&self.rare, state)));
         }
         rare
     }
 }
 
-fn times<K: Ord>(counted: &BTreeMap<K, u64>, of: K) -> u64 {
-    counted.get(&of).copied().unwrap_or_default()
+fn times<K: Ord>(counted: &BTreeMap<K, u64>, key: K) -> u64 {
+    counted.get(&key).copied().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -124,14 +124,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_too_rarely_is_said_once_there_are_enough_seeds() {
-        let enough = Outcomes { acked: ACKED_MIN, with_faults: WITH_FAULTS_MIN, ..Outcomes::default() };
+    fn coverage_gaps_need_enough_seeds() {
+        let enough =
+            RunResults { acked: ACKED_MIN, fault_duration: FAULT_DURATION_MIN, ..RunResults::default() };
         let mut report = Report::default();
         (1..200).for_each(|seed| report.add(seed, &enough, 1));
-        assert_eq!(report.too_rare(), Vec::<String>::new());
-        report.add(200, &Outcomes { faults: Kind::ALL.map(|kind| (kind, 20)).into(), ..enough.clone() }, 1);
-        assert_eq!(report.too_rare().len(), State::ALL.len());
-        report.add(201, &Outcomes { acked: 3, ..enough }, 2);
-        assert_eq!(report.too_rare()[0], "seed 201 was too short or acknowledged too little");
+        assert_eq!(report.coverage_gaps(), Vec::<String>::new());
+        report.add(
+            200,
+            &RunResults { faults: FaultKind::ALL.map(|kind| (kind, 20)).into(), ..enough.clone() },
+            1,
+        );
+        assert_eq!(report.coverage_gaps().len(), RareState::ALL.len());
+        report.add(201, &RunResults { acked: 3, ..enough }, 2);
+        assert_eq!(report.coverage_gaps()[0], "seed 201 was too short or acknowledged too little");
     }
 }

@@ -15,22 +15,24 @@ use trunkline_types::{Node, Role};
 
 use crate::check;
 use crate::cluster::Cluster;
-use crate::faults::{Injector, Kind};
-use crate::load::{FIRST, Load};
-use crate::oracle::{Copies, Deployment, Disks, Fault, Message, Oracle, Outcome, Push, Record};
-use crate::parts::{AsTheyAre, Parts};
-use crate::plan::{Plan, StaysDead, Topology, index};
-use crate::rare::{Rare, State};
+use crate::faults::{FaultKind, Injector};
+use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load};
+use crate::oracle::{
+    Copies, Deployment, Disks, Fault, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord,
+};
+use crate::plan::{LastingFailure, Plan, Topology, index};
+use crate::rare::{RareState, RareStates};
+use crate::services::{NoHooks, PortHooks};
 use crate::simulation::World;
 
 /// Interval for polling log events and pushes in flight.
-const LISTEN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the checks run, so that a run ends soon after its first violation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time to wait for pushes in flight after pushing stops, so that their results are recorded.
-const LAST_ANSWERS: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the last faults to be undone.
-const UNDONE_WITHIN: Duration = Duration::from_secs(300);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the load continues after the last fault.
 const AFTER_FAULTS: Duration = Duration::from_secs(4);
 /// The load is extended, by at most `MORE_LOAD_MAX`, until this many messages are acknowledged.
@@ -38,19 +40,19 @@ pub(crate) const ACKED_MIN: usize = 500;
 const MORE_LOAD_MAX: Duration = Duration::from_secs(180);
 
 /// Time for abandoned pushes to get their IDs.
-const COMES_TO_REST: Duration = Duration::from_secs(8);
+const QUIESCE_TIME: Duration = Duration::from_secs(8);
 /// Maximum time for expired messages to be removed from all disks.
-const LEAVES_WITHIN: Duration = Duration::from_secs(30);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The results of one seed.
 #[derive(Clone, Debug, Default)]
-pub struct Outcomes {
+pub struct RunResults {
     /// A description of the run's plan.
     pub plan: String,
     /// The total simulated time.
     pub simulated: Duration,
     /// The simulated time at which the faults had ended, or zero if a violation stopped the run early.
-    pub with_faults: Duration,
+    pub fault_duration: Duration,
     /// Number of acknowledged pushes.
     pub acked: usize,
     /// Number of pushes with an unknown outcome.
@@ -58,31 +60,31 @@ pub struct Outcomes {
     /// Number of pushes that were rejected as not stored.
     pub failed: usize,
     /// Number of injected faults by kind.
-    pub faults: BTreeMap<Kind, u64>,
+    pub faults: BTreeMap<FaultKind, u64>,
     /// How often each rare state was reached.
-    pub rare: BTreeMap<State, u64>,
+    pub rare: BTreeMap<RareState, u64>,
     /// The longest wait for all messages to be ordered and delivered.
     pub settled_in: Duration,
     /// The invariant violations and logged errors. Empty if the seed passed.
-    pub wrong: Vec<String>,
+    pub failures: Vec<String>,
 }
 
 /// Runs the production services with the plan that the seed selects.
-pub async fn explore(world: World) -> Outcomes {
-    explore_with(world, Arc::new(AsTheyAre)).await
+pub async fn explore(world: World) -> RunResults {
+    explore_with(world, Arc::new(NoHooks)).await
 }
 
 /// Like [`explore`], but with `hooks` applied to every node. Violations are returned in the result.
-pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Outcomes {
+pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> RunResults {
     let plan = Arc::new(Plan::new(&world.random));
-    world.tell(&*plan);
-    let run = Run::begin(&world, &plan, parts).await;
-    let with_faults = tokio::select! {
+    world.log(&*plan);
+    let run = Run::start(&world, &plan, hooks).await;
+    let fault_duration = tokio::select! {
         biased;
-        with_faults = run.phases() => with_faults,
+        fault_duration = run.phases() => fault_duration,
         () = run.first_violation() => Duration::ZERO,
     };
-    run.outcomes(with_faults)
+    run.outcomes(fault_duration)
 }
 
 pub(crate) struct Run {
@@ -90,40 +92,44 @@ pub(crate) struct Run {
     pub(crate) plan: Arc<Plan>,
     pub(crate) cluster: Arc<Mutex<Cluster>>,
     pub(crate) oracle: Oracle,
-    pub(crate) rare: Rare,
+    pub(crate) rare: RareStates,
     load: Load,
     errors: Arc<Mutex<Vec<String>>>,
 }
 
 impl Run {
-    async fn begin(world: &World, plan: &Arc<Plan>, parts: Arc<dyn Parts>) -> Self {
+    async fn start(world: &World, plan: &Arc<Plan>, hooks: Arc<dyn PortHooks>) -> Self {
         let map = plan.map();
-        let mut cluster = Cluster::of(world, &map, parts, plan.options());
+        let mut cluster = Cluster::new(world, &map, hooks, plan.options());
         world.network.set_jitter(plan.topology.jitter);
-        cluster.begin_all().await;
-        let (deployment, disks) = eyes(&plan.topology, &cluster);
+        cluster.start_all().await;
+        let (deployment, disks) = observe_stores(&plan.topology, &cluster);
         let oracle = Oracle::new(world, deployment, disks);
         oracle.with(|record| {
-            record.brief.kept_for = plan.kept_for;
+            record.ephemeral.retention = plan.short_retention;
         });
         let load = Load::start(world, &cluster, plan, &oracle).await;
         let errors: Arc<Mutex<Vec<String>>> = Arc::default();
-        let rare = Rare::default();
+        let rare = RareStates::default();
         let clients = cluster.clients().process();
         let cluster = Arc::new(Mutex::new(cluster));
-        let (heard, ears, eyes) = (rare.clone(), world.clone(), oracle.clone());
-        let (listened, told) = (cluster.clone(), errors.clone());
+        let (rare_states, listener_world, listener_oracle) = (rare.clone(), world.clone(), oracle.clone());
+        let (listener_cluster, listener_errors) = (cluster.clone(), errors.clone());
         clients.spawn("listener", async move {
             loop {
-                tokio::time::sleep(LISTEN).await;
-                let cluster = listened.lock().unwrap_or_else(PoisonError::into_inner);
-                for said in ears.heard.take() {
-                    if said.level == Level::ERROR {
-                        let line =
-                            format!("{} logged an error at {} ms: {}", said.node, said.at.as_millis(), said.message);
-                        told.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let cluster = listener_cluster.lock().unwrap_or_else(PoisonError::into_inner);
+                for event in listener_world.log_events.take() {
+                    if event.level == Level::ERROR {
+                        let line = format!(
+                            "{} logged an error at {} ms: {}",
+                            event.node,
+                            event.at.as_millis(),
+                            event.message
+                        );
+                        listener_errors.lock().unwrap_or_else(PoisonError::into_inner).push(line);
                     }
-                    heard.hear(&said, &cluster, &eyes);
+                    rare_states.observe(&event, &cluster, &listener_oracle);
                 }
             }
         });
@@ -154,41 +160,41 @@ impl Run {
     /// Runs all phases, and returns the time at which the faults ended.
     async fn phases(&self) -> Duration {
         self.faults().await;
-        self.pushes_enough().await;
-        let begun = self.oracle.now();
-        let standing = self.stand().await;
-        self.load_ends().await;
-        if let Some(dead) = standing {
+        self.ensure_enough_acks().await;
+        let faults_ended = self.oracle.now();
+        let crashed = self.inject_lasting_failure().await;
+        self.stop_load().await;
+        if let Some(dead) = crashed {
             self.settle("while some stay dead").await;
             self.revive(&dead);
-            self.load.push_again();
-            self.load_ends().await;
+            self.load.resume_pushing();
+            self.stop_load().await;
         }
         self.settle("all has returned").await;
-        self.load.read_by_time(COMES_TO_REST).await;
+        self.load.read_by_time(QUIESCE_TIME).await;
         self.load.read_everything(Duration::from_secs(60)).await;
-        let copies = self.all_that_is_kept().await;
-        self.oracle.with(|record| record.copies_at_the_end = copies);
+        let copies = self.wait_for_purge().await;
+        self.oracle.with(|record| record.final_copies = copies);
         self.cluster().assert_alive();
-        begun
+        faults_ended
     }
 
     /// Waits for expired messages to be removed and returns the copies of all messages. Records how many
     /// expired messages remain at the timeout.
-    async fn all_that_is_kept(&self) -> BTreeMap<Message, Copies> {
-        let until = Instant::now() + self.plan.kept_for + LEAVES_WITHIN;
+    async fn wait_for_purge(&self) -> BTreeMap<MessageNumber, Copies> {
+        let until = Instant::now() + self.plan.short_retention + PURGE_TIMEOUT;
         loop {
             let copies = self.oracle.disks().read().await;
-            let left = copies.range(Message(FIRST)..).filter(|(message, _)| {
+            let left = copies.range(MessageNumber(FIRST_EPHEMERAL_MESSAGE)..).filter(|(message, _)| {
                 self.oracle.with(|record| {
-                    let at = usize::try_from(message.0 - FIRST).unwrap_or(usize::MAX);
-                    record.brief.pushes.get(at).is_some_and(|push| push.is_kept)
+                    let at = usize::try_from(message.0 - FIRST_EPHEMERAL_MESSAGE).unwrap_or(usize::MAX);
+                    record.ephemeral.pushes.get(at).is_some_and(|push| push.is_short_retention)
                 })
             });
             let left = left.count();
             if left == 0 || Instant::now() >= until {
                 self.oracle.with(|record| {
-                    record.brief.left = left;
+                    record.ephemeral.leftover = left;
                 });
                 return copies;
             }
@@ -199,24 +205,24 @@ impl Run {
     /// Runs the fault phase. All faults are undone at its end.
     async fn faults(&self) {
         let first = Injector::new(&self.world, &self.cluster, &self.oracle, &self.rare, &self.plan);
-        let second = first.another("second injector");
-        let until = Instant::now() + self.plan.with_faults;
+        let second = first.fork("second injector");
+        let until = Instant::now() + self.plan.fault_duration;
         let all =
             async { tokio::join!(first.run(until), second.run(until), tokio::time::sleep_until(until)) };
         // A replacement node may wait forever for lost data. Continue the run, so that the checks can report
         // the loss.
-        if tokio::time::timeout_at(until + UNDONE_WITHIN, all).await.is_err() {
-            let said = format!("the faults are not undone after {} s", UNDONE_WITHIN.as_secs());
-            self.errors.lock().unwrap_or_else(PoisonError::into_inner).push(said);
+        if tokio::time::timeout_at(until + RECOVERY_TIMEOUT, all).await.is_err() {
+            let error = format!("the faults are not undone after {} s", RECOVERY_TIMEOUT.as_secs());
+            self.errors.lock().unwrap_or_else(PoisonError::into_inner).push(error);
         }
         self.world.network.heal_all();
-        self.world.tell("no new faults");
+        self.world.log("no new faults");
     }
 
     /// Continues the load if faults left too few acknowledged messages for a meaningful test.
-    async fn pushes_enough(&self) {
+    async fn ensure_enough_acks(&self) {
         let until = Instant::now() + MORE_LOAD_MAX;
-        let is_acked = |push: &Push| matches!(push.outcome, Outcome::Acked(_));
+        let is_acked = |push: &PushAttempt| matches!(push.outcome, PushOutcome::Acked(_));
         let acked =
             || self.oracle.with(|record| record.messages().filter(|(_, push)| is_acked(push)).count());
         while acked() < ACKED_MIN && Instant::now() < until {
@@ -226,45 +232,45 @@ impl Run {
 
     /// Injects the plan's lasting failure. Returns the crashed nodes (none for a bridge), or `None` if the
     /// plan has no such failure.
-    async fn stand(&self) -> Option<Vec<String>> {
+    async fn inject_lasting_failure(&self) -> Option<Vec<String>> {
         let random = self.world.random.fork("who stays dead");
-        let names_of = |wanted: &dyn Fn(&Node) -> bool| -> Vec<String> {
+        let names_of = |predicate: &dyn Fn(&Node) -> bool| -> Vec<String> {
             let cluster = self.cluster();
-            cluster.names().filter(|name| wanted(cluster.node(name))).map(str::to_owned).collect()
+            cluster.names().filter(|name| predicate(cluster.node(name))).map(str::to_owned).collect()
         };
-        let (kind, dead) = match self.plan.stays_dead {
-            StaysDead::Nothing => return None,
-            StaysDead::Bridge => {
+        let (kind, dead) = match self.plan.lasting_failure {
+            LastingFailure::Nothing => return None,
+            LastingFailure::Bridge => {
                 self.bridge(&random);
                 return Some(Vec::new());
             }
-            StaysDead::Store => {
+            LastingFailure::Store => {
                 let store = random.pick(&names_of(&|node| node.role == Role::MessageStore)).cloned()?;
                 if self.plan.topology.datacenters.len() > 1 && random.one_in(2) {
-                    self.alone_before_it_dies(&random, &store).await;
+                    self.isolate_before_crash(&random, &store).await;
                 }
-                (Kind::Crash, vec![store])
+                (FaultKind::Crash, vec![store])
             }
-            StaysDead::Datacenter => {
+            LastingFailure::Datacenter => {
                 let datacenter = random.pick(&self.plan.topology.datacenters).copied().unwrap_or_default();
-                (Kind::Outage, names_of(&|node| node.datacenter.0 == datacenter))
+                (FaultKind::Outage, names_of(&|node| node.datacenter.0 == datacenter))
             }
         };
         let mut cluster = self.cluster();
         dead.iter().for_each(|name| cluster.crash(name));
         self.world.network.heal_all();
         let datacenters = dead.iter().map(|name| cluster.node(name).datacenter.0.clone()).collect();
-        self.note(kind, dead.iter().cloned().collect(), datacenters);
+        self.record_fault(kind, dead.iter().cloned().collect(), datacenters);
         Some(dead)
     }
 
     /// Isolates the store's datacenter for a while, so that only its sibling has its latest messages when it
     /// crashes.
-    async fn alone_before_it_dies(&self, random: &Random, store: &str) {
+    async fn isolate_before_crash(&self, random: &Random, store: &str) {
         let datacenter = self.cluster().node(store).datacenter.0.clone();
         self.world.network.cut(&Side::datacenter(datacenter.as_str()), &Side::Others);
-        self.world.tell(format_args!("{datacenter} is cut off until {store} dies"));
-        let at = self.note(Kind::CutDatacenters, BTreeSet::new(), BTreeSet::from([datacenter]));
+        self.world.log(format_args!("{datacenter} is cut off until {store} dies"));
+        let at = self.record_fault(FaultKind::CutDatacenters, BTreeSet::new(), BTreeSet::from([datacenter]));
         tokio::time::sleep(Duration::from_millis(1_000 + random.below(5_000))).await;
         let now = self.oracle.now();
         self.oracle.with(|record| record.faults[at].until = Some(now));
@@ -276,12 +282,16 @@ impl Run {
         datacenters.remove(index(random, datacenters.len()));
         let [one, other] = [0, 1].map(|at| Side::datacenter(datacenters[at]));
         self.world.network.cut(&one, &other);
-        self.world.tell(format_args!("{one:?} and {other:?} see each other no more"));
-        self.note(Kind::Bridge, BTreeSet::new(), datacenters.into_iter().map(str::to_owned).collect());
+        self.world.log(format_args!("{one:?} and {other:?} see each other no more"));
+        self.record_fault(
+            FaultKind::Bridge,
+            BTreeSet::new(),
+            datacenters.into_iter().map(str::to_owned).collect(),
+        );
     }
 
     /// Records the start of a fault and returns its index in the record.
-    fn note(&self, kind: Kind, nodes: BTreeSet<String>, datacenters: BTreeSet<String>) -> usize {
+    fn record_fault(&self, kind: FaultKind, nodes: BTreeSet<String>, datacenters: BTreeSet<String>) -> usize {
         let fault = Fault { kind, from: self.oracle.now(), until: None, nodes, datacenters };
         self.oracle.with(|record| {
             record.faults.push(fault);
@@ -292,48 +302,48 @@ impl Run {
     fn revive(&self, dead: &[String]) {
         self.world.network.heal_all();
         let mut cluster = self.cluster();
-        dead.iter().for_each(|name| cluster.begin(name));
+        dead.iter().for_each(|name| cluster.start_node(name));
         let now = self.oracle.now();
         self.oracle.with(|record| record.faults.last_mut().map(|fault| fault.until = Some(now)));
-        self.world.tell("all return");
+        self.world.log("all return");
     }
 
-    async fn load_ends(&self) {
+    async fn stop_load(&self) {
         tokio::time::sleep(AFTER_FAULTS).await;
         self.load.stop_pushing();
-        let until = Instant::now() + LAST_ANSWERS;
-        let waits = |push: &Push| matches!(push.outcome, Outcome::Waiting);
-        while Instant::now() < until && self.oracle.with(|record| record.pushes.iter().any(waits)) {
-            tokio::time::sleep(LISTEN).await;
+        let until = Instant::now() + DRAIN_TIMEOUT;
+        let is_in_flight = |push: &PushAttempt| matches!(push.outcome, PushOutcome::InFlight);
+        while Instant::now() < until && self.oracle.with(|record| record.pushes.iter().any(is_in_flight)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.world.tell("pushing ends");
+        self.world.log("pushing ends");
     }
 
-    fn outcomes(&self, begun: Duration) -> Outcomes {
+    fn outcomes(&self, faults_ended: Duration) -> RunResults {
         self.oracle.with(|record| {
-            self.rare.look_back(record);
-            let mut wrong: Vec<String> = check::all(record).iter().map(ToString::to_string).collect();
-            wrong.extend(self.errors.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
-            let count = |wanted: fn(&Outcome) -> bool| {
-                record.pushes.iter().filter(|push| wanted(&push.outcome)).count()
+            self.rare.observe_record(record);
+            let mut failures: Vec<String> = check::all(record).iter().map(ToString::to_string).collect();
+            failures.extend(self.errors.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+            let count = |predicate: fn(&PushOutcome) -> bool| {
+                record.pushes.iter().filter(|push| predicate(&push.outcome)).count()
             };
-            Outcomes {
+            RunResults {
                 plan: self.plan.to_string(),
                 simulated: self.oracle.now(),
-                with_faults: begun,
-                acked: count(|outcome| matches!(outcome, Outcome::Acked(_))),
-                unknown: count(|outcome| matches!(outcome, Outcome::Unknown(_) | Outcome::Waiting)),
-                failed: count(|outcome| matches!(outcome, Outcome::Refused(_))),
+                fault_duration: faults_ended,
+                acked: count(|outcome| matches!(outcome, PushOutcome::Acked(_))),
+                unknown: count(|outcome| matches!(outcome, PushOutcome::Unknown(_) | PushOutcome::InFlight)),
+                failed: count(|outcome| matches!(outcome, PushOutcome::Rejected(_))),
                 faults: faults(record),
-                rare: self.rare.times(),
+                rare: self.rare.counts(),
                 settled_in: record.settled.iter().map(|settled| settled.took).max().unwrap_or_default(),
-                wrong,
+                failures,
             }
         })
     }
 }
 
-fn faults(record: &Record) -> BTreeMap<Kind, u64> {
+fn faults(record: &RunRecord) -> BTreeMap<FaultKind, u64> {
     let mut times = BTreeMap::new();
     for fault in &record.faults {
         *times.entry(fault.kind).or_default() += 1;
@@ -342,18 +352,18 @@ fn faults(record: &Record) -> BTreeMap<Kind, u64> {
 }
 
 /// Lists the stores of each datacenter and starts observing their disks.
-fn eyes(topology: &Topology, cluster: &Cluster) -> (Deployment, Disks) {
+fn observe_stores(topology: &Topology, cluster: &Cluster) -> (Deployment, Disks) {
     let (mut names, mut stores, mut disks) = (Vec::new(), Vec::new(), Vec::new());
     for (at, datacenter) in topology.datacenters.iter().enumerate() {
-        let here = cluster.names().filter(|name| {
+        let local_stores = cluster.names().filter(|name| {
             let node = cluster.node(name);
             node.role == Role::MessageStore && node.datacenter.0 == **datacenter
         });
-        let here: Vec<String> = here.map(str::to_owned).collect();
-        let places = here.iter().enumerate();
-        disks.extend(places.map(|(number, name)| ((at, number), cluster.disk(name).clone())));
+        let local_stores: Vec<String> = local_stores.map(str::to_owned).collect();
+        let indexed = local_stores.iter().enumerate();
+        disks.extend(indexed.map(|(number, name)| ((at, number), cluster.disk(name).clone())));
         names.push((*datacenter).to_owned());
-        stores.push(here);
+        stores.push(local_stores);
     }
     (Deployment { stores, names }, Disks::watch(disks))
 }

@@ -9,12 +9,12 @@ use tokio::runtime::{Builder, RngSeed};
 use tokio::time::Instant;
 use trunkline_testkit::{Random, SimulatedNetwork, process};
 
-use crate::heard::{Heard, listen};
 use crate::history::History;
+use crate::log_capture::{LogEvents, install};
 
 /// A scenario fails after this much simulated time.
 const SIMULATED_MAX: Duration = Duration::from_secs(1_200);
-const LOOK_FOR_PANICS: Duration = Duration::from_millis(100);
+const PANIC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A scenario is considered hung after this many real seconds without simulated progress. The limit is
 /// generous because the machine may be overloaded.
 const REAL_SECONDS_MAX: u32 = 300;
@@ -31,13 +31,13 @@ pub struct World {
     /// The log of this run.
     pub history: History,
     /// The tracing events captured from the services.
-    pub heard: Heard,
+    pub log_events: LogEvents,
 }
 
 impl World {
     /// Appends a line to the history with the current simulated time.
-    pub fn tell(&self, line: impl std::fmt::Display) {
-        self.history.tell(self.network.elapsed(), line);
+    pub fn log(&self, line: impl std::fmt::Display) {
+        self.history.push(self.network.elapsed(), line);
     }
 }
 
@@ -46,13 +46,13 @@ impl World {
 pub struct Simulation {
     seed: u64,
     quiet: bool,
-    tells_all: bool,
+    full_history: bool,
 }
 
 impl Simulation {
     /// Creates a simulation that prints the end of its history and a replay command if it fails.
     pub fn new(seed: u64) -> Self {
-        Self { seed, quiet: false, tells_all: false }
+        Self { seed, quiet: false, full_history: false }
     }
 
     /// Prints nothing on failure. Use it for runs that are expected to fail.
@@ -63,8 +63,8 @@ impl Simulation {
 
     /// Prints the full history on failure instead of only its end.
     #[must_use]
-    pub fn telling_all(self) -> Self {
-        Self { tells_all: true, ..self }
+    pub fn with_full_history(self) -> Self {
+        Self { full_history: true, ..self }
     }
 
     /// Runs `scenario` to completion on this thread, and returns its history and output. The history's last
@@ -75,8 +75,8 @@ impl Simulation {
     /// time.
     pub fn run<F: Future>(self, scenario: impl FnOnce(World) -> F) -> (History, F::Output) {
         let history = History::default();
-        process::panicked();
-        let _replay = (!self.quiet).then(|| PrintsReplay { of: self, history: history.clone() });
+        process::take_panics();
+        let _replay = (!self.quiet).then(|| PrintsReplay { simulation: self, history: history.clone() });
         let watchdog = Watchdog::start(self.seed);
         let runtime = Builder::new_current_thread()
             .enable_time()
@@ -87,19 +87,19 @@ impl Simulation {
         let output = runtime.block_on(async {
             let random = Random::new(self.seed);
             let network = SimulatedNetwork::new(&random);
-            let heard = Heard::default();
-            let _ears = listen(Instant::now(), &history, &heard);
+            let log_events = LogEvents::default();
+            let _capture = install(Instant::now(), &history, &log_events);
             let (random, history) = (scenario_random(self.seed), history.clone());
-            let world = World { seed: self.seed, random, network, history, heard };
+            let world = World { seed: self.seed, random, network, history, log_events };
             let output = tokio::select! {
                 biased;
                 output = scenario(world.clone()) => output,
-                why = goes_wrong(&watchdog) => panic!("{why}"),
+                reason = wait_for_failure(&watchdog) => panic!("{reason}"),
             };
-            let panicked = process::panicked();
+            let panicked = process::take_panics();
             assert!(panicked.is_empty(), "{}", panicked.join("; "));
             let (messages, hash) = (world.network.deliveries(), world.network.fingerprint());
-            world.tell(format_args!("{messages} messages were delivered, hash {hash:016x}"));
+            world.log(format_args!("{messages} messages were delivered, hash {hash:016x}"));
             world.network.end();
             output
         });
@@ -117,8 +117,10 @@ impl Simulation {
         let scenario = &scenario;
         std::thread::scope(|scope| {
             for first in 0..threads {
-                let mine: Vec<u64> = seeds.iter().copied().skip(first).step_by(threads).collect();
-                scope.spawn(move || mine.into_iter().for_each(|seed| same_twice(seed, scenario)));
+                let thread_seeds: Vec<u64> = seeds.iter().copied().skip(first).step_by(threads).collect();
+                scope.spawn(move || {
+                    thread_seeds.into_iter().for_each(|seed| assert_deterministic(seed, scenario))
+                });
             }
         });
     }
@@ -130,12 +132,12 @@ pub(crate) fn scenario_random(seed: u64) -> Random {
 }
 
 /// Waits until a task panics or the simulated time limit is reached, and returns the reason.
-async fn goes_wrong(watchdog: &Watchdog) -> String {
-    let begun = Instant::now();
-    while begun.elapsed() < SIMULATED_MAX {
-        tokio::time::sleep(LOOK_FOR_PANICS).await;
-        watchdog.time_passes();
-        let panicked = process::panicked();
+async fn wait_for_failure(watchdog: &Watchdog) -> String {
+    let started_at = Instant::now();
+    while started_at.elapsed() < SIMULATED_MAX {
+        tokio::time::sleep(PANIC_POLL_INTERVAL).await;
+        watchdog.report_progress();
+        let panicked = process::take_panics();
         if !panicked.is_empty() {
             return panicked.join("; ");
         }
@@ -143,7 +145,7 @@ async fn goes_wrong(watchdog: &Watchdog) -> String {
     format!("still running after {} s of simulated time", SIMULATED_MAX.as_secs())
 }
 
-fn same_twice<F: Future<Output = ()>>(seed: u64, scenario: impl Fn(World) -> F) {
+fn assert_deterministic<F: Future<Output = ()>>(seed: u64, scenario: impl Fn(World) -> F) {
     let (first, ()) = Simulation::new(seed).run(&scenario);
     let (second, ()) = Simulation::new(seed).run(&scenario);
     if let Some((one, other)) = first.first_difference(&second) {
@@ -161,7 +163,7 @@ fn seeds(count: u64) -> Vec<u64> {
 
 /// Prints the history and the replay command when dropped during a panic.
 struct PrintsReplay {
-    of: Simulation,
+    simulation: Simulation,
     history: History,
 }
 
@@ -170,11 +172,11 @@ impl Drop for PrintsReplay {
         if !std::thread::panicking() {
             return;
         }
-        if self.of.tells_all {
-            self.history.each(|line| eprintln!("{line}"));
+        if self.simulation.full_history {
+            self.history.for_each(|line| eprintln!("{line}"));
             return;
         }
-        let (seed, program) = (self.of.seed, env::args().next().unwrap_or_default());
+        let (seed, program) = (self.simulation.seed, env::args().next().unwrap_or_default());
         eprintln!("{}", self.history.tail());
         if program.ends_with("/sim") {
             eprintln!("replay: make sim SEED={seed}");
@@ -188,13 +190,13 @@ impl Drop for PrintsReplay {
 /// that.
 struct Watchdog {
     /// Signals progress to the watchdog thread, which exits when this is dropped.
-    passes: mpsc::Sender<()>,
+    heartbeat: mpsc::Sender<()>,
 }
 
 impl Watchdog {
     #[allow(clippy::disallowed_methods, reason = "it watches real time, from outside of the simulation")]
     fn start(seed: u64) -> Self {
-        let (passes, watched) = mpsc::channel();
+        let (heartbeat, watched) = mpsc::channel();
         std::thread::spawn(move || {
             let mut seconds = 0;
             while seconds < REAL_SECONDS_MAX {
@@ -207,11 +209,11 @@ impl Watchdog {
             eprintln!("seed {seed} hangs: no simulated time has passed in {REAL_SECONDS_MAX} s");
             std::process::abort();
         });
-        Self { passes }
+        Self { heartbeat }
     }
 
-    fn time_passes(&self) {
+    fn report_progress(&self) {
         // The thread exits only after this sender is dropped.
-        let _ = self.passes.send(());
+        let _ = self.heartbeat.send(());
     }
 }

@@ -11,18 +11,18 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes};
 use h2::client::{ResponseFuture, SendRequest};
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallContext, Handler, Host, Identity, Network, Process, ResponseMeter, Router};
+use trunkline_ports::{CallContext, Handler, Identity, Network, NodeContext, Process, ResponseMeter, Router};
 use trunkline_testkit::{Client, MapBuilder};
-use trunkline_transport::{ClientLimits, ClientOptions, Door, GrpcTransport, Listener, Routes};
+use trunkline_transport::{ClientLimits, ClientOptions, GrpcTransport, Listener, ListenerKind, Routes};
 use trunkline_types::Role;
 use trunkline_wire::v1::{AckLevel, ConsumeRequest, ConsumeStart, ReadRequest, pop_service};
 use trunkline_wire::{Message, Status};
 
 use crate::check::{SLOW_CLIENTS_ARE_BOUNDED, Violation};
 use crate::cluster::Cluster;
-use crate::parts::{Options, Parts};
-use crate::pipes::{Pipes, Way};
+use crate::pipes::{LinkConfig, Pipes};
 use crate::plan::between;
+use crate::services::{Options, PortHooks};
 use crate::simulation::World;
 
 const CLIENTS: &str = "clients";
@@ -43,23 +43,30 @@ const DELIVERED_WITHIN: Duration = Duration::from_secs(90);
 ///
 /// # Panics
 /// Panics if the cluster fails before the slow clients connect.
-pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Vec<String> {
+pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
     let pipes = Pipes::new(&world.random);
-    let way =
-        Way { delay: Duration::from_millis(1), jitter: Duration::from_millis(2), bytes_per_second: None };
-    pipes.set_way(CLIENTS, "nyc-pop-1", way);
-    pipes.set_way("nyc-pop-1", CLIENTS, way);
+    let link = LinkConfig {
+        delay: Duration::from_millis(1),
+        jitter: Duration::from_millis(2),
+        bytes_per_second: None,
+    };
+    pipes.set_link(CLIENTS, "nyc-pop-1", link);
+    pipes.set_link("nyc-pop-1", CLIENTS, link);
     let streams = Streams::default();
     let servers = Servers {
-        parts,
+        hooks,
         pipes: pipes.clone(),
         streams: streams.clone(),
         processes: Mutex::default(),
         listeners: Mutex::default(),
     };
-    let mut cluster =
-        Cluster::of(&world, &MapBuilder::of(&["nyc"]).build(), Arc::new(servers), Options::default());
-    cluster.begin_all().await;
+    let mut cluster = Cluster::new(
+        &world,
+        &MapBuilder::with_datacenters(&["nyc"]).build(),
+        Arc::new(servers),
+        Options::default(),
+    );
+    cluster.start_all().await;
     let process = cluster.clients().process();
     let network = Network::new(GrpcTransport::over(process.clone(), pipes.dialer(CLIENTS)));
     let client = Client::new(CLIENTS, network, "nyc-push-1:7000", POP);
@@ -84,7 +91,7 @@ pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Vec<String> {
         never = sample => never,
     };
     cluster.assert_alive();
-    world.tell(format_args!("{connections} stalled connections held up to {peak} bytes"));
+    world.log(format_args!("{connections} stalled connections held up to {peak} bytes"));
     assert!(peak > RESPONSE_BYTES_MAX / 16, "the slow clients held only {peak} bytes, which tests nothing");
 
     let mut findings = Vec::new();
@@ -94,7 +101,7 @@ pub async fn explore_with(world: World, parts: Arc<dyn Parts>) -> Vec<String> {
     findings.extend(served.err().map(|error| format!("a healthy client failed: {}", error.message())));
     findings
         .into_iter()
-        .map(|what| Violation { invariant: SLOW_CLIENTS_ARE_BOUNDED, what }.to_string())
+        .map(|description| Violation { invariant: SLOW_CLIENTS_ARE_BOUNDED, description }.to_string())
         .collect()
 }
 
@@ -109,7 +116,7 @@ async fn use_normally(client: &Client) -> Result<(), Status> {
         sleep(Duration::from_millis(200)).await;
         last = push(client).await?;
         let request = ReadRequest { topic: TOPIC.to_owned(), from: last, ..ReadRequest::default() };
-        client.call_within(CALL_MAX, pop_service::READ, &request).await?;
+        client.call_with_timeout(CALL_MAX, pop_service::READ, &request).await?;
     }
     let mut missing: BTreeSet<u64> = (1..=last).collect();
     let (until, mut tokens) = (Instant::now() + DELIVERED_WITHIN, Vec::new());
@@ -182,29 +189,31 @@ async fn call(
 
 /// Gives the push and the pop server a real listener for clients.
 struct Servers {
-    parts: Arc<dyn Parts>,
+    hooks: Arc<dyn PortHooks>,
     pipes: Pipes,
     streams: Streams,
     processes: Mutex<BTreeMap<String, Process>>,
     listeners: Mutex<Vec<Listener>>,
 }
 
-impl Parts for Servers {
-    fn host(&self, host: Host) -> Host {
+impl PortHooks for Servers {
+    fn ctx(&self, ctx: NodeContext) -> NodeContext {
         let mut processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
-        processes.insert(host.identity.name.clone(), host.process.clone());
-        host
+        processes.insert(ctx.identity.name.clone(), ctx.process.clone());
+        ctx
     }
 
-    fn router(&self, of: &Identity, router: Router) -> Router {
-        if matches!(of.role, Role::Push | Role::Pop) {
+    fn router(&self, identity: &Identity, router: Router) -> Router {
+        if matches!(identity.role, Role::Push | Role::Pop) {
             let routes = Routes::default();
-            routes.replace(self.parts.router(of, self.streams.observe(router.clone())));
+            routes.replace(self.hooks.router(identity, self.streams.observe(router.clone())));
             let options =
                 ClientOptions { response_bytes_max: RESPONSE_BYTES_MAX, ..ClientOptions::default() };
-            let (accept, kind) = (self.pipes.listen(&of.address), Door::Clients(ClientLimits::new(options)));
+            let (accept, kind) =
+                (self.pipes.listen(&identity.address), ListenerKind::Clients(ClientLimits::new(options)));
             let processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
-            let listener = Listener::serve(accept, kind, routes, Arc::new(|| true), &processes[&of.name]);
+            let listener =
+                Listener::serve(accept, kind, routes, Arc::new(|| true), &processes[&identity.name]);
             self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(listener);
         }
         router

@@ -2,28 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use crate::Complaint;
+use crate::Violation;
 use crate::tree::File;
 
 /// Checks that each alert links to its section in `runbooks`, and that each section has an alert.
-pub fn check(rules: &File, runbooks: &File) -> Vec<Complaint> {
+pub fn check(rules: &File, runbooks: &File) -> Vec<Violation> {
     let mut alerts = BTreeSet::new();
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for line in rules.text.lines().map(str::trim) {
         if let Some(name) = line.strip_prefix("- alert: ") {
             alerts.insert(name);
             let runbook = format!("runbook: {}#{}", runbooks.path, name.to_lowercase());
             if !rules.text.lines().any(|line| line.trim() == runbook) {
-                complaints.push(format!("{}: {name} must have the annotation {runbook}", rules.path));
+                violations.push(format!("{}: {name} must have the annotation {runbook}", rules.path));
             }
         }
     }
     let sections: BTreeSet<&str> =
         runbooks.text.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     for name in alerts.symmetric_difference(&sections) {
-        complaints.push(format!("{name} appears in only one of {} and {}", rules.path, runbooks.path));
+        violations.push(format!("{name} appears in only one of {} and {}", rules.path, runbooks.path));
     }
-    complaints
+    violations
 }
 
 #[cfg(test)]
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alert_without_a_runbook_is_found_and_a_runbook_without_an_alert() {
+    fn unmatched_alerts_and_runbooks_are_reported() {
         let rules = "groups:\n  - alert: Down\n    annotations:\n      runbook: docs/a.md#down\n";
         let found = |rules: &str, runbooks: &str| {
             let rules = File { path: "rules.yml".into(), text: rules.into() };

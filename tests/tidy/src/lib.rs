@@ -12,12 +12,12 @@
 //! - [`tree`] lists the repository's files and packages.
 
 pub mod alerts;
+pub mod guarantees;
 pub mod manifests;
-pub mod promises;
 pub mod protos;
 pub mod sources;
+pub mod spelling;
 pub mod tree;
-pub mod words;
 
 /// A one-line description of a rule violation and its location.
-pub type Complaint = String;
+pub type Violation = String;

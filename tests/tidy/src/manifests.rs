@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context as _, Result};
 use toml::{Table, Value};
 
-use crate::Complaint;
+use crate::Violation;
 
 /// The manifest section that declares a dependency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum DependencyKind {
     /// `[dependencies]`.
     Normal,
     /// `[build-dependencies]`.
@@ -25,7 +25,7 @@ pub struct Dependency {
     /// The name of the package that is depended on.
     pub name: String,
     /// The section that declares the dependency.
-    pub kind: Kind,
+    pub kind: DependencyKind,
 }
 
 /// A workspace member, as reported by `cargo metadata`.
@@ -34,7 +34,7 @@ pub struct Package {
     /// The package name.
     pub name: String,
     /// The layer, from the `floor` key in `[package.metadata]`. `None` if the key is missing.
-    pub floor: Option<u64>,
+    pub layer: Option<u64>,
     /// The direct dependencies.
     pub dependencies: Vec<Dependency>,
 }
@@ -65,47 +65,49 @@ const OWNERS: [(&str, &[&str]); 10] = [
 ];
 
 /// Checks that each crate depends only on crates of a strictly lower layer. Dev-dependencies are exempt.
-pub fn floors(packages: &[Package]) -> Vec<Complaint> {
-    let floors: BTreeMap<&str, u64> =
-        packages.iter().filter_map(|package| Some((package.name.as_str(), package.floor?))).collect();
-    let mut complaints = Vec::new();
+pub fn layers(packages: &[Package]) -> Vec<Violation> {
+    let layers: BTreeMap<&str, u64> =
+        packages.iter().filter_map(|package| Some((package.name.as_str(), package.layer?))).collect();
+    let mut violations = Vec::new();
     for package in packages {
-        let Some(floor) = package.floor else {
-            complaints.push(format!("{} names no floor in [package.metadata]", package.name));
+        let Some(layer) = package.layer else {
+            violations.push(format!("{} names no floor in [package.metadata]", package.name));
             continue;
         };
         for dependency in
-            package.dependencies.iter().filter(|dependency| dependency.kind != Kind::Development)
+            package.dependencies.iter().filter(|dependency| dependency.kind != DependencyKind::Development)
         {
-            match floors.get(dependency.name.as_str()) {
-                Some(below) if *below >= floor => complaints.push(format!(
-                    "{} (layer {floor}) depends on {} (layer {below}): depend only on lower layers",
+            match layers.get(dependency.name.as_str()) {
+                Some(dependency_layer) if *dependency_layer >= layer => violations.push(format!(
+                    "{} (layer {layer}) depends on {} (layer {dependency_layer}): depend only on lower layers",
                     package.name, dependency.name
                 )),
                 _ => {}
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Checks that restricted dependencies, such as RocksDB, are used only by their owning crates.
-pub fn owners(packages: &[Package]) -> Vec<Complaint> {
-    let mut complaints = Vec::new();
+pub fn owners(packages: &[Package]) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for package in packages {
         for dependency in
-            package.dependencies.iter().filter(|dependency| dependency.kind != Kind::Development)
+            package.dependencies.iter().filter(|dependency| dependency.kind != DependencyKind::Development)
         {
             for (_, owners) in OWNERS.iter().filter(|(name, _)| dependency.name.starts_with(name)) {
                 if !owners.contains(&package.name.as_str()) {
                     let owners = owners.join(" and ");
-                    complaints
-                        .push(format!("{} depends on {}, which only {owners} may use", package.name, dependency.name));
+                    violations.push(format!(
+                        "{} depends on {}, which only {owners} may use",
+                        package.name, dependency.name
+                    ));
                 }
             }
         }
     }
-    complaints
+    violations
 }
 
 /// Checks that a member inherits its dependencies, lints and package keys from the workspace. A member may
@@ -113,32 +115,32 @@ pub fn owners(packages: &[Package]) -> Vec<Complaint> {
 ///
 /// # Errors
 /// Fails if `text` is not valid TOML.
-pub fn member(path: &str, text: &str) -> Result<Vec<Complaint>> {
+pub fn member(path: &str, text: &str) -> Result<Vec<Violation>> {
     let manifest: Table = text.parse().with_context(|| path.to_owned())?;
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for section in ["dependencies", "dev-dependencies", "build-dependencies"] {
         let Some(Value::Table(dependencies)) = manifest.get(section) else { continue };
         for (name, value) in dependencies {
-            if !is_of_workspace(value) {
-                complaints.push(format!("{path}: {name} in [{section}] must say workspace = true"));
+            if !is_inherited(value) {
+                violations.push(format!("{path}: {name} in [{section}] must say workspace = true"));
             }
         }
     }
     for key in ["version", "edition", "rust-version", "license", "publish"] {
-        if !manifest.get("package").and_then(|package| package.get(key)).is_some_and(is_of_workspace) {
-            complaints.push(format!("{path}: package.{key} must say workspace = true"));
+        if !manifest.get("package").and_then(|package| package.get(key)).is_some_and(is_inherited) {
+            violations.push(format!("{path}: package.{key} must say workspace = true"));
         }
     }
     if manifest.get("package").and_then(|package| package.get("description")).is_none() {
-        complaints.push(format!("{path}: package.description is missing"));
+        violations.push(format!("{path}: package.description is missing"));
     }
-    if !manifest.get("lints").is_some_and(is_of_workspace) {
-        complaints.push(format!("{path}: [lints] must say workspace = true"));
+    if !manifest.get("lints").is_some_and(is_inherited) {
+        violations.push(format!("{path}: [lints] must say workspace = true"));
     }
-    Ok(complaints)
+    Ok(violations)
 }
 
-fn is_of_workspace(value: &Value) -> bool {
+fn is_inherited(value: &Value) -> bool {
     let Value::Table(table) = value else { return false };
     let elsewhere = ["version", "path", "git"].into_iter().any(|key| table.contains_key(key));
     table.get("workspace").and_then(Value::as_bool) == Some(true) && !elsewhere
@@ -148,7 +150,7 @@ fn is_of_workspace(value: &Value) -> bool {
 ///
 /// # Errors
 /// Fails if `root` is not valid TOML.
-pub fn unused(root: &str, packages: &[Package]) -> Result<Vec<Complaint>> {
+pub fn unused_workspace_dependencies(root: &str, packages: &[Package]) -> Result<Vec<Violation>> {
     let manifest: Table = root.parse().context("Cargo.toml")?;
     let named = manifest.get("workspace").and_then(|workspace| workspace.get("dependencies"));
     let Some(Value::Table(named)) = named else { return Ok(vec!["the root names no dependencies".into()]) };
@@ -160,7 +162,7 @@ pub fn unused(root: &str, packages: &[Package]) -> Result<Vec<Complaint>> {
 }
 
 /// Checks that every dependency of `package` appears in `sources`, the concatenation of its Rust files.
-pub fn idle_dependencies(package: &Package, sources: &str) -> Vec<Complaint> {
+pub fn unused_dependencies(package: &Package, sources: &str) -> Vec<Violation> {
     let is_named = |name: &str| {
         let name = name.replace('-', "_");
         sources.match_indices(&name).any(|(at, _)| {
@@ -170,20 +172,21 @@ pub fn idle_dependencies(package: &Package, sources: &str) -> Vec<Complaint> {
             !before.is_some_and(is_word) && !after.is_some_and(is_word)
         })
     };
-    let is_idle = |name: &str| !BUILD_ONLY.contains(&name) && !is_named(name);
-    let idle = package.dependencies.iter().filter(|dependency| is_idle(&dependency.name));
-    idle.map(|dependency| format!("{} declares {} but does not use it", package.name, dependency.name))
+    let is_unused = |name: &str| !BUILD_ONLY.contains(&name) && !is_named(name);
+    let unused = package.dependencies.iter().filter(|dependency| is_unused(&dependency.name));
+    unused
+        .map(|dependency| format!("{} declares {} but does not use it", package.name, dependency.name))
         .collect()
 }
 
 /// Reports the crates that a build of one package would compile again after a build of the whole workspace.
-pub fn missing_features(workspace: &Features, package: &Features) -> Vec<Complaint> {
-    let complaint = |(name, enabled): &(String, String)| {
+pub fn missing_features(workspace: &Features, package: &Features) -> Vec<Violation> {
+    let violation = |(name, enabled): &(String, String)| {
         let wanted: Vec<_> =
             workspace.iter().filter(|(other, _)| other == name).map(|(_, all)| all).collect();
         format!("{name} has the features {enabled:?}, not {wanted:?}: add the rest to crates/workspace-hack")
     };
-    package.difference(workspace).map(complaint).collect()
+    package.difference(workspace).map(violation).collect()
 }
 
 #[cfg(test)]
@@ -197,43 +200,47 @@ mod tests {
         assert_eq!(missing_features(&build("net,rt"), &build("rt")).len(), 1);
     }
 
-    fn package(name: &str, floor: Option<u64>, dependencies: &[(&str, Kind)]) -> Package {
+    fn package(name: &str, layer: Option<u64>, dependencies: &[(&str, DependencyKind)]) -> Package {
         let dependencies =
             dependencies.iter().map(|(name, kind)| Dependency { name: (*name).into(), kind: *kind });
-        Package { name: name.into(), floor, dependencies: dependencies.collect() }
+        Package { name: name.into(), layer, dependencies: dependencies.collect() }
     }
 
     #[test]
-    fn an_arrow_up_or_sideways_is_found_and_one_in_tests_is_not() {
+    fn layer_violations_are_reported() {
         let packages = [
-            package("low", Some(1), &[("high", Kind::Normal), ("serde", Kind::Normal)]),
-            package("high", Some(2), &[("low", Kind::Normal), ("beside", Kind::Build)]),
-            package("beside", Some(2), &[("high", Kind::Development)]),
+            package("low", Some(1), &[("high", DependencyKind::Normal), ("serde", DependencyKind::Normal)]),
+            package("high", Some(2), &[("low", DependencyKind::Normal), ("beside", DependencyKind::Build)]),
+            package("beside", Some(2), &[("high", DependencyKind::Development)]),
             package("nowhere", None, &[]),
         ];
-        let complaints = floors(&packages);
-        assert_eq!(complaints.len(), 3, "{complaints:?}");
-        assert!(complaints[0].starts_with("low (layer 1) depends on high (layer 2)"));
-        assert!(complaints[1].starts_with("high (layer 2) depends on beside (layer 2)"));
-        assert!(complaints[2].starts_with("nowhere names no floor"));
+        let violations = layers(&packages);
+        assert_eq!(violations.len(), 3, "{violations:?}");
+        assert!(violations[0].starts_with("low (layer 1) depends on high (layer 2)"));
+        assert!(violations[1].starts_with("high (layer 2) depends on beside (layer 2)"));
+        assert!(violations[2].starts_with("nowhere names no floor"));
     }
 
     #[test]
-    fn who_names_what_belongs_to_another_is_found() {
+    fn restricted_dependencies_are_reported() {
         let packages = [
-            package("trunkline-storage", Some(3), &[("rocksdb", Kind::Normal)]),
-            package("trunkline-push", Some(4), &[("rocksdb", Kind::Normal), ("openraft-rt", Kind::Normal)]),
+            package("trunkline-storage", Some(3), &[("rocksdb", DependencyKind::Normal)]),
+            package(
+                "trunkline-push",
+                Some(4),
+                &[("rocksdb", DependencyKind::Normal), ("openraft-rt", DependencyKind::Normal)],
+            ),
             package(
                 "trunkline-pop",
                 Some(4),
-                &[("trunkline-testkit", Kind::Development), ("protox", Kind::Build)],
+                &[("trunkline-testkit", DependencyKind::Development), ("protox", DependencyKind::Build)],
             ),
         ];
-        let complaints = owners(&packages);
-        assert_eq!(complaints.len(), 3, "{complaints:?}");
-        assert!(complaints[0].starts_with("trunkline-push depends on rocksdb"));
-        assert!(complaints[1].starts_with("trunkline-push depends on openraft-rt"));
-        assert!(complaints[2].starts_with("trunkline-pop depends on protox"));
+        let violations = owners(&packages);
+        assert_eq!(violations.len(), 3, "{violations:?}");
+        assert!(violations[0].starts_with("trunkline-push depends on rocksdb"));
+        assert!(violations[1].starts_with("trunkline-push depends on openraft-rt"));
+        assert!(violations[2].starts_with("trunkline-pop depends on protox"));
     }
 
     const GOOD: &str = r#"
@@ -253,7 +260,7 @@ mod tests {
     "#;
 
     #[test]
-    fn a_member_with_a_version_of_its_own_is_found() {
+    fn missing_inheritance_is_reported() {
         assert_eq!(member("good", GOOD).unwrap(), Vec::<String>::new());
         for (old, new) in [
             ("bytes.workspace = true", "bytes = \"1\""),
@@ -263,21 +270,25 @@ mod tests {
             ("description", "homepage"),
             ("[lints]", "[other]"),
         ] {
-            let complaints = member("bad", &GOOD.replace(old, new)).unwrap();
-            assert_eq!(complaints.len(), 1, "{new}: {complaints:?}");
+            let violations = member("bad", &GOOD.replace(old, new)).unwrap();
+            assert_eq!(violations.len(), 1, "{new}: {violations:?}");
         }
     }
 
     #[test]
-    fn what_nobody_uses_is_found() {
+    fn unused_dependencies_are_reported() {
         let root = "[workspace.dependencies]\nbytes = \"1\"\nidle = \"1\"";
-        let packages = [package("one", Some(1), &[("bytes", Kind::Development)])];
+        let packages = [package("one", Some(1), &[("bytes", DependencyKind::Development)])];
         assert_eq!(
-            unused(root, &packages).unwrap(),
+            unused_workspace_dependencies(root, &packages).unwrap(),
             ["Cargo.toml: no member uses the workspace dependency idle"]
         );
-        let package = package("one", Some(1), &[("some-crate", Kind::Normal), ("idle", Kind::Normal)]);
-        let complaints = idle_dependencies(&package, "use some_crate::Thing; // idleness");
-        assert_eq!(complaints, ["one declares idle but does not use it"]);
+        let package = package(
+            "one",
+            Some(1),
+            &[("some-crate", DependencyKind::Normal), ("idle", DependencyKind::Normal)],
+        );
+        let violations = unused_dependencies(&package, "use some_crate::Thing; // idleness");
+        assert_eq!(violations, ["one declares idle but does not use it"]);
     }
 }

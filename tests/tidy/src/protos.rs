@@ -1,38 +1,38 @@
 //! Checks protobuf files against the rules of buf's STANDARD set that affect readability.
 
-use crate::Complaint;
+use crate::Violation;
 use crate::tree::File;
 
 /// Returns the style violations in a `.proto` file.
-pub fn check(file: &File) -> Vec<Complaint> {
-    let mut complaints = package(file);
-    let mut before = "";
+pub fn check(file: &File) -> Vec<Violation> {
+    let mut violations = package(file);
+    let mut previous = "";
     let mut in_enum = false;
     for (at, line) in file.text.lines().enumerate() {
         let line = line.trim();
-        let mut complain = |what: String| complaints.push(format!("{}:{}: {what}", file.path, at + 1));
-        if let Some(name) = named(line, "service") {
+        let mut report = |message: String| violations.push(format!("{}:{}: {message}", file.path, at + 1));
+        if let Some(name) = declared_name(line, "service") {
             if !name.ends_with("Service") {
-                complain(format!("service {name} must end in Service"));
+                report(format!("service {name} must end in Service"));
             }
-            if !before.starts_with("//") {
-                complain(format!("service {name} needs a comment that names the role that serves it"));
+            if !previous.starts_with("//") {
+                report(format!("service {name} needs a comment that names the role that serves it"));
             }
         } else if is_public(file) && line.starts_with("rpc ") {
-            method(line).into_iter().for_each(&mut complain);
-        } else if named(line, "enum").is_some() {
+            method(line).into_iter().for_each(&mut report);
+        } else if declared_name(line, "enum").is_some() {
             in_enum = true;
         } else if in_enum && line.contains(" = 0;") && !line.contains("_UNSPECIFIED = 0;") {
-            complain("the zero of an enum must be its _UNSPECIFIED".into());
+            report("the zero of an enum must be its _UNSPECIFIED".into());
         } else if let Some(name) = field(line)
             && (name != name.to_lowercase() && !in_enum)
         {
-            complain(format!("field {name} must be lower_snake_case"));
+            report(format!("field {name} must be lower_snake_case"));
         }
         in_enum &= line != "}";
-        before = line;
+        previous = line;
     }
-    complaints
+    violations
 }
 
 fn is_public(file: &File) -> bool {
@@ -40,20 +40,20 @@ fn is_public(file: &File) -> bool {
 }
 
 /// Checks that the package matches the directory, as the generated code and reflection expect.
-fn package(file: &File) -> Vec<Complaint> {
+fn package(file: &File) -> Vec<Violation> {
     let folder = file.path.rsplit_once('/').map_or("", |(folder, _)| folder);
     let expected = folder.trim_start_matches("proto/").replace('/', ".");
     let is_there = file.text.lines().any(|line| line.trim() == format!("package {expected};"));
-    let complaint = || format!("{}: the package must be {expected}", file.path);
-    (!is_there).then(complaint).into_iter().collect()
+    let violation = || format!("{}: the package must be {expected}", file.path);
+    (!is_there).then(violation).into_iter().collect()
 }
 
-fn named<'a>(line: &'a str, what: &str) -> Option<&'a str> {
-    line.strip_prefix(what)?.strip_prefix(' ')?.split([' ', '{']).next()
+fn declared_name<'a>(line: &'a str, keyword: &str) -> Option<&'a str> {
+    line.strip_prefix(keyword)?.strip_prefix(' ')?.split([' ', '{']).next()
 }
 
 /// Checks that a method's request and response messages are named after it.
-fn method(line: &str) -> Option<Complaint> {
+fn method(line: &str) -> Option<Violation> {
     let (name, rest) = line.strip_prefix("rpc ")?.split_once('(')?;
     let (request, rest) = rest.split_once(')')?;
     let response = rest.split_once('(')?.1.split(')').next()?;
@@ -91,17 +91,17 @@ mod tests {
         }
     ";
 
-    fn complaints(text: &str) -> Vec<Complaint> {
+    fn violations(text: &str) -> Vec<Violation> {
         check(&File { path: "proto/trunkline/v1/push.proto".into(), text: text.into() })
     }
 
     #[test]
-    fn a_protocol_in_style_has_no_complaints() {
-        assert_eq!(complaints(GOOD), Vec::<String>::new());
+    fn valid_proto_passes() {
+        assert_eq!(violations(GOOD), Vec::<String>::new());
     }
 
     #[test]
-    fn what_is_out_of_style_is_found() {
+    fn style_violations_are_reported() {
         for (old, new) in [
             ("trunkline.v1;", "trunkline.v2;"),
             ("service PushService", "service Pushing"),
@@ -112,7 +112,7 @@ mod tests {
             ("ACK_LEVEL_UNSPECIFIED", "ACK_LEVEL_DEFAULT"),
             ("bytes payload", "bytes payLoad"),
         ] {
-            let found = complaints(&GOOD.replacen(old, new, 1));
+            let found = violations(&GOOD.replacen(old, new, 1));
             assert_eq!(found.len(), 1, "{new}: {found:?}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::Complaint;
+use crate::Violation;
 use crate::tree::File;
 
 /// Maximum number of lines in a file that is not a test.
@@ -24,32 +24,32 @@ const UNFINISHED: [&str; 5] = [
 ];
 
 /// Returns the violations in one Rust file. [`sleeps`] is a separate check.
-pub fn check(file: &File) -> Vec<Complaint> {
+pub fn check(file: &File) -> Vec<Violation> {
     let checks = [name, length, ignored, unfinished];
     checks.iter().flat_map(|check| check(file)).collect()
 }
 
-fn name(file: &File) -> Vec<Complaint> {
+fn name(file: &File) -> Vec<Violation> {
     let folders = file.path.trim_end_matches(".rs").split('/');
     let banned = folders.filter(|part| BANNED_NAMES.contains(part));
     banned.map(|part| format!("{}: {part:?} does not say what is inside", file.path)).collect()
 }
 
 /// Checks the length of a file. Test files are exempt because they are mostly tables.
-fn length(file: &File) -> Vec<Complaint> {
+fn length(file: &File) -> Vec<Violation> {
     let lines = file.text.lines().count();
     let is_long = lines > LINES_MAX && !is_test(&file.path);
-    let complaint = || format!("{}: {lines} lines, more than {LINES_MAX}: split it into modules", file.path);
-    is_long.then(complaint).into_iter().collect()
+    let violation = || format!("{}: {lines} lines, more than {LINES_MAX}: split it into modules", file.path);
+    is_long.then(violation).into_iter().collect()
 }
 
-fn ignored(file: &File) -> Vec<Complaint> {
+fn ignored(file: &File) -> Vec<Violation> {
     in_lines(file, code(&file.text), &[IGNORED], "a test that is not run proves nothing")
 }
 
 /// Reports sleeps in tests that run in real time. The simulator and packages whose tests pause time are
 /// exempt.
-pub fn sleeps(files: &[File]) -> Vec<Complaint> {
+pub fn sleeps(files: &[File]) -> Vec<Violation> {
     let reason = "wait for a condition instead (watch it, or poll it with a tokio::time::interval)";
     let paused: BTreeSet<&str> = files
         .iter()
@@ -60,11 +60,11 @@ pub fn sleeps(files: &[File]) -> Vec<Complaint> {
         let package = package(&file.path);
         !paused.contains(package) && package != "tests/simulation"
     });
-    let complaints = real_time.flat_map(|file| {
+    let violations = real_time.flat_map(|file| {
         let begins = if is_test(&file.path) { 0 } else { tests_begin(&file.text) };
         in_lines(file, code(&file.text).filter(move |(line, _)| *line >= begins), &[SLEEP], reason)
     });
-    complaints.collect()
+    violations.collect()
 }
 
 /// Returns the package directory: `crates/storage` for `crates/storage/src/lib.rs`.
@@ -72,7 +72,7 @@ fn package(path: &str) -> &str {
     path.match_indices('/').nth(1).map_or(path, |(at, _)| &path[..at])
 }
 
-fn unfinished(file: &File) -> Vec<Complaint> {
+fn unfinished(file: &File) -> Vec<Violation> {
     in_lines(file, file.text.lines().enumerate(), &UNFINISHED, "finish it, or file an issue")
 }
 
@@ -97,7 +97,7 @@ fn in_lines<'a>(
     lines: impl Iterator<Item = (usize, &'a str)>,
     words: &[&str],
     reason: &str,
-) -> Vec<Complaint> {
+) -> Vec<Violation> {
     let found = lines.filter(|(_, line)| words.iter().any(|word| line.contains(word)));
     found.map(|(line, text)| format!("{}:{}: {}: {reason}", file.path, line + 1, text.trim())).collect()
 }
@@ -106,40 +106,40 @@ fn in_lines<'a>(
 mod tests {
     use super::*;
 
-    fn complaints(path: &str, text: &str) -> usize {
+    fn violations(path: &str, text: &str) -> usize {
         check(&File { path: path.into(), text: text.into() }).len()
     }
 
     #[test]
-    fn names_that_say_nothing_are_found() {
+    fn vague_names_are_reported() {
         for path in [
             "crates/a/src/utils.rs",
             "crates/a/src/b/mod.rs",
             "crates/common/src/lib.rs",
             "tests/x/helpers.rs",
         ] {
-            assert_eq!(complaints(path, ""), 1, "{path}");
+            assert_eq!(violations(path, ""), 1, "{path}");
         }
-        assert_eq!(complaints("crates/a/src/commonplace.rs", ""), 0);
+        assert_eq!(violations("crates/a/src/commonplace.rs", ""), 0);
     }
 
     #[test]
-    fn a_file_of_more_than_the_limit_is_found_outside_of_tests() {
+    fn long_production_files_are_reported() {
         let (longest, longer) = ("\n".repeat(LINES_MAX), "\n".repeat(LINES_MAX + 1));
-        assert_eq!(complaints("crates/a/src/b.rs", &longest), 0);
-        assert_eq!(complaints("crates/a/src/b.rs", &longer), 1);
-        assert_eq!(complaints("crates/a/src/b/tests.rs", &longer), 0);
-        assert_eq!(complaints("tests/integration/tests/b.rs", &longer), 0);
+        assert_eq!(violations("crates/a/src/b.rs", &longest), 0);
+        assert_eq!(violations("crates/a/src/b.rs", &longer), 1);
+        assert_eq!(violations("crates/a/src/b/tests.rs", &longer), 0);
+        assert_eq!(violations("tests/integration/tests/b.rs", &longer), 0);
     }
 
     #[test]
-    fn a_test_that_is_not_run_is_found() {
+    fn ignored_tests_are_reported() {
         let text = format!("#[test]\n{IGNORED}]\nfn a() {{}}");
-        assert_eq!(complaints("crates/a/src/b.rs", &text), 1);
+        assert_eq!(violations("crates/a/src/b.rs", &text), 1);
     }
 
     #[test]
-    fn a_sleep_is_found_in_tests_that_run_in_real_time() {
+    fn real_time_sleeps_are_reported() {
         let waits = format!("fn wait() {{ {SLEEP}); }}\n");
         let tests = format!("#[cfg(test)]\nmod tests {{\n fn wait() {{ {SLEEP}); }}\n}}");
         let comment = format!("#[cfg(test)]\n // never {SLEEP})\n");
@@ -163,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_finished_is_found() {
+    fn unfinished_markers_are_reported() {
         for word in UNFINISHED {
-            assert!(complaints("crates/a/src/b.rs", &format!("// {word}: later")) >= 1, "{word}");
+            assert!(violations("crates/a/src/b.rs", &format!("// {word}: later")) >= 1, "{word}");
         }
     }
 }

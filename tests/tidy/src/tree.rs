@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use cargo_metadata::MetadataCommand;
 
-use crate::manifests::{Dependency, Features, Kind, Package};
+use crate::manifests::{Dependency, DependencyKind, Features, Package};
 
 /// Directories with generated or third-party files.
 const SKIPPED: [&str; 5] = ["target", "data", "node_modules", "__pycache__", "venv"];
@@ -90,14 +90,14 @@ fn package(found: &cargo_metadata::Package) -> Package {
     let dependencies = found.dependencies.iter().map(|dependency| Dependency {
         name: dependency.name.clone(),
         kind: match dependency.kind {
-            cargo_metadata::DependencyKind::Development => Kind::Development,
-            cargo_metadata::DependencyKind::Build => Kind::Build,
-            _ => Kind::Normal,
+            cargo_metadata::DependencyKind::Development => DependencyKind::Development,
+            cargo_metadata::DependencyKind::Build => DependencyKind::Build,
+            _ => DependencyKind::Normal,
         },
     });
     Package {
         name: found.name.to_string(),
-        floor: found.metadata.get("floor").and_then(|floor| floor.as_u64()),
+        layer: found.metadata.get("floor").and_then(|floor| floor.as_u64()),
         dependencies: dependencies.collect(),
     }
 }

@@ -4,12 +4,12 @@ use std::fmt::Write as _;
 use std::fs;
 
 use trunkline_tidy::tree::{self, File};
-use trunkline_tidy::{Complaint, alerts, manifests, promises, protos, sources, words};
+use trunkline_tidy::{Violation, alerts, guarantees, manifests, protos, sources, spelling};
 
 #[track_caller]
-fn assert_none(complaints: Vec<Complaint>) {
-    let lines = complaints.iter().fold(String::new(), |mut lines, complaint| {
-        let _ = writeln!(lines, "  {complaint}");
+fn assert_none(violations: Vec<Violation>) {
+    let lines = violations.iter().fold(String::new(), |mut lines, violation| {
+        let _ = writeln!(lines, "  {violation}");
         lines
     });
     assert!(lines.is_empty(), "\n{lines}");
@@ -28,17 +28,17 @@ fn packages() -> Vec<manifests::Package> {
 }
 
 #[test]
-fn floors_point_down() {
-    assert_none(manifests::floors(&packages()));
+fn dependencies_respect_layers() {
+    assert_none(manifests::layers(&packages()));
 }
 
 #[test]
-fn what_belongs_to_one_crate_is_named_by_no_other() {
+fn restricted_dependencies_stay_with_owners() {
     assert_none(manifests::owners(&packages()));
 }
 
 #[test]
-fn members_take_versions_and_lints_from_the_workspace() {
+fn members_inherit_from_workspace() {
     let members = files(&["Cargo.toml"]).into_iter();
     let members =
         members.filter(|file| file.path != "Cargo.toml" && !file.path.starts_with("crates/workspace-hack/"));
@@ -46,16 +46,16 @@ fn members_take_versions_and_lints_from_the_workspace() {
 }
 
 #[test]
-fn every_dependency_of_the_workspace_is_used() {
+fn workspace_dependencies_are_used() {
     let root = fs::read_to_string(tree::root().join("Cargo.toml")).unwrap();
-    assert_none(manifests::unused(&root, &packages()).unwrap());
+    assert_none(manifests::unused_workspace_dependencies(&root, &packages()).unwrap());
 }
 
 #[test]
-fn every_declared_dependency_is_named_in_the_source() {
+fn declared_dependencies_are_used() {
     let sources = files(&[".rs"]);
     let manifests = files(&["Cargo.toml"]);
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for package in packages().into_iter().filter(|package| package.name != manifests::WORKSPACE_HACK) {
         let name = format!("name = \"{}\"", package.name);
         let manifest = manifests.iter().find(|file| file.text.contains(&name)).unwrap();
@@ -65,13 +65,13 @@ fn every_declared_dependency_is_named_in_the_source() {
             .filter(|file| file.path.starts_with(folder))
             .map(|file| file.text.as_str())
             .collect();
-        complaints.extend(manifests::idle_dependencies(&package, &text));
+        violations.extend(manifests::unused_dependencies(&package, &text));
     }
-    assert_none(complaints);
+    assert_none(violations);
 }
 
 #[test]
-fn dependencies_have_the_same_features_in_every_build() {
+fn features_match_in_every_build() {
     let features = |selection: &[&str]| tree::features(&tree::root(), selection).expect("cargo tree runs");
     let workspace = features(&["--workspace"]);
     // The selections of `make build`, of `make sim`, and of `cargo test -p CRATE`.
@@ -79,31 +79,31 @@ fn dependencies_have_the_same_features_in_every_build() {
         vec![features(&["--edges=no-dev"]), features(&["--edges=no-dev", "-p", "trunkline-simulation"])];
     let tested = packages().into_iter().filter(|package| package.name != manifests::WORKSPACE_HACK);
     builds.extend(tested.map(|package| features(&["-p", &package.name])));
-    let mut complaints: Vec<_> =
+    let mut violations: Vec<_> =
         builds.iter().flat_map(|build| manifests::missing_features(&workspace, build)).collect();
-    complaints.sort();
-    complaints.dedup();
-    assert_none(complaints);
+    violations.sort();
+    violations.dedup();
+    assert_none(violations);
 }
 
 #[test]
-fn no_crate_replaces_the_lints_of_the_root() {
+fn no_crate_overrides_clippy_config() {
     let configurations = files(&["clippy.toml"]).into_iter().map(|file| file.path);
     assert_none(configurations.filter(|path| path != "clippy.toml").collect());
 }
 
 #[test]
-fn rust_files_keep_the_rules_of_the_house() {
+fn rust_files_follow_conventions() {
     assert_none(files(&[".rs"]).iter().flat_map(sources::check).collect());
 }
 
 #[test]
-fn tests_wait_for_values_and_not_for_time() {
+fn real_time_tests_avoid_sleeping() {
     assert_none(sources::sleeps(&files(&[".rs"])));
 }
 
 #[test]
-fn protocols_keep_the_rules_of_the_house() {
+fn protos_follow_conventions() {
     let ours = files(&[".proto"]).into_iter().filter(|file| !file.path.starts_with("proto/google/"));
     assert_none(ours.flat_map(|file| protos::check(&file)).collect());
 }
@@ -113,11 +113,11 @@ fn spelling_is_american() {
     let texts = files(&[".rs", ".md", ".proto", ".toml", ".yaml", ".yml", ".py", "Makefile"]);
     // Tests may misspell, to see what comes of it.
     let texts = texts.iter().filter(|file| !sources::is_test(&file.path));
-    assert_none(texts.flat_map(words::check).collect());
+    assert_none(texts.flat_map(spelling::check).collect());
 }
 
 #[test]
-fn every_alert_says_what_to_do() {
+fn every_alert_has_a_runbook() {
     let read = |path: &str| File {
         path: path.to_owned(),
         text: fs::read_to_string(tree::root().join(path)).expect(path),
@@ -126,8 +126,8 @@ fn every_alert_says_what_to_do() {
 }
 
 #[test]
-fn every_promise_names_tests_that_exist() {
-    assert_none(promises::check(&files(&["promises.md"])[0], &files(&[".rs"])));
+fn guarantees_cite_existing_tests() {
+    assert_none(guarantees::check(&files(&["promises.md"])[0], &files(&[".rs"])));
 }
 
 #[test]

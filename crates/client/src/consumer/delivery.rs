@@ -54,8 +54,8 @@ impl Delivery {
     /// Returns the message. If `large` is set in [`Delivery::received`], the payload is empty and must be
     /// downloaded with [`Client::fetch`](crate::Client::fetch).
     pub fn message(&self) -> &Message {
-        static NOTHING: std::sync::LazyLock<Message> = std::sync::LazyLock::new(Message::default);
-        self.received.message.as_ref().unwrap_or(&NOTHING)
+        static EMPTY: std::sync::LazyLock<Message> = std::sync::LazyLock::new(Message::default);
+        self.received.message.as_ref().unwrap_or(&EMPTY)
     }
 
     /// Returns the message together with its ID, push time and large-payload reference.
@@ -76,11 +76,11 @@ impl Delivery {
     /// Acknowledges the message. Await the result to know that the acknowledgement is committed. After that, only a pop
     /// server that has been replaced and does not know it yet can deliver the message again.
     pub fn ack(mut self) -> Acked {
-        let (told, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         if let Some(token) = self.token.take() {
-            self.tell(Command::Ack { token, told });
+            self.send_command(Command::Ack { token, reply });
         }
-        Acked(answer)
+        Acked(receiver)
     }
 
     /// Reports that processing failed. The message is delivered again, to any client, after the
@@ -89,27 +89,31 @@ impl Delivery {
     /// Later messages with the same key wait for it, unless they have already been delivered. If order
     /// matters, nack those too.
     pub fn nack(mut self) {
-        self.give_back(None);
+        self.nack_or_release(None);
     }
 
     /// Like [`Delivery::nack`], but uses `delay` instead of the subscription's retry delay.
     pub fn nack_after(mut self, delay: Duration) {
-        self.give_back(Some(delay));
+        self.nack_or_release(Some(delay));
     }
 
     /// Returns the message unprocessed. It is available again at once, and this delivery does not count as an attempt.
     pub fn release(mut self) {
         self.is_started = false;
-        self.give_back(None);
+        self.nack_or_release(None);
     }
 
-    fn give_back(&mut self, delay: Option<Duration>) {
+    fn nack_or_release(&mut self, delay: Option<Duration>) {
         if let Some(token) = self.token.take() {
-            self.tell(if self.is_started { Command::Nack { token, delay } } else { Command::Release(token) });
+            self.send_command(if self.is_started {
+                Command::Nack { token, delay }
+            } else {
+                Command::Release(token)
+            });
         }
     }
 
-    fn tell(&self, command: Command) {
+    fn send_command(&self, command: Command) {
         // The channel has capacity for one command per delivery. If the worker has stopped, the ack deadline
         // expires instead.
         let _ = self.worker.try_send(command);
@@ -118,7 +122,7 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        self.give_back(None);
+        self.nack_or_release(None);
     }
 }
 
@@ -126,9 +130,12 @@ impl Future for Acked {
     type Output = Result<(), Status>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let told = ready!(Pin::new(&mut self.0).poll(context));
-        Poll::Ready(told.unwrap_or_else(|_| {
-            Err(status::unavailable(status::reason::UNREACHABLE, "the consumer stopped before the ack was confirmed"))
+        let result = ready!(Pin::new(&mut self.0).poll(context));
+        Poll::Ready(result.unwrap_or_else(|_| {
+            Err(status::unavailable(
+                status::reason::UNREACHABLE,
+                "the consumer stopped before the ack was confirmed",
+            ))
         }))
     }
 }

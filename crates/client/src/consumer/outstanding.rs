@@ -12,28 +12,28 @@ use trunkline_wire::Status;
 use trunkline_wire::v1::{ConsumeExtension, ConsumeNack, ConsumeRequest};
 
 /// The number of renewals per ack deadline period.
-const RENEWALS: u32 = 3;
+const RENEWALS_PER_DEADLINE: u32 = 3;
 
 /// Reports the result of an ack to the application.
-type Told = oneshot::Sender<Result<(), Status>>;
+type AckReply = oneshot::Sender<Result<(), Status>>;
 
 /// A delivery that the application has not settled yet.
 #[derive(Debug)]
-struct Held {
+struct UnsettledDelivery {
     bytes: u64,
-    since: Instant,
+    received_at: Instant,
 }
 
 /// The unsettled deliveries and pending operations of one consumer, keyed by delivery token.
 #[derive(Debug, Default)]
 pub(super) struct Outstanding {
-    held: BTreeMap<Bytes, Held>,
-    held_bytes: u64,
+    unsettled: BTreeMap<Bytes, UnsettledDelivery>,
+    unsettled_bytes: u64,
     /// Acks that the server has not confirmed. The flag is true if the ack has been sent on the current
     /// stream.
-    acks: BTreeMap<Bytes, (Option<Told>, bool)>,
+    acks: BTreeMap<Bytes, (Option<AckReply>, bool)>,
     /// The time until which all acks are paused, after the server rejected one with a retryable error.
-    acks_from: Option<Instant>,
+    acks_paused_until: Option<Instant>,
     nacks: Vec<ConsumeNack>,
     releases: Vec<Bytes>,
     renew_at: Option<Instant>,
@@ -41,111 +41,111 @@ pub(super) struct Outstanding {
 
 impl Outstanding {
     /// Returns the number of unsettled messages and their total size in bytes.
-    pub(super) fn held(&self) -> (u64, u64) {
-        (self.held.len() as u64, self.held_bytes)
+    pub(super) fn unsettled_totals(&self) -> (u64, u64) {
+        (self.unsettled.len() as u64, self.unsettled_bytes)
     }
 
     /// Returns whether every delivery is settled, every nack and release is sent, and every ack is confirmed.
     pub(super) fn is_settled(&self) -> bool {
-        self.held.is_empty() && self.acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
+        self.unsettled.is_empty() && self.acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
     }
 
-    pub(super) fn take(&mut self, token: Bytes, bytes: u64, now: Instant) {
-        self.held_bytes += bytes;
-        self.held.insert(token, Held { bytes, since: now });
+    pub(super) fn track(&mut self, token: Bytes, bytes: u64, now: Instant) {
+        self.unsettled_bytes += bytes;
+        self.unsettled.insert(token, UnsettledDelivery { bytes, received_at: now });
     }
 
-    pub(super) fn ack(&mut self, token: Bytes, told: Option<Told>) {
-        self.forget(&token);
-        self.acks.insert(token, (told, false));
+    pub(super) fn ack(&mut self, token: Bytes, reply: Option<AckReply>) {
+        self.untrack(&token);
+        self.acks.insert(token, (reply, false));
     }
 
     pub(super) fn nack(&mut self, token: Bytes, delay: Option<Duration>) {
-        self.forget(&token);
+        self.untrack(&token);
         self.nacks.push(ConsumeNack { token, delay: delay.and_then(|delay| delay.try_into().ok()) });
     }
 
     pub(super) fn release(&mut self, token: Bytes) {
-        self.forget(&token);
+        self.untrack(&token);
         self.releases.push(token);
     }
 
-    fn forget(&mut self, token: &Bytes) {
-        if let Some(held) = self.held.remove(token) {
-            self.held_bytes -= held.bytes;
+    fn untrack(&mut self, token: &Bytes) {
+        if let Some(delivery) = self.unsettled.remove(token) {
+            self.unsettled_bytes -= delivery.bytes;
         }
     }
 
     /// Completes an ack that the server has committed.
-    pub(super) fn acked(&mut self, token: &Bytes) {
-        self.answer(token, Ok(()));
+    pub(super) fn on_acked(&mut self, token: &Bytes) {
+        self.complete_ack(token, Ok(()));
     }
 
     /// Handles an error for `token`. A final error completes its pending ack; any other error queues the ack
     /// to be sent again. Does nothing if the token has no pending ack.
-    pub(super) fn failed(&mut self, token: &Bytes, status: Status, is_final: bool) {
+    pub(super) fn on_error(&mut self, token: &Bytes, status: Status, is_final: bool) {
         if is_final {
-            self.answer(token, Err(status));
+            self.complete_ack(token, Err(status));
         } else if let Some((_, is_sent)) = self.acks.get_mut(token) {
             *is_sent = false;
         }
     }
 
-    pub(super) fn acks_from(&self) -> Option<Instant> {
-        self.acks_from
+    pub(super) fn acks_paused_until(&self) -> Option<Instant> {
+        self.acks_paused_until
     }
 
     /// Pauses sending acks until the given time. `None` resumes sending.
-    pub(super) fn hold_acks(&mut self, until: Option<Instant>) {
-        self.acks_from = until;
+    pub(super) fn pause_acks(&mut self, until: Option<Instant>) {
+        self.acks_paused_until = until;
     }
 
-    fn answer(&mut self, token: &Bytes, answer: Result<(), Status>) {
-        if let Some((Some(told), _)) = self.acks.remove(token) {
+    fn complete_ack(&mut self, token: &Bytes, result: Result<(), Status>) {
+        if let Some((Some(reply), _)) = self.acks.remove(token) {
             // The application may have dropped the `Acked` future.
-            let _ = told.send(answer);
+            let _ = reply.send(result);
         }
     }
 
     /// Prepares for a new stream, on which unconfirmed acks are sent again.
-    pub(super) fn begin_again(&mut self) {
+    pub(super) fn reset_for_new_stream(&mut self) {
         self.acks.values_mut().for_each(|(_, is_sent)| *is_sent = false);
         self.renew_at = None;
-        self.acks_from = None;
+        self.acks_paused_until = None;
     }
 
     pub(super) fn fail_all(&mut self, status: &Status) {
         let tokens: Vec<Bytes> = self.acks.keys().cloned().collect();
-        tokens.iter().for_each(|token| self.answer(token, Err(status.clone())));
+        tokens.iter().for_each(|token| self.complete_ack(token, Err(status.clone())));
     }
 
     /// Returns a request with as many unsent acks, nacks and releases as one request allows, or `None` if
     /// there are none.
-    pub(super) fn say(&mut self) -> Option<ConsumeRequest> {
+    pub(super) fn next_request(&mut self) -> Option<ConsumeRequest> {
         let unsent = self.acks.iter_mut().filter(|(_, (_, is_sent))| !is_sent);
-        let most = if self.acks_from.is_none() { TOKENS_MAX } else { 0 };
-        let acks = unsent.take(most).map(|(token, (_, is_sent))| {
+        let limit = if self.acks_paused_until.is_none() { TOKENS_MAX } else { 0 };
+        let acks = unsent.take(limit).map(|(token, (_, is_sent))| {
             *is_sent = true;
             token.clone()
         });
         let acks: Vec<Bytes> = acks.collect();
-        let some = self.nacks.len().min(TOKENS_MAX);
-        let nacks: Vec<ConsumeNack> = self.nacks.drain(..some).collect();
-        let some = self.releases.len().min(TOKENS_MAX);
-        let releases: Vec<Bytes> = self.releases.drain(..some).collect();
-        let is_nothing = acks.is_empty() && nacks.is_empty() && releases.is_empty();
-        (!is_nothing).then(|| ConsumeRequest { acks, nacks, releases, ..ConsumeRequest::default() })
+        let count = self.nacks.len().min(TOKENS_MAX);
+        let nacks: Vec<ConsumeNack> = self.nacks.drain(..count).collect();
+        let count = self.releases.len().min(TOKENS_MAX);
+        let releases: Vec<Bytes> = self.releases.drain(..count).collect();
+        let is_empty = acks.is_empty() && nacks.is_empty() && releases.is_empty();
+        (!is_empty).then(|| ConsumeRequest { acks, nacks, releases, ..ConsumeRequest::default() })
     }
 
     /// Returns the time of the next renewal, or `None` if there is nothing to renew.
     pub(super) fn renew_at(&self) -> Option<Instant> {
-        self.renew_at.filter(|_| !self.held.is_empty())
+        self.renew_at.filter(|_| !self.unsettled.is_empty())
     }
 
     /// Moves the next renewal forward if necessary, so that it happens in time for an ack deadline of
     /// `deadline`.
     pub(super) fn renew_within(&mut self, now: Instant, deadline: Duration) {
-        let at = now + deadline / RENEWALS;
+        let at = now + deadline / RENEWALS_PER_DEADLINE;
         self.renew_at = Some(self.renew_at().map_or(at, |planned| planned.min(at)));
     }
 
@@ -157,13 +157,17 @@ impl Outstanding {
         &mut self,
         now: Instant,
         deadline: Duration,
-        work_max: Duration,
+        processing_time_max: Duration,
     ) -> Vec<ConsumeRequest> {
-        self.renew_at = Some(now + deadline / RENEWALS);
+        self.renew_at = Some(now + deadline / RENEWALS_PER_DEADLINE);
         let deadline = prost_types::Duration::try_from(deadline).ok();
-        let held = self.held.iter().filter(|(_, held)| now.duration_since(held.since) < work_max);
-        let extend = |(token, _): (&Bytes, &Held)| ConsumeExtension { token: token.clone(), deadline };
-        let extensions: Vec<ConsumeExtension> = held.map(extend).collect();
+        let unsettled = self
+            .unsettled
+            .iter()
+            .filter(|(_, unsettled)| now.duration_since(unsettled.received_at) < processing_time_max);
+        let extend =
+            |(token, _): (&Bytes, &UnsettledDelivery)| ConsumeExtension { token: token.clone(), deadline };
+        let extensions: Vec<ConsumeExtension> = unsettled.map(extend).collect();
         let request = |extensions: &[ConsumeExtension]| ConsumeRequest {
             extensions: extensions.to_vec(),
             ..ConsumeRequest::default()
@@ -177,40 +181,40 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_not_answered_is_said_again_in_the_next_stream() {
+    async fn unconfirmed_acks_are_resent() {
         let mut outstanding = Outstanding::default();
         let (now, a, b) = (Instant::now(), Bytes::from_static(b"a"), Bytes::from_static(b"b"));
-        outstanding.take(a.clone(), 10, now);
-        outstanding.take(b.clone(), 20, now);
-        let (told, mut answer) = oneshot::channel();
-        outstanding.ack(a.clone(), Some(told));
-        assert_eq!(outstanding.held(), (1, 20));
-        assert_eq!(outstanding.say().unwrap().acks, std::slice::from_ref(&a));
-        assert_eq!(outstanding.say(), None, "the ack is in flight");
-        outstanding.begin_again();
-        assert_eq!(outstanding.say().unwrap().acks, std::slice::from_ref(&a));
-        outstanding.failed(&a, Status::resource_exhausted("no room"), false);
-        outstanding.hold_acks(Some(now));
-        assert_eq!(outstanding.say(), None, "acks are paused");
-        outstanding.hold_acks(None);
-        assert_eq!(outstanding.say().unwrap().acks, std::slice::from_ref(&a));
-        outstanding.acked(&a);
-        assert!(matches!(answer.try_recv(), Ok(Ok(()))));
+        outstanding.track(a.clone(), 10, now);
+        outstanding.track(b.clone(), 20, now);
+        let (reply, mut result) = oneshot::channel();
+        outstanding.ack(a.clone(), Some(reply));
+        assert_eq!(outstanding.unsettled_totals(), (1, 20));
+        assert_eq!(outstanding.next_request().unwrap().acks, std::slice::from_ref(&a));
+        assert_eq!(outstanding.next_request(), None, "the ack is in flight");
+        outstanding.reset_for_new_stream();
+        assert_eq!(outstanding.next_request().unwrap().acks, std::slice::from_ref(&a));
+        outstanding.on_error(&a, Status::resource_exhausted("no room"), false);
+        outstanding.pause_acks(Some(now));
+        assert_eq!(outstanding.next_request(), None, "acks are paused");
+        outstanding.pause_acks(None);
+        assert_eq!(outstanding.next_request().unwrap().acks, std::slice::from_ref(&a));
+        outstanding.on_acked(&a);
+        assert!(matches!(result.try_recv(), Ok(Ok(()))));
         outstanding.nack(b, Some(Duration::from_secs(1)));
-        assert_eq!(outstanding.say().unwrap().nacks.len(), 1);
+        assert_eq!(outstanding.next_request().unwrap().nacks.len(), 1);
         assert!(outstanding.is_settled(), "a nack needs no confirmation");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_the_program_works_on_is_renewed_until_it_takes_too_long() {
+    async fn renewal_stops_at_processing_limit() {
         let mut outstanding = Outstanding::default();
-        let (start, deadline, most) = (Instant::now(), Duration::from_secs(30), Duration::from_secs(25));
+        let (start, deadline, limit) = (Instant::now(), Duration::from_secs(30), Duration::from_secs(25));
         outstanding.renew_within(start, deadline);
-        outstanding.take(Bytes::from_static(b"a"), 1, start);
+        outstanding.track(Bytes::from_static(b"a"), 1, start);
         for (after, renewed) in [(10, 1), (20, 1), (30, 0)] {
             let now = start + Duration::from_secs(after);
             assert_eq!(outstanding.renew_at(), Some(now));
-            assert_eq!(outstanding.renew(now, deadline, most).len(), renewed, "{after}");
+            assert_eq!(outstanding.renew(now, deadline, limit).len(), renewed, "{after}");
         }
     }
 }

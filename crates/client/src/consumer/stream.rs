@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{Class, Receiver, Sender, StreamClosed};
+use trunkline_ports::{Receiver, Sender, StreamClosed, TrafficClass};
 use trunkline_wire::Status;
 use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, pop_service};
 
@@ -13,46 +13,47 @@ use crate::client::Client;
 
 /// The maximum number of queued requests. Only renewals pile up behind a server that does not read; further
 /// ones are useless and are dropped.
-const WAITING_MAX: usize = 256;
+const QUEUED_MAX: usize = 256;
 
-pub(super) struct Stream {
+pub(super) struct ConsumeStream {
     sender: Sender<ConsumeRequest>,
     receiver: Receiver<ConsumeResponse>,
     sending: Option<BoxFuture<'static, Result<(), StreamClosed>>>,
-    waiting: VecDeque<ConsumeRequest>,
+    queued: VecDeque<ConsumeRequest>,
 }
 
-impl Stream {
+impl ConsumeStream {
     pub(super) async fn open(
         client: &Client,
         endpoint: usize,
         first: ConsumeRequest,
         deadline: Instant,
     ) -> Result<Self, Status> {
-        let peer = client.inner.peer(endpoint, Class::Records);
+        let peer = client.inner.peer(endpoint, TrafficClass::Records);
         let opening = client.inner.network.open(&peer, pop_service::CONSUME, client.call_options(None));
         let opened = timeout_at(deadline, opening).await;
-        let (sender, receiver) = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
-        let mut stream = Self { sender, receiver, sending: None, waiting: VecDeque::new() };
+        let (sender, receiver) =
+            opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
+        let mut stream = Self { sender, receiver, sending: None, queued: VecDeque::new() };
         stream.send(first);
         Ok(stream)
     }
 
     /// Returns whether no request is being sent, so that the next one is sent immediately.
-    pub(super) fn is_free(&self) -> bool {
+    pub(super) fn is_send_idle(&self) -> bool {
         self.sending.is_none()
     }
 
     pub(super) fn send(&mut self, request: ConsumeRequest) {
-        if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back(request);
+        if self.queued.len() < QUEUED_MAX {
+            self.queued.push_back(request);
         }
         self.send_next();
     }
 
     fn send_next(&mut self) {
         if self.sending.is_none()
-            && let Some(request) = self.waiting.pop_front()
+            && let Some(request) = self.queued.pop_front()
         {
             let sender = self.sender.clone();
             self.sending = Some(Box::pin(async move { sender.send(&request).await }));
@@ -68,13 +69,13 @@ impl Stream {
                 response = self.receiver.next() => {
                     return response?.ok_or_else(|| Status::unavailable("the server closed the stream"));
                 }
-                sent = sent(&mut self.sending) => {
+                sent = send_completed(&mut self.sending) => {
                     self.sending = None;
                     if sent.is_err() {
-                        return self.last_word().await;
+                        return self.receive_after_send_failure().await;
                     }
                     self.send_next();
-                    if self.is_free() {
+                    if self.is_send_idle() {
                         // Wake the caller, which may have more requests to send.
                         return Ok(ConsumeResponse::default());
                     }
@@ -92,7 +93,7 @@ impl Stream {
 
     /// Waits up to 5 s for the server's next response or final status after a send has failed, because the
     /// status explains the failure.
-    async fn last_word(&mut self) -> Result<ConsumeResponse, Status> {
+    async fn receive_after_send_failure(&mut self) -> Result<ConsumeResponse, Status> {
         let until = Instant::now() + Duration::from_secs(5);
         let ended = || Status::unavailable("the server closed the stream");
         timeout_at(until, self.receiver.next()).await.map_err(|_| ended())??.ok_or_else(ended)
@@ -100,7 +101,7 @@ impl Stream {
 }
 
 /// Resolves when the current send completes. Never resolves if nothing is being sent.
-async fn sent(
+async fn send_completed(
     sending: &mut Option<BoxFuture<'static, Result<(), StreamClosed>>>,
 ) -> Result<(), StreamClosed> {
     match sending {

@@ -14,28 +14,28 @@ use trunkline_wire::{Code, Status};
 use super::ConsumeOptions;
 use super::delivery::Delivery;
 use super::outstanding::Outstanding;
-use super::stream::Stream;
+use super::stream::ConsumeStream;
 use crate::client::{Client, IDEMPOTENT};
-use crate::retry::{Verdict, verdict};
+use crate::retry::{RetryDecision, retry_decision};
 
 /// The capacity of the command channel, which is large enough for one command per unsettled message.
 pub(super) const COMMANDS_MAX: usize = 200_000;
 /// The extra capacity of the event channel for expired ranges.
-pub(super) const EXPIRED_QUEUE: usize = 1_024;
+pub(super) const EXPIRED_RANGES_MAX: usize = 1_024;
 /// The time to wait for pending acks after the consumer is dropped. A stream that lives longer than this also
 /// resets the backoff.
-const FAREWELL: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The failure count at which the reconnect backoff stops growing.
-const PAUSE_MAX: u32 = 6;
+const BACKOFF_STEPS_MAX: u32 = 6;
 /// The delay before a rejected ack is sent again, if the server suggests none.
-const ACKS_PAUSE: Duration = Duration::from_millis(100);
+const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An operation that the application requests from the worker.
 #[derive(Debug)]
 pub(super) enum Command {
     Ack {
         token: Bytes,
-        told: oneshot::Sender<Result<(), Status>>,
+        reply: oneshot::Sender<Result<(), Status>>,
     },
     Nack {
         token: Bytes,
@@ -43,12 +43,12 @@ pub(super) enum Command {
     },
     Release(Bytes),
     /// Acknowledges an expired range.
-    Heard(Bytes),
+    AckExpiredRange(Bytes),
 }
 
 /// An event that waits for the application to call `next`.
 #[derive(Debug)]
-pub(super) enum Queued {
+pub(super) enum QueuedEvent {
     Message(Delivery),
     Expired { from: u64, to: u64, token: Bytes },
 }
@@ -58,16 +58,16 @@ pub(super) struct Worker {
     client: Client,
     start: ConsumeStart,
     options: ConsumeOptions,
-    events: mpsc::Sender<Result<Queued, Status>>,
+    events: mpsc::Sender<Result<QueuedEvent, Status>>,
     /// The sender that is cloned into each [`Delivery`].
-    words: mpsc::Sender<Command>,
+    command_tx: mpsc::Sender<Command>,
     commands: mpsc::Receiver<Command>,
     outstanding: Outstanding,
     /// The unused credit of the current stream, in messages and bytes. Bytes go negative if a message exceeds
     /// the credit.
-    asked: (u64, i64),
+    unused_credit: (u64, i64),
     /// The number of deliveries received on all streams.
-    taken: u64,
+    received_count: u64,
     /// The ack deadline that the server last reported.
     ack_deadline: Duration,
 }
@@ -78,8 +78,8 @@ impl Worker {
         topic: &str,
         consumer: &str,
         options: ConsumeOptions,
-        events: mpsc::Sender<Result<Queued, Status>>,
-        words: mpsc::Sender<Command>,
+        events: mpsc::Sender<Result<QueuedEvent, Status>>,
+        command_tx: mpsc::Sender<Command>,
         commands: mpsc::Receiver<Command>,
     ) -> Self {
         let random = || client.inner.process.random();
@@ -95,41 +95,41 @@ impl Worker {
             start,
             options,
             events,
-            words,
+            command_tx,
             commands,
             outstanding: Outstanding::default(),
-            asked: (0, 0),
-            taken: 0,
+            unused_credit: (0, 0),
+            received_count: 0,
             ack_deadline: ACK_DEADLINE_DEFAULT,
         }
     }
 
     /// Runs one stream after another, until the consumer is dropped or an error is final.
     pub(super) async fn run(mut self) {
-        let mut tried = self.client.tried();
+        let mut attempts = self.client.new_attempt_counts();
         let mut failures = 0;
         loop {
-            let patience = self.client.deadline(Duration::ZERO);
-            let endpoint = self.client.endpoint(&tried, patience).await;
+            let open_deadline = self.client.deadline(Duration::ZERO);
+            let endpoint = self.client.select_endpoint(&attempts, open_deadline).await;
             let began = Instant::now();
-            let ended = self.stream(endpoint, patience).await;
+            let ended = self.run_stream(endpoint, open_deadline).await;
             let Err(status) = ended else { return };
-            if began.elapsed() > FAREWELL {
+            if began.elapsed() > CLOSE_TIMEOUT {
                 // The stream worked for a while, so treat this as a new failure.
-                (tried, failures) = (self.client.tried(), 0);
+                (attempts, failures) = (self.client.new_attempt_counts(), 0);
             }
-            match verdict(IDEMPOTENT, &status) {
-                Verdict::Final => return self.give_up(status).await,
-                Verdict::Elsewhere { suspect } => {
+            match retry_decision(IDEMPOTENT, &status) {
+                RetryDecision::Final => return self.fail(status).await,
+                RetryDecision::FailOver { suspect } => {
                     if suspect {
-                        self.client.inner.failed(endpoint);
+                        self.client.inner.record_failure(endpoint);
                     }
-                    tried[endpoint] += 1;
+                    attempts[endpoint] += 1;
                 }
-                Verdict::After(delay) => sleep_until(Instant::now() + delay).await,
+                RetryDecision::After(delay) => sleep_until(Instant::now() + delay).await,
             }
-            failures = (failures + 1).min(PAUSE_MAX);
-            let pause = if failures == 1 { Duration::ZERO } else { self.client.inner.pause(failures) };
+            failures = (failures + 1).min(BACKOFF_STEPS_MAX);
+            let pause = if failures == 1 { Duration::ZERO } else { self.client.inner.backoff(failures) };
             tracing::debug!(%status, ?pause, "consume stream ended, reconnecting");
             sleep_until(Instant::now() + pause).await;
             if self.events.is_closed() && self.outstanding.is_settled() {
@@ -138,7 +138,7 @@ impl Worker {
         }
     }
 
-    async fn give_up(mut self, status: Status) {
+    async fn fail(mut self, status: Status) {
         self.outstanding.fail_all(&status);
         // The consumer may have been dropped.
         let _ = self.events.send(Err(status)).await;
@@ -147,62 +147,67 @@ impl Worker {
 
     /// Runs one stream until it fails. Returns `Ok` once the consumer has been dropped and its pending
     /// operations have completed or timed out.
-    async fn stream(&mut self, endpoint: usize, patience: Instant) -> Result<(), Status> {
-        self.asked = (0, 0);
-        self.outstanding.begin_again();
-        let mut first = self.credit().unwrap_or_default();
+    async fn run_stream(&mut self, endpoint: usize, open_deadline: Instant) -> Result<(), Status> {
+        self.unused_credit = (0, 0);
+        self.outstanding.reset_for_new_stream();
+        let mut first = self.credit_request().unwrap_or_default();
         first.start = Some(self.start.clone());
-        let mut stream = Stream::open(&self.client, endpoint, first, patience).await?;
-        let (events, mut gone_at) = (self.events.clone(), None);
+        let mut stream = ConsumeStream::open(&self.client, endpoint, first, open_deadline).await?;
+        let (events, mut close_deadline) = (self.events.clone(), None);
         self.outstanding.renew_within(Instant::now(), self.ack_deadline);
         loop {
-            if gone_at.is_none() && self.events.is_closed() {
-                gone_at = Some(Instant::now() + FAREWELL);
+            if close_deadline.is_none() && self.events.is_closed() {
+                close_deadline = Some(Instant::now() + CLOSE_TIMEOUT);
                 // Send `stop` first, so that released messages are not delivered to this stream again.
                 stream.send(ConsumeRequest { stop: true, ..ConsumeRequest::default() });
             }
-            if stream.is_free() {
-                self.outstanding.say().into_iter().for_each(|request| stream.send(request));
-                self.credit().into_iter().for_each(|request| stream.send(request));
+            if stream.is_send_idle() {
+                self.outstanding.next_request().into_iter().for_each(|request| stream.send(request));
+                self.credit_request().into_iter().for_each(|request| stream.send(request));
             }
-            if gone_at.is_some() && self.outstanding.is_settled() && stream.is_free() {
-                stream.close(Instant::now() + FAREWELL).await;
+            if close_deadline.is_some() && self.outstanding.is_settled() && stream.is_send_idle() {
+                stream.close(Instant::now() + CLOSE_TIMEOUT).await;
                 return Ok(());
             }
             tokio::select! {
                 biased;
-                response = stream.next() => self.take(response?),
-                Some(command) = self.commands.recv() => self.hear(command),
-                () = at(self.outstanding.renew_at()) => {
+                response = stream.next() => self.handle_response(response?),
+                Some(command) = self.commands.recv() => self.handle_command(command),
+                () = sleep_until_or_forever(self.outstanding.renew_at()) => {
                     let now = Instant::now();
-                    let renewals = self.outstanding.renew(now, self.ack_deadline, self.options.work_max);
+                    let renewals = self.outstanding.renew(now, self.ack_deadline, self.options.processing_time_max);
                     renewals.into_iter().for_each(|request| stream.send(request));
                 }
-                () = at(self.outstanding.acks_from()) => self.outstanding.hold_acks(None),
-                () = events.closed(), if gone_at.is_none() => {}
-                () = at(gone_at.filter(|_| self.outstanding.held().0 == 0)) => return Ok(()),
+                () = sleep_until_or_forever(self.outstanding.acks_paused_until()) => self.outstanding.pause_acks(None),
+                () = events.closed(), if close_deadline.is_none() => {}
+                () = sleep_until_or_forever(close_deadline.filter(|_| self.outstanding.unsettled_totals().0 == 0)) => return Ok(()),
             }
         }
     }
 
     /// Returns a request that tops up the credit to the configured limits. Returns `None` if the amount is
     /// too small to justify a request, or if the consumer has been dropped.
-    fn credit(&mut self) -> Option<ConsumeRequest> {
+    fn credit_request(&mut self) -> Option<ConsumeRequest> {
         if self.events.is_closed() {
             return None;
         }
-        let (held, held_bytes) = self.outstanding.held();
-        let most = u64::from(self.options.messages_max);
-        let to_come = self.options.total_max.unwrap_or(u64::MAX).saturating_sub(self.taken + self.asked.0);
-        let messages = most.saturating_sub(held + self.asked.0).min(to_come);
-        let bytes = self.options.bytes_max.cast_signed() - held_bytes.cast_signed() - self.asked.1;
-        let is_worth = messages * 2 >= most || (messages > 0 && self.asked.0 == 0);
-        let is_worth = is_worth || (bytes > 0 && self.asked.1 <= 0);
-        if !is_worth || (messages == 0 && bytes <= 0) {
+        let (unsettled, unsettled_bytes) = self.outstanding.unsettled_totals();
+        let limit = u64::from(self.options.messages_max);
+        let remaining = self
+            .options
+            .total_max
+            .unwrap_or(u64::MAX)
+            .saturating_sub(self.received_count + self.unused_credit.0);
+        let messages = limit.saturating_sub(unsettled + self.unused_credit.0).min(remaining);
+        let bytes =
+            self.options.bytes_max.cast_signed() - unsettled_bytes.cast_signed() - self.unused_credit.1;
+        let should_send = messages * 2 >= limit || (messages > 0 && self.unused_credit.0 == 0);
+        let should_send = should_send || (bytes > 0 && self.unused_credit.1 <= 0);
+        if !should_send || (messages == 0 && bytes <= 0) {
             return None;
         }
         let bytes = bytes.max(0);
-        self.asked = (self.asked.0 + messages, self.asked.1 + bytes);
+        self.unused_credit = (self.unused_credit.0 + messages, self.unused_credit.1 + bytes);
         Some(ConsumeRequest {
             credit_messages: u32::try_from(messages).unwrap_or(u32::MAX),
             credit_bytes: bytes.unsigned_abs(),
@@ -210,7 +215,7 @@ impl Worker {
         })
     }
 
-    fn take(&mut self, response: ConsumeResponse) {
+    fn handle_response(&mut self, response: ConsumeResponse) {
         let now = Instant::now();
         if let Some(deadline) = response.ack_deadline.and_then(|deadline| Duration::try_from(deadline).ok()) {
             self.ack_deadline = deadline;
@@ -218,20 +223,21 @@ impl Worker {
         }
         for received in response.deliveries {
             let bytes = size(&received);
-            self.asked = (self.asked.0.saturating_sub(1), self.asked.1 - bytes.cast_signed());
-            self.taken += 1;
-            self.outstanding.take(received.token.clone(), bytes, now);
-            let delivery = Delivery::new(received, self.words.clone());
+            self.unused_credit =
+                (self.unused_credit.0.saturating_sub(1), self.unused_credit.1 - bytes.cast_signed());
+            self.received_count += 1;
+            self.outstanding.track(received.token.clone(), bytes, now);
+            let delivery = Delivery::new(received, self.command_tx.clone());
             // The channel has capacity for all granted credit. If the consumer was dropped, this drops and
             // releases the delivery.
-            let _ = self.events.try_send(Ok(Queued::Message(delivery)));
+            let _ = self.events.try_send(Ok(QueuedEvent::Message(delivery)));
         }
         for range in response.expired {
             let (from, to, token) = (range.from, range.to, range.token);
             // If the channel is full, the server reports the range again later.
-            let _ = self.events.try_send(Ok(Queued::Expired { from, to, token }));
+            let _ = self.events.try_send(Ok(QueuedEvent::Expired { from, to, token }));
         }
-        response.acked.iter().for_each(|token| self.outstanding.acked(token));
+        response.acked.iter().for_each(|token| self.outstanding.on_acked(token));
         for error in response.errors {
             let status = from_message(&error.status.unwrap_or_default());
             let is_final = !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
@@ -239,18 +245,18 @@ impl Worker {
                 tracing::debug!(%status, "the server rejected an operation on a delivery");
             }
             if !is_final {
-                self.outstanding.hold_acks(Some(now + retry_after(&status).unwrap_or(ACKS_PAUSE)));
+                self.outstanding.pause_acks(Some(now + retry_after(&status).unwrap_or(ACK_RETRY_DELAY)));
             }
-            self.outstanding.failed(&error.token, status, is_final);
+            self.outstanding.on_error(&error.token, status, is_final);
         }
     }
 
-    fn hear(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Ack { token, told } => self.outstanding.ack(token, Some(told)),
+            Command::Ack { token, reply } => self.outstanding.ack(token, Some(reply)),
             Command::Nack { token, delay } => self.outstanding.nack(token, delay),
             Command::Release(token) => self.outstanding.release(token),
-            Command::Heard(token) => self.outstanding.ack(token, None),
+            Command::AckExpiredRange(token) => self.outstanding.ack(token, None),
         }
     }
 }
@@ -265,7 +271,7 @@ fn size(received: &Received) -> u64 {
 }
 
 /// Sleeps until `when`, or forever if it is `None`.
-async fn at(when: Option<Instant>) {
+async fn sleep_until_or_forever(when: Option<Instant>) {
     match when {
         Some(when) => sleep_until(when).await,
         None => std::future::pending().await,

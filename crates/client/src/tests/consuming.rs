@@ -11,7 +11,7 @@ use trunkline_wire::status::{failed_precondition, reason, unavailable};
 use trunkline_wire::v1::{ConsumeRequest, ConsumeResponse, Delivery, ReceivedMessage, pop_service};
 use trunkline_wire::{Code, Status};
 
-use super::{World, pass};
+use super::{Fixture, sleep_ms};
 use crate::{ConsumeOptions, Consumer, Event};
 
 /// The subscription state that all fake servers share.
@@ -38,10 +38,10 @@ struct Servers {
 }
 
 impl Servers {
-    fn of(world: &World) -> Self {
+    fn install(fixture: &Fixture) -> Self {
         let state = State { ack_deadline: 3, ..State::default() };
         let servers = Self { state: Arc::new(Mutex::new(state)), changed: watch::Sender::new((0, 0)) };
-        world.servers.iter().for_each(|server| server.also(&world.network, servers.router()));
+        fixture.servers.iter().for_each(|server| server.add_routes(&fixture.network, servers.router()));
         servers
     }
 
@@ -89,7 +89,7 @@ impl Servers {
             tokio::select! {
                 biased;
                 request = requests.next() => match request? {
-                    Some(request) => self.take(request, &responses).await?,
+                    Some(request) => self.handle_request(request, &responses).await?,
                     None => return Ok(()),
                 },
                 _ = changed.changed() => {
@@ -101,7 +101,7 @@ impl Servers {
         }
     }
 
-    async fn take(
+    async fn handle_request(
         &self,
         request: ConsumeRequest,
         responses: &Responder<ConsumeResponse>,
@@ -149,15 +149,15 @@ async fn next(consumer: &mut Consumer) -> crate::Delivery {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_consumer_has_as_many_as_it_wants_and_gets_more_for_what_it_has_done() {
-    let world = World::new();
-    let servers = Servers::of(&world);
+async fn settling_messages_replenishes_credit() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
     servers.push(1..=10);
     let options = ConsumeOptions { messages_max: 4, ..ConsumeOptions::default() };
-    let mut consumer = world.client.consume("t", "c", options);
+    let mut consumer = fixture.client.consume("t", "c", options);
     let first = next(&mut consumer).await;
     assert_eq!((first.id(), first.attempt()), (1, 1));
-    pass(1_000).await;
+    sleep_ms(1_000).await;
     assert_eq!(servers.with(|state| state.waiting.len()), 6, "four messages are prefetched");
     first.ack().await.expect("the ack is committed");
     drop(next(&mut consumer).await);
@@ -167,60 +167,61 @@ async fn a_consumer_has_as_many_as_it_wants_and_gets_more_for_what_it_has_done()
         assert_eq!(delivery.id(), id);
         drop(delivery.ack());
     }
-    pass(1_000).await;
+    sleep_ms(1_000).await;
     let nacked = servers.with(|state| state.nacked.clone());
     assert_eq!(nacked, [token(2), token(3)], "dropping a delivery nacks it");
     assert_eq!(servers.with(|state| state.acked.len()), 8);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_program_works_on_is_renewed_and_nothing_else() {
-    let world = World::new();
-    let servers = Servers::of(&world);
+async fn only_unsettled_deliveries_are_renewed() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
     servers.push(1..=2);
-    let options = ConsumeOptions { work_max: Duration::from_secs(10), ..ConsumeOptions::default() };
-    let mut consumer = world.client.consume("t", "c", options);
+    let options =
+        ConsumeOptions { processing_time_max: Duration::from_secs(10), ..ConsumeOptions::default() };
+    let mut consumer = fixture.client.consume("t", "c", options);
     let (slow, quick) = (next(&mut consumer).await, next(&mut consumer).await);
     quick.ack().await.expect("acked");
-    pass(5_500).await;
+    sleep_ms(5_500).await;
     let extended = servers.with(|state| state.extended.clone());
     assert_eq!(extended.get(&token(1)), Some(&5), "a 3 s deadline is renewed every second");
     assert_eq!(extended.get(&token(2)), None);
-    pass(60_000).await;
+    sleep_ms(60_000).await;
     let extended = servers.with(|state| state.extended[&token(1)]);
     assert!((9..=10).contains(&extended), "renewals must stop: {extended}");
     drop(slow);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deadline_that_was_made_shorter_is_kept_from_the_next_message_on() {
-    let world = World::new();
-    let servers = Servers::of(&world);
+async fn renewals_follow_shortened_deadline() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
     servers.with(|state| state.ack_deadline = 30);
     servers.push([1]);
-    let mut consumer = world.client.consume("t", "c", ConsumeOptions::default());
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let before = next(&mut consumer).await;
-    pass(5_000).await;
+    sleep_ms(5_000).await;
     assert_eq!(servers.with(|state| state.extended.len()), 0, "no renewal is due yet");
     servers.with(|state| state.ack_deadline = 3);
     servers.push([2]);
     let after = next(&mut consumer).await;
-    pass(5_500).await;
+    sleep_ms(5_500).await;
     let extended = servers.with(|state| state.extended.clone());
     assert_eq!(extended, [(token(1), 5), (token(2), 5)].into());
     drop((before, after));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_ends_is_resumed_elsewhere_and_what_was_not_answered_is_said_again() {
-    let world = World::new();
-    let servers = Servers::of(&world);
+async fn reconnect_resends_unconfirmed_acks() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
     servers.push(1..=3);
-    let mut consumer = world.client.consume("t", "c", ConsumeOptions::default());
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let (first, second) = (next(&mut consumer).await, next(&mut consumer).await);
     servers.with(|state| state.silent = true);
     let acked = first.ack();
-    pass(500).await;
+    sleep_ms(500).await;
     assert_eq!(servers.with(|state| std::mem::take(&mut state.acked)), [token(1)].into());
     servers.with(|state| state.silent = false);
     servers.end_streams();
@@ -233,30 +234,30 @@ async fn a_stream_that_ends_is_resumed_elsewhere_and_what_was_not_answered_is_sa
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_consumer_gives_back_what_nobody_has_seen_and_waits_for_the_handles_that_are_out() {
-    let world = World::new();
-    let servers = Servers::of(&world);
+async fn drop_releases_only_prefetched_messages() {
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
     servers.push(1..=3);
-    let mut consumer = world.client.consume("t", "c", ConsumeOptions::default());
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     let first = next(&mut consumer).await;
-    pass(100).await;
+    sleep_ms(100).await;
     drop(consumer);
-    pass(100).await;
+    sleep_ms(100).await;
     assert_eq!(servers.with(|state| state.released.clone()), [token(2), token(3)]);
     servers.push([4]);
-    pass(5_000).await;
+    sleep_ms(5_000).await;
     servers.end_streams();
-    pass(5_000).await;
-    let given_back = servers.with(|state| state.nacked.len() + state.released.len());
-    assert_eq!((given_back, servers.with(|state| state.waiting.len())), (2, 1), "no further deliveries");
+    sleep_ms(5_000).await;
+    let returned = servers.with(|state| state.nacked.len() + state.released.len());
+    assert_eq!((returned, servers.with(|state| state.waiting.len())), (2, 1), "no further deliveries");
     first.ack().await.expect("the delivery is still valid");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_pass_by_itself_is_told_to_the_program() {
-    let world = World::new();
-    let _servers = Servers::of(&world);
-    let mut consumer = world.client.consume("t", "nobody", ConsumeOptions::default());
+async fn final_error_reaches_application() {
+    let fixture = Fixture::new();
+    let _servers = Servers::install(&fixture);
+    let mut consumer = fixture.client.consume("t", "nobody", ConsumeOptions::default());
     let error = consumer.next().await.expect("an event").expect_err("an error");
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(consumer.next().await.is_none());
@@ -264,10 +265,10 @@ async fn what_cannot_pass_by_itself_is_told_to_the_program() {
 
 #[tokio::test(start_paused = true)]
 async fn close_releases_prefetched_messages() {
-    let world = World::new();
-    let servers = Servers::of(&world);
+    let fixture = Fixture::new();
+    let servers = Servers::install(&fixture);
     servers.push(1..=4);
-    let mut consumer = world.client.consume("t", "c", ConsumeOptions::default());
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
     drop(next(&mut consumer).await);
     next(&mut consumer).await.release();
     consumer.close().await;

@@ -18,17 +18,17 @@ use trunkline_wire::v1::{
 };
 
 /// The chunk size of fetched payloads, in bytes.
-const CHUNK: u32 = 1_000;
+const CHUNK_BYTES: u32 = 1_000;
 
 #[derive(Debug, Default)]
 struct State {
     /// Errors to return from the next calls, in order. Later calls succeed.
     failures: VecDeque<Status>,
     /// Errors to return as the results of the next messages.
-    refusals: VecDeque<Status>,
-    taken: Vec<Vec<u8>>,
+    rejections: VecDeque<Status>,
+    accepted: Vec<Vec<u8>>,
     /// The producer ID and sequence number of each accepted message.
-    names: Vec<(Bytes, u64)>,
+    dedup_keys: Vec<(Bytes, u64)>,
     /// The number of messages in each stream request.
     batches: Vec<usize>,
     previous: Vec<Vec<Bytes>>,
@@ -40,9 +40,9 @@ struct State {
     pause: Duration,
     /// The payload that `Fetch` returns. Each stream fails after `chunks_per_fetch` chunks.
     payload: Bytes,
-    fetches: u32,
+    chunks_per_fetch: u32,
     /// Whether to corrupt the next chunk.
-    spoils: bool,
+    corrupt_next: bool,
     /// The traceparent of each ping.
     pings: Vec<Option<String>>,
     /// The traceparent of each push.
@@ -52,12 +52,12 @@ struct State {
 }
 
 impl State {
-    fn take(&mut self, message: &Message) -> PushResult {
-        if let Some(why) = self.refusals.pop_front() {
-            return PushResult { error: Some(to_message(&why)), ..PushResult::default() };
+    fn accept(&mut self, message: &Message) -> PushResult {
+        if let Some(error) = self.rejections.pop_front() {
+            return PushResult { error: Some(to_message(&error)), ..PushResult::default() };
         }
-        self.taken.push(message.payload.to_vec());
-        self.names.push((message.producer_id.clone(), message.producer_sequence));
+        self.accepted.push(message.payload.to_vec());
+        self.dedup_keys.push((message.producer_id.clone(), message.producer_sequence));
         stored()
     }
 }
@@ -67,14 +67,14 @@ fn stored() -> PushResult {
 }
 
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct FakeServer {
     pub(super) datacenter: String,
     pub(super) address: String,
     pub(super) process: SimulatedProcess,
     state: Arc<Mutex<State>>,
 }
 
-impl Server {
+impl FakeServer {
     pub(super) fn start(network: &SimulatedNetwork, datacenter: &str) -> Self {
         let process = network.process(&format!("{datacenter}-server"), &datacenter.into());
         let server = Self {
@@ -88,32 +88,32 @@ impl Server {
     }
 
     /// Serves the methods of `router` in addition to the built-in ones.
-    pub(super) fn also(&self, network: &SimulatedNetwork, router: Router) {
+    pub(super) fn add_routes(&self, network: &SimulatedNetwork, router: Router) {
         network.listen(&self.process, &self.address, self.router().merge(router));
     }
 
-    pub(super) fn fails_with(&self, failures: impl IntoIterator<Item = Status>) {
+    pub(super) fn fail_calls(&self, failures: impl IntoIterator<Item = Status>) {
         self.state().failures.extend(failures);
     }
 
-    pub(super) fn ends_streams(&self, after: u64, end: Option<Status>) {
+    pub(super) fn end_streams_after(&self, after: u64, end: Option<Status>) {
         self.state().stream_end = end.map(|end| (after, end));
     }
 
-    pub(super) fn takes_its_time(&self, pause: Duration) {
+    pub(super) fn set_delay(&self, pause: Duration) {
         self.state().pause = pause;
     }
 
-    pub(super) fn refuses(&self, messages: impl IntoIterator<Item = Status>) {
-        self.state().refusals.extend(messages);
+    pub(super) fn reject_messages(&self, messages: impl IntoIterator<Item = Status>) {
+        self.state().rejections.extend(messages);
     }
 
-    pub(super) fn taken(&self) -> usize {
-        self.state().taken.len()
+    pub(super) fn accepted(&self) -> usize {
+        self.state().accepted.len()
     }
 
     pub(super) fn payloads(&self) -> Vec<String> {
-        self.state().taken.iter().map(|payload| String::from_utf8_lossy(payload).into_owned()).collect()
+        self.state().accepted.iter().map(|payload| String::from_utf8_lossy(payload).into_owned()).collect()
     }
 
     pub(super) fn batches(&self) -> Vec<usize> {
@@ -123,8 +123,9 @@ impl Server {
     /// Returns the accepted sequence numbers and the number of distinct producer IDs.
     pub(super) fn sequences(&self) -> (Vec<u64>, usize) {
         let state = self.state();
-        let producers: std::collections::BTreeSet<_> = state.names.iter().map(|(id, _)| id.clone()).collect();
-        (state.names.iter().map(|(_, sequence)| *sequence).collect(), producers.len())
+        let producers: std::collections::BTreeSet<_> =
+            state.dedup_keys.iter().map(|(id, _)| id.clone()).collect();
+        (state.dedup_keys.iter().map(|(_, sequence)| *sequence).collect(), producers.len())
     }
 
     pub(super) fn previous(&self) -> Vec<Vec<Bytes>> {
@@ -139,17 +140,17 @@ impl Server {
         self.state().seeks.clone()
     }
 
-    pub(super) fn gives(&self, payload: &Bytes, chunks: u32) {
+    pub(super) fn set_payload(&self, payload: &Bytes, chunks: u32) {
         let mut state = self.state();
-        (state.payload, state.fetches) = (payload.clone(), chunks);
+        (state.payload, state.chunks_per_fetch) = (payload.clone(), chunks);
     }
 
-    pub(super) fn spoils_a_chunk(&self) {
-        self.state().spoils = true;
+    pub(super) fn corrupt_next_chunk(&self) {
+        self.state().corrupt_next = true;
     }
 
-    pub(super) fn last(&self) -> Vec<u8> {
-        self.state().taken.last().cloned().unwrap_or_default()
+    pub(super) fn last_payload(&self) -> Vec<u8> {
+        self.state().accepted.last().cloned().unwrap_or_default()
     }
 
     pub(super) fn pings(&self) -> Vec<Option<String>> {
@@ -183,54 +184,54 @@ impl Server {
             .unary(push_service::PUSH, move |context, request| {
                 let mut state = push.lock().expect("not poisoned");
                 state.traces.push(context.trace);
-                let answer = state.failures.pop_front().map_or(Ok(()), Err).map(|()| PushResponse {
-                    results: request.messages.iter().map(|message| state.take(message)).collect(),
+                let response = state.failures.pop_front().map_or(Ok(()), Err).map(|()| PushResponse {
+                    results: request.messages.iter().map(|message| state.accept(message)).collect(),
                 });
-                async move { answer }
+                async move { response }
             })
             .streaming(push_service::PUSH_STREAM, move |_, requests, responses| {
-                streams(stream.clone(), requests, responses)
+                serve_push_stream(stream.clone(), requests, responses)
             })
             .streaming(pop_service::FETCH, move |_, requests, responses| {
-                fetches(fetch.clone(), requests, responses)
+                serve_fetch(fetch.clone(), requests, responses)
             })
             .unary(pop_service::POP, move |_, request| {
                 let mut state = pop.lock().expect("not poisoned");
                 state.previous.push(request.previous);
                 state.next_token += 1;
                 let delivery = Delivery { token: vec![state.next_token].into(), ..Delivery::default() };
-                let answer = state.failures.pop_front().map_or(Ok(()), Err);
+                let response = state.failures.pop_front().map_or(Ok(()), Err);
                 async move {
-                    answer.map(|()| PopResponse { deliveries: vec![delivery], ..PopResponse::default() })
+                    response.map(|()| PopResponse { deliveries: vec![delivery], ..PopResponse::default() })
                 }
             })
             .unary(pop_service::ACK, move |_, request| {
                 let mut state = ack.lock().expect("not poisoned");
-                let answer = state.failures.pop_front().map_or(Ok(()), Err);
+                let response = state.failures.pop_front().map_or(Ok(()), Err);
                 state.acked.extend(request.tokens);
-                async move { answer.map(|()| AckResponse {}) }
+                async move { response.map(|()| AckResponse {}) }
             })
             .unary(pop_service::SEEK, move |_, request| {
                 let mut state = seek.lock().expect("not poisoned");
                 state.seeks.push(request.seek_id);
-                let answer = state.failures.pop_front().map_or(Ok(()), Err);
-                async move { answer.map(|()| SeekResponse { subscription: Some(Subscription::default()) }) }
+                let response = state.failures.pop_front().map_or(Ok(()), Err);
+                async move { response.map(|()| SeekResponse { subscription: Some(Subscription::default()) }) }
             })
             .unary(topic_service::LIST_TOPICS, move |_, _| {
-                let answer = list.lock().expect("not poisoned").failures.pop_front().map_or(Ok(()), Err);
-                async move { answer.map(|()| ListTopicsResponse::default()) }
+                let response = list.lock().expect("not poisoned").failures.pop_front().map_or(Ok(()), Err);
+                async move { response.map(|()| ListTopicsResponse::default()) }
             })
     }
 }
 
-async fn streams(
+async fn serve_push_stream(
     state: Arc<Mutex<State>>,
     mut requests: Receiver<PushStreamRequest>,
     responses: Responder<PushStreamResponse>,
 ) -> Result<(), Status> {
-    let refused = state.lock().expect("not poisoned").failures.pop_front();
-    if let Some(refused) = refused {
-        return Err(refused);
+    let rejection = state.lock().expect("not poisoned").failures.pop_front();
+    if let Some(rejection) = rejection {
+        return Err(rejection);
     }
     let pause = state.lock().expect("not poisoned").pause;
     let mut index = 0;
@@ -238,15 +239,15 @@ async fn streams(
     let mut large: Option<(Message, u64, Vec<u8>)> = None;
     while let Some(request) = requests.next().await? {
         let mut results = Vec::new();
-        if let Some(announced) = request.large {
-            let refused = state.lock().expect("not poisoned").refusals.pop_front();
-            match refused {
+        if let Some(header) = request.large {
+            let rejection = state.lock().expect("not poisoned").rejections.pop_front();
+            match rejection {
                 None => {
-                    let message = announced.message.expect("a message");
-                    large = Some((message, announced.payload_bytes, Vec::new()));
+                    let message = header.message.expect("a message");
+                    large = Some((message, header.payload_bytes, Vec::new()));
                 }
-                Some(why) => {
-                    let result = PushResult { error: Some(to_message(&why)), ..PushResult::default() };
+                Some(error) => {
+                    let result = PushResult { error: Some(to_message(&error)), ..PushResult::default() };
                     results.push(PushStreamResult { index, result: Some(result) });
                     index += 1;
                 }
@@ -259,8 +260,8 @@ async fn streams(
             if *missing == 0 {
                 assert_eq!(chunk.payload_checksum, Some(checksum(bytes)));
                 let mut state = state.lock().expect("not poisoned");
-                state.taken.push(std::mem::take(bytes));
-                state.names.push((message.producer_id.clone(), message.producer_sequence));
+                state.accepted.push(std::mem::take(bytes));
+                state.dedup_keys.push((message.producer_id.clone(), message.producer_sequence));
                 if let Some((_, end)) = state.stream_end.clone().filter(|(after, _)| index >= *after) {
                     return Err(end);
                 }
@@ -277,7 +278,7 @@ async fn streams(
                 ended = Some(end);
                 break;
             }
-            results.push(PushStreamResult { index, result: Some(state.take(&message)) });
+            results.push(PushStreamResult { index, result: Some(state.accept(&message)) });
             index += 1;
         }
         tokio::time::sleep(pause).await;
@@ -292,7 +293,7 @@ async fn streams(
     Ok(())
 }
 
-async fn fetches(
+async fn serve_fetch(
     state: Arc<Mutex<State>>,
     mut requests: Receiver<FetchRequest>,
     responses: Responder<FetchResponse>,
@@ -300,18 +301,18 @@ async fn fetches(
     let request = requests.next().await?.expect("a fetch request");
     let (payload, chunks) = {
         let state = state.lock().expect("not poisoned");
-        (state.payload.clone(), state.fetches)
+        (state.payload.clone(), state.chunks_per_fetch)
     };
     let whole = LargePayload { bytes: payload.len() as u64, checksum: checksum(&payload) };
-    let head = FetchResponse { payload: Some(whole), chunk_bytes: CHUNK, ..FetchResponse::default() };
+    let head = FetchResponse { payload: Some(whole), chunk_bytes: CHUNK_BYTES, ..FetchResponse::default() };
     let _ = responses.send(&head).await;
-    let wanted = payload.chunks(CHUNK as usize).skip(request.first_chunk as usize);
+    let wanted = payload.chunks(CHUNK_BYTES as usize).skip(request.first_chunk as usize);
     for (given, chunk) in (0..).zip(wanted) {
         if given == chunks {
             return Err(Status::unavailable("it fails"));
         }
         let mut data = chunk.to_vec();
-        data[0] ^= u8::from(std::mem::take(&mut state.lock().expect("not poisoned").spoils));
+        data[0] ^= u8::from(std::mem::take(&mut state.lock().expect("not poisoned").corrupt_next));
         let response =
             FetchResponse { data: data.into(), checksum: checksum(chunk), ..FetchResponse::default() };
         let _ = responses.send(&response).await;

@@ -9,69 +9,71 @@ use trunkline_wire::status::{disk_full, is_not_stored, not_stored};
 use trunkline_wire::v1::{AckLevel, Message};
 use trunkline_wire::{Code, Status, status};
 
-use super::World;
+use super::Fixture;
 use crate::{PayloadSource, StreamOptions};
 
 fn payload(bytes: usize) -> Bytes {
     (0..bytes).map(|at| u8::try_from(at % 251).expect("small")).collect::<Vec<_>>().into()
 }
 
-fn of(payload: &Bytes) -> Message {
+fn message_with(payload: &Bytes) -> Message {
     Message { payload: payload.clone(), ..Message::default() }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_message_goes_in_chunks_in_its_place_among_the_others() {
-    let world = World::new();
+async fn large_message_keeps_stream_order() {
+    let fixture = Fixture::new();
     let large = payload(3_000_001);
-    let stream = world.client.push_stream("t", StreamOptions::default());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let mut pending = Vec::new();
-    for message in [of(&payload(5)), of(&large), of(&large), of(&payload(6))] {
+    for message in
+        [message_with(&payload(5)), message_with(&large), message_with(&large), message_with(&payload(6))]
+    {
         pending.push(stream.send(message).await.expect("open"));
     }
     for pending in pending {
         pending.outcome().await.expect("stored");
     }
-    assert_eq!(world.taken(), [4, 0, 0]);
-    assert_eq!(world.server("nyc").last(), payload(6));
-    world.client.push_one("t", of(&large), AckLevel::Local).await.expect("stored");
-    assert_eq!(world.server("nyc").last(), large);
+    assert_eq!(fixture.accepted(), [4, 0, 0]);
+    assert_eq!(fixture.server("nyc").last_payload(), payload(6));
+    fixture.client.push_one("t", message_with(&large), AckLevel::Local).await.expect("stored");
+    assert_eq!(fixture.server("nyc").last_payload(), large);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_refused_is_sent_again_from_its_first_byte_and_the_stream_goes_on() {
-    let world = World::new();
+async fn rejected_upload_restarts_or_fails_alone() {
+    let fixture = Fixture::new();
     let large = payload(5_000_000);
-    let unfit = status::overloaded("later", std::time::Duration::from_millis(50));
-    world.server("nyc").refuses([unfit]);
-    world.client.push_one("t", of(&large), AckLevel::Local).await.expect("stored in the end");
-    assert_eq!(world.server("nyc").last(), large);
+    let overload = status::overloaded("later", std::time::Duration::from_millis(50));
+    fixture.server("nyc").reject_messages([overload]);
+    fixture.client.push_one("t", message_with(&large), AckLevel::Local).await.expect("stored in the end");
+    assert_eq!(fixture.server("nyc").last_payload(), large);
     // Without `reopen`, the rejection is returned to the caller.
-    world.server("nyc").refuses([not_stored(&disk_full("full"))]);
-    let stream = world.client.push_stream("t", StreamOptions::default());
-    let refused = stream.send(of(&large)).await.expect("open");
-    let small = stream.send(of(&payload(7))).await.expect("open");
-    let failure = refused.outcome().await.expect_err("refused");
+    fixture.server("nyc").reject_messages([not_stored(&disk_full("full"))]);
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
+    let rejected = stream.send(message_with(&large)).await.expect("open");
+    let small = stream.send(message_with(&payload(7))).await.expect("open");
+    let failure = rejected.outcome().await.expect_err("refused");
     assert!(is_not_stored(&failure.status));
     small.outcome().await.expect("stored");
-    assert_eq!(world.server("nyc").last(), payload(7));
+    assert_eq!(fixture.server("nyc").last_payload(), payload(7));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_message_whose_answer_is_lost_is_sent_again_under_the_same_name() {
-    let world = World::new();
+async fn upload_retry_keeps_dedup_key() {
+    let fixture = Fixture::new();
     let large = payload(2_000_000);
-    world.server("nyc").ends_streams(0, Some(Status::unavailable("the server is gone")));
-    world.client.push_one("t", of(&large), AckLevel::Local).await.expect("stored elsewhere");
-    let later = ["mci", "sea"].into_iter().find(|name| !world.server(name).payloads().is_empty());
-    let (first, second) = (world.server("nyc"), world.server(later.expect("one of them")));
-    assert!(first.last() == large && second.last() == large);
+    fixture.server("nyc").end_streams_after(0, Some(Status::unavailable("the server is gone")));
+    fixture.client.push_one("t", message_with(&large), AckLevel::Local).await.expect("stored elsewhere");
+    let later = ["mci", "sea"].into_iter().find(|name| !fixture.server(name).payloads().is_empty());
+    let (first, second) = (fixture.server("nyc"), fixture.server(later.expect("one of them")));
+    assert!(first.last_payload() == large && second.last_payload() == large);
     assert_eq!(first.sequences(), second.sequences());
     assert_eq!(first.sequences().0, [1]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_exceeds_the_limit_or_cannot_be_read_is_not_stored() {
+async fn oversized_or_unreadable_payload_fails() {
     struct Unreadable(u64);
     impl PayloadSource for Unreadable {
         fn bytes(&self) -> u64 {
@@ -85,28 +87,28 @@ async fn what_exceeds_the_limit_or_cannot_be_read_is_not_stored() {
             .boxed()
         }
     }
-    let world = World::new();
-    let push = |bytes| world.client.push_large("t", Message::default(), Unreadable(bytes), AckLevel::Local);
+    let fixture = Fixture::new();
+    let push = |bytes| fixture.client.push_large("t", Message::default(), Unreadable(bytes), AckLevel::Local);
     let beyond = push(100_000_001).await.expect_err("too large").status;
     assert_eq!(beyond.message(), "large.payload_bytes is 100000001, at most 100000000 are allowed");
     let unread = push(2_000_000).await.expect_err("unreadable").status;
     assert_eq!(unread.message(), "the payload cannot be read: the disk is gone");
     assert!(is_not_stored(&beyond) && is_not_stored(&unread));
-    assert_eq!(world.taken(), [0, 0, 0]);
+    assert_eq!(fixture.accepted(), [0, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fetch_goes_on_elsewhere_where_a_server_fails_and_takes_no_other_bytes() {
-    let world = World::new();
+async fn fetch_resumes_and_verifies_chunks() {
+    let fixture = Fixture::new();
     let large = payload(20_500);
-    world.server("nyc").gives(&large, 4);
-    world.server("mci").gives(&large, 9);
-    world.server("sea").gives(&large, u32::MAX);
-    assert_eq!(world.client.fetch("t", 1).all().await.expect("all of it"), large);
-    world.server("sea").spoils_a_chunk();
-    let here = world.client.only("sea").expect("known");
+    fixture.server("nyc").set_payload(&large, 4);
+    fixture.server("mci").set_payload(&large, 9);
+    fixture.server("sea").set_payload(&large, u32::MAX);
+    assert_eq!(fixture.client.fetch("t", 1).all().await.expect("all of it"), large);
+    fixture.server("sea").corrupt_next_chunk();
+    let here = fixture.client.only("sea").expect("known");
     assert_eq!(here.fetch("t", 1).all().await.expect("asked again"), large);
-    world.server("sea").gives(&large, 0);
+    fixture.server("sea").set_payload(&large, 0);
     let failed = here.fetch("t", 1).all().await.expect_err("nothing comes");
     assert_eq!(failed.code(), Code::Unavailable);
 }

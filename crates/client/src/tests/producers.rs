@@ -5,8 +5,8 @@ use trunkline_wire::Status;
 use trunkline_wire::status::{is_not_stored, not_stored, producer_limit, reason, reason_of, unavailable};
 use trunkline_wire::v1::{AckLevel, Message};
 
-use super::{World, pass};
-use crate::{Outcome, Pending, PushStream, StreamOptions};
+use super::{Fixture, sleep_ms};
+use crate::{PendingPush, PushOutcome, PushStream, StreamOptions};
 
 fn message(text: &str) -> Message {
     Message { payload: text.as_bytes().to_vec().into(), ..Message::default() }
@@ -16,7 +16,7 @@ fn lost() -> Status {
     unavailable(reason::UNREACHABLE, "the coordinator was lost")
 }
 
-async fn send(stream: &PushStream, numbers: std::ops::Range<usize>) -> Vec<Pending> {
+async fn send(stream: &PushStream, numbers: std::ops::Range<usize>) -> Vec<PendingPush> {
     let mut all = Vec::new();
     for n in numbers {
         all.push(stream.send(message(&n.to_string())).await.expect("the stream is open"));
@@ -24,14 +24,14 @@ async fn send(stream: &PushStream, numbers: std::ops::Range<usize>) -> Vec<Pendi
     all
 }
 
-async fn outcomes(pending: Vec<Pending>) -> Vec<Outcome> {
-    join_all(pending.into_iter().map(Pending::outcome)).await
+async fn outcomes(pending: Vec<PendingPush>) -> Vec<PushOutcome> {
+    join_all(pending.into_iter().map(PendingPush::outcome)).await
 }
 
 /// Waits until the client has measured all datacenters.
-async fn measured(world: World) -> World {
-    pass(500).await;
-    world
+async fn measured(fixture: Fixture) -> Fixture {
+    sleep_ms(500).await;
+    fixture
 }
 
 fn reopening() -> StreamOptions {
@@ -39,116 +39,124 @@ fn reopening() -> StreamOptions {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_of_unknown_outcome_is_made_again_elsewhere_under_the_same_name() {
-    let world = measured(World::new()).await;
-    world.server("nyc").fails_with([lost()]);
+async fn push_retry_keeps_dedup_keys() {
+    let fixture = measured(Fixture::new()).await;
+    fixture.server("nyc").fail_calls([lost()]);
     let two = vec![message("a"), message("b")];
-    let pushed = world.client.push("t", two, AckLevel::Local).await.expect("pushed elsewhere");
+    let pushed = fixture.client.push("t", two, AckLevel::Local).await.expect("pushed elsewhere");
     assert!(pushed.iter().all(Result::is_ok));
-    world.client.push_one("t", message("c"), AckLevel::Local).await.expect("pushed");
-    assert_eq!(world.taken(), [0, 3, 0]);
-    assert_eq!(world.server("mci").sequences(), (vec![1, 2, 3], 1));
-    world.client.push_one("u", message("d"), AckLevel::Local).await.expect("pushed");
-    world
+    fixture.client.push_one("t", message("c"), AckLevel::Local).await.expect("pushed");
+    assert_eq!(fixture.accepted(), [0, 3, 0]);
+    assert_eq!(fixture.server("mci").sequences(), (vec![1, 2, 3], 1));
+    fixture.client.push_one("u", message("d"), AckLevel::Local).await.expect("pushed");
+    fixture
         .client
         .only("mci")
         .expect("known")
         .push_one("t", message("e"), AckLevel::Local)
         .await
         .expect("pushed");
-    assert_eq!(world.server("mci").sequences(), (vec![1, 2, 3, 1, 1], 2), "each client has its own producer");
+    assert_eq!(
+        fixture.server("mci").sequences(),
+        (vec![1, 2, 3, 1, 1], 2),
+        "each client has its own producer"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_names_messages_himself_keeps_the_names() {
-    let world = measured(World::without_producers()).await;
-    world.server("nyc").fails_with([lost()]);
-    let named = Message { producer_id: vec![7; 16].into(), producer_sequence: 9, ..message("a") };
-    world.client.push_one("t", named, AckLevel::Local).await.expect("pushed again");
-    assert_eq!((world.server("mci").sequences(), world.taken()), ((vec![9], 1), [0, 1, 0]));
+async fn caller_dedup_keys_are_preserved() {
+    let fixture = measured(Fixture::without_producers()).await;
+    fixture.server("nyc").fail_calls([lost()]);
+    let with_key = Message { producer_id: vec![7; 16].into(), producer_sequence: 9, ..message("a") };
+    fixture.client.push_one("t", with_key, AckLevel::Local).await.expect("pushed again");
+    assert_eq!((fixture.server("mci").sequences(), fixture.accepted()), ((vec![9], 1), [0, 1, 0]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_first_attempt_may_have_stored_the_last_does_not_call_certain() {
-    let world = measured(World::new()).await;
-    world.server("nyc").fails_with([lost()]);
+async fn call_error_keeps_earlier_uncertainty() {
+    let fixture = measured(Fixture::new()).await;
+    fixture.server("nyc").fail_calls([lost()]);
     let full = not_stored(&Status::resource_exhausted("too many topics"));
-    world.server("mci").fails_with([full]);
-    let failure = world.client.push_one("t", message("a"), AckLevel::Local).await.expect_err("refused");
+    fixture.server("mci").fail_calls([full]);
+    let failure = fixture.client.push_one("t", message("a"), AckLevel::Local).await.expect_err("refused");
     assert!(!is_not_stored(&failure.status), "{:?}", failure.status);
 }
 
 #[tokio::test(start_paused = true)]
-async fn nor_does_it_where_only_some_messages_are_refused() {
-    let world = measured(World::new()).await;
-    world.server("nyc").fails_with([lost()]);
-    world.server("mci").refuses([not_stored(&Status::resource_exhausted("too many topics"))]);
+async fn message_error_keeps_earlier_uncertainty() {
+    let fixture = measured(Fixture::new()).await;
+    fixture.server("nyc").fail_calls([lost()]);
+    fixture.server("mci").reject_messages([not_stored(&Status::resource_exhausted("too many topics"))]);
     let two = vec![message("a"), message("b")];
-    let outcomes = world.client.push("t", two, AckLevel::Local).await.expect("answered one by one");
-    let refused = outcomes[0].as_ref().expect_err("refused");
-    assert!(!is_not_stored(&refused.status) && outcomes[1].is_ok(), "{outcomes:?}");
+    let outcomes = fixture.client.push("t", two, AckLevel::Local).await.expect("answered one by one");
+    let rejected = outcomes[0].as_ref().expect_err("refused");
+    assert!(!is_not_stored(&rejected.status) && outcomes[1].is_ok(), "{outcomes:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_may_be_reopened_sends_again_what_was_not_answered_in_order() {
-    let world = World::new();
-    world.server("nyc").ends_streams(2, Some(lost()));
-    let stream = world.client.push_stream("t", reopening());
+async fn reopened_stream_resends_in_order() {
+    let fixture = Fixture::new();
+    fixture.server("nyc").end_streams_after(2, Some(lost()));
+    let stream = fixture.client.push_stream("t", reopening());
     let all = outcomes(send(&stream, 0..5).await).await;
     assert!(all.iter().all(Result::is_ok), "{all:?}");
-    let later: Vec<_> = ["mci", "sea"].iter().flat_map(|name| world.server(name).payloads()).collect();
+    let later: Vec<_> = ["mci", "sea"].iter().flat_map(|name| fixture.server(name).payloads()).collect();
     assert_eq!(later.join(" "), "2 3 4");
-    assert_eq!(world.server("nyc").sequences().0, [1, 2]);
-    assert!(world.server("mci").sequences().0 == [3, 4, 5] || world.server("sea").sequences().0 == [3, 4, 5]);
+    assert_eq!(fixture.server("nyc").sequences().0, [1, 2]);
+    assert!(
+        fixture.server("mci").sequences().0 == [3, 4, 5] || fixture.server("sea").sequences().0 == [3, 4, 5]
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_leave_what_was_not_answered_is_unknown() {
-    let world = World::new();
-    world.server("nyc").ends_streams(2, Some(lost()));
-    let stream = world.client.push_stream("t", StreamOptions::default());
+async fn outcome_is_unknown_without_reopen() {
+    let fixture = Fixture::new();
+    fixture.server("nyc").end_streams_after(2, Some(lost()));
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let all = outcomes(send(&stream, 0..4).await).await;
-    assert!(all[2..].iter().all(|one| one.as_ref().is_err_and(|why| !is_not_stored(&why.status))));
-    pass(10).await;
-    assert!(stream.is_over());
+    assert!(
+        all[2..].iter().all(|outcome| outcome.as_ref().is_err_and(|error| !is_not_stored(&error.status)))
+    );
+    sleep_ms(10).await;
+    assert!(stream.is_closed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_may_have_been_stored_stays_unknown_when_the_stream_is_given_up() {
-    let world = measured(World::new()).await;
-    world.server("nyc").ends_streams(1, Some(lost()));
+async fn failed_stream_keeps_earlier_uncertainty() {
+    let fixture = measured(Fixture::new()).await;
+    fixture.server("nyc").end_streams_after(1, Some(lost()));
     let full = not_stored(&Status::resource_exhausted("too many topics"));
-    ["mci", "sea"].iter().for_each(|name| world.server(name).fails_with([full.clone()]));
-    let stream = world.client.push_stream("t", reopening());
+    ["mci", "sea"].iter().for_each(|name| fixture.server(name).fail_calls([full.clone()]));
+    let stream = fixture.client.push_stream("t", reopening());
     let pending = send(&stream, 0..2).await;
     let all = outcomes(pending).await;
     assert!(all[0].is_ok(), "{all:?}");
-    assert!(all[1].as_ref().is_err_and(|why| !is_not_stored(&why.status)), "{all:?}");
+    assert!(all[1].as_ref().is_err_and(|error| !is_not_stored(&error.status)), "{all:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_a_topic_takes_no_more_producers_messages_go_without() {
-    let world = World::new();
-    let refused = not_stored(&producer_limit("too many"));
-    world.server("nyc").fails_with([refused.clone()]);
+async fn producer_limit_disables_generated_ids() {
+    let fixture = Fixture::new();
+    let rejected = not_stored(&producer_limit("too many"));
+    fixture.server("nyc").fail_calls([rejected.clone()]);
     for text in ["a", "b"] {
-        world.client.push_one("t", message(text), AckLevel::Local).await.expect("pushed");
+        fixture.client.push_one("t", message(text), AckLevel::Local).await.expect("pushed");
     }
-    assert_eq!(world.server("nyc").sequences().0, [0, 0]);
-    world.server("nyc").refuses([refused.clone(), refused]);
-    let stream = world.client.push_stream("t", StreamOptions::default());
+    assert_eq!(fixture.server("nyc").sequences().0, [0, 0]);
+    fixture.server("nyc").reject_messages([rejected.clone(), rejected]);
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let mut all = outcomes(send(&stream, 2..4).await).await;
     all.extend(outcomes(send(&stream, 4..6).await).await);
     assert!(all.iter().all(Result::is_ok), "{all:?}");
-    assert_eq!(world.server("nyc").payloads().join(" "), "a b 2 3 4 5", "in order");
-    assert_eq!(world.server("nyc").sequences().0[2..], [0, 0, 0, 0]);
+    assert_eq!(fixture.server("nyc").payloads().join(" "), "a b 2 3 4 5", "in order");
+    assert_eq!(fixture.server("nyc").sequences().0[2..], [0, 0, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_limit_of_a_producer_that_the_caller_chose_is_the_callers() {
-    let world = World::new();
-    world.server("nyc").fails_with([not_stored(&producer_limit("too many"))]);
-    let named = Message { producer_id: vec![7; 16].into(), producer_sequence: 9, ..message("a") };
-    let failure = world.client.push_one("t", named, AckLevel::Local).await.expect_err("refused");
+async fn producer_limit_fails_caller_ids() {
+    let fixture = Fixture::new();
+    fixture.server("nyc").fail_calls([not_stored(&producer_limit("too many"))]);
+    let with_key = Message { producer_id: vec![7; 16].into(), producer_sequence: 9, ..message("a") };
+    let failure = fixture.client.push_one("t", with_key, AckLevel::Local).await.expect_err("refused");
     assert_eq!(reason_of(&failure.status).as_deref(), Some(reason::PRODUCER_LIMIT));
 }

@@ -9,14 +9,14 @@ use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL};
-use trunkline_types::{Boot, NodeId};
+use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
-use super::pending::Pending;
-use super::{APART, IDLE_INTERVAL, NoAnswer, Request, can_wait, idle_timeout};
+use super::pending::PendingRequests;
+use super::{IDLE_INTERVAL, LINGER, LinkError, Request, can_linger, idle_timeout};
 use crate::backoff::backoff;
 use crate::rollback::RollbackGuard;
 
@@ -29,7 +29,7 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Keeps `peer` connected and sends it the requests from `queue`, until the link is dropped.
 pub(super) async fn run(
-    host: Host,
+    ctx: NodeContext,
     peer: NodeId,
     guard: Arc<RollbackGuard>,
     mut queue: mpsc::Receiver<Request>,
@@ -37,16 +37,16 @@ pub(super) async fn run(
 ) {
     let mut attempts = 0_u32;
     while !queue.is_closed() {
-        let pending = Pending::default();
-        match tokio::time::timeout(CONNECT_TIMEOUT, dial(&host, peer, &guard)).await {
-            Ok(Ok((sender, receiver, boot))) => {
+        let pending = PendingRequests::default();
+        match tokio::time::timeout(CONNECT_TIMEOUT, dial(&ctx, peer, &guard)).await {
+            Ok(Ok((sender, receiver, incarnation))) => {
                 is_up.send_replace(true);
-                let opened = Instant::now();
-                let record = |writes| guard.record(peer, boot, writes);
+                let connected_at = Instant::now();
+                let record = |writes| guard.record(peer, incarnation, writes);
                 let ended = exchange(&sender, receiver, &mut queue, &pending, record).await;
                 is_up.send_replace(false);
                 // A peer that fails right after each handshake does not reset the backoff.
-                if opened.elapsed() >= BACKOFF_MAX {
+                if connected_at.elapsed() >= BACKOFF_MAX {
                     attempts = 0;
                 }
                 tracing::debug!(%peer, ended, "Raft connection closed");
@@ -54,9 +54,9 @@ pub(super) async fn run(
             Ok(Err(status)) => tracing::debug!(%peer, %status, "failed to connect to a Raft peer"),
             Err(_) => tracing::debug!(%peer, "timed out connecting to a Raft peer"),
         }
-        pending.lose_all();
-        refuse_until(
-            Instant::now() + backoff(&host.process, BACKOFF_FIRST, BACKOFF_MAX, attempts),
+        pending.fail_all();
+        reject_until(
+            Instant::now() + backoff(&ctx.process, BACKOFF_FIRST, BACKOFF_MAX, attempts),
             &mut queue,
         )
         .await;
@@ -69,29 +69,29 @@ pub(super) async fn run(
 /// **Invariant** (I2): the responding node must be `peer`. A replacement node may have the same address and
 /// an empty disk, and its responses must not be attributed to the node that it replaced.
 async fn dial(
-    host: &Host,
+    ctx: &NodeContext,
     peer: NodeId,
     guard: &RollbackGuard,
-) -> Result<(Sender<RaftFrames>, Receiver<RaftFrames>, Boot), Status> {
-    let address = host.map().member(peer).map(|node| node.address.clone());
+) -> Result<(Sender<RaftFrames>, Receiver<RaftFrames>, Incarnation), Status> {
+    let address = ctx.map().member(peer).map(|node| node.address.clone());
     let address = address.ok_or_else(|| Status::unavailable("the peer is not in the cluster map"))?;
-    let to = Peer::new(address, Class::Consensus);
+    let to = Peer::new(address, TrafficClass::Consensus);
     let (sender, mut receiver) =
-        host.network.open(&to, raft_service::EXCHANGE, CallOptions::default()).await?;
+        ctx.network.open(&to, raft_service::EXCHANGE, CallOptions::default()).await?;
     let hello = guard.hello(peer);
     sender.send(&hello).await.map_err(|_| Status::unavailable("the stream is closed"))?;
-    let answer = receiver.next().await?.unwrap_or_default();
-    let Some(envelope) = answer.hello.filter(|hello| hello.node == peer.0) else {
+    let response = receiver.next().await?.unwrap_or_default();
+    let Some(envelope) = response.hello.filter(|hello| hello.node == peer.0) else {
         return Err(Status::unavailable("a different node responded at the peer's address"));
     };
-    guard.check_response(peer, envelope.boot(), &answer).await?;
-    Ok((sender, receiver, envelope.boot()))
+    guard.check_response(peer, envelope.incarnation(), &response).await?;
+    Ok((sender, receiver, envelope.incarnation()))
 }
 
 /// Waits until `end`, and fails every request that arrives meanwhile with `NotSent`.
-async fn refuse_until(end: Instant, queue: &mut mpsc::Receiver<Request>) {
+async fn reject_until(end: Instant, queue: &mut mpsc::Receiver<Request>) {
     while let Ok(Some(request)) = tokio::time::timeout_at(end, queue.recv()).await {
-        drop(request.answer.send(Err(NoAnswer::NotSent)));
+        drop(request.reply.send(Err(LinkError::NotSent)));
     }
 }
 
@@ -101,7 +101,7 @@ async fn exchange(
     sender: &Sender<RaftFrames>,
     receiver: Receiver<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
-    pending: &Pending,
+    pending: &PendingRequests,
     record_writes: impl Fn(u64),
 ) -> &'static str {
     tokio::select! {
@@ -114,28 +114,28 @@ async fn exchange(
 /// Dispatches responses to their requests until the stream ends or times out, and returns the reason.
 async fn read(
     mut receiver: Receiver<RaftFrames>,
-    pending: &Pending,
+    pending: &PendingRequests,
     record_writes: impl Fn(u64),
 ) -> &'static str {
-    let (mut heard_at, mut look_after) = (Instant::now(), failure_timeout());
+    let (mut received_at, mut check_after) = (Instant::now(), failure_timeout());
     loop {
-        match tokio::time::timeout(look_after, receiver.next()).await {
+        match tokio::time::timeout(check_after, receiver.next()).await {
             Ok(Ok(Some(message))) => {
-                (heard_at, look_after) = (Instant::now(), failure_timeout());
+                (received_at, check_after) = (Instant::now(), failure_timeout());
                 record_writes(message.writes);
-                message.frames.into_iter().for_each(|frame| pending.answer(frame));
+                message.frames.into_iter().for_each(|frame| pending.complete(frame));
             }
             Ok(Ok(None)) => return "closed by the peer",
             Ok(Err(_)) => return "transport error",
             Err(_) => {
-                let silent_at = match pending.since() {
-                    Some(since) => heard_at.max(since) + failure_timeout(),
-                    None => heard_at + idle_timeout(),
+                let timeout_at = match pending.busy_since() {
+                    Some(since) => received_at.max(since) + failure_timeout(),
+                    None => received_at + idle_timeout(),
                 };
-                if silent_at <= Instant::now() {
+                if timeout_at <= Instant::now() {
                     return "the peer timed out";
                 }
-                look_after = silent_at.duration_since(Instant::now()).min(HEARTBEAT_INTERVAL);
+                check_after = timeout_at.duration_since(Instant::now()).min(HEARTBEAT_INTERVAL);
             }
         }
     }
@@ -146,23 +146,23 @@ async fn read(
 async fn write(
     sender: &Sender<RaftFrames>,
     queue: &mut mpsc::Receiver<Request>,
-    pending: &Pending,
+    pending: &PendingRequests,
 ) -> &'static str {
     let mut next_at = Instant::now();
     loop {
-        let interval = if pending.since().is_none() { IDLE_INTERVAL } else { HEARTBEAT_INTERVAL };
+        let interval = if pending.busy_since().is_none() { IDLE_INTERVAL } else { HEARTBEAT_INTERVAL };
         let message = match tokio::time::timeout(interval, queue.recv()).await {
             Ok(Some(first)) => {
-                let first = with_company(first, next_at, queue).await;
+                let first = linger(first, next_at, queue).await;
                 // Yield, so that requests of other groups that the same tick or fsync triggers join this
                 // message.
                 tokio::task::yield_now().await;
-                gather(first, queue, pending)
+                build_message(first, queue, pending)
             }
             Ok(None) => return "the link was dropped",
             Err(_) => RaftFrames::default(),
         };
-        next_at = Instant::now() + APART;
+        next_at = Instant::now() + LINGER;
         if sender.send(&message).await.is_err() {
             return "the stream is closed";
         }
@@ -170,37 +170,33 @@ async fn write(
 }
 
 /// Collects requests until `until`, until one arrives that must not linger, or until a message is full.
-async fn with_company(
-    first: Request,
-    until: Instant,
-    queue: &mut mpsc::Receiver<Request>,
-) -> VecDeque<Request> {
-    let mut all = VecDeque::from([first]);
+async fn linger(first: Request, until: Instant, queue: &mut mpsc::Receiver<Request>) -> VecDeque<Request> {
+    let mut batch = VecDeque::from([first]);
     while Instant::now() < until
-        && all.len() < FRAMES_MAX
-        && all.back().is_some_and(|last| can_wait(last.frame.body.as_ref()))
+        && batch.len() < FRAMES_MAX
+        && batch.back().is_some_and(|last| can_linger(last.frame.body.as_ref()))
         && let Ok(Some(next)) = tokio::time::timeout_at(until, queue.recv()).await
     {
-        all.push_back(next);
+        batch.push_back(next);
     }
-    all
+    batch
 }
 
 /// Builds a message from `first` and the queued requests, in order, up to the size limits. Skips cancelled
 /// requests.
 ///
 /// All of `first` is included, because at most its last request is large.
-fn gather(
+fn build_message(
     mut first: VecDeque<Request>,
     queue: &mut mpsc::Receiver<Request>,
-    pending: &Pending,
+    pending: &PendingRequests,
 ) -> RaftFrames {
     let mut message = RaftFrames::default();
     let mut bytes = 0;
     let mut next = first.pop_front();
-    while let Some(Request { mut frame, answer }) = next {
-        if !answer.is_closed() {
-            frame.id = pending.register(answer);
+    while let Some(Request { mut frame, reply }) = next {
+        if !reply.is_closed() {
+            frame.id = pending.register(reply);
             bytes += frame.encoded_len();
             message.frames.push(frame);
         }

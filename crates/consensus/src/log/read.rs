@@ -8,7 +8,7 @@ use bytes::Bytes;
 use trunkline_ports::ScanLimit;
 use trunkline_wire::convert::Malformed;
 
-use super::Log;
+use super::RaftLog;
 use crate::raft::{Entry, LeaderId, LogId, OptionalSend, RaftLogReader, Types, Vote};
 use crate::{entry, keys};
 
@@ -23,22 +23,22 @@ enum Source {
     /// The next entries must be read from disk, up to this index (exclusive).
     Disk(u64),
     /// No entries remain, or the byte limit is reached.
-    Nothing,
+    Done,
 }
 
-impl Log {
+impl RaftLog {
     /// Returns the entries in `from..to`, stopping once `bytes_max` is reached. Returns at least one entry if
     /// the range has any.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        let mut read = Read { entries: Vec::new(), at: from, to, bytes: 0, bytes_max };
+        let mut read = ReadCursor { entries: Vec::new(), next_index: from, to, bytes: 0, bytes_max };
         loop {
             match self.source(&mut read) {
-                Source::Memory | Source::Nothing => return Ok(read.entries),
+                Source::Memory | Source::Done => return Ok(read.entries),
                 Source::Disk(to) => {
-                    let rows = self.scan(read.at, to).await?;
+                    let rows = self.scan(read.next_index, to).await?;
                     if rows.is_empty() && read.entries.is_empty() {
                         // These entries never existed, because the log starts at a later index.
-                        read.at = to;
+                        read.next_index = to;
                     } else {
                         self.take_rows(rows, &mut read)?;
                     }
@@ -49,22 +49,22 @@ impl Log {
 
     /// Determines the next step of `read`. Entries in memory are taken under the same lock, so that they
     /// cannot be evicted in between.
-    fn source(&self, read: &mut Read) -> Source {
+    fn source(&self, read: &mut ReadCursor) -> Source {
         let inner = self.inner();
-        let purged = inner.shape.purged.map_or(0, |purged| purged.index() + 1);
+        let purged = inner.metadata.purged.map_or(0, |purged| purged.index() + 1);
         if read.entries.is_empty() {
-            read.at = read.at.max(purged);
+            read.next_index = read.next_index.max(purged);
         }
-        let to = read.to.min(inner.shape.last_index().map_or(0, |last| last + 1));
-        if read.at >= to || read.is_full() {
-            return Source::Nothing;
+        let to = read.to.min(inner.metadata.last_index().map_or(0, |last| last + 1));
+        if read.next_index >= to || read.is_full() {
+            return Source::Done;
         }
-        if read.at < inner.tail.first() {
+        if read.next_index < inner.tail.first() {
             return Source::Disk(to.min(inner.tail.first()));
         }
-        while read.at < to {
-            let Some(row) = inner.tail.get(read.at) else { break };
-            let Some(leader) = inner.shape.leader_of(read.at) else { break };
+        while read.next_index < to {
+            let Some(row) = inner.tail.get(read.next_index) else { break };
+            let Some(leader) = inner.metadata.leader_of(read.next_index) else { break };
             if read.is_full() || read.push(leader, row.clone()).is_err() {
                 break;
             }
@@ -73,19 +73,26 @@ impl Log {
     }
 
     /// Decodes rows from disk into `read`. Fails if they leave a gap after an entry that was already read.
-    fn take_rows(&self, rows: Vec<(u64, Bytes)>, read: &mut Read) -> io::Result<()> {
+    fn take_rows(&self, rows: Vec<(u64, Bytes)>, read: &mut ReadCursor) -> io::Result<()> {
         if rows.is_empty() {
-            return Err(io::Error::other(format!("entry {} of {} is not on disk", read.at, self.0.group)));
+            return Err(io::Error::other(format!(
+                "entry {} of {} is not on disk",
+                read.next_index, self.0.group
+            )));
         }
         for (index, row) in rows {
-            if index != read.at && !read.entries.is_empty() {
-                return Err(io::Error::other(format!("entry {} of {} is missing", read.at, self.0.group)));
+            if index != read.next_index && !read.entries.is_empty() {
+                return Err(io::Error::other(format!(
+                    "entry {} of {} is missing",
+                    read.next_index, self.0.group
+                )));
             }
             // Entries that are missing at the start were purged concurrently.
-            read.at = index;
-            let leader = self.inner().shape.leader_of(index);
-            let leader =
-                leader.ok_or_else(|| io::Error::other(format!("the log metadata has no leader for entry {index}")))?;
+            read.next_index = index;
+            let leader = self.inner().metadata.leader_of(index);
+            let leader = leader.ok_or_else(|| {
+                io::Error::other(format!("the log metadata has no leader for entry {index}"))
+            })?;
             read.push(leader, row).map_err(io::Error::other)?;
             if read.is_full() {
                 break;
@@ -105,30 +112,30 @@ impl Log {
 }
 
 /// The state of a read in progress.
-struct Read {
+struct ReadCursor {
     entries: Vec<Entry>,
     /// Index of the next entry to read.
-    at: u64,
+    next_index: u64,
     /// End of the requested range (exclusive).
     to: u64,
     bytes: usize,
     bytes_max: usize,
 }
 
-impl Read {
+impl ReadCursor {
     fn is_full(&self) -> bool {
         self.bytes >= self.bytes_max && !self.entries.is_empty()
     }
 
     fn push(&mut self, leader: LeaderId, row: Bytes) -> Result<(), Malformed> {
         self.bytes += row.len();
-        self.entries.push(entry::decode(LogId::new(leader, self.at), row)?);
-        self.at += 1;
+        self.entries.push(entry::decode(LogId::new(leader, self.next_index), row)?);
+        self.next_index += 1;
         Ok(())
     }
 }
 
-impl RaftLogReader<Types> for Log {
+impl RaftLogReader<Types> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -155,6 +162,6 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
-        Ok(self.inner().shape.last_of_each_leader(*range.start(), *range.end()))
+        Ok(self.inner().metadata.last_of_each_leader(*range.start(), *range.end()))
     }
 }

@@ -14,12 +14,12 @@ pub(crate) struct Tail {
     bytes: usize,
     bytes_max: usize,
     /// Number of the last write that is durable.
-    on_disk: u64,
+    durable_write: u64,
 }
 
 impl Tail {
     pub(crate) fn new(next: u64, bytes_max: usize) -> Self {
-        Self { first: next, entries: VecDeque::new(), bytes: 0, bytes_max, on_disk: 0 }
+        Self { first: next, entries: VecDeque::new(), bytes: 0, bytes_max, durable_write: 0 }
     }
 
     /// Returns the index of the first cached entry, or of the next entry if the cache is empty.
@@ -40,7 +40,7 @@ impl Tail {
         if index != self.next() {
             self.truncate(index);
             if index != self.next() {
-                *self = Self { on_disk: self.on_disk, ..Self::new(index, self.bytes_max) };
+                *self = Self { durable_write: self.durable_write, ..Self::new(index, self.bytes_max) };
             }
         }
         self.bytes += entry.len();
@@ -71,18 +71,18 @@ impl Tail {
 
     /// Marks all writes up to number `write` as durable, and evicts durable entries while the cache exceeds
     /// its budget.
-    pub(crate) fn written(&mut self, write: u64) {
-        self.on_disk = self.on_disk.max(write);
+    pub(crate) fn mark_durable(&mut self, write: u64) {
+        self.durable_write = self.durable_write.max(write);
         while self.bytes > self.bytes_max
-            && self.entries.front().is_some_and(|&(_, write)| write <= self.on_disk)
+            && self.entries.front().is_some_and(|&(_, write)| write <= self.durable_write)
         {
             self.drop_first();
         }
     }
 
     /// Returns the number of entries at the end that are not durable yet.
-    pub(crate) fn unwritten(&self) -> u64 {
-        self.entries.iter().rev().take_while(|&&(_, write)| write > self.on_disk).count() as u64
+    pub(crate) fn unsynced_len(&self) -> u64 {
+        self.entries.iter().rev().take_while(|&&(_, write)| write > self.durable_write).count() as u64
     }
 
     fn drop_first(&mut self) -> bool {
@@ -106,31 +106,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_on_disk_stays_whatever_the_budget_says() {
+    fn unsynced_entries_are_never_evicted() {
         let mut tail = tail(5..15);
-        assert_eq!((tail.first(), tail.unwritten()), (5, 10));
-        tail.written(6);
-        assert_eq!(tail.unwritten(), 8);
+        assert_eq!((tail.first(), tail.unsynced_len()), (5, 10));
+        tail.mark_durable(6);
+        assert_eq!(tail.unsynced_len(), 8);
         assert_eq!((tail.first(), tail.get(6), tail.get(7).is_some()), (7, None, true));
-        tail.written(14);
+        tail.mark_durable(14);
         assert_eq!((tail.first(), tail.bytes), (12, 30));
     }
 
     #[test]
-    fn an_overwritten_entry_counts_as_on_disk_only_with_its_own_write() {
+    fn overwritten_entry_needs_its_own_write() {
         let mut tail = tail(5..15);
         tail.truncate(7);
         for index in 7..15 {
             tail.push(index, &[1; 10], 20);
         }
-        tail.written(14);
+        tail.mark_durable(14);
         assert_eq!((tail.first(), tail.get(7).map(|entry| entry[0])), (7, Some(1)));
-        tail.written(20);
+        tail.mark_durable(20);
         assert_eq!(tail.first(), 12);
     }
 
     #[test]
-    fn it_is_cut_at_either_end_and_begins_anew_after_a_gap() {
+    fn purge_truncate_and_gap_update_bounds() {
         let mut tail = tail(5..10);
         tail.purge(6);
         assert_eq!((tail.first(), tail.get(7).is_some()), (7, true));

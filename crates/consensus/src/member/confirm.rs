@@ -9,8 +9,8 @@ use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftLeaderHint};
 
 use super::Member;
-use super::propose::{HOPS, wait_ms};
-use super::route::{Route, Way};
+use super::propose::{HOPS_MAX, wait_ms};
+use super::route::{Route, RouteProgress};
 use crate::raft::ReadPolicy;
 
 impl Member {
@@ -25,7 +25,7 @@ impl Member {
                 Ok(applied) => Ok(*applied),
                 Err(_) => Err(ProposeError::ShuttingDown),
             },
-            () = self.deaf() => Err(ProposeError::NoQuorum(self.id)),
+            () = self.wait_leaderless() => Err(ProposeError::NoQuorum(self.id)),
             () = tokio::time::sleep_until(deadline) => Err(ProposeError::NoQuorum(self.id)),
         }
     }
@@ -33,16 +33,16 @@ impl Member {
     /// Resolves when this voter has had no leader for a full election timeout, even if other voters have one.
     ///
     /// Commits do not reach this voter then, so the caller should try another voter.
-    async fn deaf(&self) {
+    async fn wait_leaderless(&self) {
         let mut leadership = self.leadership.clone();
         loop {
-            let is_deaf = leadership.borrow_and_update().leader.is_none();
+            let is_leaderless = leadership.borrow_and_update().leader.is_none();
             tokio::select! {
                 biased;
                 changed = leadership.changed() => if changed.is_err() {
                     return std::future::pending().await;
                 },
-                () = tokio::time::sleep(self.timing.election_max), if is_deaf => return,
+                () = tokio::time::sleep(self.timing.election_max), if is_leaderless => return,
             }
         }
     }
@@ -55,10 +55,12 @@ impl Member {
                 return Err(ProposeError::ShuttingDown);
             }
             leadership.mark_unchanged();
-            if let Some(index) = self.ask(Way { hops: HOPS, attempts }, deadline).await {
+            if let Some(index) =
+                self.try_read_index(RouteProgress { hops: HOPS_MAX, attempts }, deadline).await
+            {
                 return Ok(index);
             }
-            if !self.pause(&mut leadership, deadline).await {
+            if !self.wait_before_retry(&mut leadership, deadline).await {
                 break;
             }
         }
@@ -67,33 +69,36 @@ impl Member {
 
     /// Handles a read index request that a peer has forwarded. Makes a single attempt.
     pub(crate) async fn confirm_for_peer(&self, hops: u32, deadline: Instant) -> RaftConfirmed {
-        let outcome = match self.ask(Way { hops: hops.min(HOPS), attempts: 0 }, deadline).await {
+        let outcome = match self
+            .try_read_index(RouteProgress { hops: hops.min(HOPS_MAX), attempts: 0 }, deadline)
+            .await
+        {
             Some(index) => Outcome::Index(index),
             None => Outcome::NotLeader(RaftLeaderHint { leader: self.leader().map_or(0, |leader| leader.0) }),
         };
         RaftConfirmed { outcome: Some(outcome) }
     }
 
-    async fn ask(&self, way: Way, deadline: Instant) -> Option<u64> {
-        match self.route(way) {
-            Route::Here => self.ask_here(deadline).await,
-            Route::To(voter) => self.ask_at(voter, way.hops - 1, deadline).await,
-            Route::Nowhere => None,
+    async fn try_read_index(&self, progress: RouteProgress, deadline: Instant) -> Option<u64> {
+        match self.route(progress) {
+            Route::Local => self.read_index_local(deadline).await,
+            Route::Forward(voter) => self.read_index_remote(voter, progress.hops - 1, deadline).await,
+            Route::Unreachable => None,
         }
     }
 
     /// Obtains a read index as leader. It confirms leadership with a quorum instead of relying on the lease.
-    async fn ask_here(&self, deadline: Instant) -> Option<u64> {
+    async fn read_index_local(&self, deadline: Instant) -> Option<u64> {
         let until = deadline.min(Instant::now() + 2 * self.timing.election_max);
-        let asked = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
-        let linearizer = tokio::time::timeout_at(until, asked).await.ok()?.ok()?;
+        let request = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
+        let linearizer = tokio::time::timeout_at(until, request).await.ok()?.ok()?;
         Some(linearizer.read_log_id().index())
     }
 
-    async fn ask_at(&self, peer: NodeId, hops: u32, deadline: Instant) -> Option<u64> {
+    async fn read_index_remote(&self, peer: NodeId, hops: u32, deadline: Instant) -> Option<u64> {
         let request = RaftConfirm { hops, wait_ms: wait_ms(deadline) };
-        let answer = self.peers.link(peer).submit(self.id, Body::Confirm(request));
-        match tokio::time::timeout_at(deadline, answer).await {
+        let response = self.peers.link(peer).submit(self.id, Body::Confirm(request));
+        match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(Ok(Body::Confirmed(RaftConfirmed { outcome: Some(Outcome::Index(index)) })))) => {
                 Some(index)
             }

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follower_is_fresh_while_it_applies_recent_commits() {
+    fn freshness_follows_applied_commits() {
         // Heartbeats as (time in ms, committed, applied), the query as (time in ms, applied), and the result.
         type Row = (&'static str, &'static [(u64, u64, u64)], (u64, u64), bool);
         let table: &[Row] = &[

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Class, Peer};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::RaftKnowsRequest;
 use trunkline_wire::internal::raft_service::KNOWS;
@@ -22,30 +22,30 @@ use crate::raft::{InitializeError, RaftError};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a group already exists, according to the other voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Known {
+enum GroupExistence {
     /// Some voter has the group. Its leader will contact this voter.
-    BySomeone,
+    Exists,
     /// Every quorum contains a voter that does not have the group, so nothing can have been committed.
-    ByNobody,
+    Absent,
     /// Too few voters have responded to decide.
-    TooFewAnswer,
+    Undecided,
 }
 
-impl Known {
+impl GroupExistence {
     /// Evaluates whether each other voter has initialized the group. `None` stands for a voter that did not
     /// respond.
-    fn from_answers(answers: &[Option<bool>]) -> Self {
-        if answers.contains(&Some(true)) {
-            return Self::BySomeone;
+    fn from_responses(responses: &[Option<bool>]) -> Self {
+        if responses.contains(&Some(true)) {
+            return Self::Exists;
         }
-        let voters = answers.len() + 1;
-        let needed = voters.div_ceil(2).min(answers.len());
-        let have_not = answers.iter().filter(|answer| **answer == Some(false)).count();
-        if have_not >= needed { Self::ByNobody } else { Self::TooFewAnswer }
+        let voters = responses.len() + 1;
+        let needed = voters.div_ceil(2).min(responses.len());
+        let uninitialized = responses.iter().filter(|response| **response == Some(false)).count();
+        if uninitialized >= needed { Self::Absent } else { Self::Undecided }
     }
 }
 
@@ -60,16 +60,16 @@ impl Member {
     pub(crate) async fn keep_initializing(self: Arc<Self>) {
         let mut attempts = 0_u32;
         while !self.is_initialized() {
-            let map = self.host.map();
+            let map = self.ctx.map();
             let voters = trunkline_placement::voters(&map, self.id);
-            if voters.first().is_some_and(|first| first.id == self.me) {
-                match self.ask_others(&voters).await {
-                    Known::BySomeone => return,
-                    Known::ByNobody => self.initialize(&voters).await,
-                    Known::TooFewAnswer => {}
+            if voters.first().is_some_and(|first| first.id == self.node_id) {
+                match self.query_existence(&voters).await {
+                    GroupExistence::Exists => return,
+                    GroupExistence::Absent => self.initialize(&voters).await,
+                    GroupExistence::Undecided => {}
                 }
             }
-            let pause = backoff(&self.host.process, BACKOFF_FIRST, BACKOFF_MAX, attempts);
+            let pause = backoff(&self.ctx.process, BACKOFF_FIRST, BACKOFF_MAX, attempts);
             attempts = attempts.saturating_add(1);
             tokio::select! {
                 biased;
@@ -79,18 +79,18 @@ impl Member {
         }
     }
 
-    async fn ask_others(&self, voters: &[&Node]) -> Known {
-        let others = voters.iter().filter(|voter| voter.id != self.me);
-        Known::from_answers(&join_all(others.map(|voter| self.ask_whether_it_knows(voter))).await)
+    async fn query_existence(&self, voters: &[&Node]) -> GroupExistence {
+        let others = voters.iter().filter(|voter| voter.id != self.node_id);
+        GroupExistence::from_responses(&join_all(others.map(|voter| self.query_initialized(voter))).await)
     }
 
     /// Returns whether `voter` has initialized the group, or `None` if the call fails.
-    async fn ask_whether_it_knows(&self, voter: &Node) -> Option<bool> {
-        let request = RaftKnowsRequest { envelope: Some(self.host.envelope()), group: self.id.to_u32() };
-        let to = Peer::new(voter.address.as_str(), Class::Consensus);
-        let options = CallOptions::until(Instant::now() + ASK_TIMEOUT);
-        let answer = self.host.network.call(&to, KNOWS, &request, options).await;
-        answer.ok().map(|answer| answer.initialized)
+    async fn query_initialized(&self, voter: &Node) -> Option<bool> {
+        let request = RaftKnowsRequest { envelope: Some(self.ctx.envelope()), group: self.id.to_u32() };
+        let to = Peer::new(voter.address.as_str(), TrafficClass::Consensus);
+        let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
+        let response = self.ctx.network.call(&to, KNOWS, &request, options).await;
+        response.ok().map(|response| response.initialized)
     }
 
     async fn initialize(&self, voters: &[&Node]) {
@@ -102,7 +102,9 @@ impl Member {
             Err(error) if self.stopped.is_cancelled() => {
                 tracing::debug!(group = %self.id, %error, "the group stopped during initialization")
             }
-            Err(error) => tracing::warn!(group = %self.id, %error, "failed to initialize the Raft group; retrying"),
+            Err(error) => {
+                tracing::warn!(group = %self.id, %error, "failed to initialize the Raft group; retrying")
+            }
         }
     }
 }
@@ -115,23 +117,23 @@ mod tests {
     const NO: Option<bool> = Some(false);
 
     #[test]
-    fn a_group_is_new_once_every_quorum_has_a_voter_in_it_that_says_so() {
-        let table: &[(&[Option<bool>], Known)] = &[
-            (&[], Known::ByNobody),
-            (&[None], Known::TooFewAnswer),
-            (&[NO], Known::ByNobody),
-            (&[YES], Known::BySomeone),
-            (&[NO, None], Known::TooFewAnswer),
-            (&[NO, NO], Known::ByNobody),
-            (&[None, YES], Known::BySomeone),
-            (&[NO, None, None], Known::TooFewAnswer),
-            (&[NO, NO, None], Known::ByNobody),
-            (&[NO, NO, None, None], Known::TooFewAnswer),
-            (&[NO, NO, NO, None], Known::ByNobody),
-            (&[NO, NO, NO, YES], Known::BySomeone),
+    fn absence_requires_intersecting_every_quorum() {
+        let table: &[(&[Option<bool>], GroupExistence)] = &[
+            (&[], GroupExistence::Absent),
+            (&[None], GroupExistence::Undecided),
+            (&[NO], GroupExistence::Absent),
+            (&[YES], GroupExistence::Exists),
+            (&[NO, None], GroupExistence::Undecided),
+            (&[NO, NO], GroupExistence::Absent),
+            (&[None, YES], GroupExistence::Exists),
+            (&[NO, None, None], GroupExistence::Undecided),
+            (&[NO, NO, None], GroupExistence::Absent),
+            (&[NO, NO, None, None], GroupExistence::Undecided),
+            (&[NO, NO, NO, None], GroupExistence::Absent),
+            (&[NO, NO, NO, YES], GroupExistence::Exists),
         ];
-        for (answers, expected) in table {
-            assert_eq!(Known::from_answers(answers), *expected, "{answers:?}");
+        for (responses, expected) in table {
+            assert_eq!(GroupExistence::from_responses(responses), *expected, "{responses:?}");
         }
     }
 }

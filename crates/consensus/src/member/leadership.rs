@@ -11,8 +11,8 @@ use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Leadership, Process};
 use trunkline_types::NodeId;
 
-use crate::machine::Machine;
-use crate::peers::Peers;
+use crate::machine::MachineAdapter;
+use crate::peers::PeerLinks;
 use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
 
 /// Maximum random delay before an election, so that voters that lose the same leader do not campaign
@@ -20,80 +20,84 @@ use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
 const STAGGER: Duration = Duration::from_millis(30);
 
 /// The task that derives a member's [`Leadership`] from openraft's metrics.
-pub(super) struct Follow {
-    pub(super) raft: Raft<Machine>,
+pub(super) struct LeadershipMonitor {
+    pub(super) raft: Raft<MachineAdapter>,
     pub(super) me: NodeId,
     pub(super) process: Process,
-    pub(super) peers: Arc<Peers>,
+    pub(super) peers: Arc<PeerLinks>,
     /// The leader lease. A leader that no quorum has acknowledged for this long stops acting as leader, and
     /// followers do not elect another one earlier.
     pub(super) lease: Duration,
     /// When the last message from a leader arrived. After a failure timeout without one, the leader is
     /// reported as unknown.
-    pub(super) heard: watch::Receiver<Instant>,
+    pub(super) leader_contact: watch::Receiver<Instant>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) stopped: CancellationToken,
 }
 
-impl Follow {
+impl LeadershipMonitor {
     /// Runs until the group stops. It wakes up on changes, and on the leader also four times per lease, to
     /// notice promptly that the lease has expired.
     pub(super) async fn run(self) {
         let (mut server, mut data) = (self.raft.server_metrics(), self.raft.data_metrics());
-        let mut heard = self.heard.clone();
-        let mut own_since = None;
+        let mut leader_contact = self.leader_contact.clone();
+        let mut leader_since = None;
         loop {
-            let heard_at = *heard.borrow_and_update();
-            let (now, leads, silent_at) = {
+            let leader_contact_at = *leader_contact.borrow_and_update();
+            let (current, is_leader, timeout_at) = {
                 let server = server.borrow_and_update();
-                let leads = server.state == ServerState::Leader;
+                let is_leader = server.state == ServerState::Leader;
                 let alone = server.membership_config.voter_ids().all(|voter| voter == self.me);
                 let acked_at =
                     data.borrow_and_update().last_quorum_acked.map(|at| Instant::now() - at.elapsed());
                 let is_confirmed = acked_at.is_some_and(|at| at.elapsed() < self.lease);
                 let term = server.vote.leader_id.term;
-                let is_own = server.current_leader == Some(self.me);
-                own_since = is_own.then(|| own_since.unwrap_or_else(Instant::now));
+                let is_self = server.current_leader == Some(self.me);
+                leader_since = is_self.then(|| leader_since.unwrap_or_else(Instant::now));
                 // If this voter has transferred leadership and is then cut off from its successor, openraft
                 // keeps reporting it as the leader. The quorum's last acknowledgement is therefore subject to
                 // the timeout too.
-                let word_at = match own_since {
+                let contact_at = match leader_since {
                     Some(_) if alone => Instant::now(),
                     Some(since) => acked_at.map_or(since, |at| at.max(since)),
-                    None => heard_at,
+                    None => leader_contact_at,
                 };
-                let silent_at = word_at + failure_timeout();
-                let leader = server.current_leader.filter(|_| Instant::now() < silent_at);
-                (Leadership { term, leader, is_here: leads && (alone || is_confirmed) }, leads, silent_at)
+                let timeout_at = contact_at + failure_timeout();
+                let leader = server.current_leader.filter(|_| Instant::now() < timeout_at);
+                (
+                    Leadership { term, leader, is_leader: is_leader && (alone || is_confirmed) },
+                    is_leader,
+                    timeout_at,
+                )
             };
-            self.leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
-            let look_again = Instant::now() + self.lease / 4;
-            let goes_on = tokio::select! {
+            self.leadership.send_if_modified(|published| std::mem::replace(published, current) != current);
+            let recheck_at = Instant::now() + self.lease / 4;
+            let is_running = tokio::select! {
                 biased;
                 () = self.stopped.cancelled() => false,
                 changed = server.changed() => changed.is_ok(),
-                changed = data.changed(), if leads && !now.is_here => changed.is_ok(),
-                () = tokio::time::sleep_until(look_again), if now.is_here => true,
-                () = tokio::time::sleep_until(silent_at), if now.leader == Some(self.me) && !now.is_here => true,
-                () = self.silent(), if !leads && now.leader.is_some() => true,
-                changed = heard.changed(), if !leads && now.leader.is_none() => changed.is_ok(),
-                () = self.lost(now.leader), if !leads => self.raft.trigger().elect(true).await.is_ok(),
+                changed = data.changed(), if is_leader && !current.is_leader => changed.is_ok(),
+                () = tokio::time::sleep_until(recheck_at), if current.is_leader => true,
+                () = tokio::time::sleep_until(timeout_at), if current.leader == Some(self.me) && !current.is_leader => true,
+                () = self.wait_leader_timeout(), if !is_leader && current.leader.is_some() => true,
+                changed = leader_contact.changed(), if !is_leader && current.leader.is_none() => changed.is_ok(),
+                () = self.wait_leader_disconnect(current.leader), if !is_leader => self.raft.trigger().elect(true).await.is_ok(),
             };
-            if !goes_on {
-                self.leadership.send_replace(Leadership { leader: None, is_here: false, ..now });
+            if !is_running {
+                self.leadership.send_replace(Leadership { leader: None, is_leader: false, ..current });
                 return;
             }
         }
     }
 
     /// Resolves when no leader has contacted this voter for a failure timeout.
-    async fn silent(&self) {
+    async fn wait_leader_timeout(&self) {
         loop {
-            let silent_at = *self.heard.borrow() + failure_timeout();
-            if silent_at <= Instant::now() {
+            let timeout_at = *self.leader_contact.borrow() + failure_timeout();
+            if timeout_at <= Instant::now() {
                 return;
             }
-            tokio::time::sleep_until(silent_at).await;
+            tokio::time::sleep_until(timeout_at).await;
         }
     }
 
@@ -101,7 +105,7 @@ impl Follow {
     ///
     /// A crashed process closes its connections, so there is no need to wait for an election timeout on top
     /// of the lease.
-    async fn lost(&self, leader: Option<NodeId>) {
+    async fn wait_leader_disconnect(&self, leader: Option<NodeId>) {
         let Some(leader) = leader.filter(|leader| *leader != self.me) else {
             return std::future::pending().await;
         };

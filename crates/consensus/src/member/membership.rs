@@ -9,25 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_types::{ClusterMap, GroupId, NodeId, Standing};
+use trunkline_types::{ClusterMap, GroupId, NodeId, NodeStatus};
 
 use super::Member;
-use super::balance::BEHIND_MAX;
+use super::balance::LAG_ENTRIES_MAX;
 use crate::raft::{ChangeMembers, WatchReceiver as _};
 
 /// Timeout of one membership change, after which the next step is computed again. The change may still
 /// commit.
-const CHANGE_MAX: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A group's membership according to the leader's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Members {
+struct GroupMembers {
     /// One voter set, or two during joint consensus.
     voters: Vec<BTreeSet<NodeId>>,
     learners: BTreeSet<NodeId>,
 }
 
-impl Members {
+impl GroupMembers {
     fn all(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.voters.iter().flatten().chain(&self.learners).copied()
     }
@@ -35,75 +35,79 @@ impl Members {
 
 /// The next step towards the membership that the cluster map requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Change {
+enum MembershipStep {
     /// The membership matches the map, or this leader's map is older than the one that an earlier leader
     /// acted on.
     Nothing,
     /// Add this node as a learner.
-    Learn(NodeId),
+    AddLearner(NodeId),
     /// Wait for a learner to catch up.
     Wait,
     /// Transfer leadership first, because this leader is being removed.
-    HandOver,
+    TransferLeadership,
     /// Make these nodes the voters.
-    Vote(BTreeSet<NodeId>),
+    SetVoters(BTreeSet<NodeId>),
     /// Remove these learners, which are no longer needed.
-    Forget(BTreeSet<NodeId>),
+    RemoveLearners(BTreeSet<NodeId>),
 }
 
 /// Returns the next step from `members` towards the `desired` voters, for the leader `me`.
 ///
 /// `is_known` returns whether the cluster map mentions a node, in any status.
-fn next(
+fn next_step(
     me: NodeId,
-    members: &Members,
-    wanted: &BTreeSet<NodeId>,
+    members: &GroupMembers,
+    desired: &BTreeSet<NodeId>,
     is_known: impl Fn(NodeId) -> bool,
     has_caught_up: impl Fn(NodeId) -> bool,
-) -> Change {
-    if wanted.is_empty() || members.voters.is_empty() || !members.all().all(is_known) {
-        return Change::Nothing;
+) -> MembershipStep {
+    if desired.is_empty() || members.voters.is_empty() || !members.all().all(is_known) {
+        return MembershipStep::Nothing;
     }
-    if members.voters == [wanted.clone()] {
-        let unwanted = &members.learners - wanted;
-        return if unwanted.is_empty() { Change::Nothing } else { Change::Forget(unwanted) };
+    if members.voters == [desired.clone()] {
+        let unwanted = &members.learners - desired;
+        return if unwanted.is_empty() {
+            MembershipStep::Nothing
+        } else {
+            MembershipStep::RemoveLearners(unwanted)
+        };
     }
-    let votes = |node: &NodeId| members.voters.iter().any(|voters| voters.contains(node));
-    let new = || wanted.iter().filter(|node| !votes(node)).copied();
+    let is_voter = |node: &NodeId| members.voters.iter().any(|voters| voters.contains(node));
+    let new = || desired.iter().filter(|node| !is_voter(node)).copied();
     if let Some(unknown) = new().find(|node| !members.learners.contains(node)) {
-        Change::Learn(unknown)
+        MembershipStep::AddLearner(unknown)
     } else if !new().all(has_caught_up) {
-        Change::Wait
-    } else if !wanted.contains(&me) {
-        Change::HandOver
+        MembershipStep::Wait
+    } else if !desired.contains(&me) {
+        MembershipStep::TransferLeadership
     } else {
-        Change::Vote(wanted.clone())
+        MembershipStep::SetVoters(desired.clone())
     }
 }
 
 /// Returns the voters that `group` should have according to `map`.
-pub(crate) fn wanted(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
-    trunkline_placement::voters(&map.electing(), group).into_iter().map(|node| node.id).collect()
+pub(crate) fn desired_voters(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
+    trunkline_placement::voters(&map.voting_map(), group).into_iter().map(|node| node.id).collect()
 }
 
 impl Member {
     /// Returns the committed voters, or an empty list while a membership change is in progress.
-    pub(crate) fn voters_agreed(&self) -> Vec<NodeId> {
+    pub(crate) fn committed_voters(&self) -> Vec<NodeId> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let agreed = &metrics.committed_membership_config;
-        let is_last = agreed.log_id() == metrics.membership_config.log_id();
-        match &agreed.membership().get_joint_config()[..] {
+        let committed = &metrics.committed_membership_config;
+        let is_last = committed.log_id() == metrics.membership_config.log_id();
+        match &committed.membership().get_joint_config()[..] {
             [voters] if is_last => voters.iter().copied().collect(),
             _ => Vec::new(),
         }
     }
 
-    fn members(&self) -> Members {
+    fn members(&self) -> GroupMembers {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        Members {
+        GroupMembers {
             voters: membership.get_joint_config().clone(),
             learners: membership.learner_ids().collect(),
         }
@@ -114,40 +118,41 @@ impl Member {
         let data = data.borrow_watched();
         let last = data.last_log.map_or(0, |last| last.index());
         let matched = data.replication.as_ref().and_then(|progress| *progress.get(&learner)?);
-        matched.is_some_and(|matched| matched.index() + BEHIND_MAX >= last)
+        matched.is_some_and(|matched| matched.index() + LAG_ENTRIES_MAX >= last)
     }
 
     /// Performs one step towards the voters that the cluster map requires. Does nothing unless this voter
     /// leads.
-    pub(crate) async fn follow_map(self: Arc<Self>) {
-        if !self.leadership.borrow().is_here {
+    pub(crate) async fn reconcile_membership(self: Arc<Self>) {
+        if !self.leadership.borrow().is_leader {
             return;
         }
-        let map = self.host.map();
-        let wanted = wanted(&map, self.id);
-        let is_known = |node| map.standing(node) != Standing::Unknown;
-        let change = next(self.me, &self.members(), &wanted, is_known, |node| self.has_caught_up(node));
+        let map = self.ctx.map();
+        let desired = desired_voters(&map, self.id);
+        let is_known = |node| map.node_status(node) != NodeStatus::Unknown;
+        let change =
+            next_step(self.node_id, &self.members(), &desired, is_known, |node| self.has_caught_up(node));
         let changing = async {
             match change {
-                Change::Nothing | Change::Wait => Ok(()),
-                Change::HandOver => {
-                    self.hand_over_to(&wanted);
+                MembershipStep::Nothing | MembershipStep::Wait => Ok(()),
+                MembershipStep::TransferLeadership => {
+                    self.hand_over_to(&desired);
                     Ok(())
                 }
-                Change::Learn(node) => {
+                MembershipStep::AddLearner(node) => {
                     tracing::debug!(group = %self.id, %node, "adding a learner");
                     self.raft.add_learner(node, (), false).await.map(drop)
                 }
-                Change::Vote(voters) => {
+                MembershipStep::SetVoters(voters) => {
                     tracing::debug!(group = %self.id, ?voters, "changing the voters");
                     self.raft.change_membership(voters, false).await.map(drop)
                 }
-                Change::Forget(learners) => {
+                MembershipStep::RemoveLearners(learners) => {
                     self.raft.change_membership(ChangeMembers::RemoveNodes(learners), false).await.map(drop)
                 }
             }
         };
-        match timeout(CHANGE_MAX, changing).await {
+        match timeout(CHANGE_TIMEOUT, changing).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::debug!(group = %self.id, %error, "membership change failed"),
             Err(_) => tracing::debug!(group = %self.id, "membership change timed out"),
@@ -173,38 +178,62 @@ mod tests {
         ids.iter().copied().map(NodeId).collect()
     }
 
-    fn members(voters: &[&[u64]], learners: &[u64]) -> Members {
-        Members { voters: voters.iter().map(|ids| set(ids)).collect(), learners: set(learners) }
+    fn members(voters: &[&[u64]], learners: &[u64]) -> GroupMembers {
+        GroupMembers { voters: voters.iter().map(|ids| set(ids)).collect(), learners: set(learners) }
     }
 
     /// Node 4 replaces node 1, and node 2 leads. Node 9 is not in the map.
     #[test]
-    fn a_new_voter_learns_catches_up_and_votes() {
+    fn new_voter_joins_as_learner() {
         const CAUGHT_UP: bool = true;
         let (before, after) = (&[1, 2, 3][..], &[2, 3, 4][..]);
-        let table: &[(&str, Members, &[u64], bool, Change)] = &[
-            ("no change", members(&[before], &[]), before, CAUGHT_UP, Change::Nothing),
-            ("new node", members(&[before], &[]), after, CAUGHT_UP, Change::Learn(NodeId(4))),
-            ("learner lags", members(&[before], &[4]), after, !CAUGHT_UP, Change::Wait),
-            ("learner has caught up", members(&[before], &[4]), after, CAUGHT_UP, Change::Vote(set(after))),
-            ("joint consensus", members(&[before, after], &[]), after, CAUGHT_UP, Change::Vote(set(after))),
-            ("done", members(&[after], &[]), after, CAUGHT_UP, Change::Nothing),
-            ("a learner is left over", members(&[after], &[5]), after, CAUGHT_UP, Change::Forget(set(&[5]))),
-            ("replacement has changed", members(&[before], &[5]), after, CAUGHT_UP, Change::Learn(NodeId(4))),
-            ("no members yet", members(&[], &[]), after, CAUGHT_UP, Change::Nothing),
-            ("no map yet", members(&[before], &[]), &[], CAUGHT_UP, Change::Nothing),
-            ("a newer map's voter", members(&[&[2, 3, 9]], &[]), before, CAUGHT_UP, Change::Nothing),
-            ("a newer map's learner", members(&[before], &[9]), after, CAUGHT_UP, Change::Nothing),
+        let table: &[(&str, GroupMembers, &[u64], bool, MembershipStep)] = &[
+            ("no change", members(&[before], &[]), before, CAUGHT_UP, MembershipStep::Nothing),
+            ("new node", members(&[before], &[]), after, CAUGHT_UP, MembershipStep::AddLearner(NodeId(4))),
+            ("learner lags", members(&[before], &[4]), after, !CAUGHT_UP, MembershipStep::Wait),
+            (
+                "learner has caught up",
+                members(&[before], &[4]),
+                after,
+                CAUGHT_UP,
+                MembershipStep::SetVoters(set(after)),
+            ),
+            (
+                "joint consensus",
+                members(&[before, after], &[]),
+                after,
+                CAUGHT_UP,
+                MembershipStep::SetVoters(set(after)),
+            ),
+            ("done", members(&[after], &[]), after, CAUGHT_UP, MembershipStep::Nothing),
+            (
+                "a learner is left over",
+                members(&[after], &[5]),
+                after,
+                CAUGHT_UP,
+                MembershipStep::RemoveLearners(set(&[5])),
+            ),
+            (
+                "replacement has changed",
+                members(&[before], &[5]),
+                after,
+                CAUGHT_UP,
+                MembershipStep::AddLearner(NodeId(4)),
+            ),
+            ("no members yet", members(&[], &[]), after, CAUGHT_UP, MembershipStep::Nothing),
+            ("no map yet", members(&[before], &[]), &[], CAUGHT_UP, MembershipStep::Nothing),
+            ("a newer map's voter", members(&[&[2, 3, 9]], &[]), before, CAUGHT_UP, MembershipStep::Nothing),
+            ("a newer map's learner", members(&[before], &[9]), after, CAUGHT_UP, MembershipStep::Nothing),
         ];
-        for (name, members, wanted, caught_up, expected) in table {
-            let found = next(NodeId(2), members, &set(wanted), |node| node != NodeId(9), |_| *caught_up);
-            assert_eq!(found, *expected, "{name}");
+        for (name, members, desired, caught_up, expected) in table {
+            let step = next_step(NodeId(2), members, &set(desired), |node| node != NodeId(9), |_| *caught_up);
+            assert_eq!(step, *expected, "{name}");
         }
     }
 
     #[test]
-    fn a_leader_that_is_replaced_lets_another_lead_first() {
-        let found = next(NodeId(1), &members(&[&[1, 2, 3]], &[4]), &set(&[2, 3, 4]), |_| true, |_| true);
-        assert_eq!(found, Change::HandOver);
+    fn replaced_leader_transfers_leadership_first() {
+        let step = next_step(NodeId(1), &members(&[&[1, 2, 3]], &[4]), &set(&[2, 3, 4]), |_| true, |_| true);
+        assert_eq!(step, MembershipStep::TransferLeadership);
     }
 }

@@ -12,17 +12,17 @@ use trunkline_wire::internal::raft_proposed::Outcome;
 use trunkline_wire::internal::{RaftCommitted, RaftLeaderHint, RaftProposal, RaftProposed};
 
 use super::Member;
-use super::route::{Route, Way, route};
+use super::route::{Route, RouteProgress, route};
 use crate::entry;
-use crate::link::NoAnswer;
+use crate::link::LinkError;
 use crate::raft::{ClientWriteError, RaftError};
 
 /// Maximum number of times that a request is forwarded: once to a voter in a third datacenter, and from there
 /// to the leader.
-pub(super) const HOPS: u32 = 2;
+pub(super) const HOPS_MAX: u32 = 2;
 
 /// The outcome of one attempt to propose an entry.
-enum Attempt {
+enum AttemptOutcome {
     Committed(Committed),
     /// The entry was not appended, so a retry is safe and may succeed.
     NotProposed,
@@ -44,20 +44,20 @@ impl Member {
         let Ok(_permit) = self.admission.try_acquire_many(permits) else {
             return Err(ProposeError::Overloaded(self.id));
         };
-        self.counters.proposed();
+        self.counters.record_proposal();
         let mut leadership = self.leadership.clone();
         for attempts in 0.. {
             if self.stopped.is_cancelled() {
                 return Err(ProposeError::ShuttingDown);
             }
             leadership.mark_unchanged();
-            match self.attempt(&entry, Way { hops: HOPS, attempts }, deadline).await {
-                Attempt::Committed(committed) => return Ok(committed),
-                Attempt::Unknown => return Err(ProposeError::Unknown(self.id)),
-                Attempt::Overloaded => return Err(ProposeError::Overloaded(self.id)),
-                Attempt::Invalid(why) => return Err(ProposeError::Invalid(self.id, why)),
-                Attempt::NotProposed if self.pause(&mut leadership, deadline).await => {}
-                Attempt::NotProposed => break,
+            match self.attempt(&entry, RouteProgress { hops: HOPS_MAX, attempts }, deadline).await {
+                AttemptOutcome::Committed(committed) => return Ok(committed),
+                AttemptOutcome::Unknown => return Err(ProposeError::Unknown(self.id)),
+                AttemptOutcome::Overloaded => return Err(ProposeError::Overloaded(self.id)),
+                AttemptOutcome::Invalid(reason) => return Err(ProposeError::Invalid(self.id, reason)),
+                AttemptOutcome::NotProposed if self.wait_before_retry(&mut leadership, deadline).await => {}
+                AttemptOutcome::NotProposed => break,
             }
         }
         Err(ProposeError::NoQuorum(self.id))
@@ -67,14 +67,17 @@ impl Member {
     /// decides about retries.
     pub(crate) async fn propose_for_peer(&self, entry: Bytes, hops: u32, deadline: Instant) -> RaftProposed {
         let hint = || RaftLeaderHint { leader: self.leader().map_or(0, |leader| leader.0) };
-        let outcome = match self.attempt(&entry, Way { hops: hops.min(HOPS), attempts: 0 }, deadline).await {
-            Attempt::Committed(Committed { index, answer }) => {
+        let outcome = match self
+            .attempt(&entry, RouteProgress { hops: hops.min(HOPS_MAX), attempts: 0 }, deadline)
+            .await
+        {
+            AttemptOutcome::Committed(Committed { index, result: answer }) => {
                 Outcome::Committed(RaftCommitted { index, answer })
             }
-            Attempt::NotProposed => Outcome::NotLeader(hint()),
-            Attempt::Overloaded => Outcome::Overloaded(true),
-            Attempt::Invalid(why) => Outcome::Invalid(why),
-            Attempt::Unknown => Outcome::Unknown(true),
+            AttemptOutcome::NotProposed => Outcome::NotLeader(hint()),
+            AttemptOutcome::Overloaded => Outcome::Overloaded(true),
+            AttemptOutcome::Invalid(reason) => Outcome::Invalid(reason),
+            AttemptOutcome::Unknown => Outcome::Unknown(true),
         };
         RaftProposed { outcome: Some(outcome) }
     }
@@ -83,50 +86,56 @@ impl Member {
         self.leadership.borrow().leader
     }
 
-    pub(super) fn route(&self, way: Way) -> Route {
-        route(self.me, self.leader(), way, || self.other_voters(), |peer| self.peers.is_up(peer))
+    pub(super) fn route(&self, progress: RouteProgress) -> Route {
+        route(self.node_id, self.leader(), progress, || self.other_voters(), |peer| self.peers.is_up(peer))
     }
 
-    async fn attempt(&self, entry: &Bytes, way: Way, deadline: Instant) -> Attempt {
-        match self.route(way) {
-            Route::Here => self.propose_here(entry, deadline).await,
-            Route::To(voter) => self.propose_at(voter, entry, way.hops - 1, deadline).await,
-            Route::Nowhere => Attempt::NotProposed,
+    async fn attempt(&self, entry: &Bytes, progress: RouteProgress, deadline: Instant) -> AttemptOutcome {
+        match self.route(progress) {
+            Route::Local => self.propose_local(entry, deadline).await,
+            Route::Forward(voter) => self.propose_remote(voter, entry, progress.hops - 1, deadline).await,
+            Route::Unreachable => AttemptOutcome::NotProposed,
         }
     }
 
-    async fn propose_here(&self, entry: &[u8], deadline: Instant) -> Attempt {
+    async fn propose_local(&self, entry: &[u8], deadline: Instant) -> AttemptOutcome {
         if entry.len() > super::ENTRY_BYTES_MAX {
-            return Attempt::Invalid(format!("the entry exceeds {} bytes", super::ENTRY_BYTES_MAX));
+            return AttemptOutcome::Invalid(format!("the entry exceeds {} bytes", super::ENTRY_BYTES_MAX));
         }
-        if let Err(why) = (self.validate)(entry) {
-            return Attempt::Invalid(why);
+        if let Err(reason) = (self.validate)(entry) {
+            return AttemptOutcome::Invalid(reason);
         }
         let written = self.raft.client_write(entry::command(entry));
         match tokio::time::timeout_at(deadline, written).await {
             Ok(Ok(response)) => {
-                Attempt::Committed(Committed { index: response.log_id.index(), answer: response.data })
+                AttemptOutcome::Committed(Committed { index: response.log_id.index(), result: response.data })
             }
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => Attempt::NotProposed,
-            Ok(Err(RaftError::APIError(_) | RaftError::Fatal(_))) | Err(_) => Attempt::Unknown,
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => AttemptOutcome::NotProposed,
+            Ok(Err(RaftError::APIError(_) | RaftError::Fatal(_))) | Err(_) => AttemptOutcome::Unknown,
         }
     }
 
-    async fn propose_at(&self, peer: NodeId, entry: &Bytes, hops: u32, deadline: Instant) -> Attempt {
+    async fn propose_remote(
+        &self,
+        peer: NodeId,
+        entry: &Bytes,
+        hops: u32,
+        deadline: Instant,
+    ) -> AttemptOutcome {
         let proposal = RaftProposal { entry: entry.clone(), hops, wait_ms: wait_ms(deadline) };
-        let answer = self.peers.link(peer).submit(self.id, Body::Propose(proposal));
-        match tokio::time::timeout_at(deadline, answer).await {
+        let response = self.peers.link(peer).submit(self.id, Body::Propose(proposal));
+        match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(Ok(Body::Proposed(RaftProposed { outcome: Some(outcome) })))) => match outcome {
                 Outcome::Committed(RaftCommitted { index, answer }) => {
-                    Attempt::Committed(Committed { index, answer })
+                    AttemptOutcome::Committed(Committed { index, result: answer })
                 }
-                Outcome::NotLeader(_) => Attempt::NotProposed,
-                Outcome::Overloaded(_) => Attempt::Overloaded,
-                Outcome::Invalid(why) => Attempt::Invalid(why),
-                Outcome::Unknown(_) => Attempt::Unknown,
+                Outcome::NotLeader(_) => AttemptOutcome::NotProposed,
+                Outcome::Overloaded(_) => AttemptOutcome::Overloaded,
+                Outcome::Invalid(reason) => AttemptOutcome::Invalid(reason),
+                Outcome::Unknown(_) => AttemptOutcome::Unknown,
             },
-            Ok(Ok(Ok(Body::Refused(_)) | Err(NoAnswer::NotSent))) => Attempt::NotProposed,
-            Ok(Ok(Ok(_) | Err(NoAnswer::Lost)) | Err(_)) | Err(_) => Attempt::Unknown,
+            Ok(Ok(Ok(Body::Refused(_)) | Err(LinkError::NotSent))) => AttemptOutcome::NotProposed,
+            Ok(Ok(Ok(_) | Err(LinkError::Lost)) | Err(_)) | Err(_) => AttemptOutcome::Unknown,
         }
     }
 }

@@ -6,16 +6,16 @@ use trunkline_types::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     /// This voter is the leader.
-    Here,
+    Local,
     /// Forward to this node: the leader, or a voter that may be able to reach it.
-    To(NodeId),
+    Forward(NodeId),
     /// No suitable voter is reachable now.
-    Nowhere,
+    Unreachable,
 }
 
 /// The remaining hops and the previous attempts of a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Way {
+pub(super) struct RouteProgress {
     /// Number of times that the request may still be forwarded. The last hop must go to the leader.
     pub(super) hops: u32,
     /// Number of earlier attempts by this voter.
@@ -29,19 +29,22 @@ pub(super) struct Way {
 pub(super) fn route(
     me: NodeId,
     leader: Option<NodeId>,
-    Way { hops, attempts }: Way,
+    RouteProgress { hops, attempts }: RouteProgress,
     others: impl FnOnce() -> Vec<NodeId>,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Route {
     match leader {
-        Some(leader) if leader == me => Route::Here,
-        _ if hops == 0 => Route::Nowhere,
-        Some(leader) if (attempts == 0 || hops == 1) && is_up(leader) => Route::To(leader),
-        _ if hops == 1 => Route::Nowhere,
+        Some(leader) if leader == me => Route::Local,
+        _ if hops == 0 => Route::Unreachable,
+        Some(leader) if (attempts == 0 || hops == 1) && is_up(leader) => Route::Forward(leader),
+        _ if hops == 1 => Route::Unreachable,
         _ => {
             let others = others().into_iter().filter(|&voter| Some(voter) != leader);
-            let ways: Vec<NodeId> = leader.into_iter().chain(others).filter(|&voter| is_up(voter)).collect();
-            ways.get(attempts % ways.len().max(1)).map_or(Route::Nowhere, |&voter| Route::To(voter))
+            let candidates: Vec<NodeId> =
+                leader.into_iter().chain(others).filter(|&voter| is_up(voter)).collect();
+            candidates
+                .get(attempts % candidates.len().max(1))
+                .map_or(Route::Unreachable, |&voter| Route::Forward(voter))
         }
     }
 }
@@ -54,34 +57,34 @@ mod tests {
     const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
 
     #[test]
-    fn a_request_goes_to_the_leader_and_then_to_each_voter_that_answers() {
-        let to = |node| Route::To(NodeId(node));
+    fn tries_leader_then_reachable_voters() {
+        let to = |node| Route::Forward(NodeId(node));
         type Row = (Option<u64>, u32, usize, &'static [u64], Route);
         let table: &[Row] = &[
-            (Some(1), 0, 0, &[], Route::Here),
-            (Some(1), 2, 1, &[2, 3], Route::Here),
+            (Some(1), 0, 0, &[], Route::Local),
+            (Some(1), 2, 1, &[2, 3], Route::Local),
             (Some(3), 2, 0, &[2, 3], to(3)),
             (Some(3), 2, 1, &[2, 3], to(2)),
             (Some(3), 2, 2, &[2, 3], to(3)),
             (Some(3), 1, 0, &[3], to(3)),
-            (Some(3), 0, 0, &[2, 3], Route::Nowhere),
+            (Some(3), 0, 0, &[2, 3], Route::Unreachable),
             (Some(3), 2, 0, &[2], to(2)),
-            (Some(3), 1, 0, &[2], Route::Nowhere),
-            (Some(2), 2, 0, &[], Route::Nowhere),
+            (Some(3), 1, 0, &[2], Route::Unreachable),
+            (Some(2), 2, 0, &[], Route::Unreachable),
             (None, 2, 0, &[2, 3], to(2)),
             (None, 2, 1, &[2, 3], to(3)),
-            (None, 1, 0, &[2, 3], Route::Nowhere),
+            (None, 1, 0, &[2, 3], Route::Unreachable),
         ];
         for (leader, hops, attempts, up, expected) in table {
             let is_up = |peer: NodeId| up.contains(&peer.0);
-            let found = route(
+            let next_hop = route(
                 ME,
                 leader.map(NodeId),
-                Way { hops: *hops, attempts: *attempts },
+                RouteProgress { hops: *hops, attempts: *attempts },
                 || OTHERS.to_vec(),
                 is_up,
             );
-            assert_eq!(found, *expected, "leader {leader:?}, {hops} hops, {attempts} attempts, up {up:?}");
+            assert_eq!(next_hop, *expected, "leader {leader:?}, {hops} hops, {attempts} attempts, up {up:?}");
         }
     }
 }

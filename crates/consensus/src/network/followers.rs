@@ -19,47 +19,52 @@ use trunkline_types::NodeId;
 use trunkline_wire::internal::RaftLogId;
 
 use crate::convert;
-use crate::log::Log;
+use crate::log::RaftLog;
 use crate::raft::{AppendRequest, LeaderId, LogId};
 
 /// The last durable entry that each follower first reported to this node as leader or candidate.
 #[derive(Debug, Default)]
-pub(crate) struct Followers(Mutex<BTreeMap<NodeId, Said>>);
+pub(crate) struct FollowerPositions(Mutex<BTreeMap<NodeId, ReportedPosition>>);
 
 /// A follower's first report to one leader.
 #[derive(Clone, Copy, Debug)]
-struct Said {
+struct ReportedPosition {
     leader: LeaderId,
-    on_disk: LogId,
+    last_durable: LogId,
     /// The highest probed index that was resolved locally. Each index is resolved at most once.
-    answered: u64,
+    resolved_index: u64,
 }
 
-impl Followers {
+impl FollowerPositions {
     /// Records the last durable entry that `follower` reported after accepting the vote of `leader`. Only the
     /// first report per leader is kept.
-    pub(super) fn said(&self, follower: NodeId, leader: LeaderId, on_disk: Option<&RaftLogId>) {
-        let Some(Ok(on_disk)) = on_disk.map(|on_disk| convert::naming(on_disk, &leader)) else { return };
-        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if said.get(&follower).is_none_or(|said| said.leader != leader) {
-            said.insert(follower, Said { leader, on_disk, answered: 0 });
+    pub(super) fn record(&self, follower: NodeId, leader: LeaderId, last_durable: Option<&RaftLogId>) {
+        let Some(Ok(last_durable)) =
+            last_durable.map(|last_durable| convert::restore_leader(last_durable, &leader))
+        else {
+            return;
+        };
+        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if positions.get(&follower).is_none_or(|position| position.leader != leader) {
+            positions.insert(follower, ReportedPosition { leader, last_durable, resolved_index: 0 });
         }
     }
 
     /// Returns `true` if `request` is a probe that need not be sent, because the follower is known to match
     /// `log` beyond the request's `prev_log_id`. Marks that index as resolved.
-    pub(super) fn is_known(&self, follower: NodeId, request: &AppendRequest, log: &Log) -> bool {
+    pub(super) fn resolve_probe(&self, follower: NodeId, request: &AppendRequest, log: &RaftLog) -> bool {
         let Some(previous) = &request.prev_log_id else { return false };
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(said) = all.get_mut(&follower) else { return false };
-        let is_before = previous.index() > said.answered && previous.index() < said.on_disk.index();
-        let is_known = !request.entries.is_empty()
-            && said.leader == request.vote.leader_id
+        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(position) = positions.get_mut(&follower) else { return false };
+        let is_before =
+            previous.index() > position.resolved_index && previous.index() < position.last_durable.index();
+        let is_resolved = !request.entries.is_empty()
+            && position.leader == request.vote.leader_id
             && is_before
-            && log.contains(&said.on_disk);
-        if is_known {
-            said.answered = previous.index();
+            && log.contains(&position.last_durable);
+        if is_resolved {
+            position.resolved_index = previous.index();
         }
-        is_known
+        is_resolved
     }
 }

@@ -9,7 +9,7 @@ use prost::Message as _;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 
-use super::{Client, Error, malformed};
+use super::{Error, PeerClient, malformed};
 use crate::convert;
 use crate::raft::{AppendRequest, AppendResponse, LogId, RPCTypes, StreamAppendError, StreamAppendResult};
 
@@ -23,7 +23,7 @@ type Item = Result<StreamAppendResult, Error>;
 
 /// Sends the requests of `input` in order, and yields the responses in the same order. The stream ends after
 /// the first response that is not a complete success.
-pub(super) fn stream<'s, S>(client: &'s Client, input: S) -> BoxStream<'s, Item>
+pub(super) fn stream<'s, S>(client: &'s PeerClient, input: S) -> BoxStream<'s, Item>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
@@ -57,9 +57,9 @@ where
         }
         self.fill(context);
         match self.in_flight.poll_next_unpin(context) {
-            Poll::Ready(Some((item, bytes, goes_on))) => {
+            Poll::Ready(Some((item, bytes, can_continue))) => {
                 self.bytes -= bytes;
-                self.ended = !goes_on;
+                self.ended = !can_continue;
                 Poll::Ready(Some(item))
             }
             Poll::Ready(None) if self.input.is_none() => Poll::Ready(None),
@@ -73,9 +73,9 @@ where
             let Some(input) = &mut self.input else { return };
             match input.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    let (bytes, answer) = (self.send)(request);
+                    let (bytes, reply) = (self.send)(request);
                     self.bytes += bytes;
-                    self.in_flight.push_back(answer);
+                    self.in_flight.push_back(reply);
                 }
                 Poll::Ready(None) => self.input = None,
                 Poll::Pending => return,
@@ -88,28 +88,29 @@ where
 ///
 /// Returns its encoded size and a future of the result, the same size, and whether the pipeline may continue.
 fn send(
-    client: &Client,
+    client: &PeerClient,
     request: AppendRequest,
 ) -> (usize, impl Future<Output = (Item, usize, bool)> + Send + use<>) {
     let (followers, peer, leader) =
         (client.network.followers.clone(), client.link.peer(), request.vote.leader_id);
     let previous = request.prev_log_id;
     let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-    let is_known = followers.is_known(peer, &request, &client.network.log);
+    let is_resolved = followers.resolve_probe(peer, &request, &client.network.log);
     let message = convert::from_append(&request);
     let bytes = message.encoded_len();
-    let answer = (!is_known).then(|| client.submit(Body::Append(message)));
-    let answer =
-        answer.map(|answer| client.answer(answer, RPCTypes::AppendEntries, client.network.timing.append));
-    let answer = async move {
-        let item = match answer {
+    let reply = (!is_resolved).then(|| client.submit(Body::Append(message)));
+    let reply = reply.map(|reply| {
+        client.await_response(reply, RPCTypes::AppendEntries, client.network.timing.append_timeout)
+    });
+    let reply = async move {
+        let item = match reply {
             None => Ok(Ok(previous)),
-            Some(answer) => match answer.await {
+            Some(reply) => match reply.await {
                 Ok(Body::Appended(response)) => {
                     let outcome = convert::to_append_response(&response, &leader);
                     let outcome = outcome.and_then(|response| outcome_of(response, previous, last));
                     if !matches!(outcome, Ok(Err(StreamAppendError::HigherVote(_)))) {
-                        followers.said(peer, leader, response.on_disk.as_ref());
+                        followers.record(peer, leader, response.on_disk.as_ref());
                     }
                     outcome.map_err(malformed)
                 }
@@ -117,10 +118,10 @@ fn send(
                 Err(error) => Err(error),
             },
         };
-        let goes_on = matches!(&item, Ok(Ok(upto)) if *upto == last);
-        (item, bytes, goes_on)
+        let can_continue = matches!(&item, Ok(Ok(upto)) if *upto == last);
+        (item, bytes, can_continue)
     };
-    (bytes, answer)
+    (bytes, reply)
 }
 
 fn outcome_of(

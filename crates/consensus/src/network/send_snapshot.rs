@@ -1,12 +1,12 @@
 //! Streams a snapshot to a peer, keeping one chunk in memory at a time.
 
-use trunkline_ports::{CallOptions, Class, Peer};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::NodeId;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{self as wire, raft_service};
 use trunkline_wire::{Code, Status};
 
-use super::{Network, unreachable};
+use super::{NetworkFactory, unreachable};
 use crate::convert;
 use crate::raft::{NetworkError, RPCError, Snapshot, SnapshotResponse, StreamingError, Types, Vote};
 use crate::snapshot::StoredSnapshot;
@@ -15,7 +15,7 @@ type Error = StreamingError<Types>;
 
 /// Sends `snapshot` to `peer`. Resolves when the peer has installed or rejected it.
 pub(super) async fn send(
-    network: &Network,
+    network: &NetworkFactory,
     peer: NodeId,
     vote: Vote,
     snapshot: Snapshot<StoredSnapshot>,
@@ -24,10 +24,10 @@ pub(super) async fn send(
     if !network.peers.is_up(peer) {
         return Err(unreachable("the peer cannot be reached").into());
     }
-    let map = network.host.map();
+    let map = network.ctx.map();
     let node = map.member(peer).ok_or_else(|| unreachable("the peer is not in the cluster map"))?;
-    let to = Peer::new(node.address.as_str(), Class::Calls);
-    let opened = network.host.network.open(&to, raft_service::INSTALL_SNAPSHOT, CallOptions::default());
+    let to = Peer::new(node.address.as_str(), TrafficClass::Calls);
+    let opened = network.ctx.network.open(&to, raft_service::INSTALL_SNAPSHOT, CallOptions::default());
     let (sender, mut receiver) = opened.await.map_err(failed)?;
     let stored = &snapshot.snapshot;
     let closed = || Error::from(unreachable("the connection was lost"));
@@ -41,14 +41,14 @@ pub(super) async fn send(
         }
     }
     drop(sender);
-    let answer = receiver.next().await.map_err(failed)?.ok_or_else(closed)?;
-    let vote = convert::to_vote(answer.vote.as_ref()).map_err(malformed)?;
+    let response = receiver.next().await.map_err(failed)?.ok_or_else(closed)?;
+    let vote = convert::to_vote(response.vote.as_ref()).map_err(malformed)?;
     Ok(SnapshotResponse::new(vote))
 }
 
 /// Builds the first message of the stream, which describes the snapshot.
-fn head(network: &Network, vote: Vote, snapshot: &Snapshot<StoredSnapshot>) -> wire::SnapshotChunk {
-    let described = wire::RaftSnapshot {
+fn head(network: &NetworkFactory, vote: Vote, snapshot: &Snapshot<StoredSnapshot>) -> wire::SnapshotChunk {
+    let description = wire::RaftSnapshot {
         size: snapshot.snapshot.size,
         checksum: snapshot.snapshot.checksum,
         chunks: snapshot.snapshot.chunks,
@@ -57,10 +57,10 @@ fn head(network: &Network, vote: Vote, snapshot: &Snapshot<StoredSnapshot>) -> w
     let head = wire::SnapshotHead {
         group: network.group.to_u32(),
         vote: Some(convert::from_vote(&vote)),
-        snapshot: Some(described),
+        snapshot: Some(description),
     };
     wire::SnapshotChunk {
-        hello: Some(network.host.envelope()),
+        hello: Some(network.ctx.envelope()),
         head: Some(head),
         ..wire::SnapshotChunk::default()
     }

@@ -22,13 +22,13 @@ pub(crate) struct Runtime(TokioRuntime);
 
 /// The reason why a task ended without a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TaskEnded {
+pub(crate) enum TaskError {
     Panicked,
     /// The task was dropped because its process ended.
     Dropped,
 }
 
-impl fmt::Display for TaskEnded {
+impl fmt::Display for TaskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Panicked => "the task panicked",
@@ -39,18 +39,18 @@ impl fmt::Display for TaskEnded {
 
 /// The join handle of a task that openraft has spawned.
 #[derive(Debug)]
-pub(crate) struct RaftTask<T>(oneshot::Receiver<Result<T, TaskEnded>>);
+pub(crate) struct RaftTask<T>(oneshot::Receiver<Result<T, TaskError>>);
 
 impl<T> Future for RaftTask<T> {
-    type Output = Result<T, TaskEnded>;
+    type Output = Result<T, TaskError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|ended| ended.unwrap_or(Err(TaskEnded::Dropped)))
+        Pin::new(&mut self.0).poll(context).map(|ended| ended.unwrap_or(Err(TaskError::Dropped)))
     }
 }
 
 impl AsyncRuntime for Runtime {
-    type JoinError = TaskEnded;
+    type JoinError = TaskError;
     type JoinHandle<T: OptionalSend + 'static> = RaftTask<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
@@ -72,7 +72,7 @@ impl AsyncRuntime for Runtime {
             match AssertUnwindSafe(future).catch_unwind().await {
                 Ok(output) => drop(sender.send(Ok(output))),
                 Err(panic) => {
-                    drop(sender.send(Err(TaskEnded::Panicked)));
+                    drop(sender.send(Err(TaskError::Panicked)));
                     std::panic::resume_unwind(panic);
                 }
             }
@@ -109,7 +109,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {
-        *error == TaskEnded::Panicked
+        *error == TaskError::Panicked
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_consensus::{Node, Options};
+use trunkline_consensus::{Options, RaftNode};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Consensus as _, Group, StateMachine, Storage};
 use trunkline_testkit::network::Side;
@@ -18,9 +18,9 @@ pub(crate) const GROUP: GroupId = GroupId::ordering(0);
 
 /// A state machine that exposes the applied entries by index. It is kept only in memory.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ledger(Arc<Mutex<BTreeMap<u64, Vec<u8>>>>);
+pub(crate) struct AppliedEntries(Arc<Mutex<BTreeMap<u64, Vec<u8>>>>);
 
-impl Ledger {
+impl AppliedEntries {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<u8>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -30,7 +30,7 @@ impl Ledger {
     }
 }
 
-impl StateMachine for Ledger {
+impl StateMachine for AppliedEntries {
     fn validator(&self) -> EntryValidator {
         |entry| if entry == b"malformed" { Err("malformed".to_owned()) } else { Ok(()) }
     }
@@ -74,9 +74,9 @@ pub(crate) struct Voter {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) node: SimulatedNode,
-    pub(crate) consensus: Arc<Node>,
+    pub(crate) consensus: Arc<RaftNode>,
     pub(crate) group: Arc<dyn Group>,
-    pub(crate) ledger: Ledger,
+    pub(crate) applied: AppliedEntries,
     stop: watch::Sender<bool>,
 }
 
@@ -104,7 +104,7 @@ impl Cluster {
         let map = map.build();
         let random = Random::new(1);
         let network = SimulatedNetwork::new(&random);
-        network.follow(&map);
+        network.apply_map(&map);
         let disk = || MemoryStorage::new().with_sync_latency(Duration::from_millis(1));
         let disks = map.nodes_of(Role::MessageId).map(|node| (node.id, disk())).collect();
         Self { network, map, random, disks, copies: Vec::new(), starts: 0, options }
@@ -117,24 +117,24 @@ impl Cluster {
     /// Starts a voter on `storage`, or on its own disk if that is `None`.
     pub(crate) async fn start_on(&mut self, id: NodeId, storage: Option<Arc<dyn Storage>>) -> Voter {
         self.starts += 1;
-        let described = self.map.member(id).expect("a node of the map");
-        let node = SimulatedNode::start(&self.network, &self.map, described, self.starts);
+        let member = self.map.member(id).expect("a node of the map");
+        let node = SimulatedNode::start(&self.network, &self.map, member, self.starts);
         let storage = storage.unwrap_or_else(|| {
             let disk = self.disks[&id].reopen();
-            disk.belongs_to(&node.process, self.random.clone());
+            disk.crash_with(&node.process, self.random.clone());
             Arc::new(disk)
         });
-        let (stop, mut told) = watch::channel(false);
-        let stopped = async move { drop(told.wait_for(|stop| *stop).await) };
-        let opened = trunkline_consensus::open(node.host.clone(), storage, self.options.clone(), stopped);
+        let (stop, mut stop_receiver) = watch::channel(false);
+        let stopped = async move { drop(stop_receiver.wait_for(|stop| *stop).await) };
+        let opened = trunkline_consensus::open(node.ctx.clone(), storage, self.options.clone(), stopped);
         let (consensus, router) = opened.await.expect("the log opens");
         if self.copies.contains(&id) {
-            node.host.process.spawn("quarantine", consensus.quarantine());
+            node.ctx.process.spawn("quarantine", consensus.quarantine());
         }
         node.listen(router);
-        let ledger = Ledger::default();
-        let group = consensus.start(GROUP, Box::new(ledger.clone())).await.expect("the group starts");
-        Voter { id, name: described.name.clone(), node, consensus, group, ledger, stop }
+        let applied = AppliedEntries::default();
+        let group = consensus.start(GROUP, Box::new(applied.clone())).await.expect("the group starts");
+        Voter { id, name: member.name.clone(), node, consensus, group, applied, stop }
     }
 
     pub(crate) async fn start(&mut self, id: NodeId) -> Voter {
@@ -152,11 +152,11 @@ impl Cluster {
         voters
     }
 
-    pub(crate) fn cut_off(&self, voter: &Voter) {
+    pub(crate) fn isolate(&self, voter: &Voter) {
         self.network.cut(&Side::node(&voter.name), &Side::Others);
     }
 
-    pub(crate) fn cut_between(&self, a: &Voter, b: &Voter) {
+    pub(crate) fn partition(&self, a: &Voter, b: &Voter) {
         self.network.cut(&Side::node(&a.name), &Side::node(&b.name));
     }
 }
@@ -171,7 +171,7 @@ pub(crate) async fn leader(voters: &[Voter]) -> usize {
     let deadline = within(60_000);
     loop {
         let leaders: Vec<usize> =
-            (0..voters.len()).filter(|&index| voters[index].group.leadership().borrow().is_here).collect();
+            (0..voters.len()).filter(|&index| voters[index].group.leadership().borrow().is_leader).collect();
         if let [leader] = leaders[..] {
             return leader;
         }
@@ -181,13 +181,13 @@ pub(crate) async fn leader(voters: &[Voter]) -> usize {
 }
 
 /// Waits until all `voters` have applied the same entries, at least up to `index`, and returns those entries.
-pub(crate) async fn agree(voters: &[&Voter], index: u64) -> BTreeMap<u64, Vec<u8>> {
+pub(crate) async fn converge(voters: &[&Voter], index: u64) -> BTreeMap<u64, Vec<u8>> {
     let deadline = within(60_000);
     loop {
-        let ledgers: Vec<_> = voters.iter().map(|voter| voter.ledger.all()).collect();
+        let states: Vec<_> = voters.iter().map(|voter| voter.applied.all()).collect();
         let reached = voters.iter().all(|voter| *voter.group.applied().borrow() >= index);
-        if reached && ledgers.iter().all(|ledger| *ledger == ledgers[0]) {
-            return ledgers[0].clone();
+        if reached && states.iter().all(|applied| *applied == states[0]) {
+            return states[0].clone();
         }
         assert!(Instant::now() < deadline, "the voters did not converge");
         tokio::time::sleep(Duration::from_millis(1)).await;

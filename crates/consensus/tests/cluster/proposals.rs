@@ -1,7 +1,7 @@
 //! Proposals that must not enter the log.
 
 use bytes::Bytes;
-use trunkline_ports::{CallOptions, Class, Peer, ProposeError};
+use trunkline_ports::{CallOptions, Peer, ProposeError, TrafficClass};
 use trunkline_types::Role;
 use trunkline_wire::Code;
 use trunkline_wire::internal::raft_frame::Body;
@@ -12,8 +12,8 @@ use trunkline_wire::internal::{
     RaftRun, RaftVote,
 };
 
-use crate::nodes::{Cluster, GROUP, Voter, agree, within};
-use crate::{entry, propose, steady, three};
+use crate::nodes::{Cluster, GROUP, Voter, converge, within};
+use crate::{entry, no_balancing, propose, three_datacenters};
 
 /// Sends a proposal to `voter` on a new stream that starts with `hello`, and returns the response.
 async fn send(voter: &Voter, hello: Envelope, entry: Bytes) -> Result<Body, Code> {
@@ -21,10 +21,10 @@ async fn send(voter: &Voter, hello: Envelope, entry: Bytes) -> Result<Body, Code
 }
 
 async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Code> {
-    let host = &voter.node.host;
-    let to = Peer::new(host.identity.address.as_str(), Class::Consensus);
+    let ctx = &voter.node.ctx;
+    let to = Peer::new(ctx.identity.address.as_str(), TrafficClass::Consensus);
     let (sender, mut receiver) =
-        host.network.open(&to, EXCHANGE, CallOptions::default()).await.expect("the stream is open");
+        ctx.network.open(&to, EXCHANGE, CallOptions::default()).await.expect("the stream is open");
     let mut message = RaftFrames { hello: Some(hello), ..RaftFrames::default() };
     message.frames.push(RaftFrame { id: 1, group: GROUP.to_u32(), body: Some(body) });
     sender.send(&message).await.expect("the stream is open");
@@ -39,23 +39,23 @@ async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Co
 
 #[tokio::test(start_paused = true)]
 async fn leader_rejects_invalid_entries() {
-    let voters = Cluster::new(three(), steady()).start_all().await;
+    let voters = Cluster::new(three_datacenters(), no_balancing()).start_all().await;
     for voter in &voters {
         let result = voter.group.propose("malformed".into(), within(10_000)).await;
         assert_eq!(result, Err(ProposeError::Invalid(GROUP, "malformed".to_owned())));
     }
-    let oversized = send(&voters[0], voters[1].node.host.envelope(), vec![0; (2 << 20) + 1].into()).await;
+    let oversized = send(&voters[0], voters[1].node.ctx.envelope(), vec![0; (2 << 20) + 1].into()).await;
     let outcome = Some(Outcome::Invalid("the entry exceeds 2097152 bytes".to_owned()));
     assert_eq!(oversized, Ok(Body::Proposed(RaftProposed { outcome })));
     let index = propose(&voters[0], 1).await;
-    assert_eq!(agree(&[&voters[0], &voters[1], &voters[2]], index).await.len(), 1);
+    assert_eq!(converge(&[&voters[0], &voters[1], &voters[2]], index).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_voters_can_propose() {
-    let mut cluster = Cluster::new(three(), steady());
+    let mut cluster = Cluster::new(three_datacenters(), no_balancing());
     let voters = cluster.start_all().await;
-    let voter = voters[1].node.host.envelope();
+    let voter = voters[1].node.ctx.envelope();
     let store = cluster.map.nodes_of(Role::MessageStore).next().unwrap().id;
     for (hello, expected) in [
         (Envelope { node: 99, ..voter }, Err(Code::PermissionDenied)),
@@ -65,13 +65,13 @@ async fn only_voters_can_propose() {
         assert_eq!(send(&voters[0], hello, entry(1)).await, expected);
     }
     let index = propose(&voters[0], 2).await;
-    assert_eq!(agree(&[&voters[0]], index).await.len(), 1);
+    assert_eq!(converge(&[&voters[0]], index).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn follower_rejects_invalid_entries() {
-    let voters = Cluster::new(three(), steady()).start_all().await;
-    let hello = voters[0].node.host.envelope();
+    let voters = Cluster::new(three_datacenters(), no_balancing()).start_all().await;
+    let hello = voters[0].node.ctx.envelope();
     for (entry, is_refused) in [("\x01malformed", true), ("\x01valid", false)] {
         let vote = Some(RaftVote { leader: Some(RaftLeader { term: 0, node: hello.node }), committed: true });
         let runs = vec![RaftRun { leader: None, entries: vec![entry.into()] }];

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use trunkline_types::IntervalSet;
 
-use super::keys::Share;
+use super::keys::KeyShard;
 use super::outstanding::Client;
-use super::token::{DeliveryToken, NoticeToken, Token};
-use crate::position::Counts;
+use super::token::{DeliveryToken, ExpiredRangeToken, Token};
+use crate::position::AttemptCounts;
 
 /// A request for messages: a Pop call, or one poll on behalf of a Consume stream.
 #[derive(Clone, Debug)]
@@ -17,9 +17,9 @@ pub struct Pop {
     /// The client that receives the messages.
     pub client: Client,
     /// The tokens that this request acknowledges.
-    pub echoed: Vec<Token>,
+    pub acked_tokens: Vec<Token>,
     /// If set, restricts keyed messages to the keys of this shard.
-    pub share: Option<Share>,
+    pub shard: Option<KeyShard>,
     /// For a Consume stream, the number of responses that the stream has received. If a request repeats a
     /// round, the earlier response of that round was lost, and its deliveries are undone.
     pub round: u64,
@@ -34,7 +34,7 @@ pub struct Pop {
     pub deadline_ms: u64,
     /// Asks the dispatcher to hand the subscription over to the calling server. It does so once no client
     /// holds a message and no retry delay is running.
-    pub releases: bool,
+    pub requests_handover: bool,
 }
 
 /// An input of [`Dispatcher::step`](super::Dispatcher::step). `M` is the message type.
@@ -76,7 +76,7 @@ pub enum Event<M> {
         tokens: Vec<(Token, u64)>,
     },
     /// A client has disconnected. Its deliveries count as failed attempts and are redelivered.
-    Left {
+    Disconnected {
         /// The client.
         client: Client,
     },
@@ -86,25 +86,25 @@ pub enum Event<M> {
         client: Client,
     },
     /// Waiting Pops were cancelled by their callers.
-    Abandoned {
+    Cancelled {
         /// The numbers of the Pops.
         pops: Vec<u64>,
     },
     /// An [`Effect::Deliver`] could not be sent because its caller had disconnected. Its deliveries are
     /// undone.
-    TakenBack {
+    Undelivered {
         /// The deliveries of that response.
         deliveries: Vec<DeliveryToken>,
         /// The expired ranges of that response.
-        expired: Vec<NoticeToken>,
+        expired: Vec<ExpiredRangeToken>,
     },
     /// An [`Effect::DeadLetter`] has succeeded.
-    Moved {
+    DeadLettered {
         /// The message ID.
         id: u64,
     },
     /// An [`Effect::DeadLetter`] has failed, or its outcome is unknown.
-    MoveFailed {
+    DeadLetterFailed {
         /// The message ID.
         id: u64,
         /// The delay before the next attempt.
@@ -127,7 +127,7 @@ pub enum Event<M> {
         /// Messages with consecutive IDs. May be empty.
         messages: Vec<M>,
         /// Whether the store has further messages after these.
-        more: bool,
+        has_more: bool,
         /// The first ID that retention has not removed.
         earliest: u64,
     },
@@ -143,7 +143,7 @@ pub enum Event<M> {
         /// The delay before the next read.
         retry_ms: u64,
         /// The ID of a message that is corrupt on every replica, if that caused the failure.
-        damaged: Option<u64>,
+        corrupt_id: Option<u64>,
     },
     /// An [`Effect::Commit`] has succeeded.
     Committed {
@@ -158,7 +158,7 @@ pub enum Event<M> {
         retry_ms: u64,
     },
     /// An [`Effect::Commit`] was rejected because this dispatcher's fencing token is outdated.
-    CommitRefused {
+    CommitRejected {
         /// The number of the commit.
         number: u64,
     },
@@ -170,7 +170,7 @@ pub enum Event<M> {
 
 /// A message in an [`Effect::Deliver`], with the metadata of this delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Handed<M> {
+pub struct DeliveredMessage<M> {
     /// The token with which the client settles this delivery.
     pub token: DeliveryToken,
     /// The attempt number shown to the client, from 1. Includes the committed attempts of earlier
@@ -184,11 +184,11 @@ pub struct Handed<M> {
 
 /// A message that is out of attempts and must be pushed to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dead<M> {
+pub struct ExhaustedMessage<M> {
     /// Its ID in the original topic.
     pub id: u64,
     /// Its failed attempts.
-    pub counts: Counts,
+    pub counts: AttemptCounts,
     /// The message.
     pub message: M,
 }
@@ -201,16 +201,16 @@ pub enum Effect<M> {
         /// The number of the Pop.
         pop: u64,
         /// The delivered messages.
-        deliveries: Vec<Handed<M>>,
+        deliveries: Vec<DeliveredMessage<M>>,
         /// Ranges of IDs that will never be delivered.
-        expired: Vec<NoticeToken>,
+        expired: Vec<ExpiredRangeToken>,
     },
     /// Fail a Pop.
-    Refuse {
+    PopRejected {
         /// The number of the Pop.
         pop: u64,
         /// The cause.
-        why: PopRefusal,
+        reason: PopRejection,
     },
     /// Report the success of an ack, nack, release or deadline extension.
     Acked {
@@ -218,15 +218,15 @@ pub enum Effect<M> {
         ack: u64,
     },
     /// Fail an ack, nack, release or deadline extension.
-    AckRefused {
+    AckRejected {
         /// The number of the request.
         ack: u64,
         /// The cause.
-        why: AckRefusal,
+        reason: AckRejection,
     },
     /// Read messages from a store. This supersedes an earlier read with the same value of `wait`, whose
     /// result is ignored.
-    Read(Wanted),
+    Read(StoreRead),
     /// Commit the changes to the position group. At most one commit is in flight.
     Commit {
         /// Identifies the commit in the event that reports its result.
@@ -234,20 +234,20 @@ pub enum Effect<M> {
         /// The IDs acknowledged since the previous commit.
         acknowledged: IntervalSet,
         /// The changed counts of failed attempts, by message ID.
-        counts: BTreeMap<u64, Counts>,
+        counts: BTreeMap<u64, AttemptCounts>,
         /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
-        given_back: IntervalSet,
+        released: IntervalSet,
     },
     /// Push a message to the dead-letter topic exactly once, and then report [`Event::DeadLettered`] or
     /// [`Event::DeadLetterFailed`].
-    Move(Dead<M>),
+    DeadLetter(ExhaustedMessage<M>),
     /// The dispatcher has ended, and the driver can drop it.
     Ended,
 }
 
 /// A read of consecutive messages that the dispatcher needs from a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct StoreRead {
     /// Identifies the read in the event that reports its result.
     pub number: u64,
     /// The first message ID to read.
@@ -262,7 +262,7 @@ pub struct Wanted {
 
 /// The reason why a Pop failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PopRefusal {
+pub enum PopRejection {
     /// The same client has started a newer Pop.
     Replaced,
     /// Further deliveries need a successful commit, and none succeeded before the deadline.
@@ -270,17 +270,17 @@ pub enum PopRefusal {
     /// No store returned the messages before the deadline.
     Unreadable,
     /// The message with this ID is corrupt on every replica.
-    Damaged(u64),
+    Corrupt(u64),
     /// Too many Pops are already waiting on this subscription.
     TooManyWaiting,
     /// This server is no longer the subscription's dispatcher.
-    Elsewhere,
+    NotDispatcher,
 }
 
 /// The tokens of a request that are no longer valid, for example because the message was redelivered to
 /// another client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expired {
+pub struct ExpiredTokens {
     /// Their indexes in the request, in ascending order. Never empty.
     pub indexes: Vec<usize>,
     /// The message ID of the first of these tokens.
@@ -289,13 +289,13 @@ pub struct Expired {
 
 /// The reason why an ack, nack, release or deadline extension failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AckRefusal {
+pub enum AckRejection {
     /// Some tokens are no longer valid. The request has taken effect for all other tokens.
-    Expired(Expired),
+    Expired(ExpiredTokens),
     /// The acknowledgement was not committed before the deadline. It may still be committed later.
     Uncommitted,
     /// Too many acks are already waiting for a commit.
     TooManyWaiting,
     /// This server is no longer the subscription's dispatcher.
-    Elsewhere,
+    NotDispatcher,
 }

@@ -13,11 +13,11 @@ pub struct Locality {
 impl Locality {
     /// Records a Pop. Returns `true` if the dispatcher should move, because the last [`DISPATCH_MOVES_AFTER`]
     /// Pops all came from other datacenters.
-    pub fn popped(&mut self, from_here: bool) -> bool {
+    pub fn record_pop(&mut self, is_local: bool) -> bool {
         if self.recent.len() == DISPATCH_MOVES_AFTER {
             self.recent.pop_front();
         }
-        self.recent.push_back(from_here);
+        self.recent.push_back(is_local);
         self.recent.len() == DISPATCH_MOVES_AFTER && !self.recent.contains(&true)
     }
 }
@@ -27,17 +27,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dispatch_moves_at_the_eighth_pop_in_a_row_from_afar() {
+    fn moves_after_eight_remote_pops() {
         let moves = |pops: &str| {
             let mut locality = Locality::default();
-            pops.chars().map(|from| locality.popped(from == 'h')).collect::<Vec<_>>()
+            pops.chars().map(|from| locality.record_pop(from == 'h')).collect::<Vec<_>>()
         };
         assert!(!moves("fffffff").contains(&true));
         assert_eq!(moves("ffffffff").iter().position(|&moved| moved), Some(7));
         assert_eq!(moves("hffffffff").iter().position(|&moved| moved), Some(8));
-        assert!(
-            !moves("ffffhffffffhfffffffh").contains(&true),
-            "one of the last eight pops was local"
-        );
+        assert!(!moves("ffffhffffffhfffffffh").contains(&true), "one of the last eight pops was local");
     }
 }

@@ -1,7 +1,7 @@
 //! The subscription options that affect delivery.
 
 use super::outstanding::Client;
-use crate::position::{AckMode, Counts, DeadLetter, Options, Retry};
+use crate::position::{AckMode, AttemptCounts, DeadLetter, Options, Retry};
 
 /// The maximum number of times that the retry delay doubles.
 const DOUBLINGS_MAX: u32 = 31;
@@ -33,12 +33,12 @@ impl From<&Options> for Policy {
 
 impl Policy {
     /// Returns whether a message with these counts must be dead-lettered.
-    pub(super) fn is_spent(&self, counts: Counts) -> bool {
+    pub(super) fn is_out_of_attempts(&self, counts: AttemptCounts) -> bool {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max)
     }
 
     /// Whether a message that failed as part of a batch is delivered alone from now on: half of its attempts are used.
-    pub(super) fn isolates(&self, counts: Counts) -> bool {
+    pub(super) fn isolates(&self, counts: AttemptCounts) -> bool {
         self.attempts_max.is_some_and(|max| counts.deliveries >= max / 2)
     }
 
@@ -47,13 +47,13 @@ impl Policy {
         match client {
             Client::Stream(_) => true,
             Client::Named(_) => self.ack_mode == AckMode::Explicit,
-            Client::Bare | Client::Nameless => false,
+            Client::Anonymous | Client::TokensOnly => false,
         }
     }
 
     /// Returns the delay before the next attempt, or 0 if the message is out of attempts.
-    pub(super) fn retry_delay_ms(&self, counts: Counts) -> u64 {
-        if self.is_spent(counts) {
+    pub(super) fn retry_delay_ms(&self, counts: AttemptCounts) -> u64 {
+        if self.is_out_of_attempts(counts) {
             return 0;
         }
         let doublings = counts.deliveries.saturating_sub(1).min(DOUBLINGS_MAX);
@@ -66,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_most_and_what_is_spent_waits_for_nothing() {
+    fn retry_delay_doubles_up_to_max() {
         let retry = Retry { min_ms: 100, max_ms: 1_000 };
         let policy =
             Policy { ack_mode: AckMode::Explicit, ack_deadline_ms: 1_000, retry, attempts_max: Some(9) };
-        let delay = |deliveries| policy.retry_delay_ms(Counts { deliveries, nacks: 0 });
+        let delay = |deliveries| policy.retry_delay_ms(AttemptCounts { deliveries, nacks: 0 });
         assert_eq!([1, 2, 3, 4, 5, 8, 9].map(delay), [100, 200, 400, 800, 1_000, 1_000, 0]);
         let forever = Policy { attempts_max: None, ..policy };
-        assert_eq!(forever.retry_delay_ms(Counts { deliveries: u32::MAX, nacks: 0 }), 1_000);
+        assert_eq!(forever.retry_delay_ms(AttemptCounts { deliveries: u32::MAX, nacks: 0 }), 1_000);
     }
 }

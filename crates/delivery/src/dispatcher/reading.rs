@@ -7,66 +7,66 @@
 use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
 use super::Dispatcher;
-use super::effect::{Effect, Wanted};
-use super::shelf::Payload;
+use super::effect::{Effect, StoreRead};
+use super::prefetch::Payload;
 
 /// The maximum number of evicted messages that one read fetches again.
-const AGAIN_MESSAGES_MAX: u64 = 100;
-const AGAIN_BYTES_MAX: u64 = 1 << 20;
+const REFETCH_MESSAGES_MAX: u64 = 100;
+const REFETCH_BYTES_MAX: u64 = 1 << 20;
 /// The delay before the next read if a store did not return a message that is needed.
-const AGAIN_RETRY_MS: u64 = 100;
+const REFETCH_RETRY_MS: u64 = 100;
 
 /// A read in flight.
 #[derive(Debug)]
-struct AtOnce {
-    wanted: Wanted,
+struct InFlightRead {
+    request: StoreRead,
     /// Whether it fetches evicted messages again, as opposed to new ones.
-    again: bool,
+    is_refetch: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     /// The number of reads started so far, which is also the number of the last one.
-    begun: u64,
+    started: u64,
     /// The long poll for new messages.
-    waiting: Option<Wanted>,
-    at_once: Option<AtOnce>,
+    long_poll: Option<StoreRead>,
+    immediate: Option<InFlightRead>,
     /// The number of the last read that found no new message.
-    empty: u64,
+    last_empty: u64,
     not_before_ms: u64,
     /// Whether a read is needed and waits for `not_before_ms`.
     delayed: bool,
     /// When to confirm that there is no new message for a waiting Pop.
     check_at_ms: Option<u64>,
     /// The number of the last read that failed on a corrupt message, and that message's ID.
-    damaged: Option<(u64, u64)>,
+    corrupt: Option<(u64, u64)>,
     /// Whether the last prefetch left further messages at the store.
-    more: bool,
+    has_more: bool,
 }
 
 impl Reading {
     /// Returns the number of reads started so far.
-    pub(super) fn begun(&self) -> u64 {
-        self.begun
+    pub(super) fn started(&self) -> u64 {
+        self.started
     }
 
     /// Returns whether a read with a number above `started` found no new message.
     ///
     /// Only a read that started after a Pop arrived can justify an empty response, because the store may have
     /// received a message since an earlier read.
-    pub(super) fn found_nothing_since(&self, begun: u64) -> bool {
-        self.empty > begun
+    pub(super) fn found_nothing_since(&self, started: u64) -> bool {
+        self.last_empty > started
     }
 
     /// Returns the ID of a message that a read with a number above `started` found corrupt on every replica.
-    pub(super) fn found_damaged_since(&self, begun: u64) -> Option<u64> {
-        self.damaged.filter(|&(number, _)| number > begun).map(|(_, id)| id)
+    pub(super) fn found_corrupt_since(&self, started: u64) -> Option<u64> {
+        self.corrupt.filter(|&(number, _)| number > started).map(|(_, id)| id)
     }
 
     /// Stops prefetching until the next Pop, and ignores the results of the reads in flight.
     pub(super) fn stop(&mut self) {
-        (self.waiting, self.at_once) = (None, None);
-        self.more = false;
+        (self.long_poll, self.immediate) = (None, None);
+        self.has_more = false;
     }
 
     /// Returns when [`super::Event::Time`] is needed.
@@ -76,10 +76,10 @@ impl Reading {
     }
 
     /// Removes and returns the read with this number, or `None` if it was superseded.
-    fn finish(&mut self, number: u64) -> Option<AtOnce> {
-        let waited = self.waiting.take_if(|wanted| wanted.number == number);
-        let waited = waited.map(|wanted| AtOnce { wanted, again: false });
-        waited.or_else(|| self.at_once.take_if(|read| read.wanted.number == number))
+    fn finish(&mut self, number: u64) -> Option<InFlightRead> {
+        let waited = self.long_poll.take_if(|request| request.number == number);
+        let waited = waited.map(|request| InFlightRead { request, is_refetch: false });
+        waited.or_else(|| self.immediate.take_if(|read| read.request.number == number))
     }
 
     fn failed(&mut self, now_ms: u64, retry_ms: u64) {
@@ -87,27 +87,27 @@ impl Reading {
     }
 
     /// Returns whether the delay after a failed read is over. If not, schedules a wake-up.
-    fn may_begin(&mut self, now_ms: u64) -> bool {
+    fn may_start(&mut self, now_ms: u64) -> bool {
         self.delayed = self.not_before_ms > now_ms;
         !self.delayed
     }
 
-    fn begin(&mut self, from: u64, room: (u64, u64), wait: bool) -> Wanted {
-        self.begun += 1;
-        let (messages_max, bytes_max) = room;
-        Wanted { number: self.begun, from, messages_max, bytes_max, wait }
+    fn start(&mut self, from: u64, limits: (u64, u64), wait: bool) -> StoreRead {
+        self.started += 1;
+        let (messages_max, bytes_max) = limits;
+        StoreRead { number: self.started, from, messages_max, bytes_max, wait }
     }
 
-    fn begin_waiting(&mut self, from: u64, room: (u64, u64)) -> Wanted {
-        let wanted = self.begin(from, room, true);
-        self.waiting = Some(wanted);
-        wanted
+    fn start_long_poll(&mut self, from: u64, limits: (u64, u64)) -> StoreRead {
+        let request = self.start(from, limits, true);
+        self.long_poll = Some(request);
+        request
     }
 
-    fn begin_at_once(&mut self, from: u64, room: (u64, u64), again: bool) -> Wanted {
-        let wanted = self.begin(from, room, false);
-        self.at_once = Some(AtOnce { wanted, again });
-        wanted
+    fn start_immediate(&mut self, from: u64, limits: (u64, u64), is_refetch: bool) -> StoreRead {
+        let request = self.start(from, limits, false);
+        self.immediate = Some(InFlightRead { request, is_refetch });
+        request
     }
 }
 
@@ -117,36 +117,36 @@ impl<M: Payload> Dispatcher<M> {
         now_ms: u64,
         number: u64,
         messages: impl Iterator<Item = (u64, M)>,
-        more: bool,
+        has_more: bool,
     ) {
-        let Some(AtOnce { wanted, again }) = self.reading.finish(number) else { return };
-        (self.reading.damaged, self.reading.not_before_ms) = (None, 0);
-        if again {
-            self.read_again(now_ms, wanted.from, messages);
+        let Some(InFlightRead { request, is_refetch }) = self.reading.finish(number) else { return };
+        (self.reading.corrupt, self.reading.not_before_ms) = (None, 0);
+        if is_refetch {
+            self.on_refetch(now_ms, request.from, messages);
             return;
         }
         let mut is_empty = true;
         for (id, message) in messages {
             is_empty = false;
-            if !self.put_ahead(id, message) {
+            if !self.add_prefetched(id, message) {
                 break;
             }
         }
-        self.reading.more = more;
+        self.reading.has_more = has_more;
         if is_empty {
-            self.reading.empty = wanted.number;
+            self.reading.last_empty = request.number;
         }
     }
 
-    fn read_again(&mut self, now_ms: u64, from: u64, messages: impl Iterator<Item = (u64, M)>) {
+    fn on_refetch(&mut self, now_ms: u64, from: u64, messages: impl Iterator<Item = (u64, M)>) {
         for (id, message) in messages {
-            if self.outstanding.knows(id) {
-                self.shelf.put(from, id, message);
+            if self.outstanding.contains(id) {
+                self.buffer.add_refetched(from, id, message);
             }
         }
-        let is_needed = self.outstanding.knows(from) && from >= self.earliest;
-        if is_needed && self.shelf.get(from).is_none() {
-            self.reading.failed(now_ms, AGAIN_RETRY_MS);
+        let is_needed = self.outstanding.contains(from) && from >= self.earliest;
+        if is_needed && self.buffer.get(from).is_none() {
+            self.reading.failed(now_ms, REFETCH_RETRY_MS);
         }
     }
 
@@ -156,74 +156,74 @@ impl<M: Payload> Dispatcher<M> {
         if self.reading.finish(number).is_none() {
             return;
         }
-        self.reading.damaged = None;
-        if self.outstanding.knows(id) {
-            self.give_up(id);
-        } else if id == self.shelf.next() {
-            self.give_up(id);
-            self.shelf.advance(id + 1);
+        self.reading.corrupt = None;
+        if self.outstanding.contains(id) {
+            self.report_expired(id);
+        } else if id == self.buffer.next() {
+            self.report_expired(id);
+            self.buffer.advance(id + 1);
         } else {
             // Deliver the prefetched messages before it first, and then read it again.
-            self.reading.more = false;
-            self.reading.failed(now_ms, AGAIN_RETRY_MS);
+            self.reading.has_more = false;
+            self.reading.failed(now_ms, REFETCH_RETRY_MS);
         }
     }
 
     /// Reports a message that can never be read as expired.
-    pub(super) fn give_up(&mut self, id: u64) {
+    pub(super) fn report_expired(&mut self, id: u64) {
         self.outstanding.remove(id);
-        self.shelf.remove(id);
-        self.notices.add(id..id + 1);
+        self.buffer.remove(id);
+        self.expired_ranges.add(id..id + 1);
     }
 
-    pub(super) fn read_failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, damaged: Option<u64>) {
+    pub(super) fn read_failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, corrupt: Option<u64>) {
         if self.reading.finish(number).is_some() {
-            self.reading.damaged = damaged.map(|id| (number, id));
+            self.reading.corrupt = corrupt.map(|id| (number, id));
             self.reading.failed(now_ms, retry_ms);
         }
     }
 
     /// Starts the next read if one is needed. `missing` is an evicted message that a Pop is waiting for.
-    pub(super) fn read_if_wanted(&mut self, now_ms: u64, missing: Option<u64>, effects: &mut Vec<Effect<M>>) {
+    pub(super) fn read_if_needed(&mut self, now_ms: u64, missing: Option<u64>, effects: &mut Vec<Effect<M>>) {
         (self.reading.delayed, self.reading.check_at_ms) = (false, None);
         if let Some(id) = missing {
-            if self.reading.at_once.is_none() && self.reading.may_begin(now_ms) {
-                let room = (AGAIN_MESSAGES_MAX, AGAIN_BYTES_MAX);
-                effects.push(Effect::Read(self.reading.begin_at_once(id, room, true)));
+            if self.reading.immediate.is_none() && self.reading.may_start(now_ms) {
+                let limits = (REFETCH_MESSAGES_MAX, REFETCH_BYTES_MAX);
+                effects.push(Effect::Read(self.reading.start_immediate(id, limits, true)));
             }
             return;
         }
-        let from = self.ledger.first_missing(self.shelf.ahead());
+        let from = self.acks.first_missing(self.buffer.ahead());
         let in_window = from.saturating_sub(self.lowest()) < DELIVERY_WINDOW_MAX;
         // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
-        let is_of_use = self.reading.more || !self.waiting.is_empty();
-        if !is_of_use || !in_window || self.releasing || !self.shelf.has_room_ahead() {
+        let is_useful = self.reading.has_more || !self.waiting.is_empty();
+        if !is_useful || !in_window || self.releasing || !self.buffer.should_prefetch() {
             return;
         }
         let check_at = self.check_at();
         let checks = check_at.is_some_and(|at_ms| at_ms <= now_ms);
         self.reading.check_at_ms = check_at.filter(|_| !checks);
         // An immediate read may return messages, so the long poll starts only after it has finished.
-        let is_free = self.reading.at_once.is_none() && (checks || self.reading.waiting.is_none());
-        if is_free && self.reading.may_begin(now_ms) {
-            let room = self.shelf.room_ahead();
-            let wanted = if checks {
-                self.reading.begin_at_once(from, room, false)
+        let is_free = self.reading.immediate.is_none() && (checks || self.reading.long_poll.is_none());
+        if is_free && self.reading.may_start(now_ms) {
+            let limits = self.buffer.prefetch_capacity();
+            let request = if checks {
+                self.reading.start_immediate(from, limits, false)
             } else {
-                self.reading.begin_waiting(from, room)
+                self.reading.start_long_poll(from, limits)
             };
-            effects.push(Effect::Read(wanted));
+            effects.push(Effect::Read(request));
         }
     }
 
     /// Adds a prefetched message to the buffer. Returns `false` if there is a gap before `id`.
-    fn put_ahead(&mut self, id: u64, message: M) -> bool {
-        let wanted = self.ledger.first_missing(self.shelf.ahead());
-        if id > wanted {
+    fn add_prefetched(&mut self, id: u64, message: M) -> bool {
+        let expected = self.acks.first_missing(self.buffer.ahead());
+        if id > expected {
             return false;
         }
-        if id == wanted {
-            self.shelf.put_ahead(id, message);
+        if id == expected {
+            self.buffer.add_prefetched(id, message);
         }
         true
     }
@@ -234,14 +234,14 @@ impl<M: Payload> Dispatcher<M> {
         self.earliest = earliest;
         // These may never be offered to a client again, for example if their key shard has no client.
         for id in self.outstanding.pending_below(earliest) {
-            self.give_up(id);
+            self.report_expired(id);
         }
-        let from = self.shelf.next();
+        let from = self.buffer.next();
         if from < earliest {
-            for range in self.ledger.missing(from..earliest) {
-                self.notices.add(range);
+            for range in self.acks.missing(from..earliest) {
+                self.expired_ranges.add(range);
             }
-            self.shelf.expire(earliest);
+            self.buffer.expire(earliest);
         }
     }
 }

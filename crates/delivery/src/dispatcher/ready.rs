@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 
-use super::keys::{Head, Holder, Key, Share};
+use super::keys::{Head, Key, KeyOwner, KeyShard};
 
 /// Maximum size of all indexes together, in IDs. Clients choose their key shards, so the size needs a limit.
 /// A subscription normally uses one shard count, or two while it is resized, and each count indexes at most
@@ -37,11 +37,11 @@ impl FreeKeys {
     }
 
     /// Returns the lowest ID whose key belongs to `shard`.
-    fn first(&mut self, share: Option<Share>) -> Option<u64> {
+    fn first(&mut self, shard: Option<KeyShard>) -> Option<u64> {
         let lowest = *self.keys.first_key_value()?.0;
-        let Some(share) = share else { return Some(lowest) };
-        let index = self.indexes.entry(share.members).or_default().entry(share.member).or_insert_with(|| {
-            let own = self.keys.iter().filter(|&(_, &key)| share.has(Some(key)));
+        let Some(shard) = shard else { return Some(lowest) };
+        let index = self.indexes.entry(shard.members).or_default().entry(shard.member).or_insert_with(|| {
+            let own = self.keys.iter().filter(|&(_, &key)| shard.contains(Some(key)));
             let index: BTreeSet<u64> = own.map(|(&id, _)| id).collect();
             self.indexed += INDEX_OVERHEAD + index.len() as u64;
             index
@@ -53,7 +53,7 @@ impl FreeKeys {
 
     fn indexes_of(&mut self, key: Key) -> impl Iterator<Item = &mut BTreeSet<u64>> {
         let counts = self.indexes.iter_mut();
-        counts.filter_map(move |(&members, indexes)| indexes.get_mut(&Share::member_of(key, members)))
+        counts.filter_map(move |(&members, indexes)| indexes.get_mut(&KeyShard::member_of(key, members)))
     }
 
     /// Drops indexes if they exceed the limit. Keeps the empty ones if possible, because waiting pops use those at every step.
@@ -78,7 +78,7 @@ pub(super) struct Ready {
     unkeyed: BTreeSet<u64>,
     free: FreeKeys,
     /// Messages that only the current owner of their key may receive.
-    own: BTreeMap<Holder, BTreeSet<u64>>,
+    own: BTreeMap<KeyOwner, BTreeSet<u64>>,
     /// The entry of each key in `free` or `own`.
     heads: BTreeMap<Key, Head>,
 }
@@ -94,16 +94,16 @@ impl Ready {
 
     /// Replaces the deliverable message of `key`.
     pub(super) fn set_head(&mut self, key: Key, head: Head) {
-        let before = self.heads.remove(&key).unwrap_or(Head::Nobody);
+        let before = self.heads.remove(&key).unwrap_or(Head::Blocked);
         if before != head {
             self.forget(&before);
             match &head {
                 Head::Anyone(id) => self.free.insert(*id, key),
-                Head::Only(holder, id) => drop(self.own.entry(holder.clone()).or_default().insert(*id)),
-                Head::Nobody => {}
+                Head::Only(owner, id) => drop(self.own.entry(owner.clone()).or_default().insert(*id)),
+                Head::Blocked => {}
             }
         }
-        if head != Head::Nobody {
+        if head != Head::Blocked {
             self.heads.insert(key, head);
         }
     }
@@ -111,27 +111,27 @@ impl Ready {
     fn forget(&mut self, head: &Head) {
         match head {
             Head::Anyone(id) => self.free.remove(*id),
-            Head::Only(holder, id) => {
-                if let Some(ids) = self.own.get_mut(holder) {
+            Head::Only(owner, id) => {
+                if let Some(ids) = self.own.get_mut(owner) {
                     ids.remove(id);
                     if ids.is_empty() {
-                        self.own.remove(holder);
+                        self.own.remove(owner);
                     }
                 }
             }
-            Head::Nobody => {}
+            Head::Blocked => {}
         }
     }
 
     /// Returns the lowest ID that `owner` may receive. The keys that it already holds are within its shard.
-    pub(super) fn next(&mut self, holder: &Holder, share: Option<Share>) -> Option<u64> {
-        let own = self.own.get(holder).and_then(BTreeSet::first).copied();
-        [own, self.unkeyed.first().copied(), self.free.first(share)].into_iter().flatten().min()
+    pub(super) fn next(&mut self, owner: &KeyOwner, shard: Option<KeyShard>) -> Option<u64> {
+        let own = self.own.get(owner).and_then(BTreeSet::first).copied();
+        [own, self.unkeyed.first().copied(), self.free.first(shard)].into_iter().flatten().min()
     }
 
     /// Returns whether there is a message that only `owner` may receive.
-    pub(super) fn has_own(&self, holder: &Holder) -> bool {
-        self.own.contains_key(holder)
+    pub(super) fn has_own(&self, owner: &KeyOwner) -> bool {
+        self.own.contains_key(owner)
     }
 }
 
@@ -147,9 +147,9 @@ mod tests {
             let mut free = FreeKeys::default();
             for (id, key, members) in steps {
                 if free.keys.contains_key(&id) { free.remove(id) } else { free.insert(id, key) }
-                for share in (0..members).map(|member| Share { member, members }) {
-                    let expected = free.keys.iter().find(|(_, key)| share.has(Some(**key))).map(|(&id, _)| id);
-                    prop_assert_eq!(free.first(Some(share)), expected);
+                for shard in (0..members).map(|member| KeyShard { member, members }) {
+                    let expected = free.keys.iter().find(|(_, key)| shard.contains(Some(**key))).map(|(&id, _)| id);
+                    prop_assert_eq!(free.first(Some(shard)), expected);
                 }
                 prop_assert_eq!(free.indexed, size(&free));
             }
@@ -165,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn indexes_of_waiting_shares_survive_the_limit() {
+    fn indexes_of_waiting_shards_survive_limit() {
         // All keys belong to member 0, whatever the count.
         let mut free = FreeKeys::default();
         (1..=DELIVERY_WINDOW_MAX).for_each(|id| free.insert(id, 0));
         for members in 2..20 {
-            assert_eq!(free.first(Some(Share { member: 1, members })), None);
-            assert_eq!(free.first(Some(Share { member: 0, members })), Some(1));
+            assert_eq!(free.first(Some(KeyShard { member: 1, members })), None);
+            assert_eq!(free.first(Some(KeyShard { member: 0, members })), Some(1));
             assert!(size(&free) <= INDEXED_MAX && free.indexed == size(&free));
         }
         assert!((2..20).all(|members| free.indexes[&members].contains_key(&1)));
@@ -181,10 +181,10 @@ mod tests {
     fn empty_indexes_are_bounded() {
         let mut free = FreeKeys::default();
         free.insert(1, 0);
-        for share in
-            (1_017..=1_024).flat_map(|members| (1..members).map(move |member| Share { member, members }))
+        for shard in
+            (1_017..=1_024).flat_map(|members| (1..members).map(move |member| KeyShard { member, members }))
         {
-            assert_eq!(free.first(Some(share)), None);
+            assert_eq!(free.first(Some(shard)), None);
         }
         assert!(size(&free) <= INDEXED_MAX);
     }

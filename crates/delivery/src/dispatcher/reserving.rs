@@ -8,20 +8,20 @@ use trunkline_types::IntervalSet;
 use trunkline_types::limits::RESERVED_MAX;
 
 use super::Dispatcher;
+use super::history::DeliveryHistory;
+use super::prefetch::Payload;
 use super::serving::Blocked;
-use super::shelf::Payload;
-use super::tale::Tale;
-use crate::position::{AckMode, Counts};
+use crate::position::{AckMode, AttemptCounts};
 
 /// The batch size doubles if the previous batch was reserved less than this long ago.
-const SOON_MS: u64 = 1_000;
+const GROWTH_WINDOW_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Reserving {
     /// The size of the previous batch, which was reserved at `since_ms`.
     batch: u64,
     since_ms: u64,
-    is_under_way: bool,
+    is_in_flight: bool,
 }
 
 impl<M: Payload> Dispatcher<M> {
@@ -31,14 +31,14 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns why no reserved message is available. `is_read` is whether the next message has been
     /// prefetched.
-    pub(super) fn without_reserved(&self, is_read: bool) -> Blocked {
+    pub(super) fn blocked_on_reservation(&self, is_read: bool) -> Blocked {
         if self.outstanding.pending_len() as u64 >= RESERVED_MAX {
             // All reserved messages belong to other key shards.
-            Blocked::Window
-        } else if is_read || self.reserving.is_under_way {
+            Blocked::WindowFull
+        } else if is_read || self.reserving.is_in_flight {
             Blocked::Unreserved
         } else {
-            Blocked::Nothing
+            Blocked::NoMessages
         }
     }
 
@@ -47,54 +47,54 @@ impl<M: Payload> Dispatcher<M> {
             return;
         }
         if self.releasing {
-            self.give_back();
-        } else if !self.reserving.is_under_way {
+            self.release_reserved();
+        } else if !self.reserving.is_in_flight {
             self.reserve_more(now_ms);
         }
     }
 
     fn reserve_more(&mut self, now_ms: u64) {
-        let wanted = self.wanted_at_once().min(RESERVED_MAX);
+        let wanted = self.reservation_demand().min(RESERVED_MAX);
         let reserved = self.outstanding.pending_len() as u64;
         if wanted == 0 && reserved * 2 >= self.reserving.batch {
             return;
         }
-        let is_soon = now_ms < self.reserving.since_ms + SOON_MS;
+        let is_soon = now_ms < self.reserving.since_ms + GROWTH_WINDOW_MS;
         let grown = if is_soon { (self.reserving.batch * 2).min(RESERVED_MAX) } else { 0 };
         let batch = grown.max(wanted);
         let mut count = 0;
         while count < batch.min(RESERVED_MAX.saturating_sub(reserved)) {
-            let id = self.ledger.first_missing(self.shelf.next());
-            let Some(message) = self.shelf.get(id).filter(|_| id < self.shelf.ahead()) else { break };
-            let tale = Tale::new(message.key(), Counts::default());
-            self.outstanding.pass_over(id, tale, true);
-            self.ledger.acknowledge(id..id + 1, now_ms);
-            self.shelf.advance(id + 1);
+            let id = self.acks.first_missing(self.buffer.next());
+            let Some(message) = self.buffer.get(id).filter(|_| id < self.buffer.ahead()) else { break };
+            let history = DeliveryHistory::new(message.key(), AttemptCounts::default());
+            self.outstanding.defer(id, history, true);
+            self.acks.acknowledge(id..id + 1, now_ms);
+            self.buffer.advance(id + 1);
             count += 1;
         }
         if count > 0 {
-            self.reserving = Reserving { batch, since_ms: now_ms, is_under_way: true };
-            self.ledger.hurry();
+            self.reserving = Reserving { batch, since_ms: now_ms, is_in_flight: true };
+            self.acks.request_commit();
         }
     }
 
     /// Makes reserved messages deliverable if `committed` contains them.
-    pub(super) fn reserved(&mut self, committed: &IntervalSet) {
-        if self.reserving.is_under_way {
+    pub(super) fn on_reservation_committed(&mut self, committed: &IntervalSet) {
+        if self.reserving.is_in_flight {
             let ids: Vec<u64> = self.outstanding.pending().filter(|&id| committed.contains(id)).collect();
-            self.reserving.is_under_way = ids.is_empty();
-            ids.into_iter().for_each(|id| self.outstanding.release(id));
+            self.reserving.is_in_flight = ids.is_empty();
+            ids.into_iter().for_each(|id| self.outstanding.resume(id));
         }
     }
 
-    fn give_back(&mut self) {
-        if self.ledger.is_committing() {
+    fn release_reserved(&mut self) {
+        if self.acks.is_committing() {
             return;
         }
         let ids: Vec<u64> = self.outstanding.pending().collect();
         for &id in &ids {
             self.outstanding.remove(id);
         }
-        self.ledger.give_back(ids);
+        self.acks.release_reserved(ids);
     }
 }

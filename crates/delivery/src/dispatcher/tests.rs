@@ -3,12 +3,12 @@
 mod acks;
 mod bounds;
 mod dead_letters;
-mod echoes;
+mod expired_ranges;
 mod keys;
 mod modes;
-mod notices;
+mod next_pop;
 mod reading;
-mod take_overs;
+mod takeovers;
 mod waiting;
 
 use trunkline_types::limits::DELIVERY_WINDOW_MAX;
@@ -31,7 +31,7 @@ impl Payload for Message {
 }
 
 /// A dispatcher with a fake store that responds at once, and commits that succeed on request.
-struct Bench {
+struct Harness {
     dispatcher: Dispatcher<Message>,
     now_ms: u64,
     /// The topic's last message ID.
@@ -39,12 +39,12 @@ struct Bench {
     /// The ID of a message that was declared lost.
     lost: Option<u64>,
     pops: u64,
-    reads: Vec<Wanted>,
+    reads: Vec<StoreRead>,
     /// The commit in flight. It completes when the test calls `commit`.
     commit: Option<(u64, IntervalSet)>,
     /// The counts in that commit.
-    counts: BTreeMap<u64, Counts>,
-    given_back: IntervalSet,
+    counts: BTreeMap<u64, AttemptCounts>,
+    released: IntervalSet,
     /// The keys of messages, by ID.
     keys: BTreeMap<u64, Key>,
     effects: Vec<Effect<Message>>,
@@ -53,13 +53,13 @@ struct Bench {
 
 const KEY: TokenKey = TokenKey(7, 8);
 
-fn lease(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Lease {
-    Lease {
+fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
+    Ownership {
         check: 7,
         token_key: KEY,
         instance: 9,
         generation: Generation(0),
-        token: FencingToken(token),
+        fencing_token: FencingToken(token),
         start_id: 1,
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
@@ -76,23 +76,26 @@ fn named(name: &str) -> Client {
     Client::Named(name.into())
 }
 
-fn ids(deliveries: &[Handed<Message>]) -> Vec<(u64, u32)> {
-    assert!(deliveries.iter().all(|handed| handed.message.0 == handed.token.id), "I3: the right message");
-    deliveries.iter().map(|handed| (handed.token.id, handed.token.attempt)).collect()
+fn ids(deliveries: &[DeliveredMessage<Message>]) -> Vec<(u64, u32)> {
+    assert!(
+        deliveries.iter().all(|delivery| delivery.message.0 == delivery.token.id),
+        "I3: the right message"
+    );
+    deliveries.iter().map(|delivery| (delivery.token.id, delivery.token.attempt)).collect()
 }
 
-fn tokens(deliveries: &[Handed<Message>]) -> Vec<DeliveryToken> {
-    deliveries.iter().map(|handed| handed.token).collect()
+fn tokens(deliveries: &[DeliveredMessage<Message>]) -> Vec<DeliveryToken> {
+    deliveries.iter().map(|delivery| delivery.token).collect()
 }
 
-impl Bench {
+impl Harness {
     fn new(token: u64, acknowledged: &[std::ops::Range<u64>], last: u64) -> Self {
-        Self::with(lease(token, acknowledged), last)
+        Self::with(ownership(token, acknowledged), last)
     }
 
-    fn with(lease: Lease, last: u64) -> Self {
+    fn with(ownership: Ownership, last: u64) -> Self {
         Self {
-            dispatcher: Dispatcher::new(lease),
+            dispatcher: Dispatcher::new(ownership),
             now_ms: 1_000,
             last,
             lost: None,
@@ -100,7 +103,7 @@ impl Bench {
             reads: Vec::new(),
             commit: None,
             counts: BTreeMap::new(),
-            given_back: IntervalSet::new(),
+            released: IntervalSet::new(),
             keys: BTreeMap::new(),
             effects: Vec::new(),
             ended: false,
@@ -114,33 +117,33 @@ impl Bench {
         self.dispatcher.step(self.now_ms, event, &mut effects);
         for effect in effects {
             match effect {
-                Effect::Read(wanted) => {
-                    self.reads.retain(|before| before.wait != wanted.wait);
-                    self.reads.push(wanted);
+                Effect::Read(read) => {
+                    self.reads.retain(|before| before.wait != read.wait);
+                    self.reads.push(read);
                 }
-                Effect::Commit { number, acknowledged, counts, given_back } => {
+                Effect::Commit { number, acknowledged, counts, released } => {
                     assert!(self.commit.is_none(), "one commit at a time");
                     self.commit = Some((number, acknowledged));
-                    (self.counts, self.given_back) = (counts, given_back);
+                    (self.counts, self.released) = (counts, released);
                 }
                 Effect::Ended => self.ended = true,
                 other => self.effects.push(other),
             }
         }
-        let has_answer = |wanted: &Wanted| !wanted.wait || wanted.from <= self.last;
-        if let Some(at) = self.reads.iter().position(has_answer) {
-            let wanted = self.reads.remove(at);
-            let lost = self.lost.filter(|&id| id >= wanted.from);
-            if lost == Some(wanted.from) {
-                return self.step(Event::Lost { number: wanted.number, id: wanted.from });
+        let is_ready = |read: &StoreRead| !read.wait || read.from <= self.last;
+        if let Some(at) = self.reads.iter().position(is_ready) {
+            let read = self.reads.remove(at);
+            let lost = self.lost.filter(|&id| id >= read.from);
+            if lost == Some(read.from) {
+                return self.step(Event::Lost { number: read.number, id: read.from });
             }
-            let until = (wanted.from + wanted.messages_max).min(lost.unwrap_or(self.last + 1));
-            let messages = (wanted.from..until).map(|id| self.message(id)).collect();
+            let until = (read.from + read.messages_max).min(lost.unwrap_or(self.last + 1));
+            let messages = (read.from..until).map(|id| self.message(id)).collect();
             self.step(Event::Read {
-                number: wanted.number,
-                first_id: wanted.from,
+                number: read.number,
+                first_id: read.from,
                 messages,
-                more: until <= self.last,
+                has_more: until <= self.last,
                 earliest: 1,
             });
         }
@@ -163,50 +166,61 @@ impl Bench {
     /// Extends the topic up to ID `last`, and completes the pending long poll.
     fn push(&mut self, last: u64) {
         self.last = last;
-        if let Some(wanted) = self.reads.pop() {
-            let messages = (wanted.from..=last).map(|id| self.message(id)).collect();
+        if let Some(read) = self.reads.pop() {
+            let messages = (read.from..=last).map(|id| self.message(id)).collect();
             self.step(Event::Read {
-                number: wanted.number,
-                first_id: wanted.from,
+                number: read.number,
+                first_id: read.from,
                 messages,
-                more: false,
+                has_more: false,
                 earliest: 1,
             });
         }
     }
 
-    fn begin(&mut self, client: Client, echoed: &[DeliveryToken], messages_max: u64, wait_ms: u64) -> u64 {
+    fn start_pop(
+        &mut self,
+        client: Client,
+        acked_tokens: &[DeliveryToken],
+        messages_max: u64,
+        wait_ms: u64,
+    ) -> u64 {
         self.pops += 1;
         self.step(Event::Pop(Pop {
             number: self.pops,
             client,
-            echoed: echoed.iter().map(|&token| token.into()).collect(),
-            share: None,
+            acked_tokens: acked_tokens.iter().map(|&token| token.into()).collect(),
+            shard: None,
             round: self.pops,
             messages_max,
             bytes_max: 1 << 20,
             wait_until_ms: self.now_ms + wait_ms,
             deadline_ms: self.now_ms + wait_ms.max(9_900),
-            releases: false,
+            requests_handover: false,
         }));
         self.pops
     }
 
     /// Returns the result of a Pop, or `None` while it is waiting.
-    fn outcome(&mut self, number: u64) -> Option<Result<Vec<Handed<Message>>, PopRefusal>> {
+    fn outcome(&mut self, number: u64) -> Option<Result<Vec<DeliveredMessage<Message>>, PopRejection>> {
         let at = self.effects.iter().position(|effect| match effect {
-            Effect::Deliver { pop, .. } | Effect::Refuse { pop, .. } => *pop == number,
+            Effect::Deliver { pop, .. } | Effect::PopRejected { pop, .. } => *pop == number,
             _ => false,
         })?;
         match self.effects.remove(at) {
             Effect::Deliver { deliveries, .. } => Some(Ok(deliveries)),
-            Effect::Refuse { why, .. } => Some(Err(why)),
+            Effect::PopRejected { reason, .. } => Some(Err(reason)),
             other => panic!("{other:?}"),
         }
     }
 
-    fn pop(&mut self, client: Client, echoed: &[DeliveryToken], messages_max: u64) -> Vec<Handed<Message>> {
-        let number = self.begin(client, echoed, messages_max, 0);
+    fn pop(
+        &mut self,
+        client: Client,
+        acked_tokens: &[DeliveryToken],
+        messages_max: u64,
+    ) -> Vec<DeliveredMessage<Message>> {
+        let number = self.start_pop(client, acked_tokens, messages_max, 0);
         self.outcome(number).expect("answered at once").expect("not refused")
     }
 
@@ -221,13 +235,13 @@ impl Bench {
         self.pops
     }
 
-    fn acked(&mut self, number: u64) -> Option<Result<(), AckRefusal>> {
+    fn acked(&mut self, number: u64) -> Option<Result<(), AckRejection>> {
         let at = self.effects.iter().position(|effect| match effect {
-            Effect::Acked { ack } | Effect::AckRefused { ack, .. } => *ack == number,
+            Effect::Acked { ack } | Effect::AckRejected { ack, .. } => *ack == number,
             _ => false,
         })?;
         match self.effects.remove(at) {
-            Effect::AckRefused { why, .. } => Some(Err(why)),
+            Effect::AckRejected { reason, .. } => Some(Err(reason)),
             _ => Some(Ok(())),
         }
     }

@@ -11,8 +11,8 @@ use thiserror::Error;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{ConsumerName, FencingToken, Generation, TopicId, hash64};
 
-const FORMAT: u8 = 1;
-const FORMAT_OF_NOTICES: u8 = 2;
+const DELIVERY_FORMAT: u8 = 1;
+const EXPIRED_RANGE_FORMAT: u8 = 2;
 /// Maximum length of an encoded token: the format and seven varints.
 pub const BYTES_MAX: usize = 64;
 
@@ -26,7 +26,7 @@ pub struct DeliveryToken {
     /// The subscription's generation. A seek invalidates the tokens of earlier generations.
     pub generation: Generation,
     /// The fencing token of the dispatcher that made the delivery.
-    pub token: FencingToken,
+    pub fencing_token: FencingToken,
     /// The message ID.
     pub id: u64,
     /// The attempt number within that dispatcher, from 1.
@@ -38,7 +38,7 @@ pub struct DeliveryToken {
 /// Identifies a range of IDs that will never be delivered. The range is reported until a client acknowledges
 /// this token. Any dispatcher of the same generation accepts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NoticeToken {
+pub struct ExpiredRangeToken {
     /// The [`subscription_check`] of the subscription.
     pub check: u32,
     /// Distinguishes subscriptions that were created under the same name.
@@ -64,17 +64,25 @@ pub struct TokenKey(pub u64, pub u64);
 impl TokenKey {
     /// Returns `token` with the signature of its other fields.
     pub fn sign_delivery(self, token: DeliveryToken) -> DeliveryToken {
-        let DeliveryToken { check, instance, generation, token: dispatcher, id, attempt, signature: _ } =
-            token;
-        let fields = [FORMAT.into(), check.into(), instance, generation.0, dispatcher.0, id, attempt.into()];
+        let DeliveryToken {
+            check,
+            instance,
+            generation,
+            fencing_token: dispatcher,
+            id,
+            attempt,
+            signature: _,
+        } = token;
+        let fields =
+            [DELIVERY_FORMAT.into(), check.into(), instance, generation.0, dispatcher.0, id, attempt.into()];
         DeliveryToken { signature: self.signature(&fields), ..token }
     }
 
     /// Returns `token` with the signature of its other fields.
-    pub fn sign_notice(self, token: NoticeToken) -> NoticeToken {
-        let NoticeToken { check, instance, generation, from, to, signature: _ } = token;
-        let fields = [FORMAT_OF_NOTICES.into(), check.into(), instance, generation.0, from, to];
-        NoticeToken { signature: self.signature(&fields), ..token }
+    pub fn sign_range(self, token: ExpiredRangeToken) -> ExpiredRangeToken {
+        let ExpiredRangeToken { check, instance, generation, from, to, signature: _ } = token;
+        let fields = [EXPIRED_RANGE_FORMAT.into(), check.into(), instance, generation.0, from, to];
+        ExpiredRangeToken { signature: self.signature(&fields), ..token }
     }
 
     fn signature(self, fields: &[u64]) -> u64 {
@@ -97,7 +105,7 @@ pub enum Token {
     /// The token of a delivered message.
     Delivery(DeliveryToken),
     /// The token of an expired range.
-    Notice(NoticeToken),
+    ExpiredRange(ExpiredRangeToken),
 }
 
 /// The error for bytes that are not a token of this format version.
@@ -108,14 +116,14 @@ pub struct InvalidToken;
 impl DeliveryToken {
     /// Encodes the token as a format byte followed by varints, which takes about 25 bytes.
     pub fn encode(&self) -> Vec<u8> {
-        encode(FORMAT, self)
+        encode(DELIVERY_FORMAT, self)
     }
 }
 
-impl NoticeToken {
+impl ExpiredRangeToken {
     /// Encodes the token as a format byte followed by varints.
     pub fn encode(&self) -> Vec<u8> {
-        encode(FORMAT_OF_NOTICES, self)
+        encode(EXPIRED_RANGE_FORMAT, self)
     }
 
     pub(super) fn range(&self) -> Range<u64> {
@@ -128,7 +136,7 @@ impl Token {
     pub fn check(&self) -> u32 {
         match self {
             Self::Delivery(token) => token.check,
-            Self::Notice(token) => token.check,
+            Self::ExpiredRange(token) => token.check,
         }
     }
 
@@ -142,9 +150,11 @@ impl Token {
             return Err(InvalidToken);
         }
         match bytes.split_first() {
-            Some((&FORMAT, body)) => whole(body).map(Self::Delivery),
-            Some((&FORMAT_OF_NOTICES, body)) => match whole::<NoticeToken>(body)? {
-                notice if notice.from < notice.to && notice.to <= PEER_NUMBER_MAX => Ok(Self::Notice(notice)),
+            Some((&DELIVERY_FORMAT, body)) => decode_exact(body).map(Self::Delivery),
+            Some((&EXPIRED_RANGE_FORMAT, body)) => match decode_exact::<ExpiredRangeToken>(body)? {
+                range_token if range_token.from < range_token.to && range_token.to <= PEER_NUMBER_MAX => {
+                    Ok(Self::ExpiredRange(range_token))
+                }
                 _ => Err(InvalidToken),
             },
             _ => Err(InvalidToken),
@@ -158,9 +168,9 @@ impl From<DeliveryToken> for Token {
     }
 }
 
-impl From<NoticeToken> for Token {
-    fn from(token: NoticeToken) -> Self {
-        Self::Notice(token)
+impl From<ExpiredRangeToken> for Token {
+    fn from(token: ExpiredRangeToken) -> Self {
+        Self::ExpiredRange(token)
     }
 }
 
@@ -171,7 +181,7 @@ fn encode(format: u8, token: &impl Serialize) -> Vec<u8> {
 }
 
 /// Decodes a value that must fill all of `body`.
-fn whole<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, InvalidToken> {
+fn decode_exact<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, InvalidToken> {
     match postcard::take_from_bytes(body) {
         Ok((token, [])) => Ok(token),
         _ => Err(InvalidToken),
@@ -193,19 +203,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_survives_its_bytes_and_nothing_else_is_one(
+        fn tokens_round_trip_exactly(
             words in prop::array::uniform4(any::<u64>()), check: u32, attempt: u32, cut in 0usize..40,
         ) {
             let token = DeliveryToken {
-                check, instance: words[0], generation: Generation(words[1]), token: FencingToken(words[2]),
+                check, instance: words[0], generation: Generation(words[1]), fencing_token: FencingToken(words[2]),
                 id: words[3], attempt, signature: words[0],
             };
             let bytes = token.encode();
-            let notice = NoticeToken {
+            let range_token = ExpiredRangeToken {
                 check, instance: words[0], generation: Generation(words[1]), from: words[2] >> 32,
                 to: (words[2] >> 32) + 1 + (words[3] >> 32), signature: words[1],
             };
-            for (bytes, token) in [(bytes, Token::from(token)), (notice.encode(), Token::from(notice))] {
+            for (bytes, token) in [(bytes, Token::from(token)), (range_token.encode(), Token::from(range_token))] {
                 prop_assert_eq!(Token::decode(&bytes), Ok(token));
                 let shorter = &bytes[..cut.min(bytes.len() - 1)];
                 prop_assert_eq!(Token::decode(shorter), Err(InvalidToken));
@@ -215,7 +225,7 @@ mod tests {
         }
 
         #[test]
-        fn random_bytes_do_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn random_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = Token::decode(&bytes);
         }
     }
@@ -226,15 +236,21 @@ mod tests {
             check: 7,
             instance: 300,
             generation: Generation(0),
-            token: FencingToken(2),
+            fencing_token: FencingToken(2),
             id: 5,
             attempt: 1,
             signature: 9,
         };
         assert_eq!(token.encode(), [1, 7, 0xac, 2, 0, 2, 5, 1, 9]);
-        let notice =
-            NoticeToken { check: 7, instance: 300, generation: Generation(0), from: 2, to: 5, signature: 9 };
-        assert_eq!(notice.encode(), [2, 7, 0xac, 2, 0, 2, 5, 9]);
+        let range_token = ExpiredRangeToken {
+            check: 7,
+            instance: 300,
+            generation: Generation(0),
+            from: 2,
+            to: 5,
+            signature: 9,
+        };
+        assert_eq!(range_token.encode(), [2, 7, 0xac, 2, 0, 2, 5, 9]);
         for unknown in [&[3, 7, 0xac, 2, 0, 2, 5, 1, 9][..], &[2, 7, 0xac, 2, 0, 5, 5, 9]] {
             assert_eq!(Token::decode(unknown), Err(InvalidToken), "{unknown:?}");
         }

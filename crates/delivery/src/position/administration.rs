@@ -1,50 +1,53 @@
 //! Applies seeks, updates and deletions. Each entry names the state that its proposer saw, so that a delayed
 //! entry has no effect.
 
-use super::{Answer, Delete, Key, Positions, Seek, Update};
+use super::{ApplyResult, Delete, Positions, Seek, SubscriptionKey, Update};
 
 impl Positions {
-    pub(super) fn seek(&mut self, seek: Seek) -> Answer {
+    pub(super) fn seek(&mut self, seek: Seek) -> ApplyResult {
         let Some(subscription) = self.subscriptions.get_mut(&(seek.topic_id, seek.consumer)) else {
-            return Answer::NotFound;
+            return ApplyResult::NotFound;
         };
         let is_same = subscription.instance == seek.instance;
-        if is_same && seek.number != 0 && subscription.last_seek == seek.number {
-            return Answer::Sought { subscription: Box::new(subscription.clone()), deposed: None };
+        if is_same && seek.seek_id != 0 && subscription.last_seek == seek.seek_id {
+            return ApplyResult::SeekApplied {
+                subscription: Box::new(subscription.clone()),
+                previous_dispatcher: None,
+            };
         }
         // A delayed seek must not undo a newer one.
         if !is_same || subscription.generation != seek.generation_seen {
-            return Answer::Changed(Box::new(subscription.clone()));
+            return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
-        let deposed = subscription.begin_again(seek.start_id, seek.number);
-        Answer::Sought { subscription: Box::new(subscription.clone()), deposed }
+        let previous_dispatcher = subscription.start_generation(seek.start_id, seek.seek_id);
+        ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
     }
 
-    pub(super) fn update(&mut self, update: Update) -> Answer {
+    pub(super) fn update(&mut self, update: Update) -> ApplyResult {
         let Some(subscription) = self.subscriptions.get_mut(&(update.topic_id, update.consumer)) else {
-            return Answer::NotFound;
+            return ApplyResult::NotFound;
         };
         let mut options = update.options;
         options.start = subscription.options.start;
         let is_same = subscription.instance == update.instance;
         if is_same && subscription.options == options {
-            return Answer::Updated(Box::new(subscription.clone()));
+            return ApplyResult::Updated(Box::new(subscription.clone()));
         }
-        if !is_same || subscription.options != update.seen {
-            return Answer::Changed(Box::new(subscription.clone()));
+        if !is_same || subscription.options != update.options_seen {
+            return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
         subscription.options = options;
         subscription.revision = subscription.revision.saturating_add(1);
-        Answer::Updated(Box::new(subscription.clone()))
+        ApplyResult::Updated(Box::new(subscription.clone()))
     }
 
-    pub(super) fn delete(&mut self, delete: Delete) -> Answer {
-        let key: Key = (delete.topic_id, delete.consumer);
-        if self.subscriptions.get(&key).is_none_or(|present| present.instance != delete.instance) {
-            return Answer::NotFound;
+    pub(super) fn delete(&mut self, delete: Delete) -> ApplyResult {
+        let key: SubscriptionKey = (delete.topic_id, delete.consumer);
+        if self.subscriptions.get(&key).is_none_or(|current| current.instance != delete.instance) {
+            return ApplyResult::NotFound;
         }
-        let Some(gone) = self.subscriptions.remove(&key) else { return Answer::NotFound };
-        self.by_name.remove(&(gone.topic, gone.consumer, gone.topic_id));
-        Answer::Deleted { deposed: gone.dispatcher }
+        let Some(removed) = self.subscriptions.remove(&key) else { return ApplyResult::NotFound };
+        self.by_name.remove(&(removed.topic, removed.consumer, removed.topic_id));
+        ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
     }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, TopicId, TopicName};
 
-use super::format::{self, Unreadable};
-use super::subscription::{Counts, DispatcherNode, LetterNames, Options};
+use super::format::{self, DecodeError};
+use super::subscription::{AttemptCounts, DeadLetterDedupKeys, DispatcherNode, Options};
 use crate::dispatcher::TokenKey;
 
 /// One command in the Raft log. New variants must be added at the end, because the encoding uses their index.
@@ -72,18 +72,18 @@ pub struct Commit {
     /// Must equal the subscription's generation.
     pub generation: Generation,
     /// Must equal the subscription's fencing token.
-    pub token: FencingToken,
+    pub fencing_token: FencingToken,
     /// The newly acknowledged IDs.
     pub acknowledged: IntervalSet,
     /// The failed attempts of unacknowledged messages, by ID. They replace the stored counts of those
     /// messages.
-    pub counts: BTreeMap<u64, Counts>,
+    pub counts: BTreeMap<u64, AttemptCounts>,
     /// IDs that were reserved for ack mode IMMEDIATE but not delivered. They become unacknowledged again.
     /// Only a dispatcher's last commit has any.
-    pub given_back: IntervalSet,
+    pub released: IntervalSet,
     /// The deduplication keys of messages that are out of attempts. Encoded after the other fields.
     #[serde(skip)]
-    pub letter_names: LetterNames,
+    pub dead_letter_keys: DeadLetterDedupKeys,
 }
 
 /// Starts a new generation at `start_id`, if the generation has not changed since the proposer read it.
@@ -99,7 +99,7 @@ pub struct Seek {
     /// The generation that the proposer read.
     pub generation_seen: Generation,
     /// Identifies this seek across retries. 0 disables deduplication.
-    pub number: u64,
+    pub seek_id: u64,
     /// The first ID to deliver.
     pub start_id: u64,
 }
@@ -114,7 +114,7 @@ pub struct Update {
     /// The instance that the proposer read.
     pub instance: u64,
     /// The options that the proposer read.
-    pub seen: Options,
+    pub options_seen: Options,
     /// The new options. Their `start` is ignored.
     pub options: Options,
 }
@@ -135,7 +135,7 @@ impl Entry {
     /// Encodes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Commit(commit) => format::append(format::encode(self), &commit.letter_names),
+            Self::Commit(commit) => format::append(format::encode(self), &commit.dead_letter_keys),
             _ => format::encode(self),
         }
     }
@@ -144,10 +144,10 @@ impl Entry {
     ///
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have another format version.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (mut entry, appendix) = format::decode(bytes)?;
         if let Self::Commit(commit) = &mut entry {
-            commit.letter_names = appendix;
+            commit.dead_letter_keys = appendix;
         }
         Ok(entry)
     }

@@ -15,7 +15,7 @@ const VERSION: u8 = 3;
 /// The error for position group data that this version cannot decode. If it occurs in a committed entry or a
 /// snapshot, the process stops, because skipping the data would make this voter diverge.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Unreadable {
+pub enum DecodeError {
     /// The data has this unsupported format version.
     #[error("position group data has format version {0}, but this binary supports only {VERSION}")]
     Version(u8),
@@ -46,14 +46,14 @@ pub(super) fn append(encoded: Vec<u8>, appendix: &BTreeMap<u64, impl Serialize>)
 /// Decodes a value and its appendix.
 pub(super) fn decode<T: DeserializeOwned, A: DeserializeOwned + Default>(
     bytes: &[u8],
-) -> Result<(T, A), Unreadable> {
-    let malformed = |error: postcard::Error| Unreadable::Malformed(error.to_string());
+) -> Result<(T, A), DecodeError> {
+    let malformed = |error: postcard::Error| DecodeError::Malformed(error.to_string());
     match bytes.split_first() {
         Some((&VERSION, body)) => match postcard::take_from_bytes(body).map_err(malformed)? {
             (value, []) => Ok((value, A::default())),
             (value, appendix) => Ok((value, postcard::from_bytes(appendix).map_err(malformed)?)),
         },
-        Some((&version, _)) => Err(Unreadable::Version(version)),
-        None => Err(Unreadable::Malformed("empty".to_owned())),
+        Some((&version, _)) => Err(DecodeError::Version(version)),
+        None => Err(DecodeError::Malformed("empty".to_owned())),
     }
 }

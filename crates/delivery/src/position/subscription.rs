@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{
-    ConsumerName, FencingToken, Generation, IntervalSet, NodeId, Produced, TopicId, TopicName,
+    ConsumerName, FencingToken, Generation, IntervalSet, NodeId, ProducerSeq, TopicId, TopicName,
 };
 
 use super::entry::Create;
@@ -56,7 +56,7 @@ pub struct DeadLetter {
 
 /// The failed delivery attempts of one message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counts {
+pub struct AttemptCounts {
     /// The number of attempts that ended in a nack, a missed ack deadline or a disconnect.
     pub deliveries: u32,
     /// The number of nacks.
@@ -65,7 +65,7 @@ pub struct Counts {
 
 /// The producer ID and sequence number with which each message is pushed to the dead-letter topic, by message
 /// ID. Every dispatcher uses the same ones, so a repeated push is deduplicated.
-pub type LetterNames = BTreeMap<u64, Produced>;
+pub type DeadLetterDedupKeys = BTreeMap<u64, ProducerSeq>;
 
 /// The options of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,9 +116,9 @@ pub struct Subscription {
     /// The current dispatcher. `None` before the first acquisition and after a seek.
     pub dispatcher: Option<DispatcherNode>,
     /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
-    pub token: FencingToken,
+    pub fencing_token: FencingToken,
     /// The failed attempts of unacknowledged messages, by ID. Holds at most [`DELIVERY_COUNTS_MAX`] entries.
-    pub counts: BTreeMap<u64, Counts>,
+    pub counts: BTreeMap<u64, AttemptCounts>,
     /// The number of changes to the options so far.
     pub revision: u64,
     /// The ID of the seek that started this generation, or 0.
@@ -128,7 +128,7 @@ pub struct Subscription {
     /// The deduplication keys of the messages in `counts` that are being dead-lettered. Encoded after the
     /// other fields.
     #[serde(skip)]
-    pub letter_names: LetterNames,
+    pub dead_letter_keys: DeadLetterDedupKeys,
 }
 
 impl Subscription {
@@ -143,23 +143,23 @@ impl Subscription {
             start_id: create.start_id.max(1),
             acknowledged: IntervalSet::new(),
             dispatcher: None,
-            token: FencingToken(0),
+            fencing_token: FencingToken(0),
             counts: BTreeMap::new(),
             revision: 0,
             last_seek: 0,
             token_key: create.token_key,
-            letter_names: LetterNames::new(),
+            dead_letter_keys: DeadLetterDedupKeys::new(),
         }
     }
 
     /// Starts a new generation without acknowledgements or a dispatcher. Returns the previous dispatcher.
-    pub(super) fn begin_again(&mut self, start_id: u64, seek: u64) -> Option<DispatcherNode> {
+    pub(super) fn start_generation(&mut self, start_id: u64, seek: u64) -> Option<DispatcherNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
         (self.start_id, self.last_seek) = (start_id.max(1), seek);
         self.acknowledged = IntervalSet::new();
         self.counts = BTreeMap::new();
-        self.letter_names = LetterNames::new();
-        self.token = FencingToken(self.token.0.saturating_add(1));
+        self.dead_letter_keys = DeadLetterDedupKeys::new();
+        self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));
         self.dispatcher.take()
     }
 
@@ -169,7 +169,7 @@ impl Subscription {
     }
 
     /// Merges newer counts, and drops those of acknowledged messages.
-    pub(super) fn count(&mut self, newer: BTreeMap<u64, Counts>) {
+    pub(super) fn merge_counts(&mut self, newer: BTreeMap<u64, AttemptCounts>) {
         self.counts.extend(newer);
         self.counts.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id));
         // Keep the lowest IDs, because they hold the position back.
@@ -179,12 +179,12 @@ impl Subscription {
     }
 
     /// Adds deduplication keys. A key is kept as long as its message has counts.
-    pub(super) fn name_letters(&mut self, more: LetterNames) {
-        self.letter_names.extend(more);
-        self.letter_names.retain(|id, _| self.counts.contains_key(id));
+    pub(super) fn merge_dead_letter_keys(&mut self, added: DeadLetterDedupKeys) {
+        self.dead_letter_keys.extend(added);
+        self.dead_letter_keys.retain(|id, _| self.counts.contains_key(id));
     }
 
     pub(super) fn is_current(&self, instance: u64, generation: Generation, token: FencingToken) -> bool {
-        (self.instance, self.generation, self.token) == (instance, generation, token)
+        (self.instance, self.generation, self.fencing_token) == (instance, generation, token)
     }
 }

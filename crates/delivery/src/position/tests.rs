@@ -1,5 +1,5 @@
 mod administration;
-mod letter_names;
+mod dead_letter_keys;
 
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 use trunkline_types::{Generation, NodeId};
@@ -55,17 +55,17 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
         consumer: consumer("c"),
         instance,
         generation: Generation(generation),
-        token: FencingToken(token),
+        fencing_token: FencingToken(token),
         acknowledged: ranges.iter().cloned().collect(),
         counts: BTreeMap::new(),
-        given_back: IntervalSet::new(),
-        letter_names: LetterNames::new(),
+        released: IntervalSet::new(),
+        dead_letter_keys: DeadLetterDedupKeys::new(),
     })
 }
 
 fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64>]) -> Entry {
     let Entry::Commit(commit) = commit(9, 0, 1, acknowledged) else { unreachable!() };
-    let counts = counts.iter().map(|&(id, deliveries, nacks)| (id, Counts { deliveries, nacks }));
+    let counts = counts.iter().map(|&(id, deliveries, nacks)| (id, AttemptCounts { deliveries, nacks }));
     Entry::Commit(Commit { counts: counts.collect(), ..commit })
 }
 
@@ -81,66 +81,68 @@ fn found(positions: &Positions) -> &Subscription {
 }
 
 #[test]
-fn creating_again_compares_the_start_as_asked_for_and_not_as_resolved() {
+fn repeated_create_compares_requested_start() {
     let mut positions = Positions::default();
-    let Answer::Created(first) = positions.apply(9, create("c", Start::Latest, 5)) else {
+    let ApplyResult::Created(first) = positions.apply(9, create("c", Start::Latest, 5)) else {
         panic!("not created")
     };
-    assert_eq!((first.instance, first.position(), first.token), (9, 4, FencingToken(0)));
-    assert_eq!(positions.apply(10, create("c", Start::Latest, 99)), Answer::Existing(first.clone()));
-    assert_eq!(positions.apply(11, create("c", Start::Id(5), 5)), Answer::Differs(first.clone()));
-    assert_eq!(positions.apply(12, create("c", Start::Earliest, 1)), Answer::Differs(first));
+    assert_eq!((first.instance, first.position(), first.fencing_token), (9, 4, FencingToken(0)));
+    assert_eq!(positions.apply(10, create("c", Start::Latest, 99)), ApplyResult::Existing(first.clone()));
+    assert_eq!(positions.apply(11, create("c", Start::Id(5), 5)), ApplyResult::OptionsDiffer(first.clone()));
+    assert_eq!(positions.apply(12, create("c", Start::Earliest, 1)), ApplyResult::OptionsDiffer(first));
 }
 
 #[test]
-fn a_full_group_refuses_new_subscriptions_and_answers_the_old() {
+fn full_group_rejects_new_subscriptions() {
     let mut positions = Positions::new(1);
     positions.apply(1, create("a", Start::Latest, 1));
-    assert_eq!(positions.apply(2, create("b", Start::Latest, 1)), Answer::Full);
-    assert!(matches!(positions.apply(3, create("a", Start::Latest, 1)), Answer::Existing(_)));
+    assert_eq!(positions.apply(2, create("b", Start::Latest, 1)), ApplyResult::Full);
+    assert!(matches!(positions.apply(3, create("a", Start::Latest, 1)), ApplyResult::Existing(_)));
 }
 
 #[test]
-fn of_two_that_saw_the_same_token_one_becomes_the_dispatcher() {
+fn one_concurrent_acquire_wins() {
     let mut positions = Positions::default();
-    assert_eq!(positions.apply(8, acquire(0, 1)), Answer::NotFound);
+    assert_eq!(positions.apply(8, acquire(0, 1)), ApplyResult::NotFound);
     positions.apply(9, create("c", Start::Latest, 5));
-    let Answer::Acquired(won) = positions.apply(10, acquire(0, 1)) else { panic!("not acquired") };
-    assert_eq!((won.token, won.dispatcher), (FencingToken(1), Some(node(1))));
-    let Answer::Overtaken(lost) = positions.apply(11, acquire(0, 2)) else { panic!("not overtaken") };
-    assert_eq!((lost.token, lost.dispatcher), (FencingToken(1), Some(node(1))));
-    assert!(matches!(positions.apply(12, acquire(1, 2)), Answer::Acquired(_)));
+    let ApplyResult::Acquired(won) = positions.apply(10, acquire(0, 1)) else { panic!("not acquired") };
+    assert_eq!((won.fencing_token, won.dispatcher), (FencingToken(1), Some(node(1))));
+    let ApplyResult::AcquireConflict(lost) = positions.apply(11, acquire(0, 2)) else {
+        panic!("not overtaken")
+    };
+    assert_eq!((lost.fencing_token, lost.dispatcher), (FencingToken(1), Some(node(1))));
+    assert!(matches!(positions.apply(12, acquire(1, 2)), ApplyResult::Acquired(_)));
 }
 
 #[test]
-fn a_commit_counts_only_under_the_present_instance_generation_and_token() {
-    for (what, entry) in [
+fn rejects_outdated_commits() {
+    for (case, entry) in [
         ("an old instance", commit(8, 0, 1, &[5..7])),
         ("another generation", commit(9, 1, 1, &[5..7])),
         ("an old token", commit(9, 0, 0, &[5..7])),
         ("a token that was never given", commit(9, 0, 2, &[5..7])),
     ] {
         let mut positions = dispatched();
-        let Answer::Refused(present) = positions.apply(11, entry) else { panic!("{what} was accepted") };
-        assert_eq!((present.instance, present.token), (9, FencingToken(1)), "{what}");
-        assert_eq!(found(&positions).position(), 4, "{what}");
+        let ApplyResult::Fenced(current) = positions.apply(11, entry) else { panic!("{case} was accepted") };
+        assert_eq!((current.instance, current.fencing_token), (9, FencingToken(1)), "{case}");
+        assert_eq!(found(&positions).position(), 4, "{case}");
     }
     let mut positions = dispatched();
-    assert_eq!(positions.apply(11, commit(9, 0, 1, &[5..7])), Answer::Committed);
+    assert_eq!(positions.apply(11, commit(9, 0, 1, &[5..7])), ApplyResult::Committed);
     assert_eq!(found(&positions).position(), 6);
 }
 
 #[test]
-fn a_position_is_an_exact_set_and_never_a_high_water_mark() {
+fn position_stops_at_first_gap() {
     let mut positions = dispatched();
-    assert_eq!(positions.apply(11, commit(9, 0, 1, &[8..10, 1..6])), Answer::Committed);
+    assert_eq!(positions.apply(11, commit(9, 0, 1, &[8..10, 1..6])), ApplyResult::Committed);
     assert_eq!(found(&positions).position(), 5, "6 and 7 are not acknowledged");
     assert_eq!(
         positions.apply(12, commit(9, 0, 1, &[])),
-        Answer::Committed,
+        ApplyResult::Committed,
         "an empty commit confirms the token"
     );
-    assert_eq!(positions.apply(13, commit(9, 0, 1, &[6..8])), Answer::Committed);
+    assert_eq!(positions.apply(13, commit(9, 0, 1, &[6..8])), ApplyResult::Committed);
     assert_eq!(found(&positions).position(), 9);
     assert_eq!(
         found(&positions).acknowledged,
@@ -150,28 +152,28 @@ fn a_position_is_an_exact_set_and_never_a_high_water_mark() {
 }
 
 #[test]
-fn a_subscription_keeps_a_bounded_number_of_ranges() {
+fn acknowledged_ranges_are_bounded() {
     let mut positions = dispatched();
     let scattered = |count: u64| (0..count).map(|n| 10 + 2 * n..11 + 2 * n).collect::<Vec<_>>();
-    let most = ACKNOWLEDGED_RANGES_MAX as u64;
-    assert_eq!(positions.apply(11, commit(9, 0, 1, &scattered(most + 1))), Answer::TooManyRanges);
+    let max = ACKNOWLEDGED_RANGES_MAX as u64;
+    assert_eq!(positions.apply(11, commit(9, 0, 1, &scattered(max + 1))), ApplyResult::TooManyRanges);
     assert!(found(&positions).acknowledged.is_empty(), "nothing of it was applied");
-    assert_eq!(positions.apply(12, commit(9, 0, 1, &scattered(most))), Answer::Committed);
+    assert_eq!(positions.apply(12, commit(9, 0, 1, &scattered(max))), ApplyResult::Committed);
 }
 
 #[test]
-fn counts_are_replaced_by_newer_ones_and_kept_until_their_message_is_acknowledged() {
+fn keeps_latest_counts_until_acknowledged() {
     let mut positions = dispatched();
     positions.apply(11, commit_counts(&[(6, 1, 1), (7, 1, 0)], &[]));
     positions.apply(12, commit_counts(&[(6, 2, 1), (3, 1, 0), (8, 1, 0)], &[8..9]));
-    let known: Vec<_> =
+    let stored: Vec<_> =
         found(&positions).counts.iter().map(|(&id, counts)| (id, counts.deliveries)).collect();
-    assert_eq!(known, [(6, 2), (7, 1)], "counts of acknowledged and skipped IDs are dropped");
+    assert_eq!(stored, [(6, 2), (7, 1)], "counts of acknowledged and skipped IDs are dropped");
     positions.apply(13, acquire(1, 2));
-    assert!(matches!(positions.apply(14, commit_counts(&[(6, 9, 9)], &[])), Answer::Refused(_)));
-    assert_eq!(found(&positions).counts[&6], Counts { deliveries: 2, nacks: 1 });
-    let most = DELIVERY_COUNTS_MAX as u64;
-    let all: Vec<_> = (0..=most).map(|id| (100 + id, 1, 0)).collect();
+    assert!(matches!(positions.apply(14, commit_counts(&[(6, 9, 9)], &[])), ApplyResult::Fenced(_)));
+    assert_eq!(found(&positions).counts[&6], AttemptCounts { deliveries: 2, nacks: 1 });
+    let max = DELIVERY_COUNTS_MAX as u64;
+    let all: Vec<_> = (0..=max).map(|id| (100 + id, 1, 0)).collect();
     let mut positions = dispatched();
     positions.apply(11, commit_counts(&all, &[]));
     let counts = &found(&positions).counts;
@@ -179,31 +181,33 @@ fn counts_are_replaced_by_newer_ones_and_kept_until_their_message_is_acknowledge
 }
 
 #[test]
-fn what_was_reserved_and_not_handed_out_is_given_back_under_the_present_token_only() {
+fn releasing_reservations_needs_current_token() {
     let mut positions = dispatched();
     positions.apply(11, commit(9, 0, 1, &[5..10]));
     let Entry::Commit(last) = commit(9, 0, 1, &[10..12]) else { unreachable!() };
-    let last = Commit { given_back: [7..9, 11..12].into_iter().collect(), ..last };
-    assert_eq!(positions.apply(12, Entry::Commit(last.clone())), Answer::Committed);
-    let known: Vec<_> = found(&positions).acknowledged.iter().collect();
-    assert_eq!((known, found(&positions).position()), (vec![5..7, 9..11], 6));
+    let last = Commit { released: [7..9, 11..12].into_iter().collect(), ..last };
+    assert_eq!(positions.apply(12, Entry::Commit(last.clone())), ApplyResult::Committed);
+    let stored: Vec<_> = found(&positions).acknowledged.iter().collect();
+    assert_eq!((stored, found(&positions).position()), (vec![5..7, 9..11], 6));
     positions.apply(13, acquire(1, 2));
     positions.apply(14, commit(9, 0, 2, &[7..9]));
-    assert!(matches!(positions.apply(15, Entry::Commit(last)), Answer::Refused(_)), "it comes too late");
+    assert!(matches!(positions.apply(15, Entry::Commit(last)), ApplyResult::Fenced(_)), "it comes too late");
     assert_eq!(found(&positions).position(), 10);
 }
 
 #[test]
-fn lists_go_by_topic_then_consumer_in_pages() {
+fn lists_by_topic_then_consumer() {
     let mut positions = Positions::default();
-    for (index, (topic, by)) in [("b", "x"), ("a", "y"), ("a", "x"), ("c", "x")].into_iter().enumerate() {
+    for (index, (topic, subscriber)) in
+        [("b", "x"), ("a", "y"), ("a", "x"), ("c", "x")].into_iter().enumerate()
+    {
         let index = index as u64 + 1;
         positions.apply(
             index,
             Entry::Create(Create {
                 topic_id: TopicId(index << 16),
                 topic: TopicName::new(topic).unwrap(),
-                consumer: consumer(by),
+                consumer: consumer(subscriber),
                 options: options(Start::Latest),
                 start_id: 1,
                 token_key: TokenKey(7, 8),
@@ -216,15 +220,15 @@ fn lists_go_by_topic_then_consumer_in_pages() {
     };
     let first = positions.page(None, None, None, 3);
     assert_eq!(names(&first), ["a/x", "a/y", "b/x"]);
-    let second = positions.page(None, None, first.scanned, 3);
-    assert_eq!((names(&second), second.scanned), (vec!["c/x".to_owned()], None));
+    let second = positions.page(None, None, first.next_after, 3);
+    assert_eq!((names(&second), second.next_after), (vec!["c/x".to_owned()], None));
     let a = TopicName::new("a").unwrap();
     assert_eq!(names(&positions.page(Some(&a), None, None, 10)), ["a/x", "a/y"]);
     assert_eq!(names(&positions.page(None, Some(&consumer("x")), None, 10)), ["a/x", "b/x", "c/x"]);
 }
 
 #[test]
-fn a_snapshot_restores_everything() {
+fn snapshot_round_trips() {
     let mut positions = dispatched();
     positions.apply(11, commit(9, 0, 1, &[5..6, 8..10]));
     positions.apply(12, create("d", Start::Id(3), 3));
@@ -236,7 +240,7 @@ fn a_snapshot_restores_everything() {
 }
 
 #[test]
-fn the_format_is_fixed_and_a_later_one_is_refused() {
+fn encoding_is_stable_and_versioned() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     for (entry, golden) in [
         (create("c", Start::Id(5), 5), "030085801c066f72646572730163020500b0ea01000000050708"),
@@ -263,14 +267,14 @@ fn the_format_is_fixed_and_a_later_one_is_refused() {
             "31036e79630e3132372e302e302e313a37313033010000000708"
         )
     );
-    let answer = Answer::Existing(Box::new(found(&dispatched()).clone()));
-    assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
-    assert_eq!(Entry::decode(&[2, 0]), Err(Unreadable::Version(2)));
-    assert!(matches!(Entry::decode(&[3, 99]), Err(Unreadable::Malformed(_))));
+    let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
+    assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
+    assert_eq!(Entry::decode(&[2, 0]), Err(DecodeError::Version(2)));
+    assert!(matches!(Entry::decode(&[3, 99]), Err(DecodeError::Malformed(_))));
 }
 
 #[test]
-fn the_lowest_position_of_a_topic_is_that_of_its_slowest_subscription() {
+fn lowest_position_is_slowest_subscription() {
     let mut positions = dispatched();
     positions.apply(11, create("d", Start::Latest, 3));
     assert_eq!(positions.lowest_position(TOPIC), Some(2));
@@ -282,17 +286,17 @@ fn the_lowest_position_of_a_topic_is_that_of_its_slowest_subscription() {
 }
 
 #[test]
-fn subscriptions_end_with_their_topic_and_no_others_do() {
+fn topic_deletion_removes_its_subscriptions() {
     let mut positions = dispatched();
     positions.apply(11, create("d", Start::Latest, 3));
-    let Entry::Create(of_another) = create("d", Start::Latest, 3) else { panic!("a creation") };
+    let Entry::Create(other_create) = create("d", Start::Latest, 3) else { panic!("a creation") };
     let another = TopicId(TOPIC.0 + (1 << 16));
-    positions.apply(12, Entry::Create(Create { topic_id: another, ..of_another }));
+    positions.apply(12, Entry::Create(Create { topic_id: another, ..other_create }));
     assert_eq!(positions.topics(TopicId(0)).collect::<Vec<_>>(), [TOPIC, another]);
     assert_eq!(positions.topics(TOPIC).collect::<Vec<_>>(), [another]);
-    assert_eq!(positions.apply(13, Entry::TopicDeleted(TOPIC)), Answer::Ended(2));
-    assert_eq!(positions.apply(14, Entry::TopicDeleted(TOPIC)), Answer::Ended(0));
-    assert_eq!(positions.apply(15, commit(9, 0, 1, &[5..6])), Answer::NotFound);
+    assert_eq!(positions.apply(13, Entry::TopicDeleted(TOPIC)), ApplyResult::TopicDeleted(2));
+    assert_eq!(positions.apply(14, Entry::TopicDeleted(TOPIC)), ApplyResult::TopicDeleted(0));
+    assert_eq!(positions.apply(15, commit(9, 0, 1, &[5..6])), ApplyResult::NotFound);
     assert_eq!((positions.len(), positions.page(None, None, None, 9).subscriptions.len()), (1, 1));
 }
 
@@ -301,7 +305,7 @@ fn extreme_stored_counters_do_not_overflow() {
     let mut positions = Positions::default();
     positions.apply(1, create("c", Start::Earliest, 1));
     let stored = positions.subscriptions.values_mut().next().unwrap();
-    (stored.start_id, stored.token) = (0, FencingToken(u64::MAX));
+    (stored.start_id, stored.fencing_token) = (0, FencingToken(u64::MAX));
     assert_eq!(positions.lowest_position(TOPIC), Some(0));
-    assert!(matches!(positions.apply(2, acquire(u64::MAX, 1)), Answer::Acquired(_)));
+    assert!(matches!(positions.apply(2, acquire(u64::MAX, 1)), ApplyResult::Acquired(_)));
 }

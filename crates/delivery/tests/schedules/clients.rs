@@ -1,10 +1,10 @@
 //! The model's clients, and the checks on the messages that they receive.
 
-use trunkline_delivery::dispatcher::{Event, Handed, Pop, Token};
+use trunkline_delivery::dispatcher::{DeliveredMessage, Event, Pop, Token};
 use trunkline_delivery::position::AckMode;
 
-use crate::acts::Fate;
-use crate::{ACK_DEADLINE_MS, Held, Message, STREAM, WaitingPop, World, client, key_of};
+use crate::acts::ResponseOutcome;
+use crate::{ACK_DEADLINE_MS, HeldDelivery, Message, STREAM, WaitingPop, World, client, key_of};
 
 impl World {
     pub(super) fn pop(
@@ -13,7 +13,7 @@ impl World {
         server: usize,
         messages_max: u64,
         processed: usize,
-        fate: Fate,
+        outcome: ResponseOutcome,
         waits: bool,
     ) {
         self.numbers += 1;
@@ -21,35 +21,35 @@ impl World {
         if self.servers[server].dispatcher.is_none() {
             return;
         }
-        let waiting = WaitingPop { client: client_number, processed, fate, last: self.last };
+        let waiting = WaitingPop { client: client_number, processed, fate: outcome, last: self.last };
         self.forget_holds(client_number, server);
-        self.let_go(client_number, server);
+        self.drop_unacknowledged(client_number, server);
         self.servers[server].waiting.insert(number, waiting);
         let wait_ms = if waits { 500 } else { 0 };
         let pop = Pop {
             number,
             client: client(client_number),
-            echoed: self.echo[client_number].iter().map(|&token| token.into()).collect(),
-            share: None,
+            acked_tokens: self.to_acknowledge[client_number].iter().map(|&token| token.into()).collect(),
+            shard: None,
             round: self.rounds[server],
             messages_max,
             bytes_max: 3_500,
             wait_until_ms: self.now_ms + wait_ms,
             deadline_ms: self.now_ms + 1_000,
-            releases: false,
+            requests_handover: false,
         };
         self.step(server, Event::Pop(pop));
     }
 
     pub(super) fn tokens(&self, client: usize) -> Vec<Token> {
-        self.echo[client].iter().map(|&token| token.into()).collect()
+        self.to_acknowledge[client].iter().map(|&token| token.into()).collect()
     }
 
     /// Removes the deliveries that the client is about to acknowledge.
     pub(super) fn forget_holds(&mut self, client: usize, server: usize) {
-        for token in &self.echo[client] {
+        for token in &self.to_acknowledge[client] {
             let holds = &mut self.servers[server].holds;
-            if holds.get(&token.id).is_some_and(|held| held.is_named_by(token)) {
+            if holds.get(&token.id).is_some_and(|held| held.matches(token)) {
                 holds.remove(&token.id);
             }
         }
@@ -57,9 +57,10 @@ impl World {
 
     /// Removes the deliveries that the client has lost or is not acknowledging, because the dispatcher may
     /// reassign them.
-    fn let_go(&mut self, client: usize, server: usize) {
+    fn drop_unacknowledged(&mut self, client: usize, server: usize) {
         let all = client != STREAM && self.mode == AckMode::OnNextPop;
-        let lets_go = |held: &Held| held.client == client && (all || (client == STREAM && held.is_lost));
+        let lets_go =
+            |held: &HeldDelivery| held.client == client && (all || (client == STREAM && held.is_lost));
         self.servers[server].holds.retain(|_, held| !lets_go(held));
     }
 
@@ -69,17 +70,17 @@ impl World {
         server: usize,
         client: usize,
         is_lost: bool,
-        deliveries: &[Handed<Message>],
+        deliveries: &[DeliveredMessage<Message>],
     ) {
         if self.mode == AckMode::Immediate {
             return;
         }
         let due_ms = self.now_ms + u64::from(ACK_DEADLINE_MS);
-        let here = &mut self.servers[server];
-        for token in deliveries.iter().map(|handed| handed.token) {
+        let state = &mut self.servers[server];
+        for token in deliveries.iter().map(|delivery| delivery.token) {
             let id = token.id;
             if let Some(key) = key_of(id) {
-                let mut holds = here.holds.iter();
+                let mut holds = state.holds.iter();
                 let others =
                     holds.find(|(other, held)| key_of(**other) == Some(key) && held.client != client);
                 assert_eq!(
@@ -90,21 +91,21 @@ impl World {
                 let before = (1..id).find(|lower| {
                     key_of(*lower) == Some(key)
                         && !self.processed.contains(lower)
-                        && !here.holds.contains_key(lower)
+                        && !state.holds.contains_key(lower)
                 });
                 assert_eq!(before, None, "{id} before this one of its key");
             }
-            let last = here.last.get(&id).filter(|(holder, _)| *holder == client);
+            let last = state.last.get(&id).filter(|(holder, _)| *holder == client);
             let since = last.map_or(token.attempt, |(_, since)| *since);
-            here.last.insert(id, (client, since));
-            here.holds.insert(id, Held { client, due_ms, token, since, is_lost });
+            state.last.insert(id, (client, since));
+            state.holds.insert(id, HeldDelivery { client, due_ms, token, since, is_lost });
         }
     }
 
-    pub(super) fn deliver(&mut self, deliveries: &[Handed<Message>]) {
-        for handed in deliveries {
-            assert_eq!(handed.token.id, handed.message.0);
-            let id = handed.token.id;
+    pub(super) fn deliver(&mut self, deliveries: &[DeliveredMessage<Message>]) {
+        for delivery in deliveries {
+            assert_eq!(delivery.token.id, delivery.message.0);
+            let id = delivery.token.id;
             let is_first = self.delivered.insert(id);
             if self.mode == AckMode::Immediate {
                 assert!(is_first, "{id} came twice, at most once is promised");
@@ -113,13 +114,18 @@ impl World {
                 assert_eq!(later, None, "{id} came for the first time after this one");
             }
         }
-        let fresh = deliveries.iter().filter(|handed| handed.token.attempt == 1);
-        let fresh: Vec<u64> = fresh.map(|handed| handed.token.id).collect();
+        let fresh = deliveries.iter().filter(|delivery| delivery.token.attempt == 1);
+        let fresh: Vec<u64> = fresh.map(|delivery| delivery.token.id).collect();
         assert!(fresh.is_sorted(), "{fresh:?}");
     }
 
-    pub(super) fn receive(&mut self, client: usize, processed: usize, deliveries: &[Handed<Message>]) {
-        for id in deliveries.iter().map(|handed| handed.token.id) {
+    pub(super) fn receive(
+        &mut self,
+        client: usize,
+        processed: usize,
+        deliveries: &[DeliveredMessage<Message>],
+    ) {
+        for id in deliveries.iter().map(|delivery| delivery.token.id) {
             self.received.insert(id);
             if key_of(id).is_some() && self.mode != AckMode::Immediate {
                 let mut lower = (1..id).filter(|lower| key_of(*lower) == key_of(id));
@@ -127,7 +133,8 @@ impl World {
                 assert_eq!(missed, None, "no client has got this one of its key, and {client} gets {id}");
             }
         }
-        self.echo[client] = deliveries.iter().take(processed).map(|handed| handed.token).collect();
-        self.processed.extend(self.echo[client].iter().map(|token| token.id));
+        self.to_acknowledge[client] =
+            deliveries.iter().take(processed).map(|delivery| delivery.token).collect();
+        self.processed.extend(self.to_acknowledge[client].iter().map(|token| token.id));
     }
 }

@@ -1,42 +1,44 @@
 //! The model's pop servers, which carry out the effects of their dispatchers.
 
-use trunkline_delivery::dispatcher::{Dispatcher, Effect, Event, Lease, Policy, Wanted, subscription_check};
-use trunkline_delivery::position::{AckMode, Acquire, Answer, Commit, DispatcherNode, Entry};
+use trunkline_delivery::dispatcher::{
+    Dispatcher, Effect, Event, Ownership, Policy, StoreRead, subscription_check,
+};
+use trunkline_delivery::position::{AckMode, Acquire, ApplyResult, Commit, DispatcherNode, Entry};
 use trunkline_types::NodeId;
 
-use crate::acts::Fate;
+use crate::acts::ResponseOutcome;
 use crate::{Message, STREAM, Server, TOPIC, WaitingPop, World, consumer, key_of};
 
 impl World {
-    fn apply(&mut self, entry: Entry) -> Answer {
+    fn apply(&mut self, entry: Entry) -> ApplyResult {
         self.index += 1;
-        let answer = self.positions.apply(self.index, Entry::decode(&entry.encode()).unwrap());
+        let result = self.positions.apply(self.index, Entry::decode(&entry.encode()).unwrap());
         let committed = &self.found().acknowledged;
         for id in committed.iter().flatten().filter(|_| self.mode != AckMode::Immediate) {
             assert!(self.processed.contains(&id), "I5: {id} is acknowledged, and no client has processed it");
         }
-        answer
+        result
     }
 
     pub(super) fn take_over(&mut self, server: usize) {
         let dispatcher =
             DispatcherNode { node: NodeId(1), datacenter: String::new(), address: String::new() };
-        let token_seen = self.found().token;
+        let token_seen = self.found().fencing_token;
         let entry = Entry::Acquire(Acquire { topic_id: TOPIC, consumer: consumer(), token_seen, dispatcher });
-        let Answer::Acquired(lease) = self.apply(entry) else { panic!("not acquired") };
-        let dispatcher = Dispatcher::new(Lease {
+        let ApplyResult::Acquired(subscription) = self.apply(entry) else { panic!("not acquired") };
+        let dispatcher = Dispatcher::new(Ownership {
             check: subscription_check(TOPIC, &consumer()),
-            token_key: lease.token_key,
-            instance: lease.instance,
-            generation: lease.generation,
-            token: lease.token,
-            start_id: lease.start_id,
-            acknowledged: lease.acknowledged.clone(),
-            counts: lease.counts.clone(),
-            policy: Policy::from(&lease.options),
+            token_key: subscription.token_key,
+            instance: subscription.instance,
+            generation: subscription.generation,
+            fencing_token: subscription.fencing_token,
+            start_id: subscription.start_id,
+            acknowledged: subscription.acknowledged.clone(),
+            counts: subscription.counts.clone(),
+            policy: Policy::from(&subscription.options),
         });
         self.servers[server] =
-            Server { dispatcher: Some(dispatcher), lease: Some(*lease), ..Server::default() };
+            Server { dispatcher: Some(dispatcher), subscription: Some(*subscription), ..Server::default() };
     }
 
     pub(super) fn step(&mut self, server: usize, event: Event<Message>) {
@@ -51,25 +53,25 @@ impl World {
     }
 
     fn carry_out(&mut self, server: usize, effect: Effect<Message>) {
-        let here = &mut self.servers[server];
+        let state = &mut self.servers[server];
         match effect {
             Effect::Deliver { pop, deliveries, expired } => {
                 assert!(expired.is_empty());
-                let WaitingPop { client, processed, fate, last } =
-                    here.waiting.remove(&pop).expect("it waits");
+                let WaitingPop { client, processed, fate: outcome, last } =
+                    state.waiting.remove(&pop).expect("it waits");
                 if deliveries.is_empty() && self.mode != AckMode::Immediate {
                     let missed = (1..=last).find(|id| key_of(*id).is_none() && !self.delivered.contains(id));
                     assert_eq!(missed, None, "an empty answer, though this was there before its Pop began");
                 }
-                if fate == Fate::TakenBack {
+                if outcome == ResponseOutcome::Unsent {
                     if self.mode != AckMode::Immediate {
                         // Others may have been given later ones in the same step.
                         self.deliver(&deliveries);
                     }
-                    let deliveries = deliveries.iter().map(|handed| handed.token).collect();
-                    return self.step(server, Event::TakenBack { deliveries, expired });
+                    let deliveries = deliveries.iter().map(|delivery| delivery.token).collect();
+                    return self.step(server, Event::Undelivered { deliveries, expired });
                 }
-                let is_lost = fate == Fate::Lost;
+                let is_lost = outcome == ResponseOutcome::Lost;
                 self.check_keys(server, client, is_lost, &deliveries);
                 self.deliver(&deliveries);
                 if !is_lost {
@@ -77,47 +79,48 @@ impl World {
                     self.receive(client, processed, &deliveries);
                 }
             }
-            Effect::Refuse { pop, .. } => {
-                here.waiting.remove(&pop);
+            Effect::PopRejected { pop, .. } => {
+                state.waiting.remove(&pop);
             }
-            Effect::Read(wanted) => here.reads[usize::from(wanted.wait)] = Some(wanted),
-            Effect::Commit { number, acknowledged, counts, given_back } => {
-                assert!(here.commit.is_none(), "one commit at a time");
-                let lease = here.lease.as_ref().unwrap();
-                let (instance, generation, token) = (lease.instance, lease.generation, lease.token);
+            Effect::Read(request) => state.reads[usize::from(request.wait)] = Some(request),
+            Effect::Commit { number, acknowledged, counts, released } => {
+                assert!(state.commit.is_none(), "one commit at a time");
+                let subscription = state.subscription.as_ref().unwrap();
+                let (instance, generation, token) =
+                    (subscription.instance, subscription.generation, subscription.fencing_token);
                 let commit = Commit {
                     topic_id: TOPIC,
                     consumer: consumer(),
                     instance,
                     generation,
-                    token,
+                    fencing_token: token,
                     acknowledged,
                     counts,
-                    given_back,
-                    letter_names: [].into(),
+                    released,
+                    dead_letter_keys: [].into(),
                 };
-                here.commit = Some((number, commit));
+                state.commit = Some((number, commit));
             }
-            Effect::Ended => *here = Server::default(),
-            Effect::Acked { .. } | Effect::AckRefused { .. } => {}
-            Effect::Move(dead) => panic!("there is no dead letter topic for {dead:?}"),
+            Effect::Ended => *state = Server::default(),
+            Effect::Acked { .. } | Effect::AckRejected { .. } => {}
+            Effect::DeadLetter(dead) => panic!("there is no dead letter topic for {dead:?}"),
         }
     }
 
     /// Completes a read that finds messages or does not wait.
     pub(super) fn read(&mut self, server: usize) {
-        let has_answer = |wanted: &mut Wanted| !wanted.wait || wanted.from <= self.last;
+        let is_ready = |request: &mut StoreRead| !request.wait || request.from <= self.last;
         let mut reads = self.servers[server].reads.iter_mut();
-        if let Some(wanted) = reads.find_map(|read| read.take_if(has_answer)) {
-            let until = (wanted.from + wanted.messages_max).min(self.last + 1);
-            let messages = (wanted.from..until).map(Message).collect();
+        if let Some(request) = reads.find_map(|read| read.take_if(is_ready)) {
+            let until = (request.from + request.messages_max).min(self.last + 1);
+            let messages = (request.from..until).map(Message).collect();
             self.step(
                 server,
                 Event::Read {
-                    number: wanted.number,
-                    first_id: wanted.from,
+                    number: request.number,
+                    first_id: request.from,
                     messages,
-                    more: until <= self.last,
+                    has_more: until <= self.last,
                     earliest: 1,
                 },
             );
@@ -126,10 +129,10 @@ impl World {
 
     pub(super) fn commit(&mut self, server: usize, applied: bool, answered: bool) {
         let Some((number, commit)) = self.servers[server].commit.take() else { return };
-        let answer = applied.then(|| self.apply(Entry::Commit(commit)));
-        let event = match answer.filter(|_| answered) {
-            Some(Answer::Committed) => Event::Committed { number },
-            Some(Answer::Refused(_)) => Event::CommitRefused { number },
+        let result = applied.then(|| self.apply(Entry::Commit(commit)));
+        let event = match result.filter(|_| answered) {
+            Some(ApplyResult::Committed) => Event::Committed { number },
+            Some(ApplyResult::Fenced(_)) => Event::CommitRejected { number },
             Some(other) => panic!("{other:?}"),
             None => Event::CommitFailed { number, retry_ms: 100 },
         };

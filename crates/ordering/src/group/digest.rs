@@ -1,35 +1,36 @@
 //! A checksum of a report session, with which the leader detects that its view differs from the store's.
 
-use trunkline_types::{LogName, hash64};
+use trunkline_types::{LogId, hash64};
 
 /// Returns the XXH3-64 checksum of (log ID, exclusive durable end) pairs, which must be sorted by log ID.
 ///
 /// Each pair is encoded in big-endian order as bucket (2 bytes), node (8), incarnation counter (4),
 /// incarnation random (8), lane (1), ordinal (4) and durable end (8).
-pub fn digest(logs: impl IntoIterator<Item = (LogName, u64)>) -> u64 {
+pub fn digest(logs: impl IntoIterator<Item = (LogId, u64)>) -> u64 {
     let mut bytes = Vec::new();
-    for (log, held) in logs {
+    for (log, durable_end) in logs {
         bytes.extend(log.bucket.0.to_be_bytes());
         bytes.extend(log.node.0.to_be_bytes());
-        bytes.extend(log.boot.counter.to_be_bytes());
-        bytes.extend(log.boot.random.to_be_bytes());
+        bytes.extend(log.incarnation.counter.to_be_bytes());
+        bytes.extend(log.incarnation.random.to_be_bytes());
         bytes.extend(log.lane.0.to_be_bytes());
         bytes.extend(log.ordinal.0.to_be_bytes());
-        bytes.extend(held.to_be_bytes());
+        bytes.extend(durable_end.to_be_bytes());
     }
     hash64(&bytes)
 }
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Boot, Bucket, Lane, NodeId, Ordinal};
+    use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
 
     use super::*;
 
     #[test]
     fn golden_digest() {
-        let boot = Boot { counter: 3, random: 4 };
-        let log = LogName { bucket: Bucket(1), node: NodeId(2), boot, lane: Lane(0), ordinal: Ordinal(5) };
+        let incarnation = Incarnation { counter: 3, random: 4 };
+        let log =
+            LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(5) };
         assert_eq!(digest([]), hash64(b""));
         assert_eq!(
             digest([(log, 7)]),

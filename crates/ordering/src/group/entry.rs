@@ -9,9 +9,9 @@ mod trim;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use trunkline_types::{Boot, Bucket, Lane, LogName, NodeId, Ordinal, ProducerId, TopicId};
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, ProducerId, TopicId};
 
-use super::order_time::EntryTime;
+use super::commit_time::EntryTime;
 use super::retention::Retention;
 pub use trim::{Trim, TrimPart};
 
@@ -39,7 +39,7 @@ pub enum Entry {
     /// Assigns message IDs to records.
     Assign(#[serde(with = "assignment")] Assignment),
     /// Records that a node's older incarnations have ended, so that their logs can be closed.
-    EndBoots {
+    EndIncarnations {
         /// The node that has restarted.
         #[serde(with = "node_number")]
         node: NodeId,
@@ -65,7 +65,7 @@ pub enum Entry {
         topic: TopicId,
         /// The expected [`Topic::config_index`](super::Topic::config_index). The update is rejected if the
         /// topic's differs.
-        configured: u64,
+        config_index: u64,
         /// The new encoded options.
         options: Vec<u8>,
         /// The retention settings from the new options.
@@ -94,7 +94,7 @@ pub struct Assignment {
     pub time: Option<EntryTime>,
     /// Events up to and including this Raft index are durable in two datacenters and are dropped from the
     /// history. 0 drops nothing.
-    pub facts_trim: u64,
+    pub events_trim: u64,
     /// The records to order, grouped by origin log.
     pub logs: Vec<LogPart>,
 }
@@ -117,9 +117,9 @@ pub enum LogReference {
     /// The number that the group assigned when it opened the log, starting at 1.
     Number(u32),
     /// The full ID, for a log that has no number yet. Applying it opens the log.
-    Name {
+    Id {
         /// The log's ID.
-        name: LogName,
+        log_id: LogId,
         /// The preceding log. It is `None` exactly if this is the incarnation's first log for the bucket and
         /// lane.
         predecessor: Option<Predecessor>,
@@ -142,7 +142,7 @@ pub struct Predecessor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartRun {
     /// The topic and producer of the records.
-    pub kind: Kind,
+    pub kind: RunKind,
     /// The number of records, at least 1.
     pub count: u64,
 }
@@ -150,14 +150,14 @@ pub struct PartRun {
 /// The topic and producer of a [`PartRun`]. Topics are identified by their counter alone, because the log
 /// determines the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RunKind {
     /// The run continues the log's previous record: it has the same topic and producer, and the next sequence
     /// numbers. Records are immutable, so the meaning does not depend on when the entry is applied.
-    AsBefore,
+    Continuation,
     /// Records without a producer, for the topic with this counter.
     Topic(u64),
     /// Records of one producer, with consecutive sequence numbers.
-    Produced {
+    WithProducer {
         /// The counter part of the topic's ID.
         topic_counter: u64,
         /// The producer of the records.
@@ -212,35 +212,42 @@ impl Entry {
 pub(super) mod node_number {
     use super::{Deserialize as _, NodeId, Serialize as _};
 
-    pub(in crate::group) fn serialize<S: serde::Serializer>(node: &NodeId, to: S) -> Result<S::Ok, S::Error> {
-        node.0.serialize(to)
+    pub(in crate::group) fn serialize<S: serde::Serializer>(
+        node: &NodeId,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        node.0.serialize(serializer)
     }
 
     pub(in crate::group) fn deserialize<'de, D: serde::Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<NodeId, D::Error> {
-        u64::deserialize(from).map(NodeId)
+        u64::deserialize(deserializer).map(NodeId)
     }
 }
 
 /// Serializes a log ID as a tuple of integers.
 pub(super) mod log_name {
-    use super::{Boot, Bucket, Deserialize as _, Lane, LogName, NodeId, Ordinal, Serialize as _};
+    use super::{Bucket, Deserialize as _, Incarnation, Lane, LogId, NodeId, Ordinal, Serialize as _};
 
-    pub(in crate::group) fn serialize<S: serde::Serializer>(log: &LogName, to: S) -> Result<S::Ok, S::Error> {
-        (log.bucket.0, log.node.0, log.boot.counter, log.boot.random, log.lane.0, log.ordinal.0).serialize(to)
+    pub(in crate::group) fn serialize<S: serde::Serializer>(
+        log: &LogId,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        (log.bucket.0, log.node.0, log.incarnation.counter, log.incarnation.random, log.lane.0, log.ordinal.0)
+            .serialize(serializer)
     }
 
     pub(in crate::group) fn deserialize<'de, D: serde::Deserializer<'de>>(
-        from: D,
-    ) -> Result<LogName, D::Error> {
+        deserializer: D,
+    ) -> Result<LogId, D::Error> {
         let (bucket, node, counter, random, lane, ordinal) =
-            <(u16, u64, u32, u64, u8, u32)>::deserialize(from)?;
-        let boot = Boot { counter, random };
-        Ok(LogName {
+            <(u16, u64, u32, u64, u8, u32)>::deserialize(deserializer)?;
+        let incarnation = Incarnation { counter, random };
+        Ok(LogId {
             bucket: Bucket(bucket),
             node: NodeId(node),
-            boot,
+            incarnation,
             lane: Lane(lane),
             ordinal: Ordinal(ordinal),
         })

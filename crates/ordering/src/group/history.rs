@@ -2,59 +2,59 @@
 
 use std::collections::VecDeque;
 
-use trunkline_types::limits::{FACTS_MESSAGE_BYTES_MAX, FACTS_MESSAGE_RUNS_MAX};
+use trunkline_types::limits::{EVENTS_MESSAGE_BYTES_MAX, EVENTS_MESSAGE_RUNS_MAX};
 
-use super::fact::{Fact, FactsAt};
+use super::event::{EntryEvents, OrderEvent};
 
 /// The retained order events of a group, in Raft index order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct History {
-    entries: VecDeque<FactsAt>,
+pub struct EventHistory {
+    entries: VecDeque<EntryEvents>,
     /// The lowest index from which the history is complete.
-    from: u64,
+    first_index: u64,
     /// The total size of the retained events, in runs.
     runs: usize,
 }
 
 /// The result of reading the event history from a given index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Since {
+pub enum HistoryRead {
     /// The next batch of events.
-    Facts {
+    Events {
         /// The events of each entry, in index order. Empty if there are none.
-        at: Vec<FactsAt>,
+        entries: Vec<EntryEvents>,
         /// The last index that the batch covers. The next read starts one above it.
-        upto: u64,
+        last_index: u64,
     },
     /// Some of the requested events are no longer retained.
-    Gone {
+    Trimmed {
         /// The lowest index that can still be read.
         from: u64,
     },
 }
 
-impl History {
+impl EventHistory {
     /// Appends the events of the entry at `index`. An entry without events is not stored.
-    pub fn push(&mut self, index: u64, order_time_ms: u64, facts: Vec<Fact>) {
-        if facts.is_empty() {
+    pub fn push(&mut self, index: u64, commit_time_ms: u64, events: Vec<OrderEvent>) {
+        if events.is_empty() {
             return;
         }
-        self.runs += runs(&facts);
-        self.entries.push_back(FactsAt { index, order_time_ms, facts: facts.into() });
+        self.runs += run_count(&events);
+        self.entries.push_back(EntryEvents { index, commit_time_ms, events: events.into() });
     }
 
     /// Drops all events at or below `index`.
     pub fn trim(&mut self, index: u64) {
         while let Some(oldest) = self.entries.front().filter(|oldest| oldest.index <= index) {
-            self.from = oldest.index + 1;
-            self.runs -= runs(&oldest.facts);
+            self.first_index = oldest.index + 1;
+            self.runs -= run_count(&oldest.events);
             self.entries.pop_front();
         }
     }
 
     /// Returns the lowest index from which the history is complete.
-    pub fn from(&self) -> u64 {
-        self.from
+    pub fn first_index(&self) -> u64 {
+        self.first_index
     }
 
     /// Returns the total size of the retained events, in runs.
@@ -68,58 +68,58 @@ impl History {
     }
 
     /// Returns the retained entries, oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = &FactsAt> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = &EntryEvents> + '_ {
         self.entries.iter()
     }
 
     /// Returns the events from index `from` on, as many as fit in one message but at least one entry's.
     /// `applied` is the group's last applied index.
-    pub fn since(&self, from: u64, applied: u64) -> Since {
-        if from < self.from {
-            return Since::Gone { from: self.from };
+    pub fn since(&self, from: u64, applied: u64) -> HistoryRead {
+        if from < self.first_index {
+            return HistoryRead::Trimmed { from: self.first_index };
         }
-        let first = self.entries.partition_point(|at| at.index < from);
-        let mut at = Vec::new();
+        let first = self.entries.partition_point(|entry| entry.index < from);
+        let mut batch = Vec::new();
         let (mut taken, mut bytes) = (0, 0);
-        for facts in self.entries.range(first..) {
-            taken += runs(&facts.facts);
-            bytes += facts.facts.iter().map(Fact::bytes).sum::<usize>();
-            let full = taken > FACTS_MESSAGE_RUNS_MAX || bytes > FACTS_MESSAGE_BYTES_MAX;
-            if full && let Some(upto) = at.last().map(|last: &FactsAt| last.index) {
-                return Since::Facts { at, upto };
+        for events in self.entries.range(first..) {
+            taken += run_count(&events.events);
+            bytes += events.events.iter().map(OrderEvent::bytes).sum::<usize>();
+            let full = taken > EVENTS_MESSAGE_RUNS_MAX || bytes > EVENTS_MESSAGE_BYTES_MAX;
+            if full && let Some(last_index) = batch.last().map(|last: &EntryEvents| last.index) {
+                return HistoryRead::Events { entries: batch, last_index };
             }
-            at.push(facts.clone());
+            batch.push(events.clone());
         }
-        Since::Facts { at, upto: applied.max(from.saturating_sub(1)) }
+        HistoryRead::Events { entries: batch, last_index: applied.max(from.saturating_sub(1)) }
     }
 
     /// Returns the highest index, at most `bound`, to which the history can be trimmed while retaining at
     /// least `runs_kept` runs. Returns 0 if there is none.
-    pub fn index_above(&self, runs_kept: usize, bound: u64) -> u64 {
+    pub fn trim_index_keeping(&self, runs_kept: usize, bound: u64) -> u64 {
         let mut left = self.runs;
         let mut index = 0;
-        for at in self.entries.iter().take_while(|at| at.index <= bound) {
-            left -= runs(&at.facts);
+        for entry in self.entries.iter().take_while(|entry| entry.index <= bound) {
+            left -= run_count(&entry.events);
             if left < runs_kept {
                 break;
             }
-            index = at.index;
+            index = entry.index;
         }
         index
     }
 
     /// Rebuilds the history from a snapshot's (index, commit time, events) entries.
-    pub fn from_parts(from: u64, entries: Vec<(u64, u64, Vec<Fact>)>) -> Self {
-        let mut history = Self { from, ..Self::default() };
-        for (index, order_time_ms, facts) in entries {
-            history.push(index, order_time_ms, facts);
+    pub fn from_parts(from: u64, entries: Vec<(u64, u64, Vec<OrderEvent>)>) -> Self {
+        let mut history = Self { first_index: from, ..Self::default() };
+        for (index, commit_time_ms, events) in entries {
+            history.push(index, commit_time_ms, events);
         }
         history
     }
 }
 
-fn runs(facts: &[Fact]) -> usize {
-    facts.iter().map(Fact::runs).sum()
+fn run_count(events: &[OrderEvent]) -> usize {
+    events.iter().map(OrderEvent::run_count).sum()
 }
 
 #[cfg(test)]
@@ -128,78 +128,82 @@ mod tests {
 
     use super::*;
 
-    fn history() -> History {
-        let mut history = History::default();
+    fn history() -> EventHistory {
+        let mut history = EventHistory::default();
         for index in [3, 5, 8] {
-            history.push(index, 0, vec![Fact::TopicDeleted { topic: TopicId(index) }]);
+            history.push(index, 0, vec![OrderEvent::TopicDeleted { topic: TopicId(index) }]);
         }
         history.push(9, 0, Vec::new());
         history
     }
 
-    fn indexes(since: &Since) -> Vec<u64> {
+    fn indexes(since: &HistoryRead) -> Vec<u64> {
         match since {
-            Since::Facts { at, .. } => at.iter().map(|facts| facts.index).collect(),
-            Since::Gone { .. } => panic!("the events were trimmed"),
+            HistoryRead::Events { entries: at, .. } => at.iter().map(|events| events.index).collect(),
+            HistoryRead::Trimmed { .. } => panic!("the events were trimmed"),
         }
     }
 
     #[test]
-    fn facts_come_in_index_order_from_where_they_are_wanted() {
+    fn reads_events_in_index_order() {
         let history = history();
         assert_eq!(indexes(&history.since(0, 9)), [3, 5, 8]);
         assert_eq!(indexes(&history.since(4, 9)), [5, 8]);
-        assert_eq!(history.since(10, 9), Since::Facts { at: vec![], upto: 9 });
+        assert_eq!(history.since(10, 9), HistoryRead::Events { entries: vec![], last_index: 9 });
     }
 
     #[test]
-    fn what_was_trimmed_is_gone_and_what_never_was_is_not() {
+    fn reading_trimmed_events_is_reported() {
         let mut history = history();
         history.trim(4);
-        assert_eq!(history.since(3, 9), Since::Gone { from: 4 });
+        assert_eq!(history.since(3, 9), HistoryRead::Trimmed { from: 4 });
         assert_eq!(indexes(&history.since(4, 9)), [5, 8]);
         history.trim(2);
-        assert_eq!((history.from(), history.runs(), history.oldest()), (4, 2, Some(5)));
+        assert_eq!((history.first_index(), history.runs(), history.oldest()), (4, 2, Some(5)));
     }
 
     #[test]
-    fn a_long_history_comes_in_parts() {
-        let mut history = History::default();
-        let many = |count| vec![Fact::BootsEnded { node: NodeId(1), counter: 2 }; count];
-        history.push(1, 0, many(FACTS_MESSAGE_RUNS_MAX + 1));
+    fn batches_are_limited_by_runs() {
+        let mut history = EventHistory::default();
+        let many = |count| vec![OrderEvent::IncarnationsEnded { node: NodeId(1), counter: 2 }; count];
+        history.push(1, 0, many(EVENTS_MESSAGE_RUNS_MAX + 1));
         history.push(2, 0, many(1));
-        let Since::Facts { at, upto } = history.since(0, 7) else { panic!("the events were trimmed") };
-        assert_eq!((at.len(), upto), (1, 1));
+        let HistoryRead::Events { entries: at, last_index } = history.since(0, 7) else {
+            panic!("the events were trimmed")
+        };
+        assert_eq!((at.len(), last_index), (1, 1));
         assert_eq!(indexes(&history.since(2, 7)), [2]);
     }
 
     #[test]
-    fn topics_with_many_labels_come_in_parts_too() {
-        let mut history = History::default();
-        let created = |counter| Fact::TopicCreated {
+    fn batches_are_limited_by_bytes() {
+        let mut history = EventHistory::default();
+        let created = |counter| OrderEvent::TopicCreated {
             topic: TopicId(counter << 16),
             name: "t".repeat(200),
             options: vec![0; 16 << 10],
             retention: crate::group::Retention::default(),
         };
         (1..=600).for_each(|index| history.push(index, 0, vec![created(index)]));
-        let (mut next, mut told) = (0, 0);
+        let (mut next, mut received) = (0, 0);
         while next <= 600 {
-            let Since::Facts { at, upto } = history.since(next, 600) else { panic!("the events were trimmed") };
-            let bytes: usize = at.iter().flat_map(|at| at.facts.iter()).map(Fact::bytes).sum();
-            assert!(bytes <= FACTS_MESSAGE_BYTES_MAX, "{bytes} bytes in one message");
-            told += at.len();
-            next = upto + 1;
+            let HistoryRead::Events { entries: at, last_index } = history.since(next, 600) else {
+                panic!("the events were trimmed")
+            };
+            let bytes: usize = at.iter().flat_map(|at| at.events.iter()).map(OrderEvent::bytes).sum();
+            assert!(bytes <= EVENTS_MESSAGE_BYTES_MAX, "{bytes} bytes in one message");
+            received += at.len();
+            next = last_index + 1;
         }
-        assert_eq!(told, 600);
+        assert_eq!(received, 600);
     }
 
     #[test]
-    fn for_stores_that_were_away_some_is_kept() {
+    fn trim_index_retains_requested_runs() {
         let history = history();
-        assert_eq!(history.index_above(2, 9), 3);
-        assert_eq!(history.index_above(1, 9), 5);
-        assert_eq!(history.index_above(0, 5), 5);
-        assert_eq!(history.index_above(9, 9), 0);
+        assert_eq!(history.trim_index_keeping(2, 9), 3);
+        assert_eq!(history.trim_index_keeping(1, 9), 5);
+        assert_eq!(history.trim_index_keeping(0, 5), 5);
+        assert_eq!(history.trim_index_keeping(9, 9), 0);
     }
 }

@@ -3,35 +3,35 @@
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::OPEN_LOGS_PER_GROUP_MAX;
-use trunkline_types::{Bucket, IntervalSet, Lane, LogName, NodeId, Ordinal};
+use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId, Ordinal};
 
 use super::entry::{LogReference, Predecessor};
 use super::runs::Run;
 
 /// The log, if any, that must be ordered before an origin log's records get IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Before {
+pub enum LogDependency {
     /// The log was opened only because its successor waits for it. Nothing is ordered until an assignment
     /// supplies the log's own predecessor.
     Unknown,
     /// The log is its incarnation's first for the bucket and lane, so it waits for nothing.
-    Nothing,
+    First,
     /// The log follows this predecessor.
-    Log(Predecessor),
+    After(Predecessor),
 }
 
 /// The group's state for an origin log that may still have records to order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenLog {
     /// The log's ID.
-    pub name: LogName,
+    pub log_id: LogId,
     /// The first sequence that is not ordered yet. It starts at 1.
     pub ordered: u64,
     /// The predecessor that must be ordered first.
-    pub before: Before,
+    pub dependency: LogDependency,
     /// Once a successor has been opened: the exclusive end that it declared for this log, and the Raft index
     /// at which that was recorded.
-    pub succeeded: Option<(u64, u64)>,
+    pub declared_end: Option<(u64, u64)>,
     /// The last ordered record, as a run of length 1. A later `Continuation` run refers to it.
     pub last: Option<Run>,
 }
@@ -39,11 +39,11 @@ pub struct OpenLog {
 /// The group's origin logs. Open logs are indexed by number and ID. Closed logs are remembered permanently in
 /// a compact set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Logs {
+pub struct LogTable {
     /// The last log number assigned. Numbers are never reused.
     last_number: u32,
     open: BTreeMap<u32, OpenLog>,
-    numbers: BTreeMap<LogName, u32>,
+    numbers: BTreeMap<LogId, u32>,
     /// The closed logs, each encoded as `incarnation counter << 32 | ordinal`.
     closed: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
     /// For each node: the counter below which its incarnations have ended, and the Raft index at which that
@@ -53,7 +53,7 @@ pub struct Logs {
 
 /// The reason why a part of an assignment has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum PartRejection {
     /// The log is closed.
     Closed,
     /// No open log has this number. The log is closed, or the number was never assigned.
@@ -61,22 +61,22 @@ pub enum Refusal {
     /// The predecessor is inconsistent with the log's ordinal.
     Malformed,
     /// The group cannot open any more logs.
-    TooMany,
+    TooManyLogs,
 }
 
-impl Logs {
+impl LogTable {
     /// Returns the open log with this number.
     pub fn get(&self, number: u32) -> Option<&OpenLog> {
         self.open.get(&number)
     }
 
     /// Returns the log's number if it is open.
-    pub fn number(&self, log: &LogName) -> Option<u32> {
+    pub fn number(&self, log: &LogId) -> Option<u32> {
         self.numbers.get(log).copied()
     }
 
     /// Returns the open log with this ID.
-    pub fn named(&self, log: &LogName) -> Option<&OpenLog> {
+    pub fn find(&self, log: &LogId) -> Option<&OpenLog> {
         self.open.get(self.numbers.get(log)?)
     }
 
@@ -91,14 +91,16 @@ impl Logs {
     }
 
     /// Returns `true` if the log has been closed.
-    pub fn is_closed(&self, log: &LogName) -> bool {
-        self.closed.get(&(log.bucket, log.node, log.lane)).is_some_and(|closed| closed.contains(place(log)))
+    pub fn is_closed(&self, log: &LogId) -> bool {
+        self.closed
+            .get(&(log.bucket, log.node, log.lane))
+            .is_some_and(|closed| closed.contains(closed_key(log)))
     }
 
     /// Returns the log's first unordered sequence. It is 1 for a log that has not been opened, and `None` for
     /// a closed log.
-    pub fn ordered(&self, log: &LogName) -> Option<u64> {
-        match self.named(log) {
+    pub fn ordered(&self, log: &LogId) -> Option<u64> {
+        match self.find(log) {
             Some(open) => Some(open.ordered),
             None => (!self.is_closed(log)).then_some(1),
         }
@@ -115,24 +117,24 @@ impl Logs {
     ///
     /// A replica's progress report counts toward closing the log only if its event index has reached this
     /// index.
-    pub fn closable_from(&self, log: &LogName) -> Option<u64> {
-        let open = self.named(log)?;
-        let by_boot = self.ended(log.node).filter(|&(counter, _)| log.boot.counter < counter);
-        let by_successor = open.succeeded.filter(|&(end, _)| open.ordered == end);
-        by_boot.into_iter().map(|(_, at)| at).chain(by_successor.map(|(_, at)| at)).min()
+    pub fn closable_from(&self, log: &LogId) -> Option<u64> {
+        let open = self.find(log)?;
+        let by_incarnation = self.ended(log.node).filter(|&(counter, _)| log.incarnation.counter < counter);
+        let by_successor = open.declared_end.filter(|&(end, _)| open.ordered == end);
+        by_incarnation.into_iter().map(|(_, at)| at).chain(by_successor.map(|(_, at)| at)).min()
     }
 
     /// Returns `true` if the log's dependency is satisfied, so that its records may get IDs.
-    pub fn may_begin(&self, log: &LogName, before: Before) -> bool {
-        match before {
-            Before::Unknown => false,
-            Before::Nothing => true,
-            Before::Log(before) if before.overtaking || before.end <= 1 => true,
-            Before::Log(before) => {
-                let name = LogName { ordinal: Ordinal(before.ordinal), ..*log };
-                match self.named(&name) {
-                    Some(open) => open.ordered >= before.end,
-                    None => self.is_closed(&name),
+    pub fn may_order(&self, log: &LogId, dependency: LogDependency) -> bool {
+        match dependency {
+            LogDependency::Unknown => false,
+            LogDependency::First => true,
+            LogDependency::After(predecessor) if predecessor.overtaking || predecessor.end <= 1 => true,
+            LogDependency::After(predecessor) => {
+                let log_id = LogId { ordinal: Ordinal(predecessor.ordinal), ..*log };
+                match self.find(&log_id) {
+                    Some(open) => open.ordered >= predecessor.end,
+                    None => self.is_closed(&log_id),
                 }
             }
         }
@@ -145,45 +147,45 @@ impl Logs {
         index: u64,
         log: &LogReference,
         opened: &mut impl FnMut(u32, &OpenLog),
-    ) -> Result<u32, Refusal> {
-        let (name, predecessor) = match log {
+    ) -> Result<u32, PartRejection> {
+        let (log_id, predecessor) = match log {
             LogReference::Number(number) if self.open.contains_key(number) => return Ok(*number),
-            LogReference::Number(_) => return Err(Refusal::UnknownNumber),
-            LogReference::Name { name, predecessor } => (*name, *predecessor),
+            LogReference::Number(_) => return Err(PartRejection::UnknownNumber),
+            LogReference::Id { log_id, predecessor } => (*log_id, *predecessor),
         };
-        if self.is_closed(&name) {
-            return Err(Refusal::Closed);
+        if self.is_closed(&log_id) {
+            return Err(PartRejection::Closed);
         }
-        let before = before(&name, predecessor).ok_or(Refusal::Malformed)?;
-        let number = match self.number(&name) {
+        let dependency = dependency_of(&log_id, predecessor).ok_or(PartRejection::Malformed)?;
+        let number = match self.number(&log_id) {
             Some(number) => {
                 let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
-                if open.before != Before::Unknown {
+                if open.dependency != LogDependency::Unknown {
                     return Ok(number);
                 }
-                open.before = before;
+                open.dependency = dependency;
                 number
             }
-            None => self.open(name, before)?,
+            None => self.open(log_id, dependency)?,
         };
         opened(number, &self.open[&number]);
-        self.note_predecessor(index, &name, before, opened);
+        self.note_predecessor(index, &log_id, dependency, opened);
         self.note_successor(index, number);
         Ok(number)
     }
 
     /// Records the end that the successor declared, for a log that is opened after its successor.
     fn note_successor(&mut self, index: u64, number: u32) {
-        let name = self.open[&number].name;
-        let later = LogName { ordinal: Ordinal(name.ordinal.0.saturating_add(1)), ..name };
-        let said = self.named(&later).and_then(|later| match later.before {
-            Before::Log(predecessor) if predecessor.ordinal == name.ordinal.0 => {
+        let log_id = self.open[&number].log_id;
+        let later = LogId { ordinal: Ordinal(log_id.ordinal.0.saturating_add(1)), ..log_id };
+        let declared_end = self.find(&later).and_then(|later| match later.dependency {
+            LogDependency::After(predecessor) if predecessor.ordinal == log_id.ordinal.0 => {
                 Some((predecessor.end, index))
             }
             _ => None,
         });
         let open = self.open.get_mut(&number).expect("the caller has opened it");
-        open.succeeded = open.succeeded.or(said);
+        open.declared_end = open.declared_end.or(declared_end);
     }
 
     /// Records the end that a log declares for its predecessor. A predecessor that blocks the log is opened,
@@ -191,36 +193,40 @@ impl Logs {
     fn note_predecessor(
         &mut self,
         index: u64,
-        name: &LogName,
-        before: Before,
+        log_id: &LogId,
+        dependency: LogDependency,
         opened: &mut impl FnMut(u32, &OpenLog),
     ) {
-        let Before::Log(predecessor) = before else { return };
-        let earlier = LogName { ordinal: Ordinal(predecessor.ordinal), ..*name };
+        let LogDependency::After(predecessor) = dependency else { return };
+        let earlier = LogId { ordinal: Ordinal(predecessor.ordinal), ..*log_id };
         if self.is_closed(&earlier) {
             return;
         }
         let number = match self.number(&earlier) {
             Some(number) => number,
-            None if self.may_begin(name, before) => return,
+            None if self.may_order(log_id, dependency) => return,
             None => {
-                let unnamed = if predecessor.ordinal == 1 { Before::Nothing } else { Before::Unknown };
-                let Ok(number) = self.open(earlier, unnamed) else { return };
+                let initial =
+                    if predecessor.ordinal == 1 { LogDependency::First } else { LogDependency::Unknown };
+                let Ok(number) = self.open(earlier, initial) else { return };
                 opened(number, &self.open[&number]);
                 number
             }
         };
         let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
-        open.succeeded.get_or_insert((predecessor.end, index));
+        open.declared_end.get_or_insert((predecessor.end, index));
     }
 
-    fn open(&mut self, name: LogName, before: Before) -> Result<u32, Refusal> {
+    fn open(&mut self, log_id: LogId, dependency: LogDependency) -> Result<u32, PartRejection> {
         if self.open.len() >= OPEN_LOGS_PER_GROUP_MAX || self.last_number == u32::MAX {
-            return Err(Refusal::TooMany);
+            return Err(PartRejection::TooManyLogs);
         }
         self.last_number += 1;
-        self.numbers.insert(name, self.last_number);
-        self.open.insert(self.last_number, OpenLog { name, ordered: 1, before, succeeded: None, last: None });
+        self.numbers.insert(log_id, self.last_number);
+        self.open.insert(
+            self.last_number,
+            OpenLog { log_id, ordered: 1, dependency, declared_end: None, last: None },
+        );
         Ok(self.last_number)
     }
 
@@ -230,8 +236,8 @@ impl Logs {
 
     /// Records that the node's incarnations below `counter` have ended. Returns `true` if that changed the
     /// state.
-    pub(super) fn end_boots(&mut self, index: u64, node: NodeId, counter: u32) -> bool {
-        let newer = self.ended(node).is_none_or(|(known, _)| known < counter);
+    pub(super) fn end_incarnations(&mut self, index: u64, node: NodeId, counter: u32) -> bool {
+        let newer = self.ended(node).is_none_or(|(ended_below, _)| ended_below < counter);
         if newer {
             self.ended.insert(node, (counter, index));
         }
@@ -239,17 +245,17 @@ impl Logs {
     }
 
     /// Closes a log and returns its ID, if it has ended and is ordered exactly up to `end`.
-    pub(super) fn close(&mut self, number: u32, end: u64) -> Option<LogName> {
+    pub(super) fn close(&mut self, number: u32, end: u64) -> Option<LogId> {
         let open = self.open.get(&number)?;
-        let name = open.name;
-        if open.ordered != end || self.closable_from(&name).is_none() {
+        let log_id = open.log_id;
+        if open.ordered != end || self.closable_from(&log_id).is_none() {
             return None;
         }
         self.open.remove(&number);
-        self.numbers.remove(&name);
-        let place = place(&name);
-        self.closed.entry((name.bucket, name.node, name.lane)).or_default().insert(place..place + 1);
-        Some(name)
+        self.numbers.remove(&log_id);
+        let key = closed_key(&log_id);
+        self.closed.entry((log_id.bucket, log_id.node, log_id.lane)).or_default().insert(key..key + 1);
+        Some(log_id)
     }
 
     pub(super) fn last_number(&self) -> u32 {
@@ -260,7 +266,7 @@ impl Logs {
         self.closed.iter()
     }
 
-    pub(super) fn ended_boots(&self) -> impl Iterator<Item = (NodeId, (u32, u64))> + '_ {
+    pub(super) fn ended_incarnations(&self) -> impl Iterator<Item = (NodeId, (u32, u64))> + '_ {
         self.ended.iter().map(|(&node, &ended)| (node, ended))
     }
 
@@ -271,23 +277,23 @@ impl Logs {
         closed: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
         ended: BTreeMap<NodeId, (u32, u64)>,
     ) -> Self {
-        let numbers = open.iter().map(|(&number, log)| (log.name, number)).collect();
+        let numbers = open.iter().map(|(&number, log)| (log.log_id, number)).collect();
         Self { last_number, open, numbers, closed, ended }
     }
 }
 
 /// Returns the log's dependency, or `None` if `predecessor` is inconsistent with the log's ordinal.
-pub(super) fn before(log: &LogName, predecessor: Option<Predecessor>) -> Option<Before> {
+pub(super) fn dependency_of(log: &LogId, predecessor: Option<Predecessor>) -> Option<LogDependency> {
     match predecessor {
-        None if log.ordinal.0 == 1 => Some(Before::Nothing),
-        Some(before) if (1..log.ordinal.0).contains(&before.ordinal) && before.end >= 1 => {
-            Some(Before::Log(before))
+        None if log.ordinal.0 == 1 => Some(LogDependency::First),
+        Some(predecessor) if (1..log.ordinal.0).contains(&predecessor.ordinal) && predecessor.end >= 1 => {
+            Some(LogDependency::After(predecessor))
         }
         _ => None,
     }
 }
 
 /// Returns the value that represents the log in the set of closed logs.
-fn place(log: &LogName) -> u64 {
-    u64::from(log.boot.counter) << 32 | u64::from(log.ordinal.0)
+fn closed_key(log: &LogId) -> u64 {
+    u64::from(log.incarnation.counter) << 32 | u64::from(log.ordinal.0)
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::time::Duration;
 
-use trunkline_types::limits::{PRODUCER_DRAWN_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
-use trunkline_types::{IntervalSet, Produced, ProducerId, TopicId};
+use trunkline_types::limits::{GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
+use trunkline_types::{IntervalSet, ProducerId, ProducerSeq, TopicId};
 
 use super::entry::ProducerReference;
 
@@ -39,30 +39,33 @@ impl Producer {
     ///
     /// A generated producer ID expires regardless of `age_ms`, because it exists only to make retries
     /// idempotent.
-    pub fn is_over(&self, retention_ms: u64, age_ms: u64) -> bool {
+    pub fn is_expired(&self, retention_ms: u64, age_ms: u64) -> bool {
         let ms = |kept: Duration| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
-        let kept =
-            if self.id.is_drawn() { ms(PRODUCER_DRAWN_KEPT_MIN) } else { ms(PRODUCER_KEPT_MIN).max(age_ms) };
+        let kept = if self.id.is_generated() {
+            ms(GENERATED_PRODUCER_KEPT_MIN)
+        } else {
+            ms(PRODUCER_KEPT_MIN).max(age_ms)
+        };
         retention_ms >= self.last.retention_ms.saturating_add(kept)
     }
 }
 
 /// The producers of one topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct OfTopic {
+pub(super) struct TopicProducers {
     /// The last producer number assigned. Numbers are never reused.
     pub(super) last_number: u32,
-    pub(super) known: BTreeMap<u32, Producer>,
+    pub(super) by_number: BTreeMap<u32, Producer>,
     numbers: BTreeMap<ProducerId, u32>,
 }
 
 /// The deduplication state of all producers in a group's live topics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Producers {
-    topics: BTreeMap<TopicId, OfTopic>,
+pub struct ProducerTable {
+    topics: BTreeMap<TopicId, TopicProducers>,
 }
 
-impl Producers {
+impl ProducerTable {
     /// Returns the number by which entries refer to the producer in this topic.
     pub fn number(&self, topic: TopicId, producer: &ProducerId) -> Option<u32> {
         self.topics.get(&topic)?.numbers.get(producer).copied()
@@ -70,31 +73,31 @@ impl Producers {
 
     /// Returns the producer with this number in `topic`.
     pub fn get(&self, topic: TopicId, number: u32) -> Option<&Producer> {
-        self.topics.get(&topic)?.known.get(&number)
+        self.topics.get(&topic)?.by_number.get(&number)
     }
 
     /// Returns a topic's producers with their numbers, in ascending order.
-    pub fn of(&self, topic: TopicId) -> impl Iterator<Item = (u32, &Producer)> + '_ {
+    pub fn in_topic(&self, topic: TopicId) -> impl Iterator<Item = (u32, &Producer)> + '_ {
         self.topics
             .get(&topic)
             .into_iter()
-            .flat_map(|of| of.known.iter().map(|(&number, known)| (number, known)))
+            .flat_map(|table| table.by_number.iter().map(|(&number, producer)| (number, producer)))
     }
 
     /// Returns the producers that sort after `last` by (topic, producer number), in that order.
     pub fn after(&self, last: (TopicId, u32)) -> impl Iterator<Item = ((TopicId, u32), &Producer)> + '_ {
         let topics = self.topics.range(last.0..);
-        topics.flat_map(move |(&topic, of)| {
+        topics.flat_map(move |(&topic, table)| {
             let from = if topic == last.0 { Bound::Excluded(last.1) } else { Bound::Unbounded };
-            let known = of.known.range((from, Bound::Unbounded));
-            known.map(move |(&number, producer)| ((topic, number), producer))
+            let producers = table.by_number.range((from, Bound::Unbounded));
+            producers.map(move |(&number, producer)| ((topic, number), producer))
         })
     }
 
     /// Returns `true` if a message with this deduplication key has an ID.
-    pub fn is_decided(&self, topic: TopicId, of: &Produced) -> bool {
-        let producer = self.number(topic, &of.producer).and_then(|number| self.get(topic, number));
-        producer.is_some_and(|known| known.sequences.contains(of.sequence))
+    pub fn has_id(&self, topic: TopicId, key: &ProducerSeq) -> bool {
+        let producer = self.number(topic, &key.producer).and_then(|number| self.get(topic, number));
+        producer.is_some_and(|state| state.sequences.contains(key.sequence))
     }
 
     /// Returns the referenced producer's ID, or `None` if its number was never assigned or has been
@@ -102,37 +105,37 @@ impl Producers {
     pub(super) fn resolve(&self, topic: TopicId, producer: ProducerReference) -> Option<ProducerId> {
         match producer {
             ProducerReference::Id(id) => Some(id),
-            ProducerReference::Number(number) => self.get(topic, number).map(|known| known.id),
+            ProducerReference::Number(number) => self.get(topic, number).map(|state| state.id),
         }
     }
 
     /// Splits `count` consecutive sequence numbers, starting at `first`, into new and duplicate pieces, and
     /// records the new ones. Returns at most `pieces_max` (length, is new) pairs, in order.
-    pub(super) fn take(
+    pub(super) fn deduplicate(
         &mut self,
         topic: TopicId,
-        first: Produced,
+        first: ProducerSeq,
         count: u64,
         pieces_max: usize,
         now: LastPush,
     ) -> Vec<(u64, bool)> {
-        let of = self.topics.entry(topic).or_default();
-        if of.last_number == u32::MAX && !of.numbers.contains_key(&first.producer) {
+        let table = self.topics.entry(topic).or_default();
+        if table.last_number == u32::MAX && !table.numbers.contains_key(&first.producer) {
             return Vec::new();
         }
-        let number = *of.numbers.entry(first.producer).or_insert_with(|| {
-            of.last_number += 1;
-            of.last_number
+        let number = *table.numbers.entry(first.producer).or_insert_with(|| {
+            table.last_number += 1;
+            table.last_number
         });
         let new = || Producer { id: first.producer, sequences: IntervalSet::new(), last: now };
-        let known = of.known.entry(number).or_insert_with(new);
-        known.last = now;
-        let mut pieces = pieces(&known.sequences, first.sequence..first.sequence + count);
+        let state = table.by_number.entry(number).or_insert_with(new);
+        state.last = now;
+        let mut pieces = pieces(&state.sequences, first.sequence..first.sequence + count);
         pieces.truncate(pieces_max);
         let mut at = first.sequence;
         for &(count, is_new) in &pieces {
             if is_new {
-                known.sequences.insert(at..at + count);
+                state.sequences.insert(at..at + count);
             }
             at += count;
         }
@@ -148,14 +151,14 @@ impl Producers {
         retention_ms: u64,
         age_ms: u64,
     ) -> Option<ProducerId> {
-        let of = self.topics.get_mut(&topic)?;
-        let known = of.known.get(&number)?;
-        if known.last.index != index || !known.is_over(retention_ms, age_ms) {
+        let table = self.topics.get_mut(&topic)?;
+        let state = table.by_number.get(&number)?;
+        if state.last.index != index || !state.is_expired(retention_ms, age_ms) {
             return None;
         }
-        let id = known.id;
-        of.known.remove(&number);
-        of.numbers.remove(&id);
+        let id = state.id;
+        table.by_number.remove(&number);
+        table.numbers.remove(&id);
         Some(id)
     }
 
@@ -164,28 +167,28 @@ impl Producers {
         self.topics.remove(&topic);
     }
 
-    pub(super) fn topics(&self) -> impl Iterator<Item = (TopicId, &OfTopic)> + '_ {
-        self.topics.iter().map(|(&topic, of)| (topic, of))
+    pub(super) fn topics(&self) -> impl Iterator<Item = (TopicId, &TopicProducers)> + '_ {
+        self.topics.iter().map(|(&topic, table)| (topic, table))
     }
 
     /// Restores one topic's producers from a snapshot.
-    pub(super) fn restore(&mut self, topic: TopicId, last_number: u32, known: BTreeMap<u32, Producer>) {
-        let numbers = known.iter().map(|(&number, producer)| (producer.id, number)).collect();
-        self.topics.insert(topic, OfTopic { last_number, known, numbers });
+    pub(super) fn restore(&mut self, topic: TopicId, last_number: u32, by_number: BTreeMap<u32, Producer>) {
+        let numbers = by_number.iter().map(|(&number, producer)| (producer.id, number)).collect();
+        self.topics.insert(topic, TopicProducers { last_number, by_number, numbers });
     }
 }
 
 /// Returns `true` if the `count` sequence numbers starting at `first` are all valid.
-pub(super) fn fits(first: Produced, count: u64) -> bool {
+pub(super) fn is_valid_range(first: ProducerSeq, count: u64) -> bool {
     let last = first.sequence.checked_add(count - 1);
     first.sequence > 0 && last.is_some_and(|last| last <= PRODUCER_SEQUENCE_MAX)
 }
 
 /// Splits `range` into (length, is missing from the set) pieces, in order.
-fn pieces(known: &IntervalSet, range: Range<u64>) -> Vec<(u64, bool)> {
+fn pieces(seen: &IntervalSet, range: Range<u64>) -> Vec<(u64, bool)> {
     let mut pieces = Vec::new();
     let mut at = range.start;
-    for gap in known.missing(range.clone()) {
+    for gap in seen.missing(range.clone()) {
         if gap.start > at {
             pieces.push((gap.start - at, false));
         }
@@ -207,8 +210,8 @@ mod tests {
     const TOPIC: TopicId = TopicId(1 << 16 | 3);
     const KEPT: u64 = PRODUCER_KEPT_MIN.as_secs() * 1_000;
 
-    fn of(producer: u8, sequence: u64) -> Produced {
-        Produced { producer: ProducerId([producer; 16]), sequence }
+    fn key(producer: u8, sequence: u64) -> ProducerSeq {
+        ProducerSeq { producer: ProducerId([producer; 16]), sequence }
     }
 
     fn at(index: u64, retention_ms: u64) -> LastPush {
@@ -216,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn of_each_sequence_the_first_is_new_whatever_came_before_it() {
-        let mut producers = Producers::default();
+    fn first_occurrence_is_new() {
+        let mut producers = ProducerTable::default();
         // (producer, first sequence, count, expected (length, is new) pieces)
         type Row = (u8, u64, u64, &'static [(u64, bool)]);
         let rows: [Row; 8] = [
@@ -231,31 +234,35 @@ mod tests {
             (1, 8, 2, &[(1, false), (1, true)]),
         ];
         for (producer, first, count, expected) in rows {
-            assert_eq!(producers.take(TOPIC, of(producer, first), count, 9, at(1, 1)), expected, "{first}");
+            assert_eq!(
+                producers.deduplicate(TOPIC, key(producer, first), count, 9, at(1, 1)),
+                expected,
+                "{first}"
+            );
         }
         let ranges = |number| producers.get(TOPIC, number).map(|known| known.sequences.range_count());
         assert_eq!((ranges(1), ranges(2), ranges(3)), (Some(2), Some(1), None));
-        assert!(producers.is_decided(TOPIC, &of(1, 9)) && !producers.is_decided(TOPIC, &of(1, 10)));
-        assert!(!producers.is_decided(TopicId::new(2, Bucket(3)), &of(1, 9)), "another topic");
+        assert!(producers.has_id(TOPIC, &key(1, 9)) && !producers.has_id(TOPIC, &key(1, 10)));
+        assert!(!producers.has_id(TopicId::new(2, Bucket(3)), &key(1, 9)), "another topic");
     }
 
     #[test]
-    fn what_does_not_fit_is_not_remembered() {
-        let mut producers = Producers::default();
-        producers.take(TOPIC, of(1, 3), 1, 9, at(1, 1));
-        assert_eq!(producers.take(TOPIC, of(1, 1), 5, 2, at(1, 1)), [(2, true), (1, false)]);
-        assert!(!producers.is_decided(TOPIC, &of(1, 4)));
-        assert!(fits(of(1, 1), 1) && fits(of(1, PRODUCER_SEQUENCE_MAX), 1));
+    fn truncated_pieces_are_not_recorded() {
+        let mut producers = ProducerTable::default();
+        producers.deduplicate(TOPIC, key(1, 3), 1, 9, at(1, 1));
+        assert_eq!(producers.deduplicate(TOPIC, key(1, 1), 5, 2, at(1, 1)), [(2, true), (1, false)]);
+        assert!(!producers.has_id(TOPIC, &key(1, 4)));
+        assert!(is_valid_range(key(1, 1), 1) && is_valid_range(key(1, PRODUCER_SEQUENCE_MAX), 1));
         for (first, count) in [(0, 1), (PRODUCER_SEQUENCE_MAX, 2), (u64::MAX, 2), (1, u64::MAX)] {
-            assert!(!fits(of(1, first), count), "{first}, {count}");
+            assert!(!is_valid_range(key(1, first), count), "{first}, {count}");
         }
     }
 
     #[test]
-    fn a_producer_is_forgotten_when_it_was_silent_for_long_and_its_number_is_never_given_again() {
-        let mut producers = Producers::default();
-        producers.take(TOPIC, of(1, 1), 1, 9, at(4, 1_000));
-        producers.take(TOPIC, of(1, 1), 1, 9, at(5, 2_000));
+    fn expired_producer_number_is_not_reused() {
+        let mut producers = ProducerTable::default();
+        producers.deduplicate(TOPIC, key(1, 1), 1, 9, at(4, 1_000));
+        producers.deduplicate(TOPIC, key(1, 1), 1, 9, at(5, 2_000));
         for (number, index, now) in [(1, 5, 1_999 + KEPT), (1, 4, 2_000 + KEPT), (2, 5, 2_000 + KEPT)] {
             assert_eq!(producers.forget(TOPIC, number, index, now, 0), None, "{number}, {index}, {now}");
         }
@@ -267,26 +274,26 @@ mod tests {
         assert_eq!(producers.forget(TOPIC, 1, 5, 2_000 + KEPT, 0), Some(ProducerId([1; 16])));
         assert_eq!(producers.number(TOPIC, &ProducerId([1; 16])), None);
         assert_eq!(producers.resolve(TOPIC, ProducerReference::Number(1)), None);
-        assert_eq!(producers.take(TOPIC, of(1, 1), 1, 9, at(9, 9)), [(1, true)]);
+        assert_eq!(producers.deduplicate(TOPIC, key(1, 1), 1, 9, at(9, 9)), [(1, true)]);
         assert_eq!(producers.number(TOPIC, &ProducerId([1; 16])), Some(2));
     }
 
     #[test]
-    fn what_a_client_drew_for_itself_is_forgotten_sooner() {
-        let mut producers = Producers::default();
-        let drawn = ProducerId([0xff; 16]);
-        producers.take(TOPIC, Produced { producer: drawn, sequence: 1 }, 1, 9, at(4, 1_000));
+    fn generated_producer_expires_sooner() {
+        let mut producers = ProducerTable::default();
+        let generated = ProducerId([0xff; 16]);
+        producers.deduplicate(TOPIC, ProducerSeq { producer: generated, sequence: 1 }, 1, 9, at(4, 1_000));
         let day = 24 * 3_600 * 1_000;
         assert_eq!(producers.forget(TOPIC, 1, 4, 999 + day, 0), None);
-        assert_eq!(producers.forget(TOPIC, 1, 4, 1_000 + day, 0), Some(drawn));
+        assert_eq!(producers.forget(TOPIC, 1, 4, 1_000 + day, 0), Some(generated));
     }
 
     #[test]
-    fn all_producers_come_in_turn() {
-        let mut producers = Producers::default();
+    fn after_iterates_across_topics() {
+        let mut producers = ProducerTable::default();
         let other = TopicId::new(2, Bucket(3));
         for (topic, producer) in [(TOPIC, 1), (TOPIC, 2), (other, 1)] {
-            producers.take(topic, of(producer, 1), 1, 9, at(1, 1));
+            producers.deduplicate(topic, key(producer, 1), 1, 9, at(1, 1));
         }
         let after = |last| producers.after(last).map(|(key, _)| key).collect::<Vec<_>>();
         assert_eq!(after((TopicId(0), 0)), [(TOPIC, 1), (TOPIC, 2), (other, 1)]);

@@ -24,56 +24,62 @@ pub struct Replicas {
     lost: BTreeSet<usize>,
     /// Replaced stores, with the map version that first announced each replacement. Their progress counts as
     /// 0.
-    gone: BTreeMap<NodeId, u64>,
+    retired: BTreeMap<NodeId, u64>,
     /// Whether stores that are not replicas yet are copying the group's data.
-    are_copied: bool,
+    others_are_copying: bool,
 }
 
 impl Replicas {
     /// Creates the replica set from the number of datacenters and the replicas of each bucket.
     pub fn new(datacenters: usize, buckets: BTreeMap<Bucket, Vec<Replica>>) -> Self {
-        Self { datacenters, buckets, lost: BTreeSet::new(), gone: BTreeMap::new(), are_copied: false }
+        Self {
+            datacenters,
+            buckets,
+            lost: BTreeSet::new(),
+            retired: BTreeMap::new(),
+            others_are_copying: false,
+        }
     }
 
     /// Marks the datacenters with these indexes as lost, so that trims do not wait for them.
     #[must_use]
-    pub fn without_datacenters(self, lost: BTreeSet<usize>) -> Self {
+    pub fn with_lost_datacenters(self, lost: BTreeSet<usize>) -> Self {
         Self { lost, ..self }
     }
 
     /// Sets whether stores that are not replicas yet are copying the group's data. If so,
     /// [`Replicas::reached_by_all`] returns 0, because those stores still need old events.
     #[must_use]
-    pub fn copied_by_others(self, are_copied: bool) -> Self {
-        Self { are_copied, ..self }
+    pub fn with_copying_stores(self, others_are_copying: bool) -> Self {
+        Self { others_are_copying, ..self }
     }
 
     /// Marks stores as replaced, each with the map version that announced it. Their progress counts as 0.
     /// They stay in the replica lists until their replacements take over, so that the required number of
     /// copies does not drop.
     #[must_use]
-    pub fn without(self, gone: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
-        Self { gone: gone.into_iter().collect(), ..self }
+    pub fn without_stores(self, retired: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
+        Self { retired: retired.into_iter().collect(), ..self }
     }
 
     /// Returns the replaced stores, with the map version that first announced each replacement.
-    pub fn gone(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
-        self.gone.iter().map(|(&store, &version)| (store, version))
+    pub fn retired(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+        self.retired.iter().map(|(&store, &version)| (store, version))
     }
 
     /// Returns the replicas of `bucket`, or an empty slice if it belongs to another group.
-    pub fn of(&self, bucket: Bucket) -> &[Replica] {
+    pub fn for_bucket(&self, bucket: Bucket) -> &[Replica] {
         self.buckets.get(&bucket).map_or(&[], Vec::as_slice)
     }
 
     /// Returns `true` if `store` is a replica of any of the group's buckets and has not been replaced.
-    pub fn know(&self, store: NodeId) -> bool {
-        !self.gone.contains_key(&store)
+    pub fn contains(&self, store: NodeId) -> bool {
+        !self.retired.contains_key(&store)
             && self.buckets.values().flatten().any(|replica| replica.store == store)
     }
 
     fn reached(&self, replica: &Replica, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
-        if self.gone.contains_key(&replica.store) { 0 } else { reached(replica.store).unwrap_or(0) }
+        if self.retired.contains_key(&replica.store) { 0 } else { reached(replica.store).unwrap_or(0) }
     }
 
     /// Returns the group's buckets in ascending order.
@@ -90,7 +96,7 @@ impl Replicas {
     pub fn reached_by_two(&self, bucket: Bucket, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
         let mut per_datacenter = vec![0; self.datacenters];
         let mut stores = (0, 0);
-        let replicas = self.of(bucket);
+        let replicas = self.for_bucket(bucket);
         for replica in replicas {
             let upto = self.reached(replica, &reached);
             stores = highest_two(stores, upto);
@@ -114,7 +120,7 @@ impl Replicas {
         reached: impl Fn(NodeId) -> Option<u64>,
     ) -> u64 {
         let mut per_datacenter = vec![0; self.datacenters];
-        for replica in self.of(bucket) {
+        for replica in self.for_bucket(bucket) {
             if let Some(best) = per_datacenter.get_mut(replica.datacenter) {
                 *best = self.reached(replica, &reached).max(*best);
             }
@@ -126,10 +132,10 @@ impl Replicas {
     /// Returns the highest value that all replicas of `bucket` have reached. Returns 0 if one has not
     /// reported, or if other stores are still copying.
     pub fn reached_by_all(&self, bucket: Bucket, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
-        if self.are_copied {
+        if self.others_are_copying {
             return 0;
         }
-        self.of(bucket).iter().map(|replica| self.reached(replica, &reached)).min().unwrap_or(0)
+        self.for_bucket(bucket).iter().map(|replica| self.reached(replica, &reached)).min().unwrap_or(0)
     }
 }
 
@@ -144,12 +150,12 @@ mod tests {
     /// Returns `reached_by_two` for the given progress of each datacenter's stores.
     fn reached(datacenters: &[&[Option<u64>]]) -> u64 {
         let mut replicas = Vec::new();
-        let mut said = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         for (datacenter, stores) in datacenters.iter().enumerate() {
             for &upto in *stores {
                 let store = NodeId(replicas.len() as u64 + 1);
                 replicas.push(Replica { store, datacenter });
-                said.insert(store, upto);
+                reported.insert(store, upto);
             }
         }
         let replicas = Replicas::new(datacenters.len(), BTreeMap::from([(Bucket(1), replicas)]));
@@ -158,24 +164,24 @@ mod tests {
             0,
             "a bucket without replicas has no progress"
         );
-        replicas.reached_by_two(Bucket(1), |store| said[&store])
+        replicas.reached_by_two(Bucket(1), |store| reported[&store])
     }
 
     #[test]
-    fn who_is_gone_has_reached_nothing_and_takes_no_ones_share_with_it() {
+    fn retired_store_counts_as_zero() {
         let replica = |store| Replica { store: NodeId(store), datacenter: 0 };
         let both = Replicas::new(1, BTreeMap::from([(Bucket(1), vec![replica(1), replica(2)])]));
         let all = |_| Some(9);
         assert_eq!((both.reached_by_two(Bucket(1), all), both.reached_by_all(Bucket(1), all)), (9, 9));
-        let one = both.without([(NodeId(2), 4)]);
+        let one = both.without_stores([(NodeId(2), 4)]);
         let reached = (one.reached_by_two(Bucket(1), all), one.reached_by_all(Bucket(1), all));
         assert_eq!(reached, (0, 0), "the bucket still has two replicas");
-        assert_eq!((one.know(NodeId(1)), one.know(NodeId(2))), (true, false));
-        assert_eq!(one.gone().collect::<Vec<_>>(), [(NodeId(2), 4)]);
+        assert_eq!((one.contains(NodeId(1)), one.contains(NodeId(2))), (true, false));
+        assert_eq!(one.retired().collect::<Vec<_>>(), [(NodeId(2), 4)]);
     }
 
     #[test]
-    fn only_what_two_datacenters_have_counts() {
+    fn progress_requires_two_datacenters() {
         type Reach = &'static [&'static [Option<u64>]];
         let cases: [(&str, Reach, u64); 8] = [
             ("both of one datacenter", &[&[Some(9), Some(9)], &[None, None], &[None, None]], 0),
@@ -193,16 +199,16 @@ mod tests {
     }
 
     #[test]
-    fn every_datacenter_counts_by_its_best_store_unless_it_is_declared_lost() {
+    fn lost_datacenters_are_skipped() {
         let replica = |store| Replica { store: NodeId(store), datacenter: usize::from(store > 2) };
         let replicas = Replicas::new(2, BTreeMap::from([(Bucket(1), [1, 2, 3, 4].map(replica).to_vec())]));
-        let reached = |lost: &[usize], said: [Option<u64>; 4]| {
-            let replicas = replicas.clone().without_datacenters(lost.iter().copied().collect());
+        let reached = |lost: &[usize], reported: [Option<u64>; 4]| {
+            let replicas = replicas.clone().with_lost_datacenters(lost.iter().copied().collect());
             let at = |store: NodeId| usize::try_from(store.0 - 1).unwrap();
-            replicas.reached_by_every_datacenter(Bucket(1), |store| said[at(store)])
+            replicas.reached_by_every_datacenter(Bucket(1), |store| reported[at(store)])
         };
         let (none, all) = (None, [Some(3), Some(9), Some(5), Some(4)]);
-        for (name, lost, said, expected) in [
+        for (name, lost, reported, expected) in [
             ("the better store of each", &[][..], all, 5),
             ("one store of each", &[], [none, Some(9), none, Some(4)], 4),
             ("a datacenter has not reported", &[], [Some(9), Some(9), none, none], 0),
@@ -210,8 +216,12 @@ mod tests {
             ("it is lost but reports", &[1], all, 9),
             ("all are lost", &[0, 1], all, 0),
         ] {
-            assert_eq!(reached(lost, said), expected, "{name}");
+            assert_eq!(reached(lost, reported), expected, "{name}");
         }
-        assert_eq!(replicas.reached_by_every_datacenter(Bucket(2), |_| Some(9)), 0, "the bucket has no replicas");
+        assert_eq!(
+            replicas.reached_by_every_datacenter(Bucket(2), |_| Some(9)),
+            0,
+            "the bucket has no replicas"
+        );
     }
 }

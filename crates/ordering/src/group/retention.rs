@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 /// For messages within the retention age, samples are at most that age divided by this number apart.
-const OF_THE_AGE: u64 = 64;
+const RETENTION_DIVISOR: u64 = 64;
 /// Samples are also at most their own age divided by this number apart, so that a lowered retention takes
 /// effect at once.
-const OF_THE_PAST: u64 = 16;
+const SAMPLE_AGE_DIVISOR: u64 = 16;
 /// The spacing of the newest samples, unless [`RETENTION_DIVISOR`] requires less.
 const SPACING_MS: u64 = 1_000;
 /// Samples are thinned out once there are this many, and again whenever their number is a multiple of
@@ -19,7 +19,7 @@ const SPACING_MS: u64 = 1_000;
 const THINNED_FROM: usize = 256;
 const THINNED_EVERY: usize = 32;
 /// Enough for ten years of a topic that is never idle. The oldest samples are dropped beyond it.
-const MOMENTS_MAX: usize = 1_024;
+const SAMPLES_MAX: usize = 1_024;
 
 /// A topic's retention settings. A message is trimmed once it exceeds either `age_ms` or `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Retention {
 
 impl Retention {
     /// Returns the age in milliseconds at which a message is trimmed even if it is unacknowledged.
-    pub fn age_at_most_ms(&self) -> u64 {
+    pub fn max_age_ms(&self) -> u64 {
         self.age_ms.max(self.until_acknowledged_ms)
     }
 }
@@ -49,69 +49,69 @@ impl Default for Retention {
 
 /// A sparse index from retention time to the message IDs that a topic had assigned by then.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ages {
+pub struct AgeIndex {
     /// (retention time, ID) pairs, ascending in both. All lower IDs were assigned at or before that time.
-    moments: VecDeque<(u64, u64)>,
+    samples: VecDeque<(u64, u64)>,
 }
 
-impl Ages {
+impl AgeIndex {
     /// Adds a sample if one is due. The IDs below `id` were assigned at or before `at_ms`, and `id` is
     /// assigned at `now_ms`. `kept_ms` is the topic's retention age.
-    pub(super) fn note(&mut self, at_ms: u64, id: u64, now_ms: u64, kept_ms: u64) {
-        let apart = (kept_ms / OF_THE_AGE).min(SPACING_MS);
+    pub(super) fn record(&mut self, at_ms: u64, id: u64, now_ms: u64, kept_ms: u64) {
+        let spacing_ms = (kept_ms / RETENTION_DIVISOR).min(SPACING_MS);
         // Always sample before an idle period. Otherwise the messages before it would appear as young as
         // those after it.
-        let silence_follows = now_ms >= at_ms.saturating_add(apart);
+        let idle_follows = now_ms >= at_ms.saturating_add(spacing_ms);
         let is_due = |(last, _): &(u64, u64)| {
-            at_ms > *last && (silence_follows || at_ms >= last.saturating_add(apart))
+            at_ms > *last && (idle_follows || at_ms >= last.saturating_add(spacing_ms))
         };
-        if id <= 1 || !self.moments.back().is_none_or(is_due) {
+        if id <= 1 || !self.samples.back().is_none_or(is_due) {
             return;
         }
-        self.moments.push_back((at_ms, id));
-        if self.moments.len() >= THINNED_FROM && self.moments.len().is_multiple_of(THINNED_EVERY) {
+        self.samples.push_back((at_ms, id));
+        if self.samples.len() >= THINNED_FROM && self.samples.len().is_multiple_of(THINNED_EVERY) {
             self.thin_out(at_ms, kept_ms);
         }
     }
 
     /// Drops samples so that their spacing grows with their age.
     fn thin_out(&mut self, now_ms: u64, kept_ms: u64) {
-        let before = std::mem::take(&mut self.moments);
+        let before = std::mem::take(&mut self.samples);
         let mut kept: VecDeque<(u64, u64)> = VecDeque::with_capacity(before.len() + THINNED_EVERY);
-        for (at, moment) in before.iter().enumerate().rev() {
+        for (at, sample) in before.iter().enumerate().rev() {
             // A sample is dropped if its neighbors are close enough without it.
             let earlier = at.checked_sub(1).map(|at| before[at].0);
             let is_needed = match (earlier, kept.front()) {
                 (Some(earlier), Some((later, _))) => {
                     let age_ms = now_ms - later;
-                    let limit_ms = if age_ms < kept_ms { kept_ms / OF_THE_AGE } else { u64::MAX };
-                    later - earlier > limit_ms.min(age_ms / OF_THE_PAST)
+                    let limit_ms = if age_ms < kept_ms { kept_ms / RETENTION_DIVISOR } else { u64::MAX };
+                    later - earlier > limit_ms.min(age_ms / SAMPLE_AGE_DIVISOR)
                 }
                 _ => true,
             };
-            if is_needed && kept.len() < MOMENTS_MAX - 1 {
-                kept.push_front(*moment);
+            if is_needed && kept.len() < SAMPLES_MAX - 1 {
+                kept.push_front(*sample);
             }
         }
-        self.moments = kept;
+        self.samples = kept;
     }
 
     /// Returns an ID below which all IDs were assigned at or before `at_ms`, or 1 if no sample is that old.
-    pub(super) fn given_by(&self, at_ms: u64) -> u64 {
-        let known = self.moments.partition_point(|(moment, _)| *moment <= at_ms);
-        known.checked_sub(1).map_or(1, |last| self.moments[last].1)
+    pub(super) fn assigned_by(&self, at_ms: u64) -> u64 {
+        let count = self.samples.partition_point(|(sample, _)| *sample <= at_ms);
+        count.checked_sub(1).map_or(1, |last| self.samples[last].1)
     }
 
     /// Drops the samples that cover only IDs below `id`, which have been trimmed.
     pub(super) fn forget_below(&mut self, id: u64) {
-        while self.moments.front().is_some_and(|(_, known)| *known <= id) {
-            self.moments.pop_front();
+        while self.samples.front().is_some_and(|(_, sample_id)| *sample_id <= id) {
+            self.samples.pop_front();
         }
     }
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.moments.len()
+        self.samples.len()
     }
 }
 
@@ -122,44 +122,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_given_by_a_moment_is_known_from_the_moment_before() {
-        let mut ages = Ages::default();
+    fn lookup_uses_preceding_sample() {
+        let mut ages = AgeIndex::default();
         for (at, id) in [(0, 1), (1_000, 5), (1_001, 6), (1_100, 9), (2_000, 20)] {
-            ages.note(at, id, at + 1, 64 * 100);
+            ages.record(at, id, at + 1, 64 * 100);
         }
         for (by, below) in [(0, 1), (999, 1), (1_000, 5), (1_099, 5), (1_100, 9), (9_999, 20)] {
-            assert_eq!(ages.given_by(by), below, "by {by}");
+            assert_eq!(ages.assigned_by(by), below, "by {by}");
         }
         ages.forget_below(9);
-        assert_eq!((ages.given_by(1_999), ages.given_by(2_000), ages.len()), (1, 20, 1));
+        assert_eq!((ages.assigned_by(1_999), ages.assigned_by(2_000), ages.len()), (1, 20, 1));
     }
 
     #[test]
-    fn what_is_kept_for_those_who_have_not_acknowledged_it_is_known_by_its_age_too() {
-        let mut ages = Ages::default();
+    fn samples_cover_extended_retention() {
+        let mut ages = AgeIndex::default();
         let (age, day) = (60_000, 24 * 3_600_000);
         // One ID per second for three weeks.
         for second in 1..=21 * 24 * 3_600 {
-            ages.note(second * 1_000, second, (second + 1) * 1_000, age);
+            ages.record(second * 1_000, second, (second + 1) * 1_000, age);
         }
         let now = 21 * day;
         for old in [age, 10 * age, 100 * age, 900 * age] {
-            let (known, exact) = (ages.given_by(now - old), (now - old) / 1_000);
-            let too_long = (exact - known) * 1_000;
-            assert!(known <= exact && too_long <= old / 16 + age / 32, "at age {old} ms, kept {too_long} ms too long");
+            let (estimate, exact) = (ages.assigned_by(now - old), (now - old) / 1_000);
+            let too_long = (exact - estimate) * 1_000;
+            assert!(
+                estimate <= exact && too_long <= old / 16 + age / 32,
+                "at age {old} ms, kept {too_long} ms too long"
+            );
         }
         assert!(ages.len() <= 400, "{}", ages.len());
     }
 
     #[test]
     fn lowered_retention_applies_to_old_messages() {
-        let (mut ages, day) = (Ages::default(), 24 * 3_600);
+        let (mut ages, day) = (AgeIndex::default(), 24 * 3_600);
         // One ID per second for three days, under a retention of 100 days.
         for second in 1..=3 * day {
-            ages.note(second * 1_000, second + 1, (second + 1) * 1_000, 100 * day * 1_000);
+            ages.record(second * 1_000, second + 1, (second + 1) * 1_000, 100 * day * 1_000);
         }
         for age in [1, 20, 600, 3_600, day, 2 * day] {
-            let (expired, due) = (ages.given_by((3 * day - age) * 1_000) - 1, 3 * day - age);
+            let (expired, due) = (ages.assigned_by((3 * day - age) * 1_000) - 1, 3 * day - age);
             assert!((due - age / 15..=due).contains(&expired), "{age} s: {expired} of {due}");
         }
         assert!(ages.len() <= 300, "{}", ages.len());
@@ -172,16 +175,16 @@ mod tests {
             steps in prop::collection::vec((0u64..500, 1u64..4, 1u64..100_000), 1..400),
             by in 0u64..100_000,
         ) {
-            let mut ages = Ages::default();
+            let mut ages = AgeIndex::default();
             let (mut now, mut next, mut given) = (0, 1, Vec::new());
             for (elapsed, count, kept) in steps {
-                ages.note(now, next, now + elapsed, kept);
+                ages.record(now, next, now + elapsed, kept);
                 now += elapsed;
                 given.extend((next..next + count).map(|id| (id, now)));
                 next += count;
-                prop_assert!(ages.len() <= MOMENTS_MAX);
+                prop_assert!(ages.len() <= SAMPLES_MAX);
             }
-            let below = ages.given_by(by);
+            let below = ages.assigned_by(by);
             for (id, at) in given {
                 prop_assert!(id >= below || at <= by, "{id} was given at {at}, not by {by}");
             }
@@ -192,15 +195,15 @@ mod tests {
         fn age_underestimate_is_bounded(
             gaps in prop::collection::vec(prop_oneof![1u64..30, 30u64..2_000], 1..200),
         ) {
-            let mut ages = Ages::default();
+            let mut ages = AgeIndex::default();
             let (mut now, mut given) = (0, Vec::new());
             for (id, gap) in (1..).zip(gaps) {
-                ages.note(now, id + 1, now + gap, 64 * 100);
+                ages.record(now, id + 1, now + gap, 64 * 100);
                 given.push((id, now));
                 now += gap;
             }
             for (id, at) in given.into_iter().filter(|(_, at)| at + 200 <= now) {
-                prop_assert!(id < ages.given_by(at + 200), "{id} was given at {at}");
+                prop_assert!(id < ages.assigned_by(at + 200), "{id} was given at {at}");
             }
         }
     }

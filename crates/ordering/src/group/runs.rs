@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use trunkline_types::{Produced, TopicId};
+use trunkline_types::{ProducerSeq, TopicId};
 
 /// Consecutive records of one topic that have either no producer, or one producer and consecutive sequence
 /// numbers.
@@ -14,31 +14,31 @@ pub struct Run {
     /// The number of records.
     pub count: u64,
     /// The first record's deduplication key, if the records have a producer.
-    pub produced: Option<Produced>,
+    pub producer_seq: Option<ProducerSeq>,
 }
 
 impl Run {
     /// Returns a run of one record.
-    pub fn of(topic: TopicId, produced: Option<Produced>) -> Self {
-        Self { topic, count: 1, produced }
+    pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
+        Self { topic, count: 1, producer_seq }
     }
 
     /// Returns the deduplication key that a record needs to extend this run, or `None` if the run has no
     /// producer.
-    pub fn next(&self) -> Option<Produced> {
-        self.produced.map(|first| first.plus(self.count))
+    pub fn next_producer_seq(&self) -> Option<ProducerSeq> {
+        self.producer_seq.map(|first| first.plus(self.count))
     }
 
     /// Returns `true` if `other`, which directly follows this run in the log, can be merged into it.
     pub fn continues_with(&self, other: &Self) -> bool {
-        self.topic == other.topic && self.next() == other.produced
+        self.topic == other.topic && self.next_producer_seq() == other.producer_seq
     }
 
     /// Returns the run without its `first` leading records. `first` must be less than the run's count.
     #[must_use]
-    pub fn without(self, first: u64) -> Self {
-        let produced = self.produced.map(|produced| produced.plus(first));
-        Self { count: self.count - first, produced, ..self }
+    pub fn skip(self, first: u64) -> Self {
+        let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(first));
+        Self { count: self.count - first, producer_seq, ..self }
     }
 }
 
@@ -46,7 +46,7 @@ impl Run {
 ///
 /// There is normally one piece. Gaps occur briefly when stores with different event indexes start reporting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Runs {
+pub struct ReportedRuns {
     /// The pieces, keyed by their first sequence.
     pieces: BTreeMap<u64, Piece>,
 }
@@ -59,7 +59,7 @@ struct Piece {
     runs: VecDeque<Run>,
 }
 
-impl Runs {
+impl ReportedRuns {
     /// Returns `true` if a run covers the record at `sequence`.
     pub fn covers(&self, sequence: u64) -> bool {
         self.piece_at(sequence).is_some()
@@ -147,12 +147,12 @@ impl Piece {
         while self.from < sequence
             && let Some(first) = self.runs.front_mut()
         {
-            let gone = first.count.min(sequence - self.from);
-            self.from += gone;
-            if gone == first.count {
+            let dropped = first.count.min(sequence - self.from);
+            self.from += dropped;
+            if dropped == first.count {
                 self.runs.pop_front();
             } else {
-                *first = first.without(gone);
+                *first = first.skip(dropped);
             }
         }
     }
@@ -163,7 +163,7 @@ impl Piece {
         for run in runs {
             let next = at.saturating_add(run.count);
             if next > self.end {
-                let fresh = run.without(at.max(self.end) - at);
+                let fresh = run.skip(at.max(self.end) - at);
                 match self.runs.back_mut() {
                     Some(last) if last.continues_with(&fresh) => last.count += fresh.count,
                     _ => self.runs.push_back(fresh),
@@ -184,7 +184,7 @@ impl Piece {
                 if between.len() == runs_max {
                     break;
                 }
-                between.push(Run { count, ..run.without(at.max(from) - at) });
+                between.push(Run { count, ..run.skip(at.max(from) - at) });
             }
             at = end;
             if at >= upto {
@@ -203,30 +203,35 @@ mod tests {
     use super::*;
 
     fn runs(pairs: &[(u64, u64)]) -> Vec<Run> {
-        pairs.iter().map(|&(topic, count)| Run { topic: TopicId(topic), count, produced: None }).collect()
+        pairs.iter().map(|&(topic, count)| Run { topic: TopicId(topic), count, producer_seq: None }).collect()
     }
 
-    fn produced(producer: u8, sequence: u64, count: u64) -> Run {
-        let produced = Some(Produced { producer: ProducerId([producer; 16]), sequence });
-        Run { topic: TopicId(1), count, produced }
+    fn producer_run(producer: u8, sequence: u64, count: u64) -> Run {
+        let producer_seq = Some(ProducerSeq { producer: ProducerId([producer; 16]), sequence });
+        Run { topic: TopicId(1), count, producer_seq }
     }
 
     #[test]
-    fn only_consecutive_sequences_of_one_producer_are_one_run() {
-        let mut log = Runs::default();
-        let told =
-            [produced(7, 1, 2), produced(7, 3, 1), produced(7, 5, 1), produced(8, 6, 1), runs(&[(1, 1)])[0]];
-        log.add(1, &told);
-        assert_eq!(log.between(1, 9, 9), [produced(7, 1, 3), told[2], told[3], told[4]]);
-        assert_eq!(log.between(2, 4, 9), [produced(7, 2, 2)]);
+    fn merges_only_consecutive_producer_sequences() {
+        let mut log = ReportedRuns::default();
+        let reported = [
+            producer_run(7, 1, 2),
+            producer_run(7, 3, 1),
+            producer_run(7, 5, 1),
+            producer_run(8, 6, 1),
+            runs(&[(1, 1)])[0],
+        ];
+        log.add(1, &reported);
+        assert_eq!(log.between(1, 9, 9), [producer_run(7, 1, 3), reported[2], reported[3], reported[4]]);
+        assert_eq!(log.between(2, 4, 9), [producer_run(7, 2, 2)]);
         log.drop_below(3);
-        assert_eq!((log.between(1, 9, 1), log.at(3)), (vec![], Some(produced(7, 3, 1))));
-        assert_eq!(log.between(3, 5, 9), [produced(7, 3, 1), told[2]]);
+        assert_eq!((log.between(1, 9, 1), log.at(3)), (vec![], Some(producer_run(7, 3, 1))));
+        assert_eq!(log.between(3, 5, 9), [producer_run(7, 3, 1), reported[2]]);
     }
 
     #[test]
-    fn reports_that_overlap_are_joined_and_a_gap_is_not_jumped() {
-        let mut log = Runs::default();
+    fn merges_overlaps_and_preserves_gaps() {
+        let mut log = ReportedRuns::default();
         log.add(4, &runs(&[(1, 2), (2, 2)]));
         log.add(6, &runs(&[(2, 2), (3, 1)]));
         assert_eq!(log.between(4, 100, 9), runs(&[(1, 2), (2, 2), (3, 1)]));
@@ -254,10 +259,10 @@ mod tests {
             // Every fifth record has no producer; the others' sequences have gaps.
             let kind = |sequence: u64| {
                 let producer = ProducerId([u8::from(sequence % 7 > 2); 16]);
-                let produced = Produced { producer, sequence: sequence + sequence / 4 };
-                Run::of(TopicId(sequence / 6), (!sequence.is_multiple_of(5)).then_some(produced))
+                let produced = ProducerSeq { producer, sequence: sequence + sequence / 4 };
+                Run::single(TopicId(sequence / 6), (!sequence.is_multiple_of(5)).then_some(produced))
             };
-            let mut log = Runs::default();
+            let mut log = ReportedRuns::default();
             for (start, length) in pieces {
                 let mut piece: Vec<Run> = Vec::new();
                 for one in (start..start + length).map(kind) {
@@ -272,7 +277,7 @@ mod tests {
             let mut at = from;
             for run in log.between(from, 60, 100) {
                 for nth in 0..run.count {
-                    prop_assert_eq!(Run { count: 1, ..run.without(nth) }, kind(at + nth));
+                    prop_assert_eq!(Run { count: 1, ..run.skip(nth) }, kind(at + nth));
                 }
                 at += run.count;
             }

@@ -4,92 +4,92 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::limits::{OPEN_LOGS_PER_GROUP_MAX, TOPICS_PER_GROUP_MAX};
-use trunkline_types::{Boot, LogName, NodeId, TopicId};
+use trunkline_types::{Incarnation, LogId, NodeId, TopicId};
 
 use super::digest::digest;
 
 /// Ticks (seconds) without a message after which a session expires. Stores send a digest every tick.
-pub const SILENT_TICKS_MAX: u64 = 5;
+pub const IDLE_TICKS_MAX: u64 = 5;
 
 /// The store and incarnation that sent a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct ReportSource {
     /// The store's node ID.
     pub store: NodeId,
     /// The store's incarnation.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
 }
 
 /// A store's current report session.
 #[derive(Clone, Debug)]
 pub struct Session {
     /// The incarnation that started the session.
-    pub boot: Boot,
+    pub incarnation: Incarnation,
     /// The session number, which increases within an incarnation.
     pub number: u64,
     /// The tick of the last report or digest.
-    heard: u64,
+    last_tick: u64,
     /// The exclusive durable end of each log that the session has reported and not removed.
-    held: BTreeMap<LogName, u64>,
+    durable_ends: BTreeMap<LogId, u64>,
     /// Whether a digest has matched, which proves that the leader has received the store's full state.
-    is_told: bool,
+    is_synced: bool,
     /// A log and its first unordered sequence, if the last digest found the store to have that record but no
     /// run describes it.
-    doubt: Option<(LogName, u64)>,
+    missing_runs: Option<(LogId, u64)>,
 }
 
 /// A store's once-per-second progress report for one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HeldVector {
+pub struct StoreProgress {
     /// The events up to and including this Raft index are durable in the store. The other fields are as of
     /// this index.
-    pub facts_index: u64,
+    pub event_index: u64,
     /// The exact, exclusive durable end of each log that has ended but is not closed.
-    pub ended: BTreeMap<LogName, u64>,
+    pub ended: BTreeMap<LogId, u64>,
     /// Closed logs of which the store is missing records.
-    pub lacking: BTreeSet<LogName>,
+    pub incomplete: BTreeSet<LogId>,
     /// Updates for some topics. Earlier values stay valid for the topics that are not listed.
-    pub topics: Vec<(TopicId, HeldTopic)>,
+    pub topics: Vec<(TopicId, TopicProgress)>,
 }
 
 /// A store's progress for one topic, which the leader uses for retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HeldTopic {
+pub struct TopicProgress {
     /// The store can read all IDs below this one, except trimmed ones.
-    pub readable: u64,
+    pub readable_end: u64,
     /// The IDs below this one exceed the topic's retention size.
-    pub beyond: u64,
+    pub excess_below: u64,
     /// The retention size from which the store computed `excess_below`. 0 means no limit.
     pub bytes_limit: u64,
 }
 
 /// A store's latest progress report, and the accumulated progress of its topics.
 #[derive(Clone, Debug)]
-struct Word {
-    boot: Boot,
-    heard: u64,
-    held: HeldVector,
-    topics: BTreeMap<TopicId, HeldTopic>,
+struct LatestProgress {
+    incarnation: Incarnation,
+    last_tick: u64,
+    report: StoreProgress,
+    topics: BTreeMap<TopicId, TopicProgress>,
 }
 
 /// The report sessions and progress reports of all stores.
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
     sessions: BTreeMap<NodeId, Session>,
-    words: BTreeMap<NodeId, Word>,
+    progress: BTreeMap<NodeId, LatestProgress>,
     /// For each store, the last session whose restart was requested.
-    asked: BTreeMap<NodeId, (Boot, u64)>,
+    restart_requested: BTreeMap<NodeId, (Incarnation, u64)>,
     now: u64,
 }
 
 /// How a message's session relates to the leader's current session for that store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum SessionMatch {
     /// The message belongs to the current session, or starts a new one that replaces it.
     Live,
     /// The message is from an older incarnation or session, or from a copied data directory with the same
     /// incarnation counter.
-    Old,
+    Stale,
     /// The leader has no matching state for the session, so the store must restart its reports.
     Unknown,
 }
@@ -99,72 +99,76 @@ pub enum Admission {
 /// In the second case two data directories share one node ID, and the leader cannot know which is right. The
 /// first one counts for as long as its session is live. Other stores stop the second one (see
 /// `store::incarnations`).
-fn is_superseded(boot: Boot, known: Boot) -> bool {
-    boot.counter < known.counter || (boot.counter == known.counter && boot.random != known.random)
+fn is_superseded(incarnation: Incarnation, current: Incarnation) -> bool {
+    incarnation.counter < current.counter
+        || (incarnation.counter == current.counter && incarnation.random != current.random)
 }
 
 impl Sessions {
     /// Checks a report's session number against the store's current session. A report with `first` set starts
     /// a new session unless it is stale.
-    pub fn admit(&mut self, source: Source, number: u64, first: bool) -> Admission {
-        let known = self.sessions.get_mut(&source.store);
-        if let Some(known) = known {
-            if is_superseded(source.boot, known.boot) || (source.boot == known.boot && number < known.number)
+    pub fn admit(&mut self, source: ReportSource, number: u64, first: bool) -> SessionMatch {
+        let current = self.sessions.get_mut(&source.store);
+        if let Some(current) = current {
+            if is_superseded(source.incarnation, current.incarnation)
+                || (source.incarnation == current.incarnation && number < current.number)
             {
-                return Admission::Old;
+                return SessionMatch::Stale;
             }
-            if !first && (known.boot, known.number) == (source.boot, number) {
-                known.heard = self.now;
-                return Admission::Live;
+            if !first && (current.incarnation, current.number) == (source.incarnation, number) {
+                current.last_tick = self.now;
+                return SessionMatch::Live;
             }
         }
         if !first {
-            return Admission::Unknown;
+            return SessionMatch::Unknown;
         }
-        if self.words.get(&source.store).is_some_and(|word| word.boot != source.boot) {
-            self.words.remove(&source.store);
+        if self.progress.get(&source.store).is_some_and(|latest| latest.incarnation != source.incarnation) {
+            self.progress.remove(&source.store);
         }
-        self.asked.remove(&source.store);
+        self.restart_requested.remove(&source.store);
         let session = Session {
-            boot: source.boot,
+            incarnation: source.incarnation,
             number,
-            heard: self.now,
-            held: BTreeMap::new(),
-            is_told: false,
-            doubt: None,
+            last_tick: self.now,
+            durable_ends: BTreeMap::new(),
+            is_synced: false,
+            missing_runs: None,
         };
         self.sessions.insert(source.store, session);
-        Admission::Live
+        SessionMatch::Live
     }
 
     /// Records a restart request, and returns `true` if it should be sent. It is sent once per session unless
     /// `force` is set.
-    pub fn ask(&mut self, source: Source, number: u64, again: bool) -> bool {
-        let before = self.asked.insert(source.store, (source.boot, number));
-        again || before != Some((source.boot, number))
+    pub fn request_restart(&mut self, source: ReportSource, number: u64, force: bool) -> bool {
+        let before = self.restart_requested.insert(source.store, (source.incarnation, number));
+        force || before != Some((source.incarnation, number))
     }
 
     /// Sets a log's durable end in the store's session. 0 removes the log, because it is closed.
-    pub fn say(&mut self, store: NodeId, log: LogName, held: u64) {
+    pub fn set_durable_end(&mut self, store: NodeId, log: LogId, durable_end: u64) {
         let Some(session) = self.sessions.get_mut(&store) else { return };
-        if held == 0 {
-            session.held.remove(&log);
-        } else if session.held.len() < OPEN_LOGS_PER_GROUP_MAX || session.held.contains_key(&log) {
-            session.held.insert(log, held);
+        if durable_end == 0 {
+            session.durable_ends.remove(&log);
+        } else if session.durable_ends.len() < OPEN_LOGS_PER_GROUP_MAX
+            || session.durable_ends.contains_key(&log)
+        {
+            session.durable_ends.insert(log, durable_end);
         }
     }
 
     /// Returns the exclusive durable end that `store` has reported for `log`, if any.
-    pub fn held(&self, store: NodeId, log: &LogName) -> Option<u64> {
-        self.sessions.get(&store)?.held.get(log).copied()
+    pub fn durable_end(&self, store: NodeId, log: &LogId) -> Option<u64> {
+        self.sessions.get(&store)?.durable_ends.get(log).copied()
     }
 
     /// Returns the logs of a store's session with their durable ends, sorted by log ID.
-    pub fn logs(&self, store: NodeId) -> impl Iterator<Item = (LogName, u64)> + '_ {
+    pub fn logs(&self, store: NodeId) -> impl Iterator<Item = (LogId, u64)> + '_ {
         self.sessions
             .get(&store)
             .into_iter()
-            .flat_map(|session| session.held.iter().map(|(&log, &held)| (log, held)))
+            .flat_map(|session| session.durable_ends.iter().map(|(&log, &end)| (log, end)))
     }
 
     /// Returns each store that has a live session, with that session.
@@ -174,34 +178,34 @@ impl Sessions {
 
     /// Compares a store's digest with the leader's view of its session. On a mismatch, drops the session and
     /// returns `Unknown`.
-    pub fn agrees(&mut self, source: Source, number: u64, said: u64) -> Admission {
+    pub fn check_digest(&mut self, source: ReportSource, number: u64, store_digest: u64) -> SessionMatch {
         let now = self.now;
-        let Some(session) = self.sessions.get_mut(&source.store) else { return Admission::Unknown };
-        if is_superseded(source.boot, session.boot)
-            || (source.boot == session.boot && number < session.number)
+        let Some(session) = self.sessions.get_mut(&source.store) else { return SessionMatch::Unknown };
+        if is_superseded(source.incarnation, session.incarnation)
+            || (source.incarnation == session.incarnation && number < session.number)
         {
-            return Admission::Old;
+            return SessionMatch::Stale;
         }
-        let same = (session.boot, session.number) == (source.boot, number);
-        if !same || digest(session.held.iter().map(|(&log, &held)| (log, held))) != said {
+        let same = (session.incarnation, session.number) == (source.incarnation, number);
+        if !same || digest(session.durable_ends.iter().map(|(&log, &end)| (log, end))) != store_digest {
             self.sessions.remove(&source.store);
-            return Admission::Unknown;
+            return SessionMatch::Unknown;
         }
-        (session.heard, session.is_told) = (now, true);
-        Admission::Live
+        (session.last_tick, session.is_synced) = (now, true);
+        SessionMatch::Live
     }
 
     /// Returns `true` if a digest has confirmed that the leader knows all of the store's unordered records.
-    pub fn is_told(&self, store: NodeId) -> bool {
-        self.sessions.get(&store).is_some_and(|session| session.is_told)
+    pub fn is_synced(&self, store: NodeId) -> bool {
+        self.sessions.get(&store).is_some_and(|session| session.is_synced)
     }
 
     /// Records a log and sequence for which no run has been reported. Returns `true` if the previous digest
     /// found the same gap.
-    pub fn doubt(&mut self, store: NodeId, doubt: Option<(LogName, u64)>) -> bool {
+    pub fn record_missing_runs(&mut self, store: NodeId, missing_runs: Option<(LogId, u64)>) -> bool {
         let Some(session) = self.sessions.get_mut(&store) else { return false };
-        let before = std::mem::replace(&mut session.doubt, doubt);
-        doubt.is_some() && before == doubt
+        let before = std::mem::replace(&mut session.missing_runs, missing_runs);
+        missing_runs.is_some() && before == missing_runs
     }
 
     /// Drops the store's report session, but keeps its progress report.
@@ -210,61 +214,68 @@ impl Sessions {
     }
 
     /// Records a progress report. Returns `false`, and ignores it, if its incarnation is superseded.
-    pub fn hear(&mut self, source: Source, mut held: HeldVector) -> bool {
-        let superseded = |known: Boot| is_superseded(source.boot, known);
-        if self.words.get(&source.store).is_some_and(|word| superseded(word.boot))
-            || self.sessions.get(&source.store).is_some_and(|session| superseded(session.boot))
+    pub fn record_progress(&mut self, source: ReportSource, mut progress: StoreProgress) -> bool {
+        let superseded = |current: Incarnation| is_superseded(source.incarnation, current);
+        if self.progress.get(&source.store).is_some_and(|latest| superseded(latest.incarnation))
+            || self.sessions.get(&source.store).is_some_and(|session| superseded(session.incarnation))
         {
             return false;
         }
-        let before = self.words.remove(&source.store).filter(|word| word.boot == source.boot);
-        let mut topics = before.map(|word| word.topics).unwrap_or_default();
-        for (topic, held) in std::mem::take(&mut held.topics) {
+        let before =
+            self.progress.remove(&source.store).filter(|latest| latest.incarnation == source.incarnation);
+        let mut topics = before.map(|latest| latest.topics).unwrap_or_default();
+        for (topic, progress) in std::mem::take(&mut progress.topics) {
             if topics.len() < TOPICS_PER_GROUP_MAX || topics.contains_key(&topic) {
-                topics.insert(topic, held);
+                topics.insert(topic, progress);
             }
         }
-        let word = Word { boot: source.boot, heard: self.now, held, topics };
-        self.words.insert(source.store, word);
+        let latest =
+            LatestProgress { incarnation: source.incarnation, last_tick: self.now, report: progress, topics };
+        self.progress.insert(source.store, latest);
         true
     }
 
     /// Returns the progress that `store` last reported for `topic`, if any.
-    pub fn topic(&self, store: NodeId, topic: TopicId) -> Option<HeldTopic> {
-        self.words.get(&store)?.topics.get(&topic).copied()
+    pub fn topic(&self, store: NodeId, topic: TopicId) -> Option<TopicProgress> {
+        self.progress.get(&store)?.topics.get(&topic).copied()
     }
 
     /// Drops the progress of all topics for which `is_needed` returns `false`.
     pub fn forget_topics(&mut self, is_needed: impl Fn(TopicId) -> bool) {
-        self.words.values_mut().for_each(|word| word.topics.retain(|topic, _| is_needed(*topic)));
+        self.progress.values_mut().for_each(|latest| latest.topics.retain(|topic, _| is_needed(*topic)));
     }
 
     /// Returns the Raft index up to which `store` has reported durable events, if any.
-    pub fn facts_index(&self, store: NodeId) -> Option<u64> {
-        self.words.get(&store).map(|word| word.held.facts_index)
+    pub fn event_index(&self, store: NodeId) -> Option<u64> {
+        self.progress.get(&store).map(|latest| latest.report.event_index)
     }
 
     /// Returns the exact, exclusive durable end that `store` has reported for an ended log.
     ///
     /// Returns `None` if the store's event index is below `index`, if it has not listed the log, or if it
     /// lists the log as incomplete.
-    pub fn exact(&self, store: NodeId, log: &LogName, index: u64) -> Option<u64> {
-        let held = self.words.get(&store).map(|word| &word.held).filter(|held| held.facts_index >= index)?;
-        held.ended.get(log).filter(|_| !held.lacking.contains(log)).copied()
+    pub fn exact_end(&self, store: NodeId, log: &LogId, index: u64) -> Option<u64> {
+        let progress = self
+            .progress
+            .get(&store)
+            .map(|latest| &latest.report)
+            .filter(|progress| progress.event_index >= index)?;
+        progress.ended.get(log).filter(|_| !progress.incomplete.contains(log)).copied()
     }
 
     /// Returns the number of (store, closed log) pairs for which the store reports missing records.
-    pub fn lacking(&self) -> usize {
-        self.words.values().map(|word| word.held.lacking.len()).sum()
+    pub fn incomplete_logs(&self) -> usize {
+        self.progress.values().map(|latest| latest.report.incomplete.len()).sum()
     }
 
     /// Drops a store's session and progress report after it has disconnected from the forwarding voter. A
     /// different session of the store is not affected.
-    pub fn gone(&mut self, source: Source, number: u64) {
-        let is_it = |session: &Session| session.boot == source.boot && session.number == number;
-        if self.sessions.get(&source.store).is_some_and(is_it) {
+    pub fn disconnected(&mut self, source: ReportSource, number: u64) {
+        let is_same_session =
+            |session: &Session| session.incarnation == source.incarnation && session.number == number;
+        if self.sessions.get(&source.store).is_some_and(is_same_session) {
             self.sessions.remove(&source.store);
-            self.words.remove(&source.store);
+            self.progress.remove(&source.store);
         }
     }
 
@@ -273,8 +284,8 @@ impl Sessions {
     pub fn tick(&mut self) {
         self.now += 1;
         let now = self.now;
-        self.sessions.retain(|_, session| session.heard + SILENT_TICKS_MAX >= now);
-        self.words.retain(|_, word| word.heard + SILENT_TICKS_MAX >= now);
+        self.sessions.retain(|_, session| session.last_tick + IDLE_TICKS_MAX >= now);
+        self.progress.retain(|_, latest| latest.last_tick + IDLE_TICKS_MAX >= now);
     }
 }
 
@@ -282,30 +293,34 @@ impl Sessions {
 mod tests {
     use super::*;
 
-    fn source(counter: u32, random: u64) -> Source {
-        Source { store: NodeId(1), boot: Boot { counter, random } }
+    fn source(counter: u32, random: u64) -> ReportSource {
+        ReportSource { store: NodeId(1), incarnation: Incarnation { counter, random } }
     }
 
     #[test]
-    fn a_second_directory_with_the_same_boot_counter_says_nothing_while_the_first_is_heard() {
+    fn copied_directory_is_ignored() {
         let (first, second) = (source(3, 7), source(3, 8));
         let nothing = digest([]);
         let mut sessions = Sessions::default();
-        assert_eq!(sessions.admit(first, 4, true), Admission::Live);
-        let held = |facts_index| HeldVector { facts_index, ..HeldVector::default() };
-        assert!(sessions.hear(first, held(9)));
+        assert_eq!(sessions.admit(first, 4, true), SessionMatch::Live);
+        let progress = |event_index| StoreProgress { event_index, ..StoreProgress::default() };
+        assert!(sessions.record_progress(first, progress(9)));
         for number in [1, 9] {
-            assert_eq!(sessions.admit(second, number, true), Admission::Old);
-            assert_eq!(sessions.agrees(second, number, nothing), Admission::Old);
+            assert_eq!(sessions.admit(second, number, true), SessionMatch::Stale);
+            assert_eq!(sessions.check_digest(second, number, nothing), SessionMatch::Stale);
         }
-        assert!(!sessions.hear(second, held(99)));
-        assert_eq!(sessions.agrees(first, 4, nothing), Admission::Live, "the first session is unaffected");
-        assert_eq!(sessions.facts_index(NodeId(1)), Some(9));
-        for _ in 0..=SILENT_TICKS_MAX {
+        assert!(!sessions.record_progress(second, progress(99)));
+        assert_eq!(
+            sessions.check_digest(first, 4, nothing),
+            SessionMatch::Live,
+            "the first session is unaffected"
+        );
+        assert_eq!(sessions.event_index(NodeId(1)), Some(9));
+        for _ in 0..=IDLE_TICKS_MAX {
             sessions.tick();
         }
-        assert_eq!(sessions.admit(second, 1, true), Admission::Live, "the first session has expired");
-        assert_eq!(sessions.admit(source(4, 1), 1, true), Admission::Live, "a later incarnation");
-        assert_eq!(sessions.admit(second, 2, true), Admission::Old);
+        assert_eq!(sessions.admit(second, 1, true), SessionMatch::Live, "the first session has expired");
+        assert_eq!(sessions.admit(source(4, 1), 1, true), SessionMatch::Live, "a later incarnation");
+        assert_eq!(sessions.admit(second, 2, true), SessionMatch::Stale);
     }
 }

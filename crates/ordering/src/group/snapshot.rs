@@ -5,20 +5,20 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::{
-    Boot, Bucket, IntervalSet, Lane, LogName, NodeId, Ordinal, Produced, ProducerId, TopicId, hash64,
+    Bucket, Incarnation, IntervalSet, Lane, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, TopicId, hash64,
 };
 
+use super::commit_time::EntryTime;
 use super::entry::Predecessor;
-use super::fact::Fact;
-use super::history::History;
-use super::logs::{Before, Logs, OpenLog};
-use super::order_time::EntryTime;
-use super::producers::{LastPush, Producer, Producers};
-use super::retention::{Ages, Retention};
+use super::event::OrderEvent;
+use super::history::EventHistory;
+use super::logs::{LogDependency, LogTable, OpenLog};
+use super::producers::{LastPush, Producer, ProducerTable};
+use super::retention::{AgeIndex, Retention};
 use super::runs::Run;
-use super::state::{Shape, State};
-use super::topics::{Topic, Topics};
-use super::trims::Gone;
+use super::state::{GroupLayout, GroupState};
+use super::topics::{Topic, TopicTable};
+use super::trims::DiscardTracker;
 
 /// The format version, which is the first byte of every snapshot.
 pub const FORMAT: u8 = 4;
@@ -34,12 +34,12 @@ pub enum InvalidSnapshot {
     Malformed(String),
     /// The snapshot's layout (first field) differs from this group's (second field).
     #[error("the snapshot is for {0:?}, but this group is {1:?}")]
-    OtherGroup(Shape, Shape),
+    OtherGroup(GroupLayout, GroupLayout),
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
-    shape: Shape,
+struct StoredState {
+    layout: GroupLayout,
     applied: u64,
     time: EntryTime,
     topic_counter: u64,
@@ -49,24 +49,24 @@ struct Stored {
     closed: Vec<StoredClosed>,
     /// (node, counter below which its incarnations have ended, Raft index)
     ended: Vec<(u64, u32, u64)>,
-    facts_from: u64,
+    events_from: u64,
     /// (Raft index, commit time, events)
-    facts: Vec<(u64, u64, Vec<Fact>)>,
+    events: Vec<(u64, u64, Vec<OrderEvent>)>,
     /// (topic, last producer number, producers)
     producers: Vec<(TopicId, u32, Vec<StoredProducer>)>,
-    gone: Gone,
+    discards: DiscardTracker,
     /// (store, map version)
     fences: Vec<(u64, u64)>,
 }
 
-impl Stored {
+impl StoredState {
     /// Returns the name of a field whose value would make a later entry overflow a counter or reuse a number.
     fn field_out_of_range(&self) -> Option<&'static str> {
-        let mut produced = self.logs.iter().filter_map(|log| log.last?.1);
+        let mut producer_seq = self.logs.iter().filter_map(|log| log.last?.1);
         let checks = [
-            ("facts.index", self.facts.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
+            ("facts.index", self.events.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", self.logs.iter().all(|log| log.number <= self.last_number)),
-            ("logs.last", produced.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),
+            ("logs.last", producer_seq.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),
         ];
         checks.into_iter().find(|(_, holds)| !holds).map(|(field, _)| field)
     }
@@ -79,10 +79,10 @@ struct StoredTopic {
     options: Vec<u8>,
     next_id: u64,
     retention: Retention,
-    configured: u64,
-    trimmed: u64,
-    last_ms: u64,
-    ages: Ages,
+    config_index: u64,
+    earliest_id: u64,
+    last_assigned_ms: u64,
+    ages: AgeIndex,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -99,45 +99,53 @@ struct StoredProducer {
 struct StoredLog {
     number: u32,
     /// (bucket, node, incarnation counter, incarnation random, lane, ordinal)
-    name: (u16, u64, u32, u64, u8, u32),
+    log_id: (u16, u64, u32, u64, u8, u32),
     ordered: u64,
-    before: StoredBefore,
-    succeeded: Option<(u64, u64)>,
-    last: Option<(TopicId, Option<Produced>)>,
+    dependency: StoredDependency,
+    declared_end: Option<(u64, u64)>,
+    last: Option<(TopicId, Option<ProducerSeq>)>,
 }
 
 #[derive(Serialize, Deserialize)]
-enum StoredBefore {
+enum StoredDependency {
     Unknown,
-    Nothing,
-    Log(Predecessor),
+    First,
+    After(Predecessor),
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredClosed {
     /// (bucket, node, lane)
-    of: (u16, u64, u8),
+    key: (u16, u64, u8),
     /// Half-open ranges of `incarnation counter << 32 | ordinal`.
     ranges: Vec<(u64, u64)>,
 }
 
-impl State {
+impl GroupState {
     /// Encodes the whole state as a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let stored = Stored {
-            shape: self.shape,
+        let stored = StoredState {
+            layout: self.layout,
             applied: self.applied,
             time: self.time,
             topic_counter: self.topics.counter(),
             topics: self.topics.iter().map(store_topic).collect(),
             last_number: self.logs.last_number(),
             logs: self.logs.iter().map(|(number, log)| store_log(number, log)).collect(),
-            closed: self.logs.closed().map(|(&of, ranges)| store_closed(of, ranges)).collect(),
-            ended: self.logs.ended_boots().map(|(node, (counter, index))| (node.0, counter, index)).collect(),
-            facts_from: self.history.from(),
-            facts: self.history.iter().map(|at| (at.index, at.order_time_ms, at.facts.to_vec())).collect(),
+            closed: self.logs.closed().map(|(&key, ranges)| store_closed(key, ranges)).collect(),
+            ended: self
+                .logs
+                .ended_incarnations()
+                .map(|(node, (counter, index))| (node.0, counter, index))
+                .collect(),
+            events_from: self.history.first_index(),
+            events: self
+                .history
+                .iter()
+                .map(|entry| (entry.index, entry.commit_time_ms, entry.events.to_vec()))
+                .collect(),
             producers: store_producers(&self.producers),
-            gone: self.gone,
+            discards: self.discards,
             fences: self.fences.iter().map(|(store, version)| (store.0, *version)).collect(),
         };
         postcard::to_extend(&stored, vec![FORMAT]).expect("writing to memory cannot fail")
@@ -149,16 +157,16 @@ impl State {
     /// # Errors
     /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
     /// another group.
-    pub fn restore(shape: Shape, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
-        let stored: Stored = match snapshot.split_first() {
+    pub fn restore(layout: GroupLayout, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
+        let stored: StoredState = match snapshot.split_first() {
             Some((&FORMAT, stored)) => {
                 postcard::from_bytes(stored).map_err(|error| InvalidSnapshot::Malformed(error.to_string()))?
             }
             Some((&format, _)) => return Err(InvalidSnapshot::Format(format)),
             None => return Err(InvalidSnapshot::Malformed("empty".to_owned())),
         };
-        if stored.shape != shape {
-            return Err(InvalidSnapshot::OtherGroup(stored.shape, shape));
+        if stored.layout != layout {
+            return Err(InvalidSnapshot::OtherGroup(stored.layout, layout));
         }
         if let Some(field) = stored.field_out_of_range() {
             return Err(InvalidSnapshot::Malformed(format!("{field} is out of range")));
@@ -169,14 +177,14 @@ impl State {
         let ended =
             stored.ended.into_iter().map(|(node, counter, index)| (NodeId(node), (counter, index))).collect();
         Ok(Self {
-            shape,
+            layout,
             applied: stored.applied,
             time: stored.time,
-            topics: Topics::from_parts(stored.topic_counter, topics),
-            logs: Logs::from_parts(stored.last_number, open, closed, ended),
+            topics: TopicTable::from_parts(stored.topic_counter, topics),
+            logs: LogTable::from_parts(stored.last_number, open, closed, ended),
             producers: restore_producers(stored.producers),
-            history: History::from_parts(stored.facts_from, stored.facts),
-            gone: stored.gone,
+            history: EventHistory::from_parts(stored.events_from, stored.events),
+            discards: stored.discards,
             fences: stored.fences.into_iter().map(|(store, version)| (NodeId(store), version)).collect(),
         })
     }
@@ -189,53 +197,66 @@ impl State {
 }
 
 fn store_topic(topic: &Topic) -> StoredTopic {
-    let Topic { id, name, options, next_id, retention, configured, trimmed, last_ms, ages } = topic.clone();
+    let Topic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages } =
+        topic.clone();
     let (name, options) = (name.to_string(), options.to_vec());
-    StoredTopic { id, name, options, next_id, retention, configured, trimmed, last_ms, ages }
+    StoredTopic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages }
 }
 
 fn restore_topic(stored: StoredTopic) -> Topic {
-    let StoredTopic { id, name, options, next_id, retention, configured, trimmed, last_ms, ages } = stored;
+    let StoredTopic {
+        id,
+        name,
+        options,
+        next_id,
+        retention,
+        config_index,
+        earliest_id,
+        last_assigned_ms,
+        ages,
+    } = stored;
     let (name, options) = (name.into(), options.into());
-    Topic { id, name, options, next_id, retention, configured, trimmed, last_ms, ages }
+    Topic { id, name, options, next_id, retention, config_index, earliest_id, last_assigned_ms, ages }
 }
 
 fn store_log(number: u32, log: &OpenLog) -> StoredLog {
-    let LogName { bucket, node, boot, lane, ordinal } = log.name;
+    let LogId { bucket, node, incarnation, lane, ordinal } = log.log_id;
     StoredLog {
         number,
-        name: (bucket.0, node.0, boot.counter, boot.random, lane.0, ordinal.0),
+        log_id: (bucket.0, node.0, incarnation.counter, incarnation.random, lane.0, ordinal.0),
         ordered: log.ordered,
-        before: match log.before {
-            Before::Unknown => StoredBefore::Unknown,
-            Before::Nothing => StoredBefore::Nothing,
-            Before::Log(predecessor) => StoredBefore::Log(predecessor),
+        dependency: match log.dependency {
+            LogDependency::Unknown => StoredDependency::Unknown,
+            LogDependency::First => StoredDependency::First,
+            LogDependency::After(predecessor) => StoredDependency::After(predecessor),
         },
-        succeeded: log.succeeded,
-        last: log.last.map(|last| (last.topic, last.produced)),
+        declared_end: log.declared_end,
+        last: log.last.map(|last| (last.topic, last.producer_seq)),
     }
 }
 
-fn store_producers(producers: &Producers) -> Vec<(TopicId, u32, Vec<StoredProducer>)> {
-    let store = |(&number, known): (&u32, &Producer)| StoredProducer {
+fn store_producers(producers: &ProducerTable) -> Vec<(TopicId, u32, Vec<StoredProducer>)> {
+    let store = |(&number, producer): (&u32, &Producer)| StoredProducer {
         number,
-        id: known.id,
-        ranges: ranges(&known.sequences),
-        last: (known.last.index, known.last.retention_ms),
+        id: producer.id,
+        ranges: ranges(&producer.sequences),
+        last: (producer.last.index, producer.last.retention_ms),
     };
     let topics = producers.topics();
-    topics.map(|(topic, of)| (topic, of.last_number, of.known.iter().map(store).collect())).collect()
+    topics
+        .map(|(topic, table)| (topic, table.last_number, table.by_number.iter().map(store).collect()))
+        .collect()
 }
 
-fn restore_producers(stored: Vec<(TopicId, u32, Vec<StoredProducer>)>) -> Producers {
-    let mut producers = Producers::default();
-    for (topic, last_number, known) in stored {
+fn restore_producers(stored: Vec<(TopicId, u32, Vec<StoredProducer>)>) -> ProducerTable {
+    let mut producers = ProducerTable::default();
+    for (topic, last_number, stored_producers) in stored {
         let restore = |stored: StoredProducer| {
             let (index, retention_ms) = stored.last;
             let sequences = stored.ranges.into_iter().map(|(start, end)| start..end).collect();
             (stored.number, Producer { id: stored.id, sequences, last: LastPush { index, retention_ms } })
         };
-        producers.restore(topic, last_number, known.into_iter().map(restore).collect());
+        producers.restore(topic, last_number, stored_producers.into_iter().map(restore).collect());
     }
     producers
 }
@@ -245,30 +266,30 @@ fn ranges(set: &IntervalSet) -> Vec<(u64, u64)> {
 }
 
 fn restore_log(stored: StoredLog) -> (u32, OpenLog) {
-    let (bucket, node, counter, random, lane, ordinal) = stored.name;
-    let name = LogName {
+    let (bucket, node, counter, random, lane, ordinal) = stored.log_id;
+    let log_id = LogId {
         bucket: Bucket(bucket),
         node: NodeId(node),
-        boot: Boot { counter, random },
+        incarnation: Incarnation { counter, random },
         lane: Lane(lane),
         ordinal: Ordinal(ordinal),
     };
-    let before = match stored.before {
-        StoredBefore::Unknown => Before::Unknown,
-        StoredBefore::Nothing => Before::Nothing,
-        StoredBefore::Log(predecessor) => Before::Log(predecessor),
+    let dependency = match stored.dependency {
+        StoredDependency::Unknown => LogDependency::Unknown,
+        StoredDependency::First => LogDependency::First,
+        StoredDependency::After(predecessor) => LogDependency::After(predecessor),
     };
-    let last = stored.last.map(|(topic, produced)| Run::of(topic, produced));
-    let StoredLog { number, ordered, succeeded, .. } = stored;
-    (number, OpenLog { name, ordered, before, succeeded, last })
+    let last = stored.last.map(|(topic, producer_seq)| Run::single(topic, producer_seq));
+    let StoredLog { number, ordered, declared_end, .. } = stored;
+    (number, OpenLog { log_id, ordered, dependency, declared_end, last })
 }
 
 fn store_closed((bucket, node, lane): (Bucket, NodeId, Lane), closed: &IntervalSet) -> StoredClosed {
-    StoredClosed { of: (bucket.0, node.0, lane.0), ranges: ranges(closed) }
+    StoredClosed { key: (bucket.0, node.0, lane.0), ranges: ranges(closed) }
 }
 
 fn restore_closed(stored: StoredClosed) -> ((Bucket, NodeId, Lane), IntervalSet) {
-    let (bucket, node, lane) = stored.of;
+    let (bucket, node, lane) = stored.key;
     let ranges: IntervalSet = stored.ranges.into_iter().map(|(start, end)| start..end).collect();
     ((Bucket(bucket), NodeId(node), Lane(lane)), ranges)
 }
@@ -278,14 +299,14 @@ mod tests {
     use super::super::entry::Entry;
     use super::*;
 
-    const SHAPE: Shape = Shape { group: 0, groups: 1, buckets: 4 };
+    const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
 
     #[test]
     fn golden_bytes() {
-        let mut state = State::new(SHAPE);
+        let mut state = GroupState::new(LAYOUT);
         let retention = Retention { age_ms: 7, bytes: 6, until_acknowledged_ms: 0 };
         state.apply(3, &Entry::CreateTopic { name: "a".to_owned(), options: vec![8], retention });
-        state.apply(4, &Entry::EndBoots { node: NodeId(9), counter: 2 });
+        state.apply(4, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
         state.apply(5, &Entry::Fence { store: NodeId(7), map_version: 6 });
         let bucket = u8::try_from(hash64(b"a") % 4).unwrap();
         let expected: Vec<u8> = [
@@ -297,24 +318,24 @@ mod tests {
         ]
         .concat();
         assert_eq!(state.snapshot(), expected);
-        assert_eq!(State::restore(SHAPE, &expected), Ok(state));
+        assert_eq!(GroupState::restore(LAYOUT, &expected), Ok(state));
     }
 
     #[test]
-    fn a_snapshot_of_another_format_or_group_is_refused() {
-        let mut snapshot = State::new(SHAPE).snapshot();
-        let other = Shape { groups: 2, ..SHAPE };
-        assert_eq!(State::restore(other, &snapshot), Err(InvalidSnapshot::OtherGroup(SHAPE, other)));
+    fn restore_rejects_foreign_snapshots() {
+        let mut snapshot = GroupState::new(LAYOUT).snapshot();
+        let other = GroupLayout { groups: 2, ..LAYOUT };
+        assert_eq!(GroupState::restore(other, &snapshot), Err(InvalidSnapshot::OtherGroup(LAYOUT, other)));
         snapshot[0] = FORMAT + 1;
-        assert_eq!(State::restore(SHAPE, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 1)));
-        assert!(matches!(State::restore(SHAPE, &[FORMAT, 7]), Err(InvalidSnapshot::Malformed(_))));
+        assert_eq!(GroupState::restore(LAYOUT, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 1)));
+        assert!(matches!(GroupState::restore(LAYOUT, &[FORMAT, 7]), Err(InvalidSnapshot::Malformed(_))));
     }
 
     #[test]
     fn index_that_would_overflow_is_refused() {
-        let mut stored: Stored = postcard::from_bytes(&State::new(SHAPE).snapshot()[1..]).unwrap();
-        stored.facts.push((u64::MAX, 0, Vec::new()));
-        let restored = State::restore(SHAPE, &postcard::to_extend(&stored, vec![FORMAT]).unwrap());
+        let mut stored: StoredState = postcard::from_bytes(&GroupState::new(LAYOUT).snapshot()[1..]).unwrap();
+        stored.events.push((u64::MAX, 0, Vec::new()));
+        let restored = GroupState::restore(LAYOUT, &postcard::to_extend(&stored, vec![FORMAT]).unwrap());
         assert_eq!(restored, Err(InvalidSnapshot::Malformed("facts.index is out of range".to_owned())));
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trunkline_types::limits::TOPICS_PER_GROUP_MAX;
 use trunkline_types::{Bucket, TopicId};
 
-use super::retention::{Ages, Retention};
+use super::retention::{AgeIndex, Retention};
 
 /// The group's state for a topic that exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,21 +24,21 @@ pub struct Topic {
     pub retention: Retention,
     /// The Raft index at which the options were last set. Updates and trims proposed under an earlier value
     /// are rejected.
-    pub configured: u64,
+    pub config_index: u64,
     /// The first message ID that has not been trimmed.
-    pub trimmed: u64,
+    pub earliest_id: u64,
     /// The retention time at which IDs were last assigned, in milliseconds.
-    pub last_ms: u64,
+    pub last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
-    pub ages: Ages,
+    pub ages: AgeIndex,
 }
 
 impl Topic {
     /// Returns an ID below which all messages are at least `age_ms` old at retention time `retention_ms`.
     pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> u64 {
         match retention_ms.checked_sub(age_ms) {
-            Some(by) if by >= self.last_ms => self.next_id,
-            Some(by) => self.ages.given_by(by),
+            Some(cutoff_ms) if cutoff_ms >= self.last_assigned_ms => self.next_id,
+            Some(cutoff_ms) => self.ages.assigned_by(cutoff_ms),
             None => 1,
         }
     }
@@ -49,7 +49,7 @@ impl Topic {
 /// Deleted topics need no tombstone: an ID is deleted if its counter has been assigned and it is not in the
 /// table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Topics {
+pub struct TopicTable {
     /// The counter of the most recently created topic.
     counter: u64,
     by_id: BTreeMap<TopicId, Topic>,
@@ -58,7 +58,7 @@ pub struct Topics {
 
 /// The status of a topic ID, which determines how its records are sequenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum TopicStatus {
     /// The topic exists, and its records get IDs.
     Live,
     /// The ID's counter has been assigned, but no such topic exists. Its records are discarded.
@@ -69,9 +69,9 @@ pub enum Standing {
 
 /// The group has reached its limit of topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooMany;
+pub struct TooManyTopics;
 
-impl Topics {
+impl TopicTable {
     /// Returns the counter of the most recently created topic, or 0 if none was ever created.
     pub fn counter(&self) -> u64 {
         self.counter
@@ -93,7 +93,7 @@ impl Topics {
     }
 
     /// Returns the topic with this name.
-    pub fn named(&self, name: &str) -> Option<&Topic> {
+    pub fn find(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name).and_then(|id| self.by_id.get(id))
     }
 
@@ -103,13 +103,13 @@ impl Topics {
     }
 
     /// Returns whether the topic exists, was deleted or has not been created yet.
-    pub fn standing(&self, id: TopicId) -> Standing {
+    pub fn status(&self, id: TopicId) -> TopicStatus {
         if id.counter() > self.counter {
-            Standing::Unknown
+            TopicStatus::Unknown
         } else if self.by_id.contains_key(&id) {
-            Standing::Live
+            TopicStatus::Live
         } else {
-            Standing::Deleted
+            TopicStatus::Deleted
         }
     }
 
@@ -120,7 +120,7 @@ impl Topics {
         let (first, last) =
             (TopicId::new(id.counter(), Bucket(0)), TopicId::new(id.counter(), Bucket(u16::MAX)));
         let taken = self.by_id.range(first..=last).next().is_some();
-        self.standing(id) == Standing::Deleted && id.counter() > 0 && !taken
+        self.status(id) == TopicStatus::Deleted && id.counter() > 0 && !taken
     }
 
     /// Returns the topics whose names start with `prefix` and sort after `after`, in bytewise name order.
@@ -138,9 +138,9 @@ impl Topics {
         name: &str,
         options: &[u8],
         retention: Retention,
-    ) -> Result<&Topic, TooMany> {
+    ) -> Result<&Topic, TooManyTopics> {
         if self.by_id.len() >= TOPICS_PER_GROUP_MAX || self.counter >= TopicId(u64::MAX).counter() {
-            return Err(TooMany);
+            return Err(TooManyTopics);
         }
         self.counter += 1;
         let id = TopicId::new(self.counter, bucket);
@@ -152,10 +152,10 @@ impl Topics {
             options: options.into(),
             next_id: 1,
             retention,
-            configured: index,
-            trimmed: 1,
-            last_ms: 0,
-            ages: Ages::default(),
+            config_index: index,
+            earliest_id: 1,
+            last_assigned_ms: 0,
+            ages: AgeIndex::default(),
         };
         Ok(self.by_id.entry(id).or_insert(topic))
     }
@@ -165,7 +165,7 @@ impl Topics {
     }
 
     /// Returns the topics whose IDs are at least `id`, in ID order.
-    pub fn from(&self, id: TopicId) -> impl Iterator<Item = &Topic> + '_ {
+    pub fn iter_from(&self, id: TopicId) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.range(id..).map(|(_, topic)| topic)
     }
 
@@ -178,12 +178,12 @@ impl Topics {
 
     /// Assigns `count` message IDs at the given retention time and returns the first. Returns `None` if the
     /// topic does not exist.
-    pub(super) fn take_ids(&mut self, id: TopicId, count: u64, retention_ms: u64) -> Option<u64> {
+    pub(super) fn assign_ids(&mut self, id: TopicId, count: u64, retention_ms: u64) -> Option<u64> {
         let topic = self.by_id.get_mut(&id)?;
         let first = topic.next_id;
-        if retention_ms > topic.last_ms {
-            topic.ages.note(topic.last_ms, first, retention_ms, topic.retention.age_ms);
-            topic.last_ms = retention_ms;
+        if retention_ms > topic.last_assigned_ms {
+            topic.ages.record(topic.last_assigned_ms, first, retention_ms, topic.retention.age_ms);
+            topic.last_assigned_ms = retention_ms;
         }
         topic.next_id += count;
         Some(first)
@@ -201,13 +201,13 @@ impl Topics {
 mod tests {
     use super::*;
 
-    fn names(topics: &Topics, prefix: &str, after: &str) -> Vec<String> {
+    fn names(topics: &TopicTable, prefix: &str, after: &str) -> Vec<String> {
         topics.list(prefix, after).map(|topic| topic.name.to_string()).collect()
     }
 
     #[test]
-    fn topics_are_listed_by_name_bytewise_from_a_place_and_by_prefix() {
-        let mut topics = Topics::default();
+    fn list_filters_by_prefix_and_cursor() {
+        let mut topics = TopicTable::default();
         for name in ["b", "a.2", "Z", "a.1", "a"] {
             topics.create(1, Bucket(1), name, &[], Retention::default()).unwrap();
         }
@@ -219,13 +219,13 @@ mod tests {
     }
 
     #[test]
-    fn an_id_above_the_counter_is_unknown_and_one_below_that_is_not_live_is_deleted() {
-        let mut topics = Topics::default();
+    fn status_follows_the_topic_counter() {
+        let mut topics = TopicTable::default();
         let id = topics.create(1, Bucket(1), "a", &[], Retention::default()).unwrap().id;
-        assert_eq!(topics.standing(id), Standing::Live);
-        assert_eq!(topics.standing(TopicId::new(2, Bucket(1))), Standing::Unknown);
+        assert_eq!(topics.status(id), TopicStatus::Live);
+        assert_eq!(topics.status(TopicId::new(2, Bucket(1))), TopicStatus::Unknown);
         assert!(topics.delete(id) && !topics.delete(id));
-        assert_eq!(topics.standing(id), Standing::Deleted);
+        assert_eq!(topics.status(id), TopicStatus::Deleted);
         assert!(topics.was_deleted(id) && !topics.was_deleted(TopicId::new(2, Bucket(1))));
         let again = topics.create(1, Bucket(1), "a", &[], Retention::default()).unwrap().id;
         assert_ne!(again, id, "a recreated topic gets a new ID");
@@ -233,6 +233,6 @@ mod tests {
         for id in [again, forged, none] {
             assert!(!topics.was_deleted(id), "no topic {id} was deleted");
         }
-        assert_eq!(topics.take_ids(id, 1, 0), None);
+        assert_eq!(topics.assign_ids(id, 1, 0), None);
     }
 }

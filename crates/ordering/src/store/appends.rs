@@ -7,7 +7,7 @@ use crate::group::OrderedRun;
 
 /// The last stage for which a push wants a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub enum AppendStage {
     /// The record is durable on two stores.
     Stored,
     /// The record has been sequenced.
@@ -19,7 +19,7 @@ pub enum Level {
 /// A response to send for a push. `T` is the driver's handle for the push. A push gets one response for each
 /// stage up to its [`AppendStage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer<T> {
+pub enum AppendUpdate<T> {
     /// The record is durable on two stores.
     Stored {
         /// The push to respond to.
@@ -51,11 +51,11 @@ pub enum Answer<T> {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Waiting<T> {
+struct PendingAppend<T> {
     seq: u64,
     push: T,
-    level: Level,
-    until: Duration,
+    level: AppendStage,
+    deadline: Duration,
     duplicate: bool,
     stored: bool,
     ordered: bool,
@@ -64,20 +64,20 @@ struct Waiting<T> {
 
 /// The pushes to one origin log that are waiting for a response, in sequence order.
 #[derive(Clone, Debug)]
-pub struct Appends<T> {
-    waiting: VecDeque<Waiting<T>>,
+pub struct PendingAppends<T> {
+    waiting: VecDeque<PendingAppend<T>>,
     /// The exclusive ends up to which the log is known to be durable on two stores, and in every datacenter.
     stored: u64,
     everywhere: u64,
 }
 
-impl<T> Default for Appends<T> {
+impl<T> Default for PendingAppends<T> {
     fn default() -> Self {
         Self { waiting: VecDeque::new(), stored: 1, everywhere: 1 }
     }
 }
 
-impl<T: Copy> Appends<T> {
+impl<T: Copy> PendingAppends<T> {
     /// Returns the number of tracked pushes.
     pub fn len(&self) -> usize {
         self.waiting.len()
@@ -89,18 +89,18 @@ impl<T: Copy> Appends<T> {
     }
 
     /// Returns `true` if a push with a sequence below `end` is waiting.
-    pub fn waits_below(&self, end: u64) -> bool {
+    pub fn has_pending_below(&self, end: u64) -> bool {
         self.waiting.front().is_some_and(|first| first.seq < end)
     }
 
     /// Tracks the push of record `seq` until `deadline`. `seq` must be higher than all earlier ones.
     /// `duplicate` is set if the record is already known to be a duplicate.
-    pub fn push(&mut self, seq: u64, push: T, level: Level, until: Duration, duplicate: bool) {
-        self.waiting.push_back(Waiting {
+    pub fn push(&mut self, seq: u64, push: T, level: AppendStage, deadline: Duration, duplicate: bool) {
+        self.waiting.push_back(PendingAppend {
             seq,
             push,
             level,
-            until,
+            deadline,
             duplicate,
             stored: false,
             ordered: false,
@@ -109,32 +109,32 @@ impl<T: Copy> Appends<T> {
     }
 
     /// Records that the log is durable on two stores below `end`, and appends the responses that are now due.
-    pub fn stored(&mut self, end: u64, answers: &mut Vec<Answer<T>>) {
+    pub fn stored(&mut self, end: u64, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.stored {
             return;
         }
         let range = self.range(self.stored, end);
         self.stored = end;
         for waiting in self.waiting.range_mut(range) {
-            waiting.tell_stored(answers);
+            waiting.respond_stored(responses);
         }
         self.drop_done();
     }
 
     /// Records that `runs`, starting at sequence `from`, have been sequenced, and appends the responses that
     /// are now due.
-    pub fn ordered(&mut self, from: u64, runs: &[OrderedRun], answers: &mut Vec<Answer<T>>) {
+    pub fn ordered(&mut self, from: u64, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
         let mut seq = from;
         for run in runs {
             let range = self.range(seq, seq + run.count);
             let everywhere = self.everywhere;
             for waiting in self.waiting.range_mut(range) {
                 if run.is_duplicate() {
-                    waiting.tell_duplicate(answers);
+                    waiting.respond_duplicate(responses);
                     continue;
                 }
                 let id = if run.first_id == 0 { 0 } else { run.first_id + (waiting.seq - seq) };
-                waiting.tell_ordered(id, everywhere, answers);
+                waiting.respond_ordered(id, everywhere, responses);
             }
             seq += run.count;
         }
@@ -143,7 +143,7 @@ impl<T: Copy> Appends<T> {
 
     /// Records that the log is durable in every datacenter below `end`, and appends the responses that are
     /// now due.
-    pub fn everywhere(&mut self, end: u64, answers: &mut Vec<Answer<T>>) {
+    pub fn everywhere(&mut self, end: u64, responses: &mut Vec<AppendUpdate<T>>) {
         if end <= self.everywhere {
             return;
         }
@@ -151,7 +151,7 @@ impl<T: Copy> Appends<T> {
         self.everywhere = end;
         for waiting in self.waiting.range_mut(range) {
             if waiting.ordered && !waiting.done {
-                answers.push(Answer::Everywhere { push: waiting.push });
+                responses.push(AppendUpdate::Everywhere { push: waiting.push });
                 waiting.done = true;
             }
         }
@@ -160,8 +160,9 @@ impl<T: Copy> Appends<T> {
 
     /// Drops, without a response, the pushes whose deadline has passed or for which `is_cancelled` returns
     /// `true`.
-    pub fn expire(&mut self, now: Duration, gone: impl Fn(&T) -> bool) {
-        self.waiting.retain(|waiting| !waiting.done && waiting.until > now && !gone(&waiting.push));
+    pub fn expire(&mut self, now: Duration, is_cancelled: impl Fn(&T) -> bool) {
+        self.waiting
+            .retain(|waiting| !waiting.done && waiting.deadline > now && !is_cancelled(&waiting.push));
     }
 
     fn range(&self, from: u64, to: u64) -> std::ops::Range<usize> {
@@ -176,37 +177,37 @@ impl<T: Copy> Appends<T> {
     }
 }
 
-impl<T: Copy> Waiting<T> {
-    fn tell_stored(&mut self, answers: &mut Vec<Answer<T>>) {
+impl<T: Copy> PendingAppend<T> {
+    fn respond_stored(&mut self, responses: &mut Vec<AppendUpdate<T>>) {
         if self.stored || self.done {
             return;
         }
-        answers.push(Answer::Stored { push: self.push, seq: self.seq, duplicate: self.duplicate });
+        responses.push(AppendUpdate::Stored { push: self.push, seq: self.seq, duplicate: self.duplicate });
         self.stored = true;
-        self.done = self.level == Level::Stored;
+        self.done = self.level == AppendStage::Stored;
     }
 
-    fn tell_duplicate(&mut self, answers: &mut Vec<Answer<T>>) {
+    fn respond_duplicate(&mut self, responses: &mut Vec<AppendUpdate<T>>) {
         self.duplicate = true;
-        self.tell_stored(answers);
+        self.respond_stored(responses);
         if !self.done {
-            answers.push(Answer::Duplicate { push: self.push });
+            responses.push(AppendUpdate::Duplicate { push: self.push });
             self.done = true;
         }
     }
 
     /// Also sends `Stored` if that is still pending. A sequenced record is durable on two stores, even if the
     /// follower's acknowledgement has not arrived.
-    fn tell_ordered(&mut self, id: u64, everywhere: u64, answers: &mut Vec<Answer<T>>) {
-        self.tell_stored(answers);
+    fn respond_ordered(&mut self, id: u64, everywhere: u64, responses: &mut Vec<AppendUpdate<T>>) {
+        self.respond_stored(responses);
         if self.done || self.ordered {
             return;
         }
-        answers.push(Answer::Ordered { push: self.push, id });
+        responses.push(AppendUpdate::Ordered { push: self.push, id });
         self.ordered = true;
-        self.done = self.level == Level::Ordered;
+        self.done = self.level == AppendStage::Ordered;
         if !self.done && self.seq < everywhere {
-            answers.push(Answer::Everywhere { push: self.push });
+            responses.push(AppendUpdate::Everywhere { push: self.push });
             self.done = true;
         }
     }
@@ -214,31 +215,31 @@ impl<T: Copy> Waiting<T> {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Produced, ProducerId, TopicId};
+    use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 
     use super::*;
 
     const LATE: Duration = Duration::from_secs(60);
 
     fn run(first_id: u64, count: u64) -> OrderedRun {
-        OrderedRun { topic: TopicId(1), first_id, count, produced: None }
+        OrderedRun { topic: TopicId(1), first_id, count, producer_seq: None }
     }
 
-    fn stored(push: char, seq: u64) -> Answer<char> {
-        Answer::Stored { push, seq, duplicate: false }
+    fn stored(push: char, seq: u64) -> AppendUpdate<char> {
+        AppendUpdate::Stored { push, seq, duplicate: false }
     }
 
-    fn three() -> Appends<char> {
-        let mut appends = Appends::default();
-        appends.push(1, 'a', Level::Stored, LATE, false);
-        appends.push(3, 'b', Level::Ordered, LATE, false);
-        appends.push(4, 'c', Level::Everywhere, LATE, false);
+    fn three_pushes() -> PendingAppends<char> {
+        let mut appends = PendingAppends::default();
+        appends.push(1, 'a', AppendStage::Stored, LATE, false);
+        appends.push(3, 'b', AppendStage::Ordered, LATE, false);
+        appends.push(4, 'c', AppendStage::Everywhere, LATE, false);
         appends
     }
 
     #[test]
-    fn each_push_is_answered_up_to_its_level_and_once() {
-        let (mut appends, mut out) = (three(), Vec::new());
+    fn responds_once_per_requested_stage() {
+        let (mut appends, mut out) = (three_pushes(), Vec::new());
         appends.stored(4, &mut out);
         appends.stored(4, &mut out);
         assert_eq!(out, [stored('a', 1), stored('b', 3)]);
@@ -249,53 +250,53 @@ mod tests {
         assert_eq!(
             out,
             [
-                Answer::Ordered { push: 'b', id: 0 },
+                AppendUpdate::Ordered { push: 'b', id: 0 },
                 stored('c', 4),
-                Answer::Ordered { push: 'c', id: 20 },
-                Answer::Everywhere { push: 'c' },
+                AppendUpdate::Ordered { push: 'c', id: 20 },
+                AppendUpdate::Everywhere { push: 'c' },
             ]
         );
         assert!(appends.is_empty());
     }
 
     #[test]
-    fn everywhere_comes_when_the_last_datacenter_has_it() {
-        let (mut appends, mut out) = (three(), Vec::new());
+    fn everywhere_waits_for_last_datacenter() {
+        let (mut appends, mut out) = (three_pushes(), Vec::new());
         appends.ordered(3, &[run(1, 2)], &mut out);
         out.clear();
         appends.everywhere(4, &mut out);
         assert_eq!(out, []);
         appends.everywhere(5, &mut out);
-        assert_eq!(out, [Answer::Everywhere { push: 'c' }]);
+        assert_eq!(out, [AppendUpdate::Everywhere { push: 'c' }]);
     }
 
     #[test]
-    fn a_duplicate_is_told_as_such_at_any_level_and_nothing_more_of_it() {
-        let (mut appends, mut out) = (three(), Vec::new());
-        appends.push(5, 'd', Level::Stored, LATE, true);
+    fn duplicate_response_is_final() {
+        let (mut appends, mut out) = (three_pushes(), Vec::new());
+        appends.push(5, 'd', AppendStage::Stored, LATE, true);
         appends.stored(2, &mut out);
-        let produced = Some(Produced { producer: ProducerId([1; 16]), sequence: 4 });
-        appends.ordered(1, &[OrderedRun { produced, ..run(0, 3) }, run(8, 1)], &mut out);
+        let producer_seq = Some(ProducerSeq { producer: ProducerId([1; 16]), sequence: 4 });
+        appends.ordered(1, &[OrderedRun { producer_seq, ..run(0, 3) }, run(8, 1)], &mut out);
         appends.stored(9, &mut out);
         appends.everywhere(9, &mut out);
         assert_eq!(
             out,
             [
                 stored('a', 1),
-                Answer::Stored { push: 'b', seq: 3, duplicate: true },
-                Answer::Duplicate { push: 'b' },
+                AppendUpdate::Stored { push: 'b', seq: 3, duplicate: true },
+                AppendUpdate::Duplicate { push: 'b' },
                 stored('c', 4),
-                Answer::Ordered { push: 'c', id: 8 },
-                Answer::Stored { push: 'd', seq: 5, duplicate: true },
-                Answer::Everywhere { push: 'c' },
+                AppendUpdate::Ordered { push: 'c', id: 8 },
+                AppendUpdate::Stored { push: 'd', seq: 5, duplicate: true },
+                AppendUpdate::Everywhere { push: 'c' },
             ]
         );
         assert!(appends.is_empty());
     }
 
     #[test]
-    fn nobody_is_answered_after_his_patience() {
-        let (mut appends, mut out) = (three(), Vec::new());
+    fn expired_pushes_get_no_response() {
+        let (mut appends, mut out) = (three_pushes(), Vec::new());
         appends.expire(Duration::from_secs(1), |&push| push == 'b');
         assert_eq!(appends.len(), 2);
         appends.expire(LATE, |_| false);

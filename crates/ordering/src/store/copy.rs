@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use trunkline_types::{IntervalSet, NodeId, ProducerId, TopicId};
 
-use super::catalog::{Catalog, Effect};
-use super::facts::{Row, Settled};
+use super::catalog::{Catalog, CatalogEffect};
+use super::events::{RowWrite, StagedChange};
 use super::log::LogNo;
-use super::topic::Topic;
+use super::topic::TopicIndex;
 
 /// The source store's state of a log that was not yet closed in this store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,17 +41,17 @@ pub struct CopiedTopic {
 /// The state of some buckets, copied from another store. It excludes the index rows, which the driver has
 /// already written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopiedIndex {
     /// The logs of those buckets.
     pub logs: Vec<CopiedLog>,
     /// The topics of those buckets.
     pub topics: Vec<CopiedTopic>,
     /// For each node, the counter below which its incarnations have ended.
-    pub boots_ended: Vec<(NodeId, u32)>,
+    pub incarnations_ended: Vec<(NodeId, u32)>,
     /// The events up to this Raft index are durable in every datacenter.
-    pub everywhere: u64,
+    pub durable_everywhere: u64,
     /// The copy reflects the events up to and including this Raft index.
-    pub facts_index: u64,
+    pub event_index: u64,
     /// The sequence numbers that have message IDs, for each topic and producer.
     pub producers: BTreeMap<(TopicId, ProducerId), IntervalSet>,
 }
@@ -62,92 +62,105 @@ impl Catalog {
     pub fn stage_copy(
         &mut self,
         group: u16,
-        copied: Copied,
-        rows: &mut Vec<Row>,
-        settled: &mut Vec<Settled>,
+        copied: CopiedIndex,
+        rows: &mut Vec<RowWrite>,
+        changes: &mut Vec<StagedChange>,
     ) {
         let mut topics = Vec::new();
-        for from in copied.topics {
-            if !self.holds(from.topic.bucket()) {
+        for source in copied.topics {
+            if !self.is_replica_of(source.topic.bucket()) {
                 continue;
             }
-            if from.deleted_at == 0 && !from.name.is_empty() {
-                self.topic_names.insert(from.name.clone(), from.topic);
-            } else if self.topic_names.get(&from.name) == Some(&from.topic) {
-                self.topic_names.remove(&from.name);
+            if source.deleted_at == 0 && !source.name.is_empty() {
+                self.topic_names.insert(source.name.clone(), source.topic);
+            } else if self.topic_names.get(&source.name) == Some(&source.topic) {
+                self.topic_names.remove(&source.name);
             }
             let topic =
-                self.topics.entry(from.topic).or_insert_with(|| Topic::new(String::new(), Vec::new()));
-            (topic.name, topic.options) = (from.name, from.options);
-            (topic.deleted, topic.deleted_at) = (from.deleted_at > 0, from.deleted_at);
-            topic.trim(from.trimmed);
+                self.topics.entry(source.topic).or_insert_with(|| TopicIndex::new(String::new(), Vec::new()));
+            (topic.name, topic.options) = (source.name, source.options);
+            (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
+            topic.trim(source.trimmed);
             // The copied rows may cover records that this store has already purged, so purge again from the
             // start.
-            topic.purged = 1;
-            topic.staged_next = topic.staged_next.max(from.next);
-            for producer in self.producers.forget_all(from.topic) {
-                if !copied.producers.contains_key(&(from.topic, producer)) {
-                    rows.push(Row::ForgetProducer { topic: from.topic, producer });
+            topic.purged_below = 1;
+            topic.staged_next = topic.staged_next.max(source.next);
+            for producer in self.producers.forget_all(source.topic) {
+                if !copied.producers.contains_key(&(source.topic, producer)) {
+                    rows.push(RowWrite::ForgetProducer { topic: source.topic, producer });
                 }
             }
-            topic.forget_order_time();
-            topics.push((from.topic, from.next));
-            rows.extend([Row::Topic(from.topic), Row::Mark(from.topic), Row::Trim(from.topic)]);
-            self.gone.remove(&from.topic);
-            self.group_mut(group).trims.insert(from.topic, copied.facts_index);
+            topic.forget_commit_time();
+            topics.push((source.topic, source.next));
+            rows.extend([
+                RowWrite::Topic(source.topic),
+                RowWrite::Watermark(source.topic),
+                RowWrite::Trim(source.topic),
+            ]);
+            self.purged_topics.remove(&source.topic);
+            self.group_mut(group).pending_purges.insert(source.topic, copied.event_index);
         }
         for ((topic, producer), sequences) in copied.producers {
             self.producers.recover(topic, producer, sequences);
-            rows.push(Row::Producer { topic, producer });
+            rows.push(RowWrite::Producer { topic, producer });
         }
-        self.stage_everywhere(group, copied.facts_index, copied.everywhere, rows);
+        self.stage_durable_everywhere(group, copied.event_index, copied.durable_everywhere, rows);
         let mut logs = Vec::new();
-        for from in copied.logs {
-            let Some(log) = self.find_mut(from.log) else { continue };
-            log.staged = log.staged.max(from.ordered);
-            let before = std::mem::replace(&mut log.number, from.number);
-            if let Some(number) = from.number {
-                self.group_mut(group).numbers.insert(number, Some(from.log));
-                rows.extend([Row::Log(from.log), Row::Number { group, number, log: Some(from.log) }]);
+        for source in copied.logs {
+            let Some(log) = self.find_mut(source.log) else { continue };
+            log.staged_end = log.staged_end.max(source.ordered);
+            let before = std::mem::replace(&mut log.number, source.number);
+            if let Some(number) = source.number {
+                self.group_mut(group).numbers.insert(number, Some(source.log));
+                rows.extend([
+                    RowWrite::Log(source.log),
+                    RowWrite::LogNumber { group, number, log: Some(source.log) },
+                ]);
             } else {
                 if let Some(number) = before {
                     self.group_mut(group).numbers.remove(&number);
-                    rows.push(Row::NumberClosed { group, number });
+                    rows.push(RowWrite::RemoveLogNumber { group, number });
                 }
-                self.close_log(from.log, from.ordered, rows);
+                self.close_log(source.log, source.ordered, rows);
             }
-            self.log_is_named(from.log);
-            logs.push((from.log, from.ordered));
+            self.log_registered(source.log);
+            logs.push((source.log, source.ordered));
         }
-        for (node, counter) in copied.boots_ended {
-            self.end_boots_below(group, node, counter, rows);
+        for (node, counter) in copied.incarnations_ended {
+            self.stage_ended_incarnations(group, node, counter, rows);
         }
-        settled.push(Settled::Copied { logs, topics });
+        changes.push(StagedChange::Copied { logs, topics });
     }
 
     /// Finishes the copy after all of the group's buckets have been staged. Each bucket's copy must reflect
     /// at least the events up to `index`.
-    pub fn end_copy(&mut self, group: u16, index: u64, rows: &mut Vec<Row>, settled: &mut Vec<Settled>) {
-        rows.push(Row::Copying { group, upto: None });
-        self.stage_index(group, index, rows, settled);
+    pub fn end_copy(
+        &mut self,
+        group: u16,
+        index: u64,
+        rows: &mut Vec<RowWrite>,
+        changes: &mut Vec<StagedChange>,
+    ) {
+        rows.push(RowWrite::Copying { group, upto: None });
+        self.stage_index(group, index, rows, changes);
     }
 
-    pub(super) fn settle_copied(
+    pub(super) fn publish_copy(
         &mut self,
         logs: &[(LogNo, u64)],
         topics: &[(TopicId, u64)],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<CatalogEffect>,
     ) {
         // Records that the source has deleted may still exist or arrive here. They are purged like discarded
         // records.
-        let group = logs.iter().find_map(|(no, _)| Some(self.group_of(self.get(*no)?.name.bucket)));
-        effects.extend(group.map(Effect::PurgeVoids));
+        let group = logs.iter().find_map(|(no, _)| Some(self.group_of(self.get(*no)?.log_id.bucket)));
+        effects.extend(group.map(CatalogEffect::PurgeDiscarded));
         for &(no, ordered) in logs {
             self.ordered_up_to(no, ordered, effects);
         }
         for &(id, next) in topics {
             if let Some(topic) = self.topics.get_mut(&id) {
-                topic.jump(next);
+                topic.skip_to(next);
                 self.advance(id, effects);
             }
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
-use trunkline_types::{LogName, NodeId, TopicId};
+use trunkline_types::{LogId, NodeId, TopicId};
 
 use super::runs::{Run, RunWindow};
 use crate::group::Predecessor;
@@ -18,7 +18,7 @@ pub struct LogNo(pub u32);
 
 /// The result of offering records to a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Accepted {
+pub enum AcceptResult {
     /// The records start beyond the log's end and were rejected.
     Gap {
         /// The sequence that the log accepts next.
@@ -31,7 +31,7 @@ pub enum Accepted {
 
 /// The durable ends that a peer has acknowledged for a log.
 #[derive(Clone, Copy, Debug)]
-struct Told {
+struct PeerAcks {
     /// The counter of the peer's newest incarnation.
     counter: u32,
     /// The highest end acknowledged by that incarnation.
@@ -40,17 +40,17 @@ struct Told {
     before: u64,
 }
 
-impl Told {
-    fn most(&self) -> u64 {
+impl PeerAcks {
+    fn highest(&self) -> u64 {
         self.end.max(self.before)
     }
 }
 
 /// A store's state for one origin log.
 #[derive(Clone, Debug)]
-pub struct Log {
+pub struct LogState {
     /// The log's ID.
-    pub name: LogName,
+    pub log_id: LogId,
     /// The preceding log, if there is one and it is known.
     pub predecessor: Option<Predecessor>,
     /// Whether the origin appends no more records, because order events show that its incarnation has ended
@@ -60,30 +60,30 @@ pub struct Log {
     pub(super) number: Option<u32>,
     /// The log's final, exclusive end, once an order event has closed it.
     pub closed: Option<u64>,
-    accepted: u64,
-    durable: u64,
-    pub(super) staged: u64,
-    pub(super) ordered: u64,
+    accepted_end: u64,
+    durable_end: u64,
+    pub(super) staged_end: u64,
+    pub(super) ordered_end: u64,
     pub(super) runs: RunWindow,
     /// The topics whose watermark is waiting for a record of this log, keyed by that record's sequence.
     pub(super) waiting: BTreeMap<u64, TopicId>,
-    stores: BTreeMap<NodeId, Told>,
+    stores: BTreeMap<NodeId, PeerAcks>,
     datacenters: BTreeMap<u16, u64>,
 }
 
-impl Log {
+impl LogState {
     /// Creates the state of an empty log.
-    pub fn new(name: LogName, predecessor: Option<Predecessor>) -> Self {
+    pub fn new(log_id: LogId, predecessor: Option<Predecessor>) -> Self {
         Self {
-            name,
+            log_id,
             predecessor,
             ended: false,
             number: None,
             closed: None,
-            accepted: 1,
-            durable: 1,
-            staged: 1,
-            ordered: 1,
+            accepted_end: 1,
+            durable_end: 1,
+            staged_end: 1,
+            ordered_end: 1,
             runs: RunWindow::new(1, REPORT_RUNS_PER_LOG_MAX * 2),
             waiting: BTreeMap::new(),
             stores: BTreeMap::new(),
@@ -92,14 +92,14 @@ impl Log {
     }
 
     /// Restores the log's durable end and ordered end from disk.
-    pub fn recover(&mut self, durable: u64, ordered: u64) {
-        (self.accepted, self.durable) = (durable, durable);
-        (self.staged, self.ordered) = (ordered, ordered);
-        self.runs.drop_below(ordered);
+    pub fn recover(&mut self, durable_end: u64, ordered_end: u64) {
+        (self.accepted_end, self.durable_end) = (durable_end, durable_end);
+        (self.staged_end, self.ordered_end) = (ordered_end, ordered_end);
+        self.runs.drop_below(ordered_end);
     }
 
     /// Returns `true` if an order event has opened or closed the log.
-    pub fn is_named(&self) -> bool {
+    pub fn is_registered(&self) -> bool {
         self.number.is_some() || self.closed.is_some()
     }
 
@@ -110,18 +110,18 @@ impl Log {
 
     /// Returns the exclusive end of the records that this store has received, whether or not they are
     /// durable.
-    pub fn accepted(&self) -> u64 {
-        self.accepted
+    pub fn accepted_end(&self) -> u64 {
+        self.accepted_end
     }
 
     /// Returns the exclusive end of the records that are durable in this store.
-    pub fn durable(&self) -> u64 {
-        self.durable
+    pub fn durable_end(&self) -> u64 {
+        self.durable_end
     }
 
     /// Returns the exclusive end of the records that published events have sequenced.
-    pub fn ordered(&self) -> u64 {
-        self.ordered
+    pub fn ordered_end(&self) -> u64 {
+        self.ordered_end
     }
 
     /// Returns the topics and producers of the next unordered records.
@@ -131,14 +131,14 @@ impl Log {
 
     /// Accepts `count` records starting at sequence `from`, if they continue the log. Records that are
     /// already present are skipped.
-    pub fn accept(&mut self, from: u64, count: u64) -> Accepted {
-        if from > self.accepted {
-            return Accepted::Gap { next: self.accepted };
+    pub fn accept(&mut self, from: u64, count: u64) -> AcceptResult {
+        if from > self.accepted_end {
+            return AcceptResult::Gap { next: self.accepted_end };
         }
-        let end = (from + count).min(self.closed.unwrap_or(u64::MAX)).max(self.accepted);
-        let new = self.accepted..end;
-        self.accepted = end;
-        Accepted::New(new)
+        let end = (from + count).min(self.closed.unwrap_or(u64::MAX)).max(self.accepted_end);
+        let new = self.accepted_end..end;
+        self.accepted_end = end;
+        AcceptResult::New(new)
     }
 
     /// Records the topic and producer of accepted records that start at sequence `from`.
@@ -150,9 +150,9 @@ impl Log {
     /// those records.
     pub fn written(&mut self, end: u64) -> Vec<TopicId> {
         let end = end.min(self.closed.unwrap_or(u64::MAX));
-        self.durable = self.durable.max(end);
-        let still = self.waiting.split_off(&self.durable);
-        std::mem::replace(&mut self.waiting, still).into_values().collect()
+        self.durable_end = self.durable_end.max(end);
+        let still_waiting = self.waiting.split_off(&self.durable_end);
+        std::mem::replace(&mut self.waiting, still_waiting).into_values().collect()
     }
 
     /// Closes the log at the exclusive `end`. Returns `true` if this store has records beyond it, which must
@@ -160,88 +160,89 @@ impl Log {
     pub fn close(&mut self, end: u64) -> bool {
         self.closed = Some(end);
         self.ended = true;
-        let beyond = self.accepted > end;
-        self.accepted = self.accepted.min(end);
-        self.durable = self.durable.min(end);
+        let beyond = self.accepted_end > end;
+        self.accepted_end = self.accepted_end.min(end);
+        self.durable_end = self.durable_end.min(end);
         self.runs.drop_from(end);
         beyond
     }
 
     /// Returns `true` if the log is closed and all its records are durable in this store.
     pub fn is_complete(&self) -> bool {
-        self.closed.is_some_and(|end| self.durable >= end)
+        self.closed.is_some_and(|end| self.durable_end >= end)
     }
 
     /// Records a peer's acknowledgement that the log is durable there below `end`. `counter` identifies the
     /// peer's incarnation. Returns `true` if the durable end of the peer's datacenter has advanced.
-    pub fn stored_at(&mut self, store: NodeId, counter: u32, datacenter: u16, end: u64) -> bool {
-        let told = self.stores.entry(store).or_insert(Told { counter, end: 1, before: 1 });
-        if counter > told.counter {
-            *told = Told { counter, end: 1, before: told.end.max(told.before) };
+    pub fn record_store_ack(&mut self, store: NodeId, counter: u32, datacenter: u16, end: u64) -> bool {
+        let acks = self.stores.entry(store).or_insert(PeerAcks { counter, end: 1, before: 1 });
+        if counter > acks.counter {
+            *acks = PeerAcks { counter, end: 1, before: acks.end.max(acks.before) };
         }
-        let known = if counter < told.counter { &mut told.before } else { &mut told.end };
-        *known = (*known).max(end);
-        self.stored_in(datacenter, end)
+        let current = if counter < acks.counter { &mut acks.before } else { &mut acks.end };
+        *current = (*current).max(end);
+        self.record_datacenter_ack(datacenter, end)
     }
 
     /// Returns the highest end that `store` acknowledged in incarnations before `counter`, capped at the
     /// log's end if it is closed. If the store now has less, it has lost acknowledged records.
-    pub fn told_before(&self, store: NodeId, counter: u32) -> u64 {
-        let told = self.stores.get(&store).map_or(1, |told| match counter.cmp(&told.counter) {
-            Ordering::Greater => told.most(),
-            Ordering::Equal => told.before,
+    pub fn acknowledged_before(&self, store: NodeId, counter: u32) -> u64 {
+        let acks = self.stores.get(&store).map_or(1, |acks| match counter.cmp(&acks.counter) {
+            Ordering::Greater => acks.highest(),
+            Ordering::Equal => acks.before,
             Ordering::Less => 1,
         });
-        told.min(self.closed.unwrap_or(u64::MAX))
+        acks.min(self.closed.unwrap_or(u64::MAX))
     }
 
     /// Drops the acknowledgements of a replaced store, and recomputes its datacenter's durable end from the
     /// `remaining` stores there.
-    pub fn forget_store(&mut self, store: NodeId, datacenter: u16, left: impl Iterator<Item = NodeId>) {
+    pub fn forget_store(&mut self, store: NodeId, datacenter: u16, remaining: impl Iterator<Item = NodeId>) {
         self.stores.remove(&store);
-        let end = left.map(|other| self.at(other)).max().unwrap_or(1);
+        let end = remaining.map(|other| self.acknowledged_by(other)).max().unwrap_or(1);
         self.datacenters.insert(datacenter, end);
     }
 
     /// Records that the log is durable in `datacenter` below `end`. Returns `true` if that datacenter's end
     /// has advanced.
-    pub fn stored_in(&mut self, datacenter: u16, end: u64) -> bool {
-        let known = self.datacenters.entry(datacenter).or_insert(1);
-        let moved = end > *known;
-        *known = (*known).max(end);
+    pub fn record_datacenter_ack(&mut self, datacenter: u16, end: u64) -> bool {
+        let current = self.datacenters.entry(datacenter).or_insert(1);
+        let moved = end > *current;
+        *current = (*current).max(end);
         moved
     }
 
     /// Returns the highest durable end that `store` has acknowledged.
-    pub fn at(&self, store: NodeId) -> u64 {
-        self.stores.get(&store).map_or(1, Told::most)
+    pub fn acknowledged_by(&self, store: NodeId) -> u64 {
+        self.stores.get(&store).map_or(1, PeerAcks::highest)
     }
 
     /// Returns the known durable end in each datacenter, whether it was acknowledged directly or passed on by
     /// another store.
-    pub fn elsewhere(&self) -> impl Iterator<Item = (u16, u64)> + '_ {
+    pub fn datacenter_ends(&self) -> impl Iterator<Item = (u16, u64)> + '_ {
         self.datacenters.iter().map(|(&datacenter, &end)| (datacenter, end))
     }
 
     /// Returns the end below which records are durable in this store and one other. If `alone` is set, the
     /// deployment has no other store, and this one is enough.
     pub fn stored_end(&self, alone: bool) -> u64 {
-        let other = if alone { u64::MAX } else { self.stores.values().map(Told::most).max().unwrap_or(1) };
-        self.durable.min(other)
+        let other =
+            if alone { u64::MAX } else { self.stores.values().map(PeerAcks::highest).max().unwrap_or(1) };
+        self.durable_end.min(other)
     }
 
     /// Returns the end below which records are durable in every datacenter. `here` is the index of this
     /// store's datacenter, and `datacenters` is their number.
     pub fn everywhere_end(&self, here: u16, datacenters: u16) -> u64 {
         let end = |datacenter| {
-            let told = self.datacenters.get(&datacenter).copied().unwrap_or(1);
-            if datacenter == here { told.max(self.durable) } else { told }
+            let acks = self.datacenters.get(&datacenter).copied().unwrap_or(1);
+            if datacenter == here { acks.max(self.durable_end) } else { acks }
         };
         (0..datacenters).map(end).min().unwrap_or(1)
     }
 
     /// Returns the end below which records are durable in at least one datacenter other than `here`.
-    pub fn away_end(&self, here: u16) -> u64 {
+    pub fn remote_end(&self, here: u16) -> u64 {
         let ends = self.datacenters.iter().filter(|&(&datacenter, _)| datacenter != here);
         ends.map(|(_, &end)| end).max().unwrap_or(1)
     }
@@ -249,88 +250,92 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Boot, Bucket, Lane, Ordinal};
+    use trunkline_types::{Bucket, Incarnation, Lane, Ordinal};
 
     use super::*;
 
-    fn log() -> Log {
-        let boot = Boot { counter: 1, random: 1 };
-        Log::new(
-            LogName { bucket: Bucket(1), node: NodeId(1), boot, lane: Lane(0), ordinal: Ordinal(1) },
+    fn log() -> LogState {
+        let incarnation = Incarnation { counter: 1, random: 1 };
+        LogState::new(
+            LogId { bucket: Bucket(1), node: NodeId(1), incarnation, lane: Lane(0), ordinal: Ordinal(1) },
             None,
         )
     }
 
     #[test]
-    fn only_records_that_continue_the_log_are_accepted() {
+    fn accepts_only_contiguous_records() {
         let mut log = log();
         for (from, count, expected) in [
-            (2, 1, Accepted::Gap { next: 1 }),
-            (1, 3, Accepted::New(1..4)),
-            (1, 2, Accepted::New(4..4)),
-            (2, 4, Accepted::New(4..6)),
-            (7, 1, Accepted::Gap { next: 6 }),
-            (6, 0, Accepted::New(6..6)),
+            (2, 1, AcceptResult::Gap { next: 1 }),
+            (1, 3, AcceptResult::New(1..4)),
+            (1, 2, AcceptResult::New(4..4)),
+            (2, 4, AcceptResult::New(4..6)),
+            (7, 1, AcceptResult::Gap { next: 6 }),
+            (6, 0, AcceptResult::New(6..6)),
         ] {
             assert_eq!(log.accept(from, count), expected, "{from}+{count}");
         }
     }
 
     #[test]
-    fn stored_takes_two_stores_and_everywhere_every_datacenter() {
+    fn ack_levels_require_enough_copies() {
         let mut log = log();
         log.accept(1, 9);
         log.written(8);
         assert_eq!((log.stored_end(false), log.stored_end(true), log.everywhere_end(0, 1)), (1, 8, 8));
-        log.stored_at(NodeId(2), 1, 0, 5);
-        assert_eq!((log.stored_end(false), log.away_end(0)), (5, 1));
-        assert!(log.stored_at(NodeId(3), 1, 1, 9), "datacenter 1 has advanced");
-        assert_eq!((log.stored_end(false), log.everywhere_end(0, 3), log.away_end(0)), (8, 1, 9));
-        assert!(log.stored_in(2, 4));
-        assert!(!log.stored_in(2, 3), "an end never goes back");
+        log.record_store_ack(NodeId(2), 1, 0, 5);
+        assert_eq!((log.stored_end(false), log.remote_end(0)), (5, 1));
+        assert!(log.record_store_ack(NodeId(3), 1, 1, 9), "datacenter 1 has advanced");
+        assert_eq!((log.stored_end(false), log.everywhere_end(0, 3), log.remote_end(0)), (8, 1, 9));
+        assert!(log.record_datacenter_ack(2, 4));
+        assert!(!log.record_datacenter_ack(2, 3), "an end never goes back");
         assert_eq!(log.everywhere_end(0, 3), 4);
     }
 
     #[test]
-    fn what_a_store_told_counts_against_its_later_boots_only() {
+    fn acks_bind_only_later_incarnations() {
         let (mut log, store) = (log(), NodeId(2));
         // (incarnation, acknowledged end, expected end of earlier incarnations)
         for (counter, end, before) in
             [(3, 5, 1), (3, 4, 1), (3, 9, 1), (2, 7, 1), (4, 9, 9), (3, 12, 1), (4, 12, 12)]
         {
-            log.stored_at(store, counter, 0, end);
-            assert_eq!(log.told_before(store, counter), before, "incarnation {counter} acknowledged {end}");
+            log.record_store_ack(store, counter, 0, end);
+            assert_eq!(
+                log.acknowledged_before(store, counter),
+                before,
+                "incarnation {counter} acknowledged {end}"
+            );
         }
-        assert_eq!((log.told_before(store, 5), log.told_before(NodeId(3), 5)), (12, 1));
-        assert_eq!(log.at(store), 12);
+        assert_eq!((log.acknowledged_before(store, 5), log.acknowledged_before(NodeId(3), 5)), (12, 1));
+        assert_eq!(log.acknowledged_by(store), 12);
         log.close(6);
-        assert_eq!(log.told_before(store, 5), 6, "records beyond the end were dropped");
+        assert_eq!(log.acknowledged_before(store, 5), 6, "records beyond the end were dropped");
     }
 
     #[test]
-    fn a_store_that_is_no_more_has_nothing_on_disk_and_its_siblings_have_what_they_had() {
+    fn forget_store_keeps_sibling_acks() {
         let mut log = log();
         log.accept(1, 9);
         log.written(9);
-        log.stored_at(NodeId(2), 1, 1, 8);
-        log.stored_at(NodeId(3), 1, 1, 5);
-        assert_eq!((log.stored_end(false), log.away_end(0), log.everywhere_end(0, 2)), (8, 8, 8));
+        log.record_store_ack(NodeId(2), 1, 1, 8);
+        log.record_store_ack(NodeId(3), 1, 1, 5);
+        assert_eq!((log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)), (8, 8, 8));
         log.forget_store(NodeId(2), 1, [NodeId(3)].into_iter());
-        assert_eq!((log.stored_end(false), log.away_end(0), log.everywhere_end(0, 2)), (5, 5, 5));
-        assert_eq!((log.at(NodeId(2)), log.told_before(NodeId(2), 9)), (1, 1));
+        assert_eq!((log.stored_end(false), log.remote_end(0), log.everywhere_end(0, 2)), (5, 5, 5));
+        assert_eq!((log.acknowledged_by(NodeId(2)), log.acknowledged_before(NodeId(2), 9)), (1, 1));
         log.forget_store(NodeId(3), 1, std::iter::empty());
         assert_eq!((log.stored_end(false), log.everywhere_end(0, 2)), (1, 1));
     }
 
     #[test]
-    fn what_lies_beyond_a_closed_end_is_dropped_and_not_accepted_again() {
+    fn close_drops_records_beyond_end() {
         let mut log = log();
         log.accept(1, 9);
         log.written(9);
         assert!(log.close(5));
-        assert_eq!((log.accepted(), log.durable(), log.is_complete()), (5, 5, true));
-        assert_eq!(log.accept(5, 4), Accepted::New(5..5));
+        assert_eq!((log.accepted_end(), log.durable_end(), log.is_complete()), (5, 5, true));
+        assert_eq!(log.accept(5, 4), AcceptResult::New(5..5));
         assert!(log.written(9).is_empty());
-        assert_eq!(log.durable(), 5, "a write in flight does not extend a closed log");
+        assert_eq!(log.durable_end(), 5, "a write in flight does not extend a closed log");
     }
 }

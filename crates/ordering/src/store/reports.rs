@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::LogName;
+use trunkline_types::LogId;
 use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 
 use super::catalog::Catalog;
@@ -20,11 +20,11 @@ const RUNS_PER_REPORT_MAX: usize = 16_384;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogReport {
     /// The log's ID.
-    pub log: LogName,
+    pub log: LogId,
     /// The sequence at which `runs` starts.
     pub from: u64,
     /// The exclusive end of the durable records. 0 removes a closed log from the session.
-    pub held: u64,
+    pub durable_end: u64,
     /// The topics and producers of consecutive records. They may end before `durable_end`.
     pub runs: Vec<Run>,
     /// The preceding log, unless this is the incarnation's first for the bucket and lane.
@@ -44,35 +44,35 @@ pub struct Report {
 
 /// The durable end and the end of the runs that the session has reported for a log.
 #[derive(Clone, Copy, Debug)]
-struct Told {
-    held: u64,
+struct ReportedEnds {
+    durable_end: u64,
     runs_end: u64,
 }
 
 /// Produces the reports of one store incarnation for one ordering group.
 #[derive(Clone, Debug)]
-pub struct Reports {
+pub struct Reporter {
     group: u16,
     session: u64,
     first_due: bool,
-    told: BTreeMap<LogName, Told>,
+    reported: BTreeMap<LogId, ReportedEnds>,
     touched: BTreeSet<LogNo>,
     /// Reported logs that have been closed since, and must be removed from the session.
-    closed: BTreeSet<LogName>,
+    closed: BTreeSet<LogId>,
 }
 
-impl Reports {
+impl Reporter {
     /// Creates a reporter without a session. It produces no reports until [`Reporter::restart`] is called.
     pub fn new(group: u16) -> Self {
-        let (told, touched, closed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        Self { group, session: 0, first_due: false, told, touched, closed }
+        let (reported, touched, closed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        Self { group, session: 0, first_due: false, reported, touched, closed }
     }
 
     /// Starts a new session, in which all open logs are reported again.
     pub fn restart(&mut self, catalog: &Catalog) {
         self.session += 1;
         self.first_due = true;
-        self.told.clear();
+        self.reported.clear();
         self.closed.clear();
         self.touched = catalog.open_logs(self.group).collect();
     }
@@ -86,8 +86,8 @@ impl Reports {
 
     /// Removes a closed and complete log from the session with the next report, if the session has reported
     /// it.
-    pub fn closed(&mut self, log: LogName) {
-        if self.told.contains_key(&log) {
+    pub fn closed(&mut self, log: LogId) {
+        if self.reported.contains_key(&log) {
             self.closed.insert(log);
         }
     }
@@ -99,12 +99,12 @@ impl Reports {
         while report.logs.len() < LOGS_PER_REPORT_MAX
             && let Some(log) = self.closed.pop_first()
         {
-            self.told.remove(&log);
-            report.logs.push(LogReport { log, from: 0, held: 0, runs: Vec::new(), predecessor: None });
+            self.reported.remove(&log);
+            report.logs.push(LogReport { log, from: 0, durable_end: 0, runs: Vec::new(), predecessor: None });
         }
         while report.logs.len() < LOGS_PER_REPORT_MAX && runs < RUNS_PER_REPORT_MAX {
             let Some(no) = self.touched.pop_first() else { break };
-            if let Some(log) = self.of(catalog, no) {
+            if let Some(log) = self.log_report(catalog, no) {
                 runs += log.runs.len();
                 report.logs.push(log);
             }
@@ -116,37 +116,37 @@ impl Reports {
         Some(report)
     }
 
-    fn of(&mut self, catalog: &Catalog, no: LogNo) -> Option<LogReport> {
+    fn log_report(&mut self, catalog: &Catalog, no: LogNo) -> Option<LogReport> {
         let log = catalog.get(no)?;
         if log.closed.is_some() {
             return None; // Its last report stays in the session and the digest until it is complete.
         }
-        let (held, ordered) = (log.durable(), log.ordered());
-        let before = self.told.get(&log.name).copied();
-        if before.is_none() && held <= ordered {
+        let (durable_end, ordered) = (log.durable_end(), log.ordered_end());
+        let before = self.reported.get(&log.log_id).copied();
+        if before.is_none() && durable_end <= ordered {
             return None;
         }
-        let from = before.map_or(ordered, |told| told.runs_end.max(ordered));
+        let from = before.map_or(ordered, |ends| ends.runs_end.max(ordered));
         let outstanding = log.runs().count_below(from);
         let budget = REPORT_RUNS_PER_LOG_MAX.saturating_sub(outstanding);
-        let (runs, runs_end) = log.runs().take(from, held, budget);
-        if runs.is_empty() && before.is_some_and(|told| told.held == held) {
+        let (runs, runs_end) = log.runs().slice(from, durable_end, budget);
+        if runs.is_empty() && before.is_some_and(|ends| ends.durable_end == durable_end) {
             return None;
         }
-        self.told.insert(log.name, Told { held, runs_end });
+        self.reported.insert(log.log_id, ReportedEnds { durable_end, runs_end });
         // If the ordered end is beyond the durable end, there are no runs to report.
-        let from = from.min(held);
-        Some(LogReport { log: log.name, from, held, runs, predecessor: log.predecessor })
+        let from = from.min(durable_end);
+        Some(LogReport { log: log.log_id, from, durable_end, runs, predecessor: log.predecessor })
     }
 
     /// Returns the session number, the digest of the reported logs, and the number of those logs.
     pub fn digest(&self) -> (u64, u64, usize) {
-        let digest = group::digest(self.told.iter().map(|(&name, told)| (name, told.held)));
-        (self.session, digest, self.told.len())
+        let digest = group::digest(self.reported.iter().map(|(&log_id, ends)| (log_id, ends.durable_end)));
+        (self.session, digest, self.reported.len())
     }
 
     /// Returns `true` if all changes have been reported. A digest is meaningful only then.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_up_to_date(&self) -> bool {
         self.touched.is_empty() && self.closed.is_empty() && !self.first_due
     }
 }

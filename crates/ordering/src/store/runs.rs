@@ -37,7 +37,7 @@ impl RunWindow {
     }
 
     /// Returns `true` if at least half of the window is free, so that a refill from disk is worthwhile.
-    pub fn has_room(&self) -> bool {
+    pub fn needs_refill(&self) -> bool {
         self.runs.len() <= self.max / 2
     }
 
@@ -48,7 +48,7 @@ impl RunWindow {
         if from > self.end || last <= self.end {
             return;
         }
-        let fresh = run.without(self.end - from);
+        let fresh = run.skip(self.end - from);
         let full = self.runs.len() >= self.max;
         match self.runs.back_mut() {
             Some((_, before)) if before.continues_with(&fresh) => before.count += fresh.count,
@@ -64,7 +64,7 @@ impl RunWindow {
             let end = *first + run.count;
             if end > bound {
                 if *first < bound {
-                    *run = run.without(bound - *first);
+                    *run = run.skip(bound - *first);
                     *first = bound;
                 }
                 break;
@@ -94,7 +94,7 @@ impl RunWindow {
 
     /// Returns at most `max` runs that cover the part of `from..until` within the window, and the exclusive
     /// end of the last one. The window is not modified.
-    pub fn take(&self, from: u64, until: u64, max: usize) -> (Vec<Run>, u64) {
+    pub fn slice(&self, from: u64, until: u64, max: usize) -> (Vec<Run>, u64) {
         let from = from.max(self.start);
         let mut taken = Vec::new();
         let mut at = from;
@@ -104,7 +104,7 @@ impl RunWindow {
                 break;
             }
             let end = (first + run.count).min(until);
-            taken.push(Run { count: end - at, ..run.without(at - first) });
+            taken.push(Run { count: end - at, ..run.skip(at - first) });
             at = end;
         }
         (taken, at)
@@ -114,31 +114,31 @@ impl RunWindow {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use trunkline_types::{Produced, ProducerId, TopicId};
+    use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 
     use super::*;
 
     fn run(topic: u64, count: u64) -> Run {
-        Run { topic: TopicId(topic), count, produced: None }
+        Run { topic: TopicId(topic), count, producer_seq: None }
     }
 
-    fn one(topic: u64) -> Run {
+    fn single(topic: u64) -> Run {
         run(topic, 1)
     }
 
     #[test]
-    fn consecutive_records_of_a_topic_are_one_run_and_a_full_window_stops_at_a_boundary() {
+    fn full_window_stops_at_run_boundary() {
         let mut window = RunWindow::new(1, 2);
         for (from, topic) in [(1, 7), (2, 7), (3, 8), (4, 9), (5, 9)] {
-            window.push(from, one(topic));
+            window.push(from, single(topic));
         }
-        assert_eq!(window.take(1, 100, 10), (vec![run(7, 2), run(8, 1)], 4));
+        assert_eq!(window.slice(1, 100, 10), (vec![run(7, 2), run(8, 1)], 4));
         assert_eq!(window.end(), 4, "4 and 5 are left for a later fill");
         window.drop_below(3);
-        assert!(window.has_room());
-        window.push(3, one(8));
+        assert!(window.needs_refill());
+        window.push(3, single(8));
         window.push(4, run(9, 2));
-        assert_eq!(window.take(1, 5, 10), (vec![run(8, 1), run(9, 1)], 5));
+        assert_eq!(window.slice(1, 5, 10), (vec![run(8, 1), run(9, 1)], 5));
         assert_eq!(window.count_below(4), 1);
     }
 
@@ -155,8 +155,8 @@ mod tests {
         ) {
             // Some records have a producer, whose sequence numbers have gaps.
             let record = |(at, &(topic, producer, gap)): (usize, &(u64, u8, u64))| {
-                let produced = Produced { producer: ProducerId([producer; 16]), sequence: at as u64 + 1 + gap };
-                Run::of(TopicId(topic), (producer > 0).then_some(produced))
+                let produced = ProducerSeq { producer: ProducerId([producer; 16]), sequence: at as u64 + 1 + gap };
+                Run::single(TopicId(topic), (producer > 0).then_some(produced))
             };
             let records: Vec<Run> = kinds.iter().enumerate().map(record).collect();
             let mut window = RunWindow::new(1, 1_000);
@@ -166,8 +166,8 @@ mod tests {
             window.drop_below(below);
             let end = records.len() as u64 + 1;
             prop_assert_eq!(window.end(), end.max(below));
-            let (runs, last) = window.take(from, until, 1_000);
-            let each = |run: &Run| (0..run.count).map(|nth| Run { count: 1, ..run.without(nth) }).collect::<Vec<_>>();
+            let (runs, last) = window.slice(from, until, 1_000);
+            let each = |run: &Run| (0..run.count).map(|nth| Run { count: 1, ..run.skip(nth) }).collect::<Vec<_>>();
             let told: Vec<Run> = runs.iter().flat_map(each).collect();
             let first = from.max(below);
             let expected: Vec<Run> = (first..until.min(end)).map(|seq| records[index(seq) - 1]).collect();

@@ -4,14 +4,14 @@
 use std::collections::VecDeque;
 
 /// A chunk is full at the retention size divided by this number, clamped to the bounds below.
-const OF_THE_LIMIT: u64 = 64;
+const CHUNKS_PER_LIMIT: u64 = 64;
 /// The minimum bounds the number of chunks. The maximum bounds how much a restart must count again.
 const CHUNK_BYTES_MIN: u64 = 16 << 10;
 const CHUNK_BYTES_MAX: u64 = 64 << 20;
 
 /// The total size of a range of consecutive messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chunk {
+pub struct SizeChunk {
     /// The first message ID.
     pub first: u64,
     /// The exclusive end of the message IDs.
@@ -22,16 +22,16 @@ pub struct Chunk {
 
 /// The sizes of a topic's retained messages, used to find those that exceed its retention size.
 #[derive(Clone, Debug)]
-pub struct Sizes {
+pub struct SizeTracker {
     limit: u64,
     /// Consecutive chunks. Only the last one grows.
-    chunks: VecDeque<Chunk>,
+    chunks: VecDeque<SizeChunk>,
     bytes: u64,
     /// The first ID that has not been counted.
     next: u64,
 }
 
-impl Sizes {
+impl SizeTracker {
     /// Starts counting at message ID `first`, for a topic with a retention size of `limit` bytes.
     pub fn new(limit: u64, first: u64) -> Self {
         Self { limit, chunks: VecDeque::new(), bytes: 0, next: first }
@@ -39,7 +39,7 @@ impl Sizes {
 
     /// Restores the count from stored `full` chunks, in ID order. If they have a gap, only the chunks after
     /// the last gap are kept.
-    pub fn recover(limit: u64, first: u64, full: impl IntoIterator<Item = Chunk>) -> Self {
+    pub fn recover(limit: u64, first: u64, full: impl IntoIterator<Item = SizeChunk>) -> Self {
         let mut sizes = Self::new(limit, first);
         for chunk in full {
             if chunk.first != sizes.next {
@@ -74,8 +74,8 @@ impl Sizes {
 
     /// Counts the next message, whose size is `bytes`. Returns the current chunk if it is now full, so that
     /// the driver can store it.
-    pub fn add(&mut self, bytes: u64) -> Option<Chunk> {
-        let full = (self.limit / OF_THE_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+    pub fn add(&mut self, bytes: u64) -> Option<SizeChunk> {
+        let full = (self.limit / CHUNKS_PER_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         let id = self.next;
         self.next += 1;
         self.bytes += bytes;
@@ -84,7 +84,7 @@ impl Sizes {
                 last.end = self.next;
                 last.bytes += bytes;
             }
-            _ => self.chunks.push_back(Chunk { first: id, end: self.next, bytes }),
+            _ => self.chunks.push_back(SizeChunk { first: id, end: self.next, bytes }),
         }
         self.chunks.back().copied().filter(|last| last.bytes >= full)
     }
@@ -92,14 +92,14 @@ impl Sizes {
     /// Drops the chunks that lie entirely below the ID `below`, and skips any uncounted IDs below it.
     pub fn trim(&mut self, below: u64) {
         while self.chunks.front().is_some_and(|first| first.end <= below) {
-            self.bytes -= self.chunks.pop_front().map_or(0, |gone| gone.bytes);
+            self.bytes -= self.chunks.pop_front().map_or(0, |dropped| dropped.bytes);
         }
         self.next = self.next.max(below);
     }
 
     /// Returns the ID below which messages exceed the retention size. Trimming there never leaves less than
     /// the limit.
-    pub fn beyond(&self) -> u64 {
+    pub fn excess_below(&self) -> u64 {
         let mut left = self.bytes;
         let mut below = self.chunks.front().map_or(1, |first| first.first);
         for chunk in &self.chunks {
@@ -120,40 +120,40 @@ mod tests {
     const KIB: u64 = 1 << 10;
 
     #[test]
-    fn what_is_beyond_the_limit_is_known_to_within_a_chunk_and_never_too_much() {
-        let mut sizes = Sizes::new(1 << 20, 5);
-        let full: Vec<Chunk> = (0..2_000).filter_map(|_| sizes.add(KIB)).collect();
-        assert_eq!(full[0], Chunk { first: 5, end: 21, bytes: 16 * KIB });
-        let beyond = sizes.beyond();
-        let kept = (2_005 - beyond) * KIB;
+    fn excess_is_accurate_to_one_chunk() {
+        let mut sizes = SizeTracker::new(1 << 20, 5);
+        let full: Vec<SizeChunk> = (0..2_000).filter_map(|_| sizes.add(KIB)).collect();
+        assert_eq!(full[0], SizeChunk { first: 5, end: 21, bytes: 16 * KIB });
+        let excess_below = sizes.excess_below();
+        let kept = (2_005 - excess_below) * KIB;
         assert!((1 << 20..(1 << 20) + 17 * KIB).contains(&kept), "{kept} bytes are kept");
-        sizes.trim(beyond);
-        assert_eq!(sizes.beyond(), beyond, "nothing more is in excess after the trim");
+        sizes.trim(excess_below);
+        assert_eq!(sizes.excess_below(), excess_below, "nothing more is in excess after the trim");
         sizes.set_limit(2 << 20);
-        assert_eq!(sizes.beyond(), beyond);
+        assert_eq!(sizes.excess_below(), excess_below);
         sizes.set_limit(512 * KIB);
-        assert!(sizes.beyond() > beyond);
+        assert!(sizes.excess_below() > excess_below);
     }
 
     #[test]
-    fn a_restart_goes_on_from_the_full_chunks_that_follow_each_other() {
-        let mut sizes = Sizes::new(1 << 20, 1);
-        let full: Vec<Chunk> = (0..1_999).filter_map(|_| sizes.add(KIB)).collect();
-        let mut again = Sizes::recover(1 << 20, 1, full.iter().copied());
-        assert_eq!(again.next(), full.last().unwrap().end);
-        while again.next() < sizes.next() {
-            again.add(KIB);
+    fn recovery_keeps_contiguous_chunks() {
+        let mut sizes = SizeTracker::new(1 << 20, 1);
+        let full: Vec<SizeChunk> = (0..1_999).filter_map(|_| sizes.add(KIB)).collect();
+        let mut recovered = SizeTracker::recover(1 << 20, 1, full.iter().copied());
+        assert_eq!(recovered.next(), full.last().unwrap().end);
+        while recovered.next() < sizes.next() {
+            recovered.add(KIB);
         }
-        assert_eq!(again.beyond(), sizes.beyond());
-        let holed = full.iter().copied().filter(|chunk| chunk.first != 33);
-        assert_eq!(Sizes::recover(1 << 20, 1, holed).chunks.front().unwrap().first, 49);
+        assert_eq!(recovered.excess_below(), sizes.excess_below());
+        let with_gap = full.iter().copied().filter(|chunk| chunk.first != 33);
+        assert_eq!(SizeTracker::recover(1 << 20, 1, with_gap).chunks.front().unwrap().first, 49);
     }
 
     #[test]
-    fn what_was_trimmed_before_it_was_counted_is_not_counted() {
-        let mut sizes = Sizes::new(1 << 20, 1);
+    fn trimmed_messages_are_not_counted() {
+        let mut sizes = SizeTracker::new(1 << 20, 1);
         sizes.trim(100);
-        assert_eq!((sizes.next(), sizes.beyond()), (100, 1));
+        assert_eq!((sizes.next(), sizes.excess_below()), (100, 1));
         sizes.add(KIB);
         assert_eq!(sizes.chunks.front().unwrap().first, 100);
     }

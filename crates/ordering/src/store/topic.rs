@@ -48,7 +48,7 @@ impl IndexRun {
 
 /// The reason why a topic's watermark cannot advance further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Halt {
+pub enum WatermarkStop {
     /// All indexed messages are readable.
     AtEnd,
     /// The record at this log and sequence is not durable yet.
@@ -59,7 +59,7 @@ pub enum Halt {
 
 /// A store's state for one topic: its metadata, its recent index runs and its watermark.
 #[derive(Clone, Debug)]
-pub struct Topic {
+pub struct TopicIndex {
     /// The topic's name. It is empty if the store has not seen the topic's creation.
     pub name: String,
     /// The encoded topic options, which this crate does not interpret.
@@ -69,24 +69,24 @@ pub struct Topic {
     /// The event index of the deletion, or 0 if the topic exists.
     pub deleted_at: u64,
     /// The first ID that staged events have not trimmed.
-    trimmed: u64,
+    earliest_id: u64,
     /// The records of all IDs below this one have been deleted from disk.
-    pub purged: u64,
+    pub purged_below: u64,
     /// The next message ID according to staged events, which may not be published yet.
     pub staged_next: u64,
     /// The latest commit time staged since startup, as (first ID with that time, time).
-    last_ordered: Option<(u64, u64)>,
+    last_commit_time: Option<(u64, u64)>,
     /// The next message ID according to published events.
-    next: u64,
+    next_id: u64,
     /// The first ID that is not readable.
-    readable: u64,
+    readable_end: u64,
     /// The most recent index runs, which are consecutive and end at `next_id`.
     recent: VecDeque<IndexRun>,
     /// Index runs loaded from disk for a watermark that is far behind.
     ahead: VecDeque<IndexRun>,
 }
 
-impl Topic {
+impl TopicIndex {
     /// Creates the state of a topic without messages.
     pub fn new(name: String, options: Vec<u8>) -> Self {
         let (recent, ahead) = (VecDeque::new(), VecDeque::new());
@@ -95,12 +95,12 @@ impl Topic {
             options,
             deleted: false,
             deleted_at: 0,
-            trimmed: 1,
-            purged: 1,
+            earliest_id: 1,
+            purged_below: 1,
             staged_next: 1,
-            last_ordered: None,
-            next: 1,
-            readable: 1,
+            last_commit_time: None,
+            next_id: 1,
+            readable_end: 1,
             recent,
             ahead,
         }
@@ -108,54 +108,55 @@ impl Topic {
 
     /// Records a committed trim of the IDs below `below`.
     pub fn trim(&mut self, below: u64) {
-        self.trimmed = self.trimmed.max(below);
+        self.earliest_id = self.earliest_id.max(below);
     }
 
     /// Returns the first ID that has not been trimmed.
     pub fn earliest(&self) -> u64 {
-        self.trimmed
+        self.earliest_id
     }
 
     /// Restores the next message ID and the first unreadable ID from disk.
-    pub fn recover(&mut self, next: u64, readable: u64) {
-        (self.staged_next, self.next, self.readable) = (next, next, readable);
+    pub fn recover(&mut self, next_id: u64, readable_end: u64) {
+        (self.staged_next, self.next_id, self.readable_end) = (next_id, next_id, readable_end);
     }
 
     /// Records the commit time of the IDs from `first` on. Returns `true` if the time is known and differs
     /// from the previous one, so that a row must be written.
-    pub(super) fn was_ordered(&mut self, first: u64, order_time_ms: u64) -> bool {
-        let news = order_time_ms > 0 && self.last_ordered.is_none_or(|(_, last)| order_time_ms != last);
-        if news {
-            self.last_ordered = Some((first, order_time_ms));
+    pub(super) fn record_commit_time(&mut self, first: u64, commit_time_ms: u64) -> bool {
+        let changed =
+            commit_time_ms > 0 && self.last_commit_time.is_none_or(|(_, last)| commit_time_ms != last);
+        if changed {
+            self.last_commit_time = Some((first, commit_time_ms));
         }
-        news
+        changed
     }
 
     /// Returns the commit time of `id` if it is among the IDs with the latest time. Otherwise returns `None`,
     /// and the time must be read from disk.
-    pub fn recent_order_time(&self, id: u64) -> Option<u64> {
-        self.last_ordered.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
+    pub fn recent_commit_time(&self, id: u64) -> Option<u64> {
+        self.last_commit_time.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
     }
 
     /// Drops the cached commit time, so that lookups go to disk.
-    pub(super) fn forget_order_time(&mut self) {
-        self.last_ordered = None;
+    pub(super) fn forget_commit_time(&mut self) {
+        self.last_commit_time = None;
     }
 
     /// Returns the next message ID according to published events.
-    pub fn next(&self) -> u64 {
-        self.next
+    pub fn next_id(&self) -> u64 {
+        self.next_id
     }
 
     /// Returns the highest ID up to which all untrimmed messages are readable in this store, or 0 if there is
     /// none.
     pub fn watermark(&self) -> u64 {
-        self.readable - 1
+        self.readable_end - 1
     }
 
     /// Appends a published run to the index. The run must continue the topic's IDs.
-    pub fn index(&mut self, run: IndexRun) {
-        self.next = run.end();
+    pub fn append_run(&mut self, run: IndexRun) {
+        self.next_id = run.end();
         match self.recent.back_mut() {
             Some(last) if last.continues(&run) => last.count += run.count,
             Some(last) if last.end() != run.first => {
@@ -163,17 +164,17 @@ impl Topic {
                 self.recent.push_back(run);
             }
             _ => {
-                self.make_room();
+                self.evict_if_full();
                 self.recent.push_back(run);
             }
         }
     }
 
     /// Evicts runs if necessary, so that one more can be added.
-    fn make_room(&mut self) {
+    fn evict_if_full(&mut self) {
         let runs = self.recent.len();
         let far_back = runs.checked_sub(UNREADABLE_RUNS_MAX.max(runs / 2));
-        if far_back.is_some_and(|at| self.recent[at].end() > self.readable) {
+        if far_back.is_some_and(|at| self.recent[at].end() > self.readable_end) {
             self.recent.drain(..=runs - UNREADABLE_RUNS_MAX);
         } else if runs == RECENT_RUNS_MAX {
             self.recent.pop_front();
@@ -182,9 +183,10 @@ impl Topic {
 
     /// Evicts the oldest readable runs whose records are no longer cached, because reading those needs the
     /// disk anyway.
-    pub(super) fn forget_cold_runs(&mut self, is_in_memory: impl Fn(LogNo, u64) -> bool) {
-        let is_cold =
-            |run: &IndexRun| run.end() <= self.readable && !is_in_memory(run.log, run.seq_of(run.end() - 1));
+    pub(super) fn evict_cold_runs(&mut self, is_in_memory: impl Fn(LogNo, u64) -> bool) {
+        let is_cold = |run: &IndexRun| {
+            run.end() <= self.readable_end && !is_in_memory(run.log, run.seq_of(run.end() - 1))
+        };
         while self.recent.len() > RECENT_RUNS_MIN && self.recent.front().is_some_and(is_cold) {
             self.recent.pop_front();
         }
@@ -194,9 +196,9 @@ impl Topic {
     }
 
     /// Advances the next message ID to `next_id`, after an index copy has written runs directly to disk.
-    pub fn jump(&mut self, next: u64) {
-        if next > self.next {
-            self.next = next;
+    pub fn skip_to(&mut self, next_id: u64) {
+        if next_id > self.next_id {
+            self.next_id = next_id;
             self.recent.clear();
         }
     }
@@ -219,34 +221,36 @@ impl Topic {
     /// if that is not among the recent runs.
     pub fn runs_from(&self, id: u64, max: usize) -> Vec<IndexRun> {
         let at = self.recent.partition_point(|run| run.end() <= id);
-        let known = self.recent.get(at).is_some_and(|run| run.first <= id);
-        if known { self.recent.range(at..).take(max).copied().collect() } else { Vec::new() }
+        let is_cached = self.recent.get(at).is_some_and(|run| run.first <= id);
+        if is_cached { self.recent.range(at..).take(max).copied().collect() } else { Vec::new() }
     }
 
     /// Advances the watermark past all messages whose records are durable. `durable` returns a log's durable
     /// end. Returns whether the watermark moved, and why it stopped.
-    pub fn advance(&mut self, durable: impl Fn(LogNo) -> u64) -> (bool, Halt) {
-        let before = self.readable;
+    pub fn advance(&mut self, durable: impl Fn(LogNo) -> u64) -> (bool, WatermarkStop) {
+        let before = self.readable_end;
         // The watermark does not wait for trimmed messages.
-        self.readable = self.readable.max(self.trimmed.min(self.next));
-        let halt = loop {
-            let id = self.readable;
-            if id >= self.next {
-                break Halt::AtEnd;
+        self.readable_end = self.readable_end.max(self.earliest_id.min(self.next_id));
+        let stop = loop {
+            let id = self.readable_end;
+            if id >= self.next_id {
+                break WatermarkStop::AtEnd;
             }
-            let Some(run) = self.find(id) else { break Halt::Index(id) };
+            let Some(run) = self.find(id) else { break WatermarkStop::Index(id) };
             let seq = run.seq_of(id);
             let on_disk = durable(run.log);
             if seq >= on_disk {
-                break Halt::Record(run.log, seq);
+                break WatermarkStop::Record(run.log, seq);
             }
             // The addition saturates because `on_disk` is `u64::MAX` for a closed and complete log.
-            self.readable = run.end().min(self.next).min(id.saturating_add(on_disk - seq));
+            self.readable_end = run.end().min(self.next_id).min(id.saturating_add(on_disk - seq));
         };
-        if self.recent.front().is_some_and(|first| first.first <= self.readable) || halt == Halt::AtEnd {
+        if self.recent.front().is_some_and(|first| first.first <= self.readable_end)
+            || stop == WatermarkStop::AtEnd
+        {
             self.ahead = VecDeque::new();
         }
-        (self.readable > before, halt)
+        (self.readable_end > before, stop)
     }
 }
 
@@ -259,62 +263,65 @@ mod tests {
     }
 
     #[test]
-    fn the_watermark_halts_at_the_first_record_that_is_not_on_disk() {
-        let mut topic = Topic::new("t".to_owned(), Vec::new());
-        topic.index(run(1, 1, 1, 3));
-        topic.index(run(4, 2, 10, 2));
+    fn watermark_stops_at_missing_record() {
+        let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
+        topic.append_run(run(1, 1, 1, 3));
+        topic.append_run(run(4, 2, 10, 2));
         let durable = |one, two| move |log: LogNo| if log.0 == 1 { one } else { two };
-        for (one, two, moved, watermark, halt) in [
-            (1, 12, false, 0, Halt::Record(LogNo(1), 1)),
-            (3, 12, true, 2, Halt::Record(LogNo(1), 3)),
-            (4, 10, true, 3, Halt::Record(LogNo(2), 10)),
-            (4, 12, true, 5, Halt::AtEnd),
-            (9, 19, false, 5, Halt::AtEnd),
+        for (one, two, moved, watermark, stop) in [
+            (1, 12, false, 0, WatermarkStop::Record(LogNo(1), 1)),
+            (3, 12, true, 2, WatermarkStop::Record(LogNo(1), 3)),
+            (4, 10, true, 3, WatermarkStop::Record(LogNo(2), 10)),
+            (4, 12, true, 5, WatermarkStop::AtEnd),
+            (9, 19, false, 5, WatermarkStop::AtEnd),
         ] {
-            assert_eq!(topic.advance(durable(one, two)), (moved, halt));
+            assert_eq!(topic.advance(durable(one, two)), (moved, stop));
             assert_eq!(topic.watermark(), watermark);
         }
     }
 
     #[test]
-    fn the_watermark_passes_a_log_that_has_left_memory_whatever_its_ids_are() {
-        let mut topic = Topic::new("t".to_owned(), Vec::new());
+    fn watermark_passes_forgotten_log() {
+        let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
         topic.recover(9, 9);
-        topic.index(run(9, 1, 1, 3));
-        assert_eq!(topic.advance(|_| u64::MAX), (true, Halt::AtEnd));
+        topic.append_run(run(9, 1, 1, 3));
+        assert_eq!(topic.advance(|_| u64::MAX), (true, WatermarkStop::AtEnd));
         assert_eq!(topic.watermark(), 11);
     }
 
     #[test]
-    fn a_row_is_worth_writing_where_order_time_has_moved_and_counts_until_the_next() {
-        let mut topic = Topic::new("t".to_owned(), Vec::new());
-        for (first, next, at_ms, news) in
+    fn commit_time_change_needs_a_row() {
+        let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
+        for (first, next, at_ms, changed) in
             [(1, 3, 0, false), (3, 4, 500, true), (4, 9, 500, false), (9, 12, 700, true), (12, 13, 0, false)]
         {
             topic.staged_next = next;
-            assert_eq!(topic.was_ordered(first, at_ms), news, "{first}");
+            assert_eq!(topic.record_commit_time(first, at_ms), changed, "{first}");
         }
-        assert_eq!(topic.recent_order_time(8), None, "older times are only on disk");
-        assert_eq!((topic.recent_order_time(9), topic.recent_order_time(12)), (Some(700), Some(700)));
-        assert_eq!(topic.recent_order_time(13), None, "the ID has not been assigned yet");
-        topic.forget_order_time();
-        assert_eq!(topic.recent_order_time(12), None);
-        assert!(topic.was_ordered(13, 9_000) && topic.was_ordered(14, 800), "corrected clocks get a row");
+        assert_eq!(topic.recent_commit_time(8), None, "older times are only on disk");
+        assert_eq!((topic.recent_commit_time(9), topic.recent_commit_time(12)), (Some(700), Some(700)));
+        assert_eq!(topic.recent_commit_time(13), None, "the ID has not been assigned yet");
+        topic.forget_commit_time();
+        assert_eq!(topic.recent_commit_time(12), None);
+        assert!(
+            topic.record_commit_time(13, 9_000) && topic.record_commit_time(14, 800),
+            "corrected clocks get a row"
+        );
     }
 
     /// Returns a topic with `count` runs of two messages. ID 2n is record 3n, and the records below `durable`
     /// are on disk.
-    fn with_runs(count: u64, durable: u64) -> Topic {
-        let mut topic = Topic::new("t".to_owned(), Vec::new());
+    fn with_runs(count: u64, durable: u64) -> TopicIndex {
+        let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
         for n in 1..=count {
-            topic.index(run(2 * n - 1, 1, 3 * n - 1, 2));
+            topic.append_run(run(2 * n - 1, 1, 3 * n - 1, 2));
             topic.advance(|_| durable);
         }
         topic
     }
 
     #[test]
-    fn runs_leave_memory_with_their_records() {
+    fn runs_are_evicted_with_records() {
         for (durable, in_memory_from, first_kept, why) in [
             (u64::MAX, 0, 1, "all records are in memory"),
             (1_800, 0, 1, "a stall of 400 runs evicts nothing"),
@@ -323,31 +330,31 @@ mod tests {
             (2_700, u64::MAX, 1_799, "the watermark needs it"),
         ] {
             let mut topic = with_runs(1_000, durable);
-            topic.forget_cold_runs(|_, seq| seq >= in_memory_from);
+            topic.evict_cold_runs(|_, seq| seq >= in_memory_from);
             assert_eq!((1..=2_000).find(|&id| topic.find(id).is_some()), Some(first_kept), "{why}");
             assert!(topic.recent.capacity() <= 4 * topic.recent.len(), "{why}");
         }
     }
 
     #[test]
-    fn runs_in_memory_are_bounded_whatever_their_records_do() {
+    fn cached_runs_are_bounded() {
         assert_eq!(with_runs(RECENT_RUNS_MAX as u64 + 9, u64::MAX).recent.len(), RECENT_RUNS_MAX);
         assert_eq!(with_runs(2_000, 1_500).recent.len(), UNREADABLE_RUNS_MAX);
     }
 
     #[test]
-    fn runs_that_continue_each_other_are_one_and_old_ones_leave_memory() {
-        let mut topic = Topic::new("t".to_owned(), Vec::new());
-        topic.index(run(1, 1, 1, 1));
-        topic.index(run(2, 1, 2, 1));
+    fn runs_are_merged_and_evicted() {
+        let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
+        topic.append_run(run(1, 1, 1, 1));
+        topic.append_run(run(2, 1, 2, 1));
         assert_eq!(topic.find(2), Some(run(1, 1, 1, 2)));
         for id in 3..1_000 {
-            topic.index(run(id, 1, id * 2, 1));
+            topic.append_run(run(id, 1, id * 2, 1));
         }
         assert_eq!(topic.find(2), None);
         assert_eq!(topic.find(999), Some(run(999, 1, 1_998, 1)));
-        assert_eq!(topic.advance(|_| u64::MAX), (false, Halt::Index(1)));
+        assert_eq!(topic.advance(|_| u64::MAX), (false, WatermarkStop::Index(1)));
         topic.loaded([run(1, 1, 1, 2), run(3, 1, 6, 1)]);
-        assert_eq!(topic.advance(|_| u64::MAX), (true, Halt::Index(4)));
+        assert_eq!(topic.advance(|_| u64::MAX), (true, WatermarkStop::Index(4)));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::{CallContext, Group, Host, Router};
+use trunkline_ports::{CallContext, Group, NodeContext, Router};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
@@ -70,20 +70,20 @@ impl Feed {
     }
 
     /// The handlers of `MetadataService`.
-    pub fn router(&self, host: &Host) -> Router {
-        let (watching, awaiting) = ((self.clone(), host.clone()), (self.clone(), host.clone()));
+    pub fn router(&self, ctx: &NodeContext) -> Router {
+        let (watching, awaiting) = ((self.clone(), ctx.clone()), (self.clone(), ctx.clone()));
         Router::new()
             .unary(WATCH_CHANGES, move |_, request: WatchChangesRequest| {
-                let (feed, host) = watching.clone();
+                let (feed, ctx) = watching.clone();
                 async move {
-                    host.check(request.envelope.as_ref())?;
+                    ctx.check_envelope(request.envelope.as_ref())?;
                     Ok(feed.watch(request).await)
                 }
             })
             .unary(AWAIT_VISIBLE, move |context: CallContext, request: AwaitVisibleRequest| {
-                let (feed, host) = awaiting.clone();
+                let (feed, ctx) = awaiting.clone();
                 async move {
-                    host.check(request.envelope.as_ref())?;
+                    ctx.check_envelope(request.envelope.as_ref())?;
                     let visible = timeout_at(context.deadline, feed.await_visible(&request)).await;
                     visible.ok().flatten().ok_or_else(|| not_visible(&request))
                 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use trunkline_placement::voters_by_nearness;
-use trunkline_ports::{CallOptions, Class, Host, Peer};
+use trunkline_placement::voters_by_distance;
+use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
@@ -37,7 +37,7 @@ pub enum Invalidated<'a> {
 /// A server's view of the recent metadata changes of a set of groups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Watcher {
-    host: Host,
+    ctx: NodeContext,
     groups: watch::Sender<BTreeMap<GroupId, GroupView>>,
 }
 
@@ -86,14 +86,14 @@ impl Watcher {
     ///
     /// `invalidate` is called for each change before the change is acknowledged. It must not block or call the watcher.
     pub fn start(
-        host: &Host,
+        ctx: &NodeContext,
         groups: impl Iterator<Item = GroupId>,
         invalidate: impl Fn(Invalidated<'_>) + Send + Sync + 'static,
     ) -> Self {
         let groups = watch::Sender::new(groups.map(|group| (group, GroupView::default())).collect());
-        let watcher = Self { host: host.clone(), groups };
-        let (running, mut maps) = (watcher.clone(), host.map.clone());
-        host.process.spawn("metadata-watcher", async move {
+        let watcher = Self { ctx: ctx.clone(), groups };
+        let (running, mut maps) = (watcher.clone(), ctx.map.clone());
+        ctx.process.spawn("metadata-watcher", async move {
             loop {
                 let map: Arc<ClusterMap> = maps.borrow_and_update().clone();
                 tokio::select! {
@@ -150,14 +150,14 @@ impl Watcher {
     /// # Errors
     /// `UNAVAILABLE` if `deadline` passes first. The change is committed even then.
     pub async fn await_visible(&self, group: GroupId, index: u64, deadline: Instant) -> Result<(), Status> {
-        let map = self.host.map();
+        let map = self.ctx.map();
         let switched_at = Instant::now() + LEASE + RETRY_MAX + 2 * map.round_trip_worst();
         let until = switched_at.min(deadline);
-        if let Some(voter) = voters_by_nearness(&map, group, &self.host.identity.datacenter).first() {
+        if let Some(voter) = voters_by_distance(&map, group, &self.ctx.identity.datacenter).first() {
             let request =
-                AwaitVisibleRequest { envelope: Some(self.host.envelope()), group: group.to_u32(), index };
-            let peer = Peer::new(voter.address.as_str(), Class::Calls);
-            if self.host.network.call(&peer, AWAIT_VISIBLE, &request, CallOptions::until(until)).await.is_ok()
+                AwaitVisibleRequest { envelope: Some(self.ctx.envelope()), group: group.to_u32(), index };
+            let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
+            if self.ctx.network.call(&peer, AWAIT_VISIBLE, &request, CallOptions::until(until)).await.is_ok()
             {
                 return Ok(());
             }
@@ -181,14 +181,14 @@ impl Watcher {
         let groups: Vec<GroupId> = self.groups.borrow().keys().copied().collect();
         for group in groups {
             let mut nearer = Vec::new();
-            for voter in voters_by_nearness(map, group, &self.host.identity.datacenter) {
+            for voter in voters_by_distance(map, group, &self.ctx.identity.datacenter) {
                 nodes.entry(voter.id).or_insert((voter, Vec::new())).1.push((group, nearer.clone()));
                 nearer.push(voter.id);
             }
         }
         let mut polls = Vec::new();
         for (voter, memberships) in nodes.values() {
-            let round_trip = map.round_trip(&self.host.identity.datacenter, &voter.datacenter);
+            let round_trip = map.round_trip(&self.ctx.identity.datacenter, &voter.datacenter);
             polls.push(self.poll_voter(voter, memberships, round_trip, invalidate));
         }
         join_all(polls).await;
@@ -202,7 +202,7 @@ impl Watcher {
         round_trip: Duration,
         invalidate: &impl Fn(Invalidated<'_>),
     ) {
-        let peer = Peer::new(voter.address.as_str(), Class::Calls);
+        let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         // The groups of the last successful poll, and the end of its lease.
         let mut last: Option<(Vec<u32>, Instant)> = None;
@@ -213,10 +213,10 @@ impl Watcher {
             let wait = last
                 .take()
                 .is_some_and(|(groups, until)| groups == polled && sent + POLL_WAIT + round_trip < until);
-            let request = WatchChangesRequest { envelope: Some(self.host.envelope()), cursors, wait };
+            let request = WatchChangesRequest { envelope: Some(self.ctx.envelope()), cursors, wait };
             let until = sent + LEASE + 2 * round_trip;
             let response =
-                self.host.network.call(&peer, WATCH_CHANGES, &request, CallOptions::until(until)).await;
+                self.ctx.network.call(&peer, WATCH_CHANGES, &request, CallOptions::until(until)).await;
             let succeeded = response.is_ok();
             self.groups.send_modify(|groups| {
                 for view in groups.values_mut() {
@@ -236,7 +236,7 @@ impl Watcher {
                 last = Some((polled, until));
                 backoff.reset();
             } else {
-                backoff.wait(&self.host.process).await;
+                backoff.wait(&self.ctx.process).await;
             }
         }
     }

@@ -20,8 +20,8 @@ pub(super) const FOLDER: &str = "documents";
 /// Panics if `name` is empty or has characters other than letters, digits and `-`. Names are constants in the
 /// code.
 pub(super) fn path(directory: &Path, name: &str) -> PathBuf {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    assert!(!name.is_empty() && name.chars().all(plain), "{name:?} is not a valid document name");
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    assert!(!name.is_empty() && name.chars().all(is_allowed), "{name:?} is not a valid document name");
     directory.join(FOLDER).join(name)
 }
 
@@ -59,9 +59,9 @@ pub(super) fn save_with(
     path: &Path,
     content: impl FnOnce(&Metadata) -> Vec<u8>,
 ) -> Result<(), DirectoryError> {
-    let beside = path.with_extension("new");
-    write(&beside, content).map_err(DirectoryError::disk(&beside))?;
-    fs::rename(&beside, path).map_err(DirectoryError::disk(path))?;
+    let temporary = path.with_extension("new");
+    write(&temporary, content).map_err(DirectoryError::disk(&temporary))?;
+    fs::rename(&temporary, path).map_err(DirectoryError::disk(path))?;
     let folder = path.parent().expect("a document has a parent folder");
     sync_folder(folder)
 }

@@ -6,13 +6,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rand::Rng as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use trunkline_types::{Boot, NodeId, Role};
+use trunkline_types::{Incarnation, NodeId, Role};
 
 use super::{DirectoryError, SequenceFile, Synced, document};
 use crate::error::REMEDY;
 
-const IDENTITY: &str = "identity.json";
-const BOOT: &str = "boot.json";
+const IDENTITY_FILE: &str = "identity.json";
+const INCARNATION_FILE: &str = "boot.json";
 /// The version of everything in the directory. Raise it with every incompatible change of stored data.
 /// `deploy/earlier` looks for the last commit that changed this line.
 const FORMAT: u64 = 2;
@@ -36,7 +36,7 @@ struct Identity {
 
 /// Returns the ID of the directory's node, creating a new identity if there is none.
 pub(super) fn open(directory: &Path, role: Role) -> Result<NodeId, DirectoryError> {
-    let path = directory.join(IDENTITY);
+    let path = directory.join(IDENTITY_FILE);
     let outdated = |found| DirectoryError::Outdated { path: directory.to_owned(), found, known: FORMAT };
     let bytes = match document::load(&path) {
         Ok(Some(bytes)) => bytes,
@@ -51,11 +51,7 @@ pub(super) fn open(directory: &Path, role: Role) -> Result<NodeId, DirectoryErro
         return Err(outdated(format));
     }
     if format > FORMAT {
-        return Err(DirectoryError::FromTheFuture {
-            path: directory.to_owned(),
-            found: format,
-            known: FORMAT,
-        });
+        return Err(DirectoryError::NewerFormat { path: directory.to_owned(), found: format, known: FORMAT });
     }
     let identity: Identity = parse(&path, &bytes)?;
     if identity.role != role.as_str() {
@@ -79,7 +75,7 @@ fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, Directory
         return Err(DirectoryError::Unreadable { path: directory.to_owned(), why });
     }
     // Write the counter first, so that an identity without a counter always means that a file was removed.
-    save(&directory.join(BOOT), &Boot::default())?;
+    save(&directory.join(INCARNATION_FILE), &Incarnation::default())?;
     SequenceFile::create(directory, Synced::default())?;
     let node = NodeId(rand::rng().next_u64().max(1));
     save(path, &Identity { format: FORMAT, node, role: role.as_str().to_owned(), created_ms: now_ms() })?;
@@ -87,17 +83,17 @@ fn create(directory: &Path, path: &Path, role: Role) -> Result<NodeId, Directory
 }
 
 /// Increments the incarnation counter durably and returns the new incarnation.
-pub(super) fn next_boot(directory: &Path) -> Result<Boot, DirectoryError> {
-    let path = directory.join(BOOT);
+pub(super) fn next_incarnation(directory: &Path) -> Result<Incarnation, DirectoryError> {
+    let path = directory.join(INCARNATION_FILE);
     let unreadable = |why: &str| DirectoryError::Unreadable { path: path.clone(), why: why.into() };
     let Some(bytes) = document::load(&path)? else {
         return Err(unreadable(&format!("it is missing. {REMEDY}")));
     };
-    let last: Boot = parse(&path, &bytes)?;
+    let last: Incarnation = parse(&path, &bytes)?;
     let counter = last.counter.checked_add(1).ok_or_else(|| unreadable("the counter has overflowed"))?;
-    let boot = Boot { counter, random: rand::rng().next_u64() };
-    save(&path, &boot)?;
-    Ok(boot)
+    let incarnation = Incarnation { counter, random: rand::rng().next_u64() };
+    save(&path, &incarnation)?;
+    Ok(incarnation)
 }
 
 fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T, DirectoryError> {

@@ -9,23 +9,23 @@ fn open(path: &Path) -> Result<Directory, DirectoryError> {
 }
 
 #[test]
-fn a_directory_keeps_its_node_and_counts_its_boots() {
+fn reopening_keeps_node_and_increments_incarnation() {
     let temporary = tempfile::tempdir().unwrap();
     let path = temporary.path().join("deep/new");
     let first = open(&path).unwrap();
-    let (node, boot) = (first.node(), first.boot());
+    let (node, incarnation) = (first.node(), first.incarnation());
     assert_ne!(node, NodeId(0));
-    assert_eq!(boot.counter, 1);
+    assert_eq!(incarnation.counter, 1);
     drop(first);
 
     let second = open(&path).unwrap();
     assert_eq!(second.node(), node);
-    assert_eq!(second.boot().counter, 2);
-    assert_ne!(second.boot().random, boot.random);
+    assert_eq!(second.incarnation().counter, 2);
+    assert_ne!(second.incarnation().random, incarnation.random);
 }
 
 #[test]
-fn an_emptied_directory_is_a_new_node() {
+fn emptied_directory_gets_new_id() {
     let temporary = tempfile::tempdir().unwrap();
     let path = temporary.path().join("node");
     let before = open(&path).unwrap().node();
@@ -34,19 +34,19 @@ fn an_emptied_directory_is_a_new_node() {
 }
 
 #[test]
-fn a_directory_in_use_is_refused_until_its_last_handle_is_gone() {
+fn lock_lasts_until_last_handle() {
     let temporary = tempfile::tempdir().unwrap();
-    let held = open(temporary.path()).unwrap();
-    let also_held = held.clone();
-    drop(held);
+    let handle = open(temporary.path()).unwrap();
+    let clone = handle.clone();
+    drop(handle);
     let error = open(temporary.path()).unwrap_err();
     assert!(error.to_string().ends_with("is in use by another process"), "{error}");
-    drop(also_held);
-    assert_eq!(open(temporary.path()).unwrap().boot().counter, 2, "the refused start was not counted");
+    drop(clone);
+    assert_eq!(open(temporary.path()).unwrap().incarnation().counter, 2, "the refused start was not counted");
 }
 
 #[test]
-fn documents_are_replaced_as_a_whole() {
+fn documents_are_replaced_atomically() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = open(temporary.path()).unwrap();
     assert_eq!(directory.load("map").unwrap(), None);
@@ -58,7 +58,7 @@ fn documents_are_replaced_as_a_whole() {
 }
 
 #[tokio::test]
-async fn documents_are_saved_in_the_background_too() {
+async fn background_save_writes_document() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = open(temporary.path()).unwrap();
     directory.save_in_background("map", br#"{"text": "here"}"#.to_vec()).await.unwrap();
@@ -66,12 +66,12 @@ async fn documents_are_saved_in_the_background_too() {
 }
 
 #[test]
-fn what_cannot_be_trusted_is_refused_in_one_line() {
+fn invalid_directory_gives_one_line_error() {
     let identity = |text: &'static str| {
         move |path: &Path| document::save(&path.join("identity.json"), text.as_bytes()).unwrap()
     };
-    let of_role = r#"{"format": 2, "node": "00000000000000aa", "role": "message-id", "created_ms": 0}"#;
-    let of_nobody = r#"{"format": 2, "node": "0000000000000000", "role": "message-store", "created_ms": 0}"#;
+    let other_role = r#"{"format": 2, "node": "00000000000000aa", "role": "message-id", "created_ms": 0}"#;
+    let zero_id = r#"{"format": 2, "node": "0000000000000000", "role": "message-store", "created_ms": 0}"#;
     type Damage = Box<dyn Fn(&Path)>;
     let cases: [(Damage, &str); 9] = [
         (Box::new(identity(r#"{"format": 1}"#)), "has format 1, but this version reads only format 2"),
@@ -79,8 +79,8 @@ fn what_cannot_be_trusted_is_refused_in_one_line() {
             Box::new(|path| fs::write(path.join("identity.json"), r#"{"format": 1}"#).unwrap()),
             "has format 1, but this version reads only format 2",
         ),
-        (Box::new(identity(of_role)), "belongs to a message-id node, not to a message-store node"),
-        (Box::new(identity(of_nobody)), "a node's id is not 0"),
+        (Box::new(identity(other_role)), "belongs to a message-id node, not to a message-store node"),
+        (Box::new(identity(zero_id)), "a node's id is not 0"),
         (Box::new(identity(r#"{"format": 9, "shape": "unheard of"}"#)), "has format 9; this version knows"),
         (Box::new(identity("{")), "cannot be understood"),
         (Box::new(|path| fs::write(path.join("boot.json"), "{").unwrap()), "boot.json is corrupt"),
@@ -93,25 +93,25 @@ fn what_cannot_be_trusted_is_refused_in_one_line() {
             "holds a store and no identity",
         ),
     ];
-    for (damage, words) in cases {
+    for (damage, expected) in cases {
         let temporary = tempfile::tempdir().unwrap();
         drop(open(temporary.path()).unwrap());
         damage(temporary.path());
         let line = open(temporary.path()).unwrap_err().to_string();
-        assert!(line.contains(words) && !line.contains('\n'), "{line:?} does not say {words:?}");
+        assert!(line.contains(expected) && !line.contains('\n'), "{line:?} does not say {expected:?}");
     }
 }
 
 #[test]
-fn a_crash_between_counter_and_identity_leaves_a_new_directory() {
+fn crash_before_identity_starts_new_node() {
     let temporary = tempfile::tempdir().unwrap();
     drop(open(temporary.path()).unwrap());
     fs::remove_file(temporary.path().join("identity.json")).unwrap();
-    assert_eq!(open(temporary.path()).unwrap().boot().counter, 1);
+    assert_eq!(open(temporary.path()).unwrap().incarnation().counter, 1);
 }
 
 #[test]
-fn a_crash_while_saving_leaves_the_old_document() {
+fn interrupted_save_keeps_old_document() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = open(temporary.path()).unwrap();
     directory.save("map", br#"{"text": "old"}"#).unwrap();

@@ -14,23 +14,23 @@ use std::thread::{self, JoinHandle};
 
 use bytes::{Bytes, BytesMut};
 use trunkline_ports::storage::Change;
-use trunkline_ports::{Batch, ScanLimit, Space, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, ScanLimit, StorageError};
 
-use self::files::{Files, Unsynced};
-use super::intake::{Job, Refused, size};
+use self::files::{ChunkFiles, Unsynced};
 use super::open;
-use super::reader::{self, Direction, Miss, Range, Reach};
-use super::shared::{Shared, overrun};
-use super::writer::Alarm;
+use super::reader::{self, AccessTier, Direction, Range, ReadFailure};
+use super::shared::{Shared, overflow_message};
+use super::write_queue::{EnqueueError, WriteJob, size};
+use super::writer::FailOnPanic;
 
 /// Appended to a chunk's key to form the key of its location row. A row without the suffix contains the chunk
 /// itself, as version 0.1 wrote it.
-const PLACE: u8 = 0;
+const LOCATION_SUFFIX: u8 = 0;
 /// Maximum number of batches whose chunks share an fsync.
-const TOGETHER_MAX: usize = 32;
+const GROUP_BATCHES_MAX: usize = 32;
 
-pub(super) fn place_key(chunk: &[u8]) -> Bytes {
-    [chunk, &[PLACE]].concat().into()
+pub(super) fn location_key(chunk: &[u8]) -> Bytes {
+    [chunk, &[LOCATION_SUFFIX]].concat().into()
 }
 
 fn payload_of(key: &[u8]) -> u64 {
@@ -39,13 +39,13 @@ fn payload_of(key: &[u8]) -> u64 {
 }
 
 /// Returns whether a batch writes chunks.
-pub(super) fn has_some(batch: &Batch) -> bool {
+pub(super) fn has_chunks(batch: &Batch) -> bool {
     chunks(batch).next().is_some()
 }
 
 fn chunks(batch: &Batch) -> impl Iterator<Item = &Bytes> {
     batch.changes.iter().filter_map(|change| match change {
-        Change::Put(space, key, _) if space.chunks => Some(key),
+        Change::Put(family, key, _) if family.chunks => Some(key),
         _ => None,
     })
 }
@@ -53,7 +53,7 @@ fn chunks(batch: &Batch) -> impl Iterator<Item = &Bytes> {
 /// Returns the IDs of the payloads that a batch deletes.
 pub(super) fn deleted(batch: &Batch) -> Vec<u64> {
     let payload = |change: &Change| match change {
-        Change::DeleteRange(space, from, _) if space.chunks => Some(payload_of(from)),
+        Change::DeleteRange(family, from, _) if family.chunks => Some(payload_of(from)),
         _ => None,
     };
     batch.changes.iter().filter_map(payload).collect()
@@ -61,61 +61,61 @@ pub(super) fn deleted(batch: &Batch) -> Vec<u64> {
 
 /// A queued batch that contains chunks.
 #[derive(Debug)]
-struct Coming {
-    job: Job,
+struct QueuedBatch {
+    job: WriteJob,
     /// Whether its payload was deleted after it was queued.
-    is_void: bool,
+    is_discarded: bool,
 }
 
-impl Coming {
+impl QueuedBatch {
     fn batch(&self) -> Batch {
-        if self.is_void { Batch::new() } else { self.job.batch.clone() }
+        if self.is_discarded { Batch::new() } else { self.job.batch.clone() }
     }
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// A batch stays in this queue until its chunks are durable.
-    coming: VecDeque<Coming>,
+    queued: VecDeque<QueuedBatch>,
     /// Payloads that may have no rows left, in which case their files are removed.
-    gone: Vec<u64>,
+    to_clean: Vec<u64>,
     /// Whether the last step was a write. Writes and cleanups alternate.
     has_written: bool,
-    shut: bool,
+    closed: bool,
 }
 
 /// The next step of the chunk thread.
 enum Next {
     Write(Vec<Batch>),
-    LookFor(u64),
+    CleanUp(u64),
     End,
 }
 
 /// The queue of the chunk thread, and the files that it writes.
 #[derive(Debug)]
-pub(super) struct Chunks {
-    files: Files,
+pub(super) struct ChunkWriter {
+    files: ChunkFiles,
     bytes_max: usize,
     state: Mutex<State>,
     arrived: Condvar,
 }
 
-impl Chunks {
+impl ChunkWriter {
     pub(super) fn new(database: &Path, bytes_max: usize) -> Self {
         let (state, arrived) = (Mutex::default(), Condvar::new());
-        Self { files: Files::new(database), bytes_max, state, arrived }
+        Self { files: ChunkFiles::new(database), bytes_max, state, arrived }
     }
 
-    pub(super) fn put(&self, job: Job) -> Result<(), Refused> {
+    pub(super) fn put(&self, job: WriteJob) -> Result<(), EnqueueError> {
         let mut state = self.lock();
-        let waiting: usize = state.coming.iter().map(|coming| coming.job.bytes).sum();
-        if state.shut {
-            return Err(Refused::Shut);
+        let waiting: usize = state.queued.iter().map(|queued| queued.job.bytes).sum();
+        if state.closed {
+            return Err(EnqueueError::Closed);
         }
         if waiting + job.bytes > self.bytes_max && waiting > 0 {
-            return Err(Refused::Overrun);
+            return Err(EnqueueError::Overflow);
         }
-        state.coming.push_back(Coming { job, is_void: false });
+        state.queued.push_back(QueuedBatch { job, is_discarded: false });
         drop(state);
         self.arrived.notify_one();
         Ok(())
@@ -123,74 +123,83 @@ impl Chunks {
 
     /// Discards the queued chunks of the payloads that `job` deletes, and passes `job` to `put` under the
     /// same lock.
-    pub(super) fn delete<T>(&self, job: Job, put: impl FnOnce(Job) -> T) -> T {
+    pub(super) fn delete<T>(&self, job: WriteJob, put: impl FnOnce(WriteJob) -> T) -> T {
         let mut state = self.lock();
-        for coming in &mut state.coming {
-            coming.is_void |= chunks(&coming.job.batch).any(|key| job.deleted.contains(&payload_of(key)));
+        for queued in &mut state.queued {
+            queued.is_discarded |=
+                chunks(&queued.job.batch).any(|key| job.deleted.contains(&payload_of(key)));
         }
         put(job)
     }
 
     /// Schedules the removal of payload files after the deletion of their rows has become durable.
-    pub(super) fn are_gone(&self, mut payloads: Vec<u64>) {
+    pub(super) fn schedule_cleanup(&self, mut payloads: Vec<u64>) {
         if !payloads.is_empty() {
-            self.lock().gone.append(&mut payloads);
+            self.lock().to_clean.append(&mut payloads);
             self.arrived.notify_one();
         }
     }
 
     /// Rejects further batches. Those already queued are still written.
-    pub(super) fn shut(&self) {
-        self.lock().shut = true;
+    pub(super) fn close(&self) {
+        self.lock().closed = true;
         self.arrived.notify_all();
     }
 
     /// Rejects further batches and returns those that are queued.
-    pub(super) fn abandon(&self) -> impl Iterator<Item = Job> + use<> {
-        self.shut();
-        std::mem::take(&mut self.lock().coming).into_iter().map(|coming| coming.job)
+    pub(super) fn abandon(&self) -> impl Iterator<Item = WriteJob> + use<> {
+        self.close();
+        std::mem::take(&mut self.lock().queued).into_iter().map(|queued| queued.job)
     }
 
     /// Reads the chunk that the location `row` points to into `buffer`.
-    pub(super) fn read(&self, key: &[u8], row: &[u8], room: BytesMut) -> Result<Bytes, StorageError> {
-        self.files.read(payload_of(key), row, room)
+    pub(super) fn read(&self, key: &[u8], row: &[u8], buffer: BytesMut) -> Result<Bytes, StorageError> {
+        self.files.read(payload_of(key), row, buffer)
     }
 
     fn next(&self) -> Next {
-        let is_idle = |state: &mut State| state.coming.is_empty() && state.gone.is_empty() && !state.shut;
+        let is_idle =
+            |state: &mut State| state.queued.is_empty() && state.to_clean.is_empty() && !state.closed;
         let state = self.arrived.wait_while(self.lock(), is_idle);
         let mut state = state.unwrap_or_else(PoisonError::into_inner);
-        let looks = !state.shut && (state.coming.is_empty() || std::mem::take(&mut state.has_written));
-        match state.gone.pop_if(|_| looks) {
-            Some(payload) => Next::LookFor(payload),
-            None if state.coming.is_empty() => Next::End,
-            None => Next::Write(state.coming.iter().take(TOGETHER_MAX).map(Coming::batch).collect()),
+        let should_clean =
+            !state.closed && (state.queued.is_empty() || std::mem::take(&mut state.has_written));
+        match state.to_clean.pop_if(|_| should_clean) {
+            Some(payload) => Next::CleanUp(payload),
+            None if state.queued.is_empty() => Next::End,
+            None => {
+                Next::Write(state.queued.iter().take(GROUP_BATCHES_MAX).map(QueuedBatch::batch).collect())
+            }
         }
     }
 
     /// Writes and fsyncs the chunks of `batches`, and replaces each chunk in them with its location row.
     fn write(&self, batches: &mut [Batch]) -> std::io::Result<()> {
-        let mut written = Unsynced::default();
+        let mut unsynced = Unsynced::default();
         for change in batches.iter_mut().flat_map(|batch| &mut batch.changes) {
-            if let Change::Put(space, key, value) = change
-                && space.chunks
+            if let Change::Put(family, key, value) = change
+                && family.chunks
             {
-                let place = self.files.append(payload_of(key), value, &mut written)?;
-                (*key, *value) = (place_key(key), place.encode());
+                let location = self.files.append(payload_of(key), value, &mut unsynced)?;
+                (*key, *value) = (location_key(key), location.encode());
             }
         }
-        self.files.sync(written)
+        self.files.sync(unsynced)
     }
 
     /// Dequeues the batches whose chunks are now durable and passes their rows to `put`. A discarded batch is
     /// passed on empty, so that it completes once the deletion is durable.
-    fn written(&self, batches: Vec<Batch>, put: impl Fn(Job) -> Result<(), Refused>) -> Result<(), Refused> {
+    fn forward_rows(
+        &self,
+        batches: Vec<Batch>,
+        put: impl Fn(WriteJob) -> Result<(), EnqueueError>,
+    ) -> Result<(), EnqueueError> {
         let mut state = self.lock();
         state.has_written = true;
         for rows in batches {
             // The queue is empty only if the database has failed, and the callers were notified then.
-            if let Some(Coming { job, is_void }) = state.coming.pop_front() {
-                put(job.with(if is_void { Batch::new() } else { rows }))?;
+            if let Some(QueuedBatch { job, is_discarded }) = state.queued.pop_front() {
+                put(job.with_batch(if is_discarded { Batch::new() } else { rows }))?;
             }
         }
         Ok(())
@@ -203,25 +212,25 @@ impl Chunks {
 
 /// Starts the chunk thread. Returns `None` if no column family stores chunks.
 pub(super) fn start(shared: Arc<Shared>) -> std::io::Result<Option<JoinHandle<()>>> {
-    let Some(space) = shared.spaces.iter().copied().find(|space| space.chunks) else { return Ok(None) };
+    let Some(family) = shared.families.iter().copied().find(|family| family.chunks) else { return Ok(None) };
     shared.chunks.files.open()?;
     // List the files before any write, because a new file has no rows at first and would look orphaned.
-    shared.chunks.are_gone(shared.chunks.files.payloads()?);
-    thread::Builder::new().name("storage-chunks".into()).spawn(move || run(&shared, space)).map(Some)
+    shared.chunks.schedule_cleanup(shared.chunks.files.payloads()?);
+    thread::Builder::new().name("storage-chunks".into()).spawn(move || run(&shared, family)).map(Some)
 }
 
-fn run(shared: &Shared, space: Space) {
-    let _alarm = Alarm(shared);
+fn run(shared: &Shared, family: ColumnFamily) {
+    let _guard = FailOnPanic(shared);
     let mut is_marked = false;
     while !shared.has_failed() {
         match shared.chunks.next() {
             Next::Write(batches) => {
-                if let Err(why) = write(shared, batches, &mut is_marked) {
-                    return shared.fail(&why);
+                if let Err(message) = write(shared, batches, &mut is_marked) {
+                    return shared.fail(&message);
                 }
             }
-            Next::LookFor(payload) => {
-                if let Err(error) = clear(shared, space, payload) {
+            Next::CleanUp(payload) => {
+                if let Err(error) = remove_if_orphaned(shared, family, payload) {
                     tracing::debug!(payload, %error, "cannot remove a payload file; it remains until the next start");
                 }
             }
@@ -234,34 +243,34 @@ fn run(shared: &Shared, space: Space) {
 /// version cannot find chunks in files.
 fn write(shared: &Shared, mut batches: Vec<Batch>, is_marked: &mut bool) -> Result<(), String> {
     if !std::mem::replace(is_marked, true) {
-        let marked = shared.with(open::mark_chunks).map_err(|error| error.to_string())?;
+        let marked = shared.with_db(open::mark_chunks).map_err(|error| error.to_string())?;
         marked.map_err(|error| shared.write_failed(&error))?;
     }
     let bytes: usize = batches.iter().map(size).sum();
     shared.chunks.write(&mut batches).map_err(|error| format!("a chunk cannot be written: {error}"))?;
     shared.metrics.bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
-    let handed_on = shared.chunks.written(batches, |job| shared.intake.put(job));
+    let forwarded = shared.chunks.forward_rows(batches, |job| shared.write_queue.put(job));
     // If the database is closed, the callers see their completion channel close.
-    if handed_on == Err(Refused::Overrun) { Err(overrun()) } else { Ok(()) }
+    if forwarded == Err(EnqueueError::Overflow) { Err(overflow_message()) } else { Ok(()) }
 }
 
 /// Removes a payload's file if the payload has no rows.
-fn clear(shared: &Shared, space: Space, payload: u64) -> Result<(), String> {
-    if has_rows(shared, space, payload).map_err(|error| error.to_string())? {
+fn remove_if_orphaned(shared: &Shared, family: ColumnFamily, payload: u64) -> Result<(), String> {
+    if has_rows(shared, family, payload).map_err(|error| error.to_string())? {
         return Ok(());
     }
     shared.chunks.files.remove(payload).map_err(|error| error.to_string())
 }
 
-fn has_rows(shared: &Shared, space: Space, payload: u64) -> Result<bool, StorageError> {
+fn has_rows(shared: &Shared, family: ColumnFamily, payload: u64) -> Result<bool, StorageError> {
     let key = |payload: u64| Bytes::copy_from_slice(&payload.to_be_bytes());
     let range = Range { from: key(payload), to: key(payload.saturating_add(1)) };
     let (limit, direction) = (ScanLimit::rows(1), Direction::Ascending);
-    let rows =
-        shared.with(|database| reader::rows(database, space, &range, limit, direction, Reach::Disk))?;
+    let rows = shared
+        .with_db(|database| reader::rows(database, family, &range, limit, direction, AccessTier::Disk))?;
     match rows {
         Ok(rows) => Ok(!rows.is_empty()),
-        Err(Miss::Failed(error)) => Err(error),
-        Err(Miss::OutOfReach) => Ok(true),
+        Err(ReadFailure::Failed(error)) => Err(error),
+        Err(ReadFailure::NeedsDisk) => Ok(true),
     }
 }

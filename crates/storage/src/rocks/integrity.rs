@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once, PoisonError};
 
 use rocksdb::DB;
-use trunkline_ports::{Process, Space};
+use trunkline_ports::{ColumnFamily, Process};
 
 use super::open;
 use crate::directory::{Directory, DirectoryError, SequenceFile, Synced, mark_corrupt};
@@ -26,7 +26,7 @@ impl Integrity {
     /// Opens the database of `directory`, and checks that it contains every write that it has acknowledged.
     pub(super) fn open(
         directory: &Directory,
-        spaces: &[Space],
+        families: &[ColumnFamily],
         options: &Options,
         memory: &SharedMemory,
     ) -> Result<(Self, (DB, rocksdb::Options)), OpenError> {
@@ -47,7 +47,7 @@ impl Integrity {
             mark_corrupt(&directory, &why);
             return Err(OpenError::Corrupt { path: store, why });
         }
-        let database = open::open(&store, spaces, options, memory).inspect_err(|error| {
+        let database = open::open(&store, families, options, memory).inspect_err(|error| {
             if let OpenError::Corrupt { why, .. } = error {
                 mark_corrupt(&directory, why);
             }

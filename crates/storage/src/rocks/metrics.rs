@@ -10,8 +10,8 @@ use prometheus_client::registry::{Registry, Unit};
 use rocksdb::Options;
 use rocksdb::statistics::Ticker;
 
-use super::room::Disk;
-use crate::forecast::{Forecast, History};
+use super::disk_space::DiskUsage;
+use crate::forecast::{Forecast, UsageHistory};
 
 #[derive(Clone, Debug)]
 pub(super) struct Metrics {
@@ -34,7 +34,7 @@ pub(super) struct Metrics {
 
 /// RocksDB's read counters since the database was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reads {
+pub struct ReadStats {
     /// The number of file reads: table blocks that were not cached, and payloads.
     pub files: u64,
     /// The bytes read from blob files, which hold payloads.
@@ -43,8 +43,8 @@ pub struct Reads {
     pub filtered: u64,
 }
 
-impl Reads {
-    pub(super) fn of(tuning: &Options) -> Self {
+impl ReadStats {
+    pub(super) fn from_options(tuning: &Options) -> Self {
         let count = |ticker| tuning.get_ticker_count(ticker);
         Self {
             files: count(Ticker::LastLevelReadCount) + count(Ticker::NonLastLevelReadCount),
@@ -82,13 +82,13 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub(super) fn told(&self, reads: Reads) {
+    pub(super) fn set_read_stats(&self, reads: ReadStats) {
         self.file_reads.set(i64::try_from(reads.files).unwrap_or(i64::MAX));
         self.filtered.set(i64::try_from(reads.filtered).unwrap_or(i64::MAX));
     }
 
     /// Updates the disk gauges. `history` must include the latest sample.
-    pub(super) fn disk(&self, disk: Disk, history: &History) {
+    pub(super) fn set_disk_usage(&self, disk: DiskUsage, history: &UsageHistory) {
         self.free.set(i64::try_from(disk.free).unwrap_or(i64::MAX));
         self.growth.set(history.growth().map_or(f64::NAN, f64::round));
         self.days_left.set(match history.forecast(disk.above_reserve) {
@@ -100,14 +100,14 @@ impl Metrics {
 
     /// Returns the disk gauges for `trunkline status`, without unknown and infinite values.
     #[allow(clippy::cast_precision_loss, reason = "the values are informational")]
-    pub(super) fn figures(&self) -> BTreeMap<String, f64> {
-        let figures = [
+    pub(super) fn stats(&self) -> BTreeMap<String, f64> {
+        let stats = [
             ("storage_free_bytes", self.free.get() as f64),
             ("storage_growth_bytes_per_day", self.growth.get()),
             ("storage_days_left", self.days_left.get()),
         ];
-        let known = figures.into_iter().filter(|(_, value)| value.is_finite());
-        known.map(|(name, value)| (name.to_owned(), value)).collect()
+        let finite = stats.into_iter().filter(|(_, value)| value.is_finite());
+        finite.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
@@ -158,39 +158,39 @@ mod tests {
 
     use super::*;
 
-    const DISK: Disk = Disk { used: 50, free: 70_000, above_reserve: 60_000 };
+    const DISK: DiskUsage = DiskUsage { used: 50, free: 70_000, above_reserve: 60_000 };
 
     /// Returns the Prometheus text and the status stats after two hours of samples.
-    fn told(used: fn(u64) -> u64) -> (String, BTreeMap<String, f64>) {
-        let (metrics, mut history) = (Metrics::default(), History::new(Duration::from_secs(3_600)));
-        (0..7_200).for_each(|second| history.see(Duration::from_secs(second), used(second)));
-        metrics.disk(DISK, &history);
+    fn report(used: fn(u64) -> u64) -> (String, BTreeMap<String, f64>) {
+        let (metrics, mut history) = (Metrics::default(), UsageHistory::new(Duration::from_secs(3_600)));
+        (0..7_200).for_each(|second| history.record(Duration::from_secs(second), used(second)));
+        metrics.set_disk_usage(DISK, &history);
         let (mut registry, mut text) = (Registry::default(), String::new());
         metrics.register(&mut registry);
         encode(&mut text, &registry).unwrap();
-        (text, metrics.figures())
+        (text, metrics.stats())
     }
 
     #[test]
-    fn how_long_a_disk_will_do_is_told_to_prometheus_and_in_status() {
+    fn days_left_is_exported() {
         // 24,000 bytes a day.
-        let (text, figures) = told(|second| second / 3 * 10 / 12);
+        let (text, stats) = report(|second| second / 3 * 10 / 12);
         assert!(text.contains("\nstorage_days_left 2.5\n"), "{text}");
         let names = ["storage_days_left", "storage_free_bytes", "storage_growth_bytes_per_day"];
-        assert_eq!(figures.keys().collect::<Vec<_>>(), names);
-        assert_eq!(figures["storage_days_left"], 2.5);
+        assert_eq!(stats.keys().collect::<Vec<_>>(), names);
+        assert_eq!(stats["storage_days_left"], 2.5);
     }
 
     #[test]
-    fn a_disk_that_does_not_fill_up_has_no_days_left_to_tell() {
-        let (text, figures) = told(|_| 50);
+    fn steady_disk_omits_days_left() {
+        let (text, stats) = report(|_| 50);
         assert!(text.contains("\nstorage_days_left inf\n"), "{text}");
-        assert_eq!(figures.get("storage_growth_bytes_per_day"), Some(&0.0));
-        assert_eq!(figures.get("storage_days_left"), None);
+        assert_eq!(stats.get("storage_growth_bytes_per_day"), Some(&0.0));
+        assert_eq!(stats.get("storage_days_left"), None);
     }
 
     #[test]
-    fn at_first_nothing_is_known() {
-        assert_eq!(Metrics::default().figures().keys().collect::<Vec<_>>(), ["storage_free_bytes"]);
+    fn forecast_is_initially_absent() {
+        assert_eq!(Metrics::default().stats().keys().collect::<Vec<_>>(), ["storage_free_bytes"]);
     }
 }

@@ -7,10 +7,10 @@ use bytes::{Bytes, BytesMut};
 use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier};
 use tokio::sync::OwnedSemaphorePermit;
 use trunkline_ports::storage::Row;
-use trunkline_ports::{Part, ScanLimit, Space, StorageError};
+use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, StorageError};
 use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
 
-use super::chunks::place_key;
+use super::chunks::location_key;
 use super::shared::{Shared, closed};
 use crate::error;
 
@@ -21,7 +21,7 @@ const INLINE_SKIPPED_MAX: u64 = 1_024;
 
 /// The storage tiers that a read may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum AccessTier {
     /// Only memtables and caches, within the inline limits.
     Memory,
     Disk,
@@ -29,17 +29,17 @@ pub(super) enum Reach {
 
 /// The reason why a read has no result.
 #[derive(Debug)]
-pub(super) enum Miss {
+pub(super) enum ReadFailure {
     /// The read needs the disk or exceeds the inline limits.
-    OutOfReach,
+    NeedsDisk,
     Failed(StorageError),
 }
 
-impl From<rocksdb::Error> for Miss {
+impl From<rocksdb::Error> for ReadFailure {
     fn from(error: rocksdb::Error) -> Self {
         match error.kind() {
-            ErrorKind::Incomplete => Self::OutOfReach,
-            _ => Self::Failed(error::of_read(&error)),
+            ErrorKind::Incomplete => Self::NeedsDisk,
+            _ => Self::Failed(error::from_read_error(&error)),
         }
     }
 }
@@ -70,60 +70,65 @@ impl Range {
 }
 
 /// Runs `read_fn` inline on memory, and again on the pool with disk access if that is not enough.
-pub(super) async fn read<T, F>(shared: &Arc<Shared>, act: F) -> Result<T, StorageError>
+pub(super) async fn read<T, F>(shared: &Arc<Shared>, read_fn: F) -> Result<T, StorageError>
 where
     T: Send + 'static,
-    F: Fn(&Shared, Reach) -> Result<T, Miss> + Send + 'static,
+    F: Fn(&Shared, AccessTier) -> Result<T, ReadFailure> + Send + 'static,
 {
-    if let Some(result) = at_once(shared, act(shared, Reach::Memory)) {
+    if let Some(result) = inline_result(shared, read_fn(shared, AccessTier::Memory)) {
         return result;
     }
     let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    on_the_pool(permit, shared.clone(), move |shared| act(shared, Reach::Disk)).await
+    run_blocking(permit, shared.clone(), move |shared| read_fn(shared, AccessTier::Disk)).await
 }
 
 /// Like [`read`], for a single value.
 pub(super) async fn get(
     shared: &Arc<Shared>,
-    space: Space,
+    family: ColumnFamily,
     key: Bytes,
 ) -> Result<Option<Bytes>, StorageError> {
-    let found = value(shared, space, &key, Reach::Memory, BytesMut::new());
-    if let Some(result) = at_once(shared, found) {
+    let found = value(shared, family, &key, AccessTier::Memory, BytesMut::new());
+    if let Some(result) = inline_result(shared, found) {
         return result;
     }
     let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    let act = move |shared: &Shared| value(shared, space, &key, Reach::Disk, BytesMut::new());
-    on_the_pool(permit, shared.clone(), act).await
+    let read_fn = move |shared: &Shared| value(shared, family, &key, AccessTier::Disk, BytesMut::new());
+    run_blocking(permit, shared.clone(), read_fn).await
 }
 
 /// Reads a chunk, which always needs the disk. The buffer is allocated before moving to the pool, because
 /// allocators cache memory per thread and the pool has many threads.
 pub(super) async fn chunk(
     shared: &Arc<Shared>,
-    space: Space,
+    family: ColumnFamily,
     key: Bytes,
 ) -> Result<Option<Bytes>, StorageError> {
     shared.metrics.disk_reads.inc();
     let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    let room = BytesMut::with_capacity(PAYLOAD_CHUNK_BYTES as usize);
-    let act =
-        move |shared: &Shared| match value(shared, space, &place_key(&key), Reach::Disk, BytesMut::new())? {
-            Some(row) => shared.chunks.read(&key, &row, room).map(Some).map_err(Miss::Failed),
-            None => value(shared, space, &key, Reach::Disk, room),
-        };
-    on_the_pool(permit, shared.clone(), act).await
+    let buffer = BytesMut::with_capacity(PAYLOAD_CHUNK_BYTES as usize);
+    let read_fn = move |shared: &Shared| match value(
+        shared,
+        family,
+        &location_key(&key),
+        AccessTier::Disk,
+        BytesMut::new(),
+    )? {
+        Some(row) => shared.chunks.read(&key, &row, buffer).map(Some).map_err(ReadFailure::Failed),
+        None => value(shared, family, &key, AccessTier::Disk, buffer),
+    };
+    run_blocking(permit, shared.clone(), read_fn).await
 }
 
 /// Counts an inline attempt and returns its result, or `None` if the read must go to disk.
-fn at_once<T>(shared: &Shared, said: Result<T, Miss>) -> Option<Result<T, StorageError>> {
-    match said {
+fn inline_result<T>(shared: &Shared, attempt: Result<T, ReadFailure>) -> Option<Result<T, StorageError>> {
+    match attempt {
         Ok(result) => {
             shared.metrics.memory_reads.inc();
             Some(Ok(result))
         }
-        Err(Miss::Failed(error)) => Some(Err(error)),
-        Err(Miss::OutOfReach) => {
+        Err(ReadFailure::Failed(error)) => Some(Err(error)),
+        Err(ReadFailure::NeedsDisk) => {
             shared.metrics.disk_reads.inc();
             None
         }
@@ -134,39 +139,41 @@ fn at_once<T>(shared: &Shared, said: Result<T, Miss>) -> Option<Result<T, Storag
 /// reads, and are rate-limited.
 pub(super) async fn replay(
     shared: &Arc<Shared>,
-    space: Space,
-    runs: Vec<Part>,
+    family: ColumnFamily,
+    runs: Vec<KeyRange>,
     limit: ScanLimit,
 ) -> Result<Vec<Row>, StorageError> {
     shared.metrics.replays.inc();
     let permit = shared.replays.clone().acquire_owned().await.map_err(|_| closed())?;
-    let bytes = limit.bytes.min(shared.quota.turn().await);
-    on_the_pool(permit, shared.clone(), move |shared| {
-        let rows = parts(shared, space, &runs, ScanLimit { bytes, ..limit })?;
-        shared.quota.take(rows.iter().map(|(key, value)| key.len() + value.len()).sum());
+    let bytes = limit.bytes.min(shared.replay_limiter.acquire().await);
+    run_blocking(permit, shared.clone(), move |shared| {
+        let rows = parts(shared, family, &runs, ScanLimit { bytes, ..limit })?;
+        shared.replay_limiter.charge(rows.iter().map(|(key, value)| key.len() + value.len()).sum());
         Ok(rows)
     })
     .await
 }
 
-async fn on_the_pool<T, F>(
+async fn run_blocking<T, F>(
     permit: OwnedSemaphorePermit,
     shared: Arc<Shared>,
-    act: F,
+    read_fn: F,
 ) -> Result<T, StorageError>
 where
     T: Send + 'static,
-    F: FnOnce(&Shared) -> Result<T, Miss> + Send + 'static,
+    F: FnOnce(&Shared) -> Result<T, ReadFailure> + Send + 'static,
 {
     #[allow(clippy::disallowed_methods, reason = "this is the adapter, and the semaphore bounds it")]
     let job = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        act(&shared)
+        read_fn(&shared)
     });
     match job.await {
         Ok(Ok(result)) => Ok(result),
-        Ok(Err(Miss::Failed(error))) => Err(error),
-        Ok(Err(Miss::OutOfReach)) => Err(StorageError::Failed("a read from disk was incomplete".into())),
+        Ok(Err(ReadFailure::Failed(error))) => Err(error),
+        Ok(Err(ReadFailure::NeedsDisk)) => {
+            Err(StorageError::Failed("a read from disk was incomplete".into()))
+        }
         Err(_) => Err(StorageError::Failed("a read from disk was interrupted".into())),
     }
 }
@@ -174,39 +181,39 @@ where
 /// Reads one value into `buffer`.
 fn value(
     shared: &Shared,
-    space: Space,
+    family: ColumnFamily,
     key: &[u8],
-    reach: Reach,
-    mut room: BytesMut,
-) -> Result<Option<Bytes>, Miss> {
+    tier: AccessTier,
+    mut buffer: BytesMut,
+) -> Result<Option<Bytes>, ReadFailure> {
     shared
-        .with(|database| {
-            let family = database.cf_handle(space.name).expect("every space was opened with the store");
-            let value = database.get_pinned_cf_opt(&family, key, &options(reach))?;
+        .with_db(|database| {
+            let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+            let value = database.get_pinned_cf_opt(&handle, key, &options(tier))?;
             Ok(value.map(|value| {
-                room.extend_from_slice(&value);
-                room.freeze()
+                buffer.extend_from_slice(&value);
+                buffer.freeze()
             }))
         })
-        .map_err(Miss::Failed)?
+        .map_err(ReadFailure::Failed)?
 }
 
 pub(super) fn rows(
     database: &DB,
-    space: Space,
+    family: ColumnFamily,
     range: &Range,
     limit: ScanLimit,
     direction: Direction,
-    reach: Reach,
-) -> Result<Vec<Row>, Miss> {
-    let family = database.cf_handle(space.name).expect("every space was opened with the store");
-    let mut options = options(reach);
+    tier: AccessTier,
+) -> Result<Vec<Row>, ReadFailure> {
+    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    let mut options = options(tier);
     // Bloom filters cover prefixes, so a range within one prefix can skip the tables without it.
-    options.set_total_order_seek(!range.is_within(space.prefix));
+    options.set_total_order_seek(!range.is_within(family.prefix));
     options.set_iterate_lower_bound(range.from.as_ref());
     options.set_iterate_upper_bound(range.to.as_ref());
-    let mut cursor = database.raw_iterator_cf_opt(&family, options);
-    if matches!(direction, Direction::Descending) && reach == Reach::Memory {
+    let mut cursor = database.raw_iterator_cf_opt(&handle, options);
+    if matches!(direction, Direction::Descending) && tier == AccessTier::Memory {
         // On an empty range, a backward seek walks through all earlier deleted ranges, while a forward seek
         // stops at the bound. Check forward first, but only in memory, because on disk it would cost another
         // read.
@@ -219,10 +226,10 @@ pub(super) fn rows(
         Direction::Ascending => cursor.seek_to_first(),
         Direction::Descending => cursor.seek_to_last(),
     }
-    let mut taken = Taken::new(limit, reach);
+    let mut collector = RowCollector::new(limit, tier);
     while let Some((key, value)) = cursor.item() {
-        if !taken.add(key, value)? {
-            return Ok(taken.rows);
+        if !collector.add(key, value)? {
+            return Ok(collector.rows);
         }
         match direction {
             Direction::Ascending => cursor.next(),
@@ -231,26 +238,31 @@ pub(super) fn rows(
     }
     // A failed iterator is indistinguishable from an exhausted one without this check.
     cursor.status()?;
-    Ok(taken.rows)
+    Ok(collector.rows)
 }
 
 /// Reads the rows of each part in turn, with one iterator.
-fn parts(shared: &Shared, space: Space, parts: &[Part], limit: ScanLimit) -> Result<Vec<Row>, Miss> {
+fn parts(
+    shared: &Shared,
+    family: ColumnFamily,
+    parts: &[KeyRange],
+    limit: ScanLimit,
+) -> Result<Vec<Row>, ReadFailure> {
     shared
-        .with(|database| {
-            let family = database.cf_handle(space.name).expect("every space was opened with the store");
-            let mut options = options(Reach::Disk);
+        .with_db(|database| {
+            let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+            let mut options = options(AccessTier::Disk);
             options.fill_cache(false);
-            let mut cursor = database.raw_iterator_cf_opt(&family, options);
-            let mut taken = Taken::new(limit, Reach::Disk);
+            let mut cursor = database.raw_iterator_cf_opt(&handle, options);
+            let mut collector = RowCollector::new(limit, AccessTier::Disk);
             for part in parts {
                 cursor.seek(&part.from);
                 for row in 1..=part.rows {
                     let Some((key, value)) = cursor.item().filter(|(key, _)| *key < &part.to[..]) else {
                         break;
                     };
-                    if !taken.add(key, value)? {
-                        return Ok(taken.rows);
+                    if !collector.add(key, value)? {
+                        return Ok(collector.rows);
                     }
                     // Do not advance past the last row, because the next one may be unrelated and large.
                     if row < part.rows {
@@ -259,16 +271,16 @@ fn parts(shared: &Shared, space: Space, parts: &[Part], limit: ScanLimit) -> Res
                 }
                 cursor.status()?;
             }
-            Ok(taken.rows)
+            Ok(collector.rows)
         })
-        .map_err(Miss::Failed)?
+        .map_err(ReadFailure::Failed)?
 }
 
-fn options(reach: Reach) -> ReadOptions {
+fn options(tier: AccessTier) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options.set_verify_checksums(true);
-    if reach == Reach::Memory {
+    if tier == AccessTier::Memory {
         options.set_read_tier(ReadTier::BlockCache);
         options.set_max_skippable_internal_keys(INLINE_SKIPPED_MAX);
     }
@@ -276,20 +288,20 @@ fn options(reach: Reach) -> ReadOptions {
 }
 
 /// Collects the rows of one scan within its limits.
-struct Taken {
+struct RowCollector {
     rows: Vec<Row>,
     bytes: usize,
     limit: ScanLimit,
-    reach: Reach,
+    tier: AccessTier,
 }
 
-impl Taken {
-    fn new(limit: ScanLimit, reach: Reach) -> Self {
-        Self { rows: Vec::new(), bytes: 0, limit, reach }
+impl RowCollector {
+    fn new(limit: ScanLimit, tier: AccessTier) -> Self {
+        Self { rows: Vec::new(), bytes: 0, limit, tier }
     }
 
     /// Adds a row unless it exceeds the byte limit. Returns whether the scan should continue.
-    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Miss> {
+    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool, ReadFailure> {
         let bytes = self.bytes.saturating_add(key.len() + value.len());
         if !self.rows.is_empty() && bytes > self.limit.bytes {
             return Ok(false);
@@ -299,8 +311,9 @@ impl Taken {
         if self.rows.len() >= self.limit.rows {
             return Ok(false);
         }
-        if self.reach == Reach::Memory && (bytes > INLINE_BYTES_MAX || self.rows.len() > INLINE_ROWS_MAX) {
-            return Err(Miss::OutOfReach);
+        if self.tier == AccessTier::Memory && (bytes > INLINE_BYTES_MAX || self.rows.len() > INLINE_ROWS_MAX)
+        {
+            return Err(ReadFailure::NeedsDisk);
         }
         Ok(true)
     }
@@ -315,31 +328,33 @@ mod tests {
     use crate::options::Options;
     use crate::rocks::open::open;
 
-    const SPACE: Space = Space::new("space").with_prefix(4);
+    const FAMILY: ColumnFamily = ColumnFamily::new("space").with_prefix(4);
     const NEIGHBORS: u32 = 500;
 
     fn keys_of(neighbor: u32) -> Range {
-        let key = |place: u32| Bytes::from([neighbor.to_be_bytes(), place.to_be_bytes()].concat());
+        let key = |index: u32| Bytes::from([neighbor.to_be_bytes(), index.to_be_bytes()].concat());
         Range { from: key(0), to: key(9) }
     }
 
     #[test]
-    fn a_search_backwards_for_what_is_not_there_does_not_go_through_all_that_was_deleted_before_it() {
+    fn empty_backward_scan_skips_tombstones() {
         let directory = tempfile::tempdir().unwrap();
         let options = Options::small();
-        let (database, _) = open(directory.path(), &[SPACE], &options, &SharedMemory::new(&options)).unwrap();
-        let family = database.cf_handle(SPACE.name).unwrap();
+        let (database, _) =
+            open(directory.path(), &[FAMILY], &options, &SharedMemory::new(&options)).unwrap();
+        let handle = database.cf_handle(FAMILY.name).unwrap();
         for neighbor in 0..NEIGHBORS {
             let Range { from, to } = keys_of(neighbor);
-            database.put_cf(&family, &from, "row").unwrap();
-            database.delete_range_cf(&family, from, to).unwrap();
+            database.put_cf(&handle, &from, "row").unwrap();
+            database.delete_range_cf(&handle, from, to).unwrap();
         }
         set_perf_stats(PerfStatsLevel::EnableCount);
-        let mut counted = PerfContext::default();
-        counted.reset();
+        let mut perf = PerfContext::default();
+        perf.reset();
         let limit = ScanLimit::rows(1);
-        let found = rows(&database, SPACE, &keys_of(NEIGHBORS), limit, Direction::Descending, Reach::Memory);
-        let report = counted.report(false);
+        let found =
+            rows(&database, FAMILY, &keys_of(NEIGHBORS), limit, Direction::Descending, AccessTier::Memory);
+        let report = perf.report(false);
         let skipped = report.split(", ").find_map(|count| count.strip_prefix("prev_on_memtable_count = "));
         let skipped: u32 = skipped.expect("RocksDB counts it").parse().unwrap();
         assert!(found.unwrap().is_empty());

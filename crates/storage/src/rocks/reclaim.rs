@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
-use trunkline_ports::{Space, StorageError};
+use trunkline_ports::{ColumnFamily, StorageError};
 
 use super::shared::Shared;
 
@@ -21,69 +21,69 @@ const PASSES_MAX: usize = 4;
 /// Minimum garbage for which payloads are moved.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
 /// The fraction of blob files, oldest first, that one pass rewrites.
-const PASS_OF_FILES: &str = "0.5";
+const GC_AGE_CUTOFF: &str = "0.5";
 
 /// Compacts `ranges`, collects blob garbage if worthwhile, and returns the bytes freed.
 pub(super) async fn reclaim(
     shared: Arc<Shared>,
-    space: Space,
+    family: ColumnFamily,
     ranges: Vec<(Bytes, Bytes)>,
 ) -> Result<u64, StorageError> {
     #[allow(clippy::disallowed_methods, reason = "this is the adapter; the caller runs one at a time")]
     let job = tokio::task::spawn_blocking(move || {
-        let before = shared.with(|database| used(database, space))?;
+        let before = shared.with_db(|database| used(database, family))?;
         for (from, to) in &ranges {
-            shared.with(|database| compact(database, space, Some((from, to))))?;
+            shared.with_db(|database| compact(database, family, Some((from, to))))?;
         }
-        let mut garbage = shared.with(|database| garbage(database, space))?;
+        let mut garbage = shared.with_db(|database| garbage(database, family))?;
         for _ in 0..PASSES_MAX {
             if !is_worth_moving(garbage) {
                 break;
             }
-            shared.with(|database| move_payloads(database, space))??;
-            let left = shared.with(|database| self::garbage(database, space))?;
+            shared.with_db(|database| move_payloads(database, family))??;
+            let left = shared.with_db(|database| self::garbage(database, family))?;
             if left.0 >= garbage.0 {
                 break;
             }
             garbage = left;
         }
-        let after = shared.with(|database| used(database, space))?;
+        let after = shared.with_db(|database| used(database, family))?;
         Ok(before.saturating_sub(after))
     });
     job.await.unwrap_or_else(|_| Err(StorageError::Failed("reclaiming disk space was interrupted".into())))
 }
 
-fn compact(database: &DB, space: Space, range: Option<(&Bytes, &Bytes)>) {
-    let family = database.cf_handle(space.name).expect("every space was opened with the store");
+fn compact(database: &DB, family: ColumnFamily, range: Option<(&Bytes, &Bytes)>) {
+    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     if range.is_none() {
         // Also rewrite the files that are already at the bottom level.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
     }
-    database.compact_range_cf_opt(&family, range.map(|(from, _)| from), range.map(|(_, to)| to), &options);
+    database.compact_range_cf_opt(&handle, range.map(|(from, _)| from), range.map(|(_, to)| to), &options);
 }
 
 /// Moves the live payloads of the oldest blob files to new files. Blob garbage collection is enabled only
 /// during this call.
-fn move_payloads(database: &DB, space: Space) -> Result<(), StorageError> {
-    let family = database.cf_handle(space.name).expect("every space was opened with the store");
-    let set = |moves: &str| {
+fn move_payloads(database: &DB, family: ColumnFamily) -> Result<(), StorageError> {
+    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    let set = |enabled: &str| {
         let options = [
-            ("enable_blob_garbage_collection", moves),
-            ("blob_garbage_collection_age_cutoff", PASS_OF_FILES),
+            ("enable_blob_garbage_collection", enabled),
+            ("blob_garbage_collection_age_cutoff", GC_AGE_CUTOFF),
         ];
-        database.set_options_cf(&family, &options).map_err(|error| StorageError::Failed(error.to_string()))
+        database.set_options_cf(&handle, &options).map_err(|error| StorageError::Failed(error.to_string()))
     };
     set("true")?;
-    compact(database, space, None);
+    compact(database, family, None);
     set("false")
 }
 
 /// Returns the garbage bytes and the total bytes of the blob files.
-fn garbage(database: &DB, space: Space) -> (u64, u64) {
-    let of = |name| property(database, space, name);
-    (of("rocksdb.live-blob-file-garbage-size"), of("rocksdb.live-blob-file-size"))
+fn garbage(database: &DB, family: ColumnFamily) -> (u64, u64) {
+    let get = |name| property(database, family, name);
+    (get("rocksdb.live-blob-file-garbage-size"), get("rocksdb.live-blob-file-size"))
 }
 
 fn is_worth_moving((garbage, all): (u64, u64)) -> bool {
@@ -91,12 +91,12 @@ fn is_worth_moving((garbage, all): (u64, u64)) -> bool {
 }
 
 /// Returns the size of the column family's files, including obsolete ones that readers still hold.
-fn used(database: &DB, space: Space) -> u64 {
-    let of = |name| property(database, space, name);
-    of("rocksdb.total-sst-files-size") + of("rocksdb.total-blob-file-size")
+fn used(database: &DB, family: ColumnFamily) -> u64 {
+    let get = |name| property(database, family, name);
+    get("rocksdb.total-sst-files-size") + get("rocksdb.total-blob-file-size")
 }
 
-fn property(database: &DB, space: Space, name: &str) -> u64 {
-    let family = database.cf_handle(space.name).expect("every space was opened with the store");
-    database.property_int_value_cf(&family, name).ok().flatten().unwrap_or(0)
+fn property(database: &DB, family: ColumnFamily, name: &str) -> u64 {
+    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    database.property_int_value_cf(&handle, name).ok().flatten().unwrap_or(0)
 }

@@ -4,19 +4,19 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use rocksdb::DB;
 use tokio::sync::Semaphore;
-use trunkline_ports::{Batch, Process, Space, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, Process, StorageError};
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
-use super::chunks::{self, Chunks};
-use super::intake::{Answer, Intake, Job, Refused};
+use super::chunks::{self, ChunkWriter};
+use super::disk_space::DiskSpace;
 use super::integrity::Integrity;
 use super::metrics::Metrics;
-use super::quota::Quota;
-use super::room::Room;
+use super::replay_limiter::ReplayLimiter;
+use super::write_queue::{EnqueueError, WriteCompletion, WriteJob, WriteQueue};
 use crate::options::Options;
 
 /// Returns the failure message for a write queue that has overflowed.
-pub(super) fn overrun() -> String {
+pub(super) fn overflow_message() -> String {
     format!("more than {STORAGE_QUEUE_BYTES_MAX} bytes wait for the disk")
 }
 
@@ -24,17 +24,17 @@ pub(super) struct Shared {
     /// `None` once closed. Reads and writes hold the read lock while they run, so that closing waits for
     /// them.
     database: RwLock<Option<DB>>,
-    pub(super) spaces: Vec<Space>,
-    pub(super) intake: Intake,
-    pub(super) chunks: Chunks,
-    pub(super) room: Room,
+    pub(super) families: Vec<ColumnFamily>,
+    pub(super) write_queue: WriteQueue,
+    pub(super) chunks: ChunkWriter,
+    pub(super) disk_space: DiskSpace,
     pub(super) metrics: Metrics,
     /// Limits the concurrent disk reads.
     pub(super) reads: Arc<Semaphore>,
     /// Limits the concurrent replays, separately from `reads`.
     pub(super) replays: Arc<Semaphore>,
     /// Limits the bytes per second of replays.
-    pub(super) quota: Quota,
+    pub(super) replay_limiter: ReplayLimiter,
     /// The database's options, which hold its statistics counters.
     pub(super) tuning: rocksdb::Options,
     /// `None` for a database outside a node's data directory.
@@ -47,23 +47,23 @@ impl Shared {
     pub(super) fn new(
         (database, tuning): (DB, rocksdb::Options),
         integrity: Option<Integrity>,
-        spaces: &[Space],
-        chunks: Chunks,
-        room: Room,
+        families: &[ColumnFamily],
+        chunks: ChunkWriter,
+        disk_space: DiskSpace,
         options: &Options,
         process: Process,
     ) -> Self {
         let permits = |number: u32| Arc::new(Semaphore::new(usize::try_from(number).unwrap_or(usize::MAX)));
         Self {
             database: RwLock::new(Some(database)),
-            spaces: spaces.to_vec(),
-            intake: Intake::new(STORAGE_QUEUE_BYTES_MAX),
+            families: families.to_vec(),
+            write_queue: WriteQueue::new(STORAGE_QUEUE_BYTES_MAX),
             chunks,
-            room,
+            disk_space,
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),
             replays: permits(options.parallel_replays),
-            quota: Quota::new(options.replayed_per_second),
+            replay_limiter: ReplayLimiter::new(options.replayed_per_second),
             tuning,
             integrity,
             failed: OnceLock::new(),
@@ -72,26 +72,26 @@ impl Shared {
     }
 
     /// Panics if `family` was not declared when the database was opened, which is a bug in the caller.
-    pub(super) fn check(&self, space: Space) {
+    pub(super) fn check(&self, family: ColumnFamily) {
         assert!(
-            self.spaces.contains(&space),
+            self.families.contains(&family),
             "space {:?} was not named when the store was opened",
-            space.name
+            family.name
         );
     }
 
     /// Queues a batch for writing, in call order.
-    pub(super) fn put(&self, batch: Batch) -> Result<Answer, Refused> {
+    pub(super) fn put(&self, batch: Batch) -> Result<WriteCompletion, EnqueueError> {
         let deleted = chunks::deleted(&batch);
-        let (job, answer) = Job::new(batch, deleted);
-        if chunks::has_some(&job.batch) {
+        let (job, completion) = WriteJob::new(batch, deleted);
+        if chunks::has_chunks(&job.batch) {
             self.chunks.put(job)?;
         } else if job.deleted.is_empty() {
-            self.intake.put(job)?;
+            self.write_queue.put(job)?;
         } else {
-            self.chunks.delete(job, |job| self.intake.put(job))?;
+            self.chunks.delete(job, |job| self.write_queue.put(job))?;
         }
-        Ok(answer)
+        Ok(completion)
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -99,17 +99,17 @@ impl Shared {
     }
 
     /// Runs `f` on the database, unless it has failed or is closed.
-    pub(super) fn with<T>(&self, act: impl FnOnce(&DB) -> T) -> Result<T, StorageError> {
+    pub(super) fn with_db<T>(&self, f: impl FnOnce(&DB) -> T) -> Result<T, StorageError> {
         if self.has_failed() {
-            return Err(self.why_not());
+            return Err(self.unavailable_error());
         }
         let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-        database.as_ref().map(act).ok_or_else(closed)
+        database.as_ref().map(f).ok_or_else(closed)
     }
 
     /// Closes the database once the running reads and writes have finished. Interrupts compactions that
     /// reclaim space.
-    pub(super) fn shut(&self) {
+    pub(super) fn close(&self) {
         if let Some(database) = self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref() {
             database.cancel_all_background_work(false);
         }
@@ -118,20 +118,22 @@ impl Shared {
 
     /// Fails the database permanently, because its state on disk is unknown. The process is failed before the
     /// queued writes are, so that no caller acts on their errors.
-    pub(super) fn fail(&self, why: &str) {
-        if self.failed.set(why.to_owned()).is_ok() {
-            self.process.fail(why);
+    pub(super) fn fail(&self, message: &str) {
+        if self.failed.set(message.to_owned()).is_ok() {
+            self.process.fail(message);
         }
-        for job in self.intake.abandon().into_iter().chain(self.chunks.abandon()) {
+        for job in self.write_queue.abandon().into_iter().chain(self.chunks.abandon()) {
             // The caller may have stopped waiting.
-            let _ = job.done.send(Err(self.why_not()));
+            let _ = job.done.send(Err(self.unavailable_error()));
         }
     }
 
     /// Stops the node if a read found corruption that the caller cannot repair. Only payloads can be repaired.
-    pub(super) fn read_failed(&self, space: Space, error: &StorageError) {
-        if let (StorageError::Corrupt(why), Some(integrity), false) = (error, &self.integrity, space.blobs) {
-            integrity.report_corruption(why, &self.process);
+    pub(super) fn read_failed(&self, family: ColumnFamily, error: &StorageError) {
+        if let (StorageError::Corrupt(message), Some(integrity), false) =
+            (error, &self.integrity, family.blobs)
+        {
+            integrity.report_corruption(message, &self.process);
         }
     }
 
@@ -145,8 +147,8 @@ impl Shared {
     }
 
     /// Returns the error for calls to a failed or closed database.
-    pub(super) fn why_not(&self) -> StorageError {
-        self.failed.get().map_or_else(closed, |why| StorageError::Failed(why.clone()))
+    pub(super) fn unavailable_error(&self) -> StorageError {
+        self.failed.get().map_or_else(closed, |message| StorageError::Failed(message.clone()))
     }
 }
 

@@ -4,8 +4,8 @@ use rocksdb::statistics::StatsLevel;
 use rocksdb::{
     BlockBasedOptions, DBCompressionType, DBRecoveryMode, Env, LogLevel, MemtableFactory, SliceTransform,
 };
-use trunkline_ports::Space;
-use trunkline_ports::storage::Usage;
+use trunkline_ports::ColumnFamily;
+use trunkline_ports::storage::AccessPattern;
 
 use crate::memory::SharedMemory;
 use crate::options::{Compression, Options};
@@ -15,12 +15,12 @@ const BLOB_BYTES_MIN: u64 = 1 << 10;
 const BLOCK_BYTES: usize = 16 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The number of level-0 files that triggers a compaction.
-const NEW_FILES: i32 = 16;
+const L0_COMPACTION_FILES: i32 = 16;
 /// The same for column families of payloads, whose table files are many and tiny because they hold only blob
 /// references.
-const NEW_FILES_OF_PLACES: i32 = 32;
+const L0_COMPACTION_FILES_BLOBS: i32 = 32;
 /// The number of level-0 files at which writes slow down. With a third more they stop.
-const NEW_FILES_MAX: i32 = 96;
+const L0_SLOWDOWN_FILES: i32 = 96;
 /// A small block size keeps rarely used column families cheap.
 const ARENA_BLOCK_BYTES: usize = 256 << 10;
 /// Files are written back incrementally, so that a flush does not accumulate dirty pages that delay the next
@@ -34,7 +34,7 @@ const FLUSH_FAIRNESS: i32 = 10;
 const LOG_FILE_BYTES: usize = 4 << 20;
 const LOG_FILES: usize = 2;
 
-pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::Options {
+pub(super) fn database_options(options: &Options, memory: &SharedMemory) -> rocksdb::Options {
     let mut database = rocksdb::Options::default();
     database.create_if_missing(true);
     database.create_missing_column_families(true);
@@ -83,57 +83,61 @@ pub(super) fn of_database(options: &Options, memory: &SharedMemory) -> rocksdb::
 
 /// Returns the options of a column family. `family` is `None` for the default one and for those of another
 /// version.
-pub(super) fn of_space(space: Option<Space>, options: &Options, memory: &SharedMemory) -> rocksdb::Options {
-    let mut family = of_write_buffer(space.map_or(Usage::Any, |space| space.usage));
+pub(super) fn family_options(
+    family: Option<ColumnFamily>,
+    options: &Options,
+    memory: &SharedMemory,
+) -> rocksdb::Options {
+    let mut tuned = memtable_options(family.map_or(AccessPattern::Any, |family| family.access));
     let write_buffer = options.write_buffer.as_usize();
-    family.set_write_buffer_size(write_buffer);
-    family.set_arena_block_size(ARENA_BLOCK_BYTES.min(write_buffer / 4));
-    family.set_block_based_table_factory(&of_tables(memory));
-    family.set_level_compaction_dynamic_level_bytes(true);
-    let has_places = space.is_some_and(|space| space.blobs);
-    let new_files = if has_places { NEW_FILES_OF_PLACES } else { NEW_FILES };
-    family.set_level_zero_file_num_compaction_trigger(new_files);
-    family.set_level_zero_slowdown_writes_trigger(NEW_FILES_MAX);
-    family.set_level_zero_stop_writes_trigger(NEW_FILES_MAX / 3 * 4);
-    family.set_compression_type(match options.compression {
+    tuned.set_write_buffer_size(write_buffer);
+    tuned.set_arena_block_size(ARENA_BLOCK_BYTES.min(write_buffer / 4));
+    tuned.set_block_based_table_factory(&table_options(memory));
+    tuned.set_level_compaction_dynamic_level_bytes(true);
+    let has_blobs = family.is_some_and(|family| family.blobs);
+    let l0_files = if has_blobs { L0_COMPACTION_FILES_BLOBS } else { L0_COMPACTION_FILES };
+    tuned.set_level_zero_file_num_compaction_trigger(l0_files);
+    tuned.set_level_zero_slowdown_writes_trigger(L0_SLOWDOWN_FILES);
+    tuned.set_level_zero_stop_writes_trigger(L0_SLOWDOWN_FILES / 3 * 4);
+    tuned.set_compression_type(match options.compression {
         Compression::None => DBCompressionType::None,
         Compression::Lz4 => DBCompressionType::Lz4,
     });
-    if let Some(prefix) = space.map(|space| usize::from(space.prefix)).filter(|prefix| *prefix > 0) {
-        family.set_prefix_extractor(SliceTransform::create_fixed_prefix(prefix));
+    if let Some(prefix) = family.map(|family| usize::from(family.prefix)).filter(|prefix| *prefix > 0) {
+        tuned.set_prefix_extractor(SliceTransform::create_fixed_prefix(prefix));
     }
-    if has_places {
+    if has_blobs {
         // Payloads are written once, and compactions move only their keys and references. Space is freed when
         // a blob file has no live payload; see `reclaim`.
-        family.set_enable_blob_files(true);
-        family.set_min_blob_size(BLOB_BYTES_MIN);
-        family.set_blob_file_size(options.blob_file.bytes());
-        family.set_blob_compression_type(DBCompressionType::None);
-        family.set_enable_blob_gc(false);
+        tuned.set_enable_blob_files(true);
+        tuned.set_min_blob_size(BLOB_BYTES_MIN);
+        tuned.set_blob_file_size(options.blob_file.bytes());
+        tuned.set_blob_compression_type(DBCompressionType::None);
+        tuned.set_enable_blob_gc(false);
         // There is no blob cache, because the service keeps recent payloads in memory and old ones are read
         // once. The block cache is left to keys and filters.
     }
-    family
+    tuned
 }
 
 /// Selects the memtable for an access pattern. The default skip list misses the CPU cache at every step of an
 /// insert.
-fn of_write_buffer(usage: Usage) -> rocksdb::Options {
-    let mut family = rocksdb::Options::default();
+fn memtable_options(usage: AccessPattern) -> rocksdb::Options {
+    let mut tuned = rocksdb::Options::default();
     match usage {
-        Usage::Any => {}
+        AccessPattern::Any => {}
         // Start each insert at the previous key with the same prefix. The bindings have no setter for this.
-        Usage::Appended { prefix } => {
+        AccessPattern::Appended { prefix } => {
             let hint = format!("memtable_insert_with_hint_prefix_extractor=fixed:{prefix}");
-            family = family.get_options_from_string(hint).expect("an option that RocksDB has");
+            tuned = tuned.get_options_from_string(hint).expect("an option that RocksDB has");
         }
         // Inserts only append. Keys are sorted when they are flushed or read.
-        Usage::ReadAtStart => family.set_memtable_factory(MemtableFactory::Vector),
+        AccessPattern::ReadAtStart => tuned.set_memtable_factory(MemtableFactory::Vector),
     }
-    family
+    tuned
 }
 
-fn of_tables(memory: &SharedMemory) -> BlockBasedOptions {
+fn table_options(memory: &SharedMemory) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&memory.cache);
     tables.set_block_size(BLOCK_BYTES);
@@ -155,44 +159,44 @@ mod tests {
     use crate::rocks::open::open;
 
     #[test]
-    fn a_space_that_is_used_otherwise_than_it_says_holds_the_same_rows() {
-        for usage in [Usage::Any, Usage::Appended { prefix: 2 }, Usage::ReadAtStart] {
+    fn usage_hint_does_not_affect_rows() {
+        for usage in [AccessPattern::Any, AccessPattern::Appended { prefix: 2 }, AccessPattern::ReadAtStart] {
             let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
-            let space = Space::new("space").with_usage(usage);
+            let family = ColumnFamily::new("space").with_access(usage);
             let (database, _) =
-                open(directory.path(), &[space], &options, &SharedMemory::new(&options)).unwrap();
-            let family = database.cf_handle(space.name).unwrap();
+                open(directory.path(), &[family], &options, &SharedMemory::new(&options)).unwrap();
+            let handle = database.cf_handle(family.name).unwrap();
             for key in ["aa7", "bb1", "aa3", "a", "aa5", "aa4"] {
-                database.put_cf(&family, key, " old").unwrap();
+                database.put_cf(&handle, key, " old").unwrap();
             }
-            database.delete_range_cf(&family, "aa4", "aa6").unwrap();
-            database.delete_cf(&family, "bb1").unwrap();
+            database.delete_range_cf(&handle, "aa4", "aa6").unwrap();
+            database.delete_cf(&handle, "bb1").unwrap();
             for key in ["aa5", "aa3"] {
-                database.put_cf(&family, key, " new").unwrap();
+                database.put_cf(&handle, key, " new").unwrap();
             }
-            for place in ["in the write buffer", "in a table"] {
-                let rows = database.iterator_cf(&family, IteratorMode::Start).map(Result::unwrap);
+            for location in ["in the write buffer", "in a table"] {
+                let rows = database.iterator_cf(&handle, IteratorMode::Start).map(Result::unwrap);
                 let rows: Vec<_> = rows.map(|(key, value)| [key, value].concat()).collect();
                 assert_eq!(
                     rows,
                     ["a old", "aa3 new", "aa5 new", "aa7 old"].map(str::as_bytes),
-                    "{usage:?} {place}"
+                    "{usage:?} {location}"
                 );
-                database.flush_cf(&family).unwrap();
+                database.flush_cf(&handle).unwrap();
             }
         }
     }
 
     #[test]
-    fn a_flush_keeps_to_a_pace_where_it_is_given_one() {
+    fn flush_uses_configured_rate_limit() {
         for flushed_per_second in [None, Some(ByteSize::mib(64))] {
             let directory = tempfile::tempdir().unwrap();
             let options = Options { flushed_per_second, ..Options::small() };
-            let (database, counted) =
+            let (database, db_options) =
                 open(directory.path(), &[], &options, &SharedMemory::new(&options)).unwrap();
             database.flush().unwrap();
-            let paced = counted.get_ticker_count(Ticker::RateLimiterBytesWrite);
-            assert_eq!(paced > 0, flushed_per_second.is_some());
+            let limited = db_options.get_ticker_count(Ticker::RateLimiterBytesWrite);
+            assert_eq!(limited > 0, flushed_per_second.is_some());
         }
     }
 }

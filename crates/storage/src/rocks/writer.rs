@@ -10,68 +10,69 @@ use std::time::Duration;
 use rocksdb::{DB, WriteBatch, WriteOptions};
 use tokio::time::Instant;
 use trunkline_ports::storage::Change;
-use trunkline_ports::{Space, StorageError};
+use trunkline_ports::{ColumnFamily, StorageError};
 use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
-use super::intake::{Job, Taken};
-use super::metrics::Reads;
-use super::room;
+use super::disk_space;
+use super::metrics::ReadStats;
 use super::shared::Shared;
-use crate::forecast::History;
+use super::write_queue::{Dequeued, WriteJob};
+use crate::forecast::UsageHistory;
 
 /// Starts the writer thread, which also samples the disk usage into `history`.
-pub(super) fn start(shared: Arc<Shared>, history: History) -> std::io::Result<JoinHandle<()>> {
+pub(super) fn start(shared: Arc<Shared>, history: UsageHistory) -> std::io::Result<JoinHandle<()>> {
     thread::Builder::new().name("storage-writer".into()).spawn(move || run(&shared, history))
 }
 
-fn run(shared: &Shared, mut history: History) {
-    let _alarm = Alarm(shared);
-    let begun = Instant::now();
-    let mut looked = begun;
-    look(shared, &mut history, Duration::ZERO);
+fn run(shared: &Shared, mut history: UsageHistory) {
+    let _guard = FailOnPanic(shared);
+    let started = Instant::now();
+    let mut checked_at = started;
+    check_disk(shared, &mut history, Duration::ZERO);
     loop {
-        match shared.intake.take(GROUP_COMMIT_BYTES_MAX, room::CHECK_INTERVAL) {
-            Taken::Group(jobs) => {
-                if let Err(why) = commit(shared, &jobs) {
-                    shared.fail(&why);
-                    answer(jobs, &Err(StorageError::Failed(why)));
+        match shared.write_queue.take(GROUP_COMMIT_BYTES_MAX, disk_space::CHECK_INTERVAL) {
+            Dequeued::Group(jobs) => {
+                if let Err(message) = commit(shared, &jobs) {
+                    shared.fail(&message);
+                    complete(jobs, &Err(StorageError::Failed(message)));
                     return;
                 }
-                shared.chunks.are_gone(jobs.iter().flat_map(|job| &job.deleted).copied().collect());
-                shared.quota.written();
-                answer(jobs, &Ok(()));
+                shared.chunks.schedule_cleanup(jobs.iter().flat_map(|job| &job.deleted).copied().collect());
+                shared.replay_limiter.record_write();
+                complete(jobs, &Ok(()));
             }
-            Taken::Nothing => {}
-            Taken::End => return,
+            Dequeued::Idle => {}
+            Dequeued::End => return,
         }
-        if looked.elapsed() >= room::CHECK_INTERVAL {
-            look(shared, &mut history, begun.elapsed());
-            shared.metrics.told(Reads::of(&shared.tuning));
-            looked = Instant::now();
+        if checked_at.elapsed() >= disk_space::CHECK_INTERVAL {
+            check_disk(shared, &mut history, started.elapsed());
+            shared.metrics.set_read_stats(ReadStats::from_options(&shared.tuning));
+            checked_at = Instant::now();
         }
-        shared.metrics.waiting.set(i64::try_from(shared.intake.bytes()).unwrap_or(i64::MAX));
+        shared.metrics.waiting.set(i64::try_from(shared.write_queue.bytes()).unwrap_or(i64::MAX));
     }
 }
 
 /// Runs the periodic checks: records the MANIFEST size and samples the disk usage.
-fn look(shared: &Shared, history: &mut History, at: Duration) {
+fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
     if let Some(integrity) = &shared.integrity {
         integrity.record_manifest();
     }
-    if let Some(disk) = shared.room.look() {
-        history.see(at, disk.used);
-        shared.metrics.disk(disk, history);
+    if let Some(disk) = shared.disk_space.refresh() {
+        history.record(at, disk.used);
+        shared.metrics.set_disk_usage(disk, history);
     }
 }
 
 /// Writes the jobs' changes as one WAL record and fsyncs it. After an error, the state on disk is unknown.
-fn commit(shared: &Shared, jobs: &[Job]) -> Result<(), String> {
+fn commit(shared: &Shared, jobs: &[WriteJob]) -> Result<(), String> {
     let began = Instant::now();
     let bytes: usize = jobs.iter().map(|job| job.bytes).sum();
-    let written = shared.with(|database| write(database, jobs, bytes)).map_err(|error| error.to_string())?;
+    let written =
+        shared.with_db(|database| write(database, jobs, bytes)).map_err(|error| error.to_string())?;
     written.map_err(|error| shared.write_failed(&error))?;
     if let Some(integrity) = &shared.integrity {
-        shared.with(|database| integrity.synced(database)).map_err(|error| error.to_string())?;
+        shared.with_db(|database| integrity.synced(database)).map_err(|error| error.to_string())?;
     }
     shared.metrics.commit.observe(began.elapsed().as_secs_f64());
     shared.metrics.group.observe(count(jobs.len()));
@@ -80,7 +81,7 @@ fn commit(shared: &Shared, jobs: &[Job]) -> Result<(), String> {
     Ok(())
 }
 
-fn write(database: &DB, jobs: &[Job], bytes: usize) -> Result<(), rocksdb::Error> {
+fn write(database: &DB, jobs: &[WriteJob], bytes: usize) -> Result<(), rocksdb::Error> {
     let mut batch = WriteBatch::with_capacity_bytes(bytes);
     for change in jobs.iter().flat_map(|job| &job.batch.changes) {
         add(&mut batch, database, change);
@@ -95,18 +96,19 @@ fn write(database: &DB, jobs: &[Job], bytes: usize) -> Result<(), rocksdb::Error
 }
 
 fn add(batch: &mut WriteBatch, database: &DB, change: &Change) {
-    let family =
-        |space: &Space| database.cf_handle(space.name).expect("every space was opened with the store");
+    let handle = |family: &ColumnFamily| {
+        database.cf_handle(family.name).expect("every space was opened with the store")
+    };
     match change {
-        Change::Put(space, key, value) => batch.put_cf(&family(space), key, value),
-        Change::Delete(space, key) => batch.delete_cf(&family(space), key),
+        Change::Put(family, key, value) => batch.put_cf(&handle(family), key, value),
+        Change::Delete(family, key) => batch.delete_cf(&handle(family), key),
         // RocksDB would fail the whole group for a range that ends before it begins.
         Change::DeleteRange(_, from, to) if from >= to => {}
-        Change::DeleteRange(space, from, to) => batch.delete_range_cf(&family(space), from, to),
+        Change::DeleteRange(family, from, to) => batch.delete_range_cf(&handle(family), from, to),
     }
 }
 
-fn answer(jobs: Vec<Job>, outcome: &Result<(), StorageError>) {
+fn complete(jobs: Vec<WriteJob>, outcome: &Result<(), StorageError>) {
     for job in jobs {
         // The caller may have stopped waiting.
         let _ = job.done.send(outcome.clone());
@@ -119,9 +121,9 @@ fn count(number: usize) -> f64 {
 }
 
 /// Fails the database if a writer thread panics, so that callers do not wait forever.
-pub(super) struct Alarm<'a>(pub(super) &'a Shared);
+pub(super) struct FailOnPanic<'a>(pub(super) &'a Shared);
 
-impl Drop for Alarm<'_> {
+impl Drop for FailOnPanic<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             self.0.fail("a writer thread panicked");

@@ -4,13 +4,13 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter as Exporter};
 
 use super::*;
-use crate::trace::{Beginning, current_traceparent, span_from, traces};
+use crate::trace::{MissingParent, current_traceparent, server_span, traces};
 
 /// Serializes the tests, because `tracing` caches per call site and process whether a span is enabled.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+static SERIAL: Mutex<()> = Mutex::new(());
 
-fn alone() -> MutexGuard<'static, ()> {
-    ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
+fn serialize() -> MutexGuard<'static, ()> {
+    SERIAL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Clone, Debug, Default)]
@@ -24,23 +24,25 @@ impl Exporter for Recorded {
 }
 
 /// Runs `work` with logging and tracing on, and returns the exported spans.
-fn record(share: f64, work: impl FnOnce()) -> Vec<SpanData> {
-    let _alone = alone();
+fn record(sample_ratio: f64, work: impl FnOnce()) -> Vec<SpanData> {
+    let _serial = serialize();
     let recorded = Recorded::default();
-    let provider = recorder(share, "trunkline-test").with_simple_exporter(recorded.clone()).build();
+    let provider =
+        provider_builder(sample_ratio, "trunkline-test").with_simple_exporter(recorded.clone()).build();
     let subscriber = tracing_subscriber::registry()
-        .with(logs(LogFormat::Text, EnvFilter::new("off")))
-        .with(spans(&provider, "trunkline-test"));
+        .with(log_layer(LogFormat::Text, EnvFilter::new("off")))
+        .with(trace_layer(&provider, "trunkline-test"));
     tracing::subscriber::with_default(subscriber, work);
     provider.shutdown().unwrap();
     recorded.0.lock().unwrap().clone()
 }
 
 #[test]
-fn a_trace_goes_on_from_service_to_service() {
+fn trace_propagates_between_services() {
     let recorded = record(1.0, || {
-        let call = span_from(None, Beginning::Here, "push", "nyc-push").in_scope(current_traceparent);
-        let call = span_from(call.as_deref(), Beginning::Nowhere, "append", "store");
+        let call =
+            server_span(None, MissingParent::StartTrace, "push", "nyc-push").in_scope(current_traceparent);
+        let call = server_span(call.as_deref(), MissingParent::Ignore, "append", "store");
         assert!(call.in_scope(current_traceparent).is_some());
     });
     let [push, append] = &recorded[..] else { panic!("{recorded:?}") };
@@ -50,49 +52,51 @@ fn a_trace_goes_on_from_service_to_service() {
 }
 
 #[test]
-fn what_nodes_ask_each_other_for_their_own_sake_begins_no_trace() {
+fn internal_calls_start_no_trace() {
     let recorded = record(1.0, || {
-        assert!(span_from(None, Beginning::Nowhere, "knows", "nyc-message-id").is_none());
-        assert!(traces("store").under(Some(""), "append").is_none());
+        assert!(server_span(None, MissingParent::Ignore, "knows", "nyc-message-id").is_none());
+        assert!(traces("store").child_span(Some(""), "append").is_none());
     });
     assert!(recorded.is_empty(), "{recorded:?}");
 }
 
 #[test]
-fn work_in_a_stream_has_a_span_that_lasts_as_long_as_it_is_held() {
+fn stream_span_ends_when_dropped() {
     let recorded = record(1.0, || {
-        let call = span_from(None, Beginning::Here, "push", "nyc-push").in_scope(current_traceparent);
-        let held = traces("nyc-push").under(call.as_deref(), "append").unwrap();
-        let there = traces("nyc-store-1").under(Some(&held.traceparent()), "append").unwrap();
-        there.event("stored");
-        held.attribute("records", "3".to_owned());
+        let call =
+            server_span(None, MissingParent::StartTrace, "push", "nyc-push").in_scope(current_traceparent);
+        let sender = traces("nyc-push").child_span(call.as_deref(), "append").unwrap();
+        let receiver = traces("nyc-store-1").child_span(Some(&sender.traceparent()), "append").unwrap();
+        receiver.event("stored");
+        sender.attribute("records", "3".to_owned());
     });
-    let [push, there, held] = &recorded[..] else { panic!("{recorded:?}") };
-    assert_eq!(held.parent_span_id, push.span_context.span_id());
-    assert_eq!(there.parent_span_id, held.span_context.span_id());
-    assert!(there.end_time <= held.end_time && there.events.events[0].name == "stored");
-    let said = |span: &SpanData, key: &str| {
+    let [push, receiver, sender] = &recorded[..] else { panic!("{recorded:?}") };
+    assert_eq!(sender.parent_span_id, push.span_context.span_id());
+    assert_eq!(receiver.parent_span_id, sender.span_context.span_id());
+    assert!(receiver.end_time <= sender.end_time && receiver.events.events[0].name == "stored");
+    let attribute = |span: &SpanData, key: &str| {
         let found = span.attributes.iter().find(|pair| pair.key.as_str() == key);
         found.map(|pair| pair.value.to_string())
     };
-    assert_eq!(said(there, "node").as_deref(), Some("nyc-store-1"));
-    assert_eq!(said(held, "records").as_deref(), Some("3"));
+    assert_eq!(attribute(receiver, "node").as_deref(), Some("nyc-store-1"));
+    assert_eq!(attribute(sender, "records").as_deref(), Some("3"));
 }
 
 #[test]
-fn a_trace_that_was_not_recorded_at_its_beginning_is_recorded_nowhere() {
+fn unsampled_trace_stays_unsampled() {
     let recorded = record(0.0, || {
-        let call =
-            span_from(None, Beginning::Here, "push", "nyc-push").in_scope(current_traceparent).unwrap();
+        let call = server_span(None, MissingParent::StartTrace, "push", "nyc-push")
+            .in_scope(current_traceparent)
+            .unwrap();
         assert!(call.ends_with("-00"), "{call}");
-        assert!(span_from(Some(&call), Beginning::Here, "append", "store").is_none());
-        assert!(traces("store").under(Some(&call), "append").is_none());
+        assert!(server_span(Some(&call), MissingParent::StartTrace, "append", "store").is_none());
+        assert!(traces("store").child_span(Some(&call), "append").is_none());
     });
     assert!(recorded.is_empty(), "{recorded:?}");
 }
 
 #[test]
-fn log_lines_and_other_spans_make_no_traces() {
+fn exports_only_trace_spans() {
     let recorded = record(1.0, || {
         tracing::info_span!("a library's own").in_scope(|| tracing::info!("a line"));
     });
@@ -100,14 +104,14 @@ fn log_lines_and_other_spans_make_no_traces() {
 }
 
 #[test]
-fn nothing_is_traced_while_traces_are_off() {
-    let _alone = alone();
+fn disabled_tracing_creates_no_spans() {
+    let _serial = serialize();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-    let subscriber = tracing_subscriber::registry().with(logs(LogFormat::Json, EnvFilter::new("trace")));
+    let subscriber = tracing_subscriber::registry().with(log_layer(LogFormat::Json, EnvFilter::new("trace")));
     tracing::subscriber::with_default(subscriber, || {
-        let span = span_from(Some(parent), Beginning::Here, "push", "nyc-push");
+        let span = server_span(Some(parent), MissingParent::StartTrace, "push", "nyc-push");
         assert!(span.is_disabled());
-        assert!(traces("store").under(Some(parent), "append").is_none());
+        assert!(traces("store").child_span(Some(parent), "append").is_none());
         span.in_scope(|| assert_eq!(current_traceparent(), None));
         tracing::info_span!("of the logs").in_scope(|| assert_eq!(current_traceparent(), None));
     });

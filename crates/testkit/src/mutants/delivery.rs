@@ -20,9 +20,9 @@ fn decoded<M: Message + Default>(bytes: &Bytes) -> M {
 }
 
 /// Returns the subscription in an `ACQUIRE` response, or `None` for other methods.
-fn acquired(path: &str, answer: &Bytes) -> Option<StoredSubscription> {
+fn acquired(path: &str, body: &Bytes) -> Option<StoredSubscription> {
     (path == position_service::ACQUIRE.path())
-        .then(|| decoded::<AcquireResponse>(answer).subscription)
+        .then(|| decoded::<AcquireResponse>(body).subscription)
         .flatten()
 }
 
@@ -38,41 +38,41 @@ type Subscription = (String, String);
 
 /// The highest ID that any dispatcher has delivered, per subscription.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HandedOut(Arc<Mutex<BTreeMap<Subscription, u64>>>);
+pub(super) struct HighestDelivered(Arc<Mutex<BTreeMap<Subscription, u64>>>);
 
-impl HandedOut {
-    fn note(&self, pop: &PopRequest, response: &PopResponse) {
+impl HighestDelivered {
+    fn record(&self, pop: &PopRequest, response: &PopResponse) {
         let ids = response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
         let Some(highest) = ids.map(|message| message.message_id).max() else { return };
-        let mut handed_out = lock(&self.0);
-        let known = handed_out.entry((pop.topic.clone(), pop.consumer.clone())).or_default();
-        *known = highest.max(*known);
+        let mut delivered = lock(&self.0);
+        let current = delivered.entry((pop.topic.clone(), pop.consumer.clone())).or_default();
+        *current = highest.max(*current);
     }
 }
 
 /// After a takeover, marks everything that the previous dispatcher delivered as acknowledged.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TakesHandedOutForDelivered(pub(super) HandedOut);
+pub(super) struct AcksDeliveredOnTakeover(pub(super) HighestDelivered);
 
-impl Tamper for TakesHandedOutForDelivered {
-    fn answer(
+impl Tamper for AcksDeliveredOnTakeover {
+    fn response(
         &self,
         path: &'static str,
         request: &Bytes,
-        answer: Result<Bytes, Status>,
+        body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
-        let answer = answer?;
+        let body = body?;
         if path == pop_service::POP.path() {
-            self.0.note(&decoded(request), &decoded(&answer));
+            self.0.record(&decoded(request), &decoded(&body));
         } else if path == pop_peer_service::FORWARD_POP.path() {
             let (request, response): (ForwardPopRequest, ForwardPopResponse) =
-                (decoded(request), decoded(&answer));
-            if let Some(forward_pop_response::Outcome::Answered(response)) = response.outcome {
-                self.0.note(&request.pop.unwrap_or_default(), &response);
+                (decoded(request), decoded(&body));
+            if let Some(forward_pop_response::Outcome::Response(response)) = response.outcome {
+                self.0.record(&request.pop.unwrap_or_default(), &response);
             }
         } else if path == position_service::ACQUIRE.path() {
             let request: AcquireRequest = decoded(request);
-            return Ok(edit(answer, |response: &mut AcquireResponse| {
+            return Ok(edit(body, |response: &mut AcquireResponse| {
                 let Some(stored) = response.subscription.as_mut().filter(|_| response.acquired) else {
                     return;
                 };
@@ -84,7 +84,7 @@ impl Tamper for TakesHandedOutForDelivered {
                 }
             }));
         }
-        Ok(answer)
+        Ok(body)
     }
 }
 
@@ -92,31 +92,31 @@ impl Tamper for TakesHandedOutForDelivered {
 #[derive(Clone, Debug, Default)]
 pub(super) struct CommitsHighWaterMarks {
     /// Maps (topic ID, consumer) to the subscription's start ID.
-    begins: Arc<Mutex<BTreeMap<(u64, String), u64>>>,
+    start_ids: Arc<Mutex<BTreeMap<(u64, String), u64>>>,
 }
 
 impl Tamper for CommitsHighWaterMarks {
     fn request(&self, path: &'static str, request: Bytes) -> Bytes {
         edit_commits(path, request, |commit| {
-            let begins = lock(&self.begins).get(&(commit.topic_id, commit.consumer.clone())).copied();
+            let start_ids = lock(&self.start_ids).get(&(commit.topic_id, commit.consumer.clone())).copied();
             let highest = commit.acknowledged.iter().map(|range| range.to).max();
-            if let (Some(from), Some(to)) = (begins, highest) {
+            if let (Some(from), Some(to)) = (start_ids, highest) {
                 commit.acknowledged = vec![Range { from: from.min(to - 1), to }];
             }
         })
     }
 
-    fn answer(
+    fn response(
         &self,
         path: &'static str,
         _request: &Bytes,
-        answer: Result<Bytes, Status>,
+        body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
-        let answer = answer?;
-        if let Some(stored) = acquired(path, &answer) {
-            lock(&self.begins).insert((stored.topic_id, stored.consumer), stored.start_id);
+        let body = body?;
+        if let Some(stored) = acquired(path, &body) {
+            lock(&self.start_ids).insert((stored.topic_id, stored.consumer), stored.start_id);
         }
-        Ok(answer)
+        Ok(body)
     }
 }
 
@@ -135,20 +135,20 @@ impl Tamper for CommitsWithoutToken {
         })
     }
 
-    fn answer(
+    fn response(
         &self,
         path: &'static str,
         _request: &Bytes,
-        answer: Result<Bytes, Status>,
+        body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
-        let answer = answer?;
-        if let Some(stored) = acquired(path, &answer) {
+        let body = body?;
+        if let Some(stored) = acquired(path, &body) {
             let key = (stored.topic_id, stored.consumer);
             let mut newest = lock(&self.newest);
-            let known = newest.entry(key).or_default();
-            *known = stored.fencing_token.max(*known);
+            let current = newest.entry(key).or_default();
+            *current = stored.fencing_token.max(*current);
         }
-        Ok(answer)
+        Ok(body)
     }
 }
 
@@ -156,7 +156,7 @@ impl Tamper for CommitsWithoutToken {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForgetsGenerations {
     /// The signing parameters from each subscription's latest acquire.
-    present: Arc<Mutex<BTreeMap<Subscription, Signer>>>,
+    current: Arc<Mutex<BTreeMap<Subscription, Signer>>>,
 }
 
 /// (instance, generation, key).
@@ -164,8 +164,8 @@ type Signer = (u64, u64, TokenKey);
 
 impl ForgetsGenerations {
     fn renew(&self, topic: &str, consumer: &str, tokens: &mut [Bytes]) {
-        let present = lock(&self.present).get(&(topic.to_owned(), consumer.to_owned())).copied();
-        let Some((instance, generation, key)) = present else { return };
+        let current = lock(&self.current).get(&(topic.to_owned(), consumer.to_owned())).copied();
+        let Some((instance, generation, key)) = current else { return };
         for bytes in tokens {
             if let Ok(Token::Delivery(mut token)) = Token::decode(bytes)
                 && token.instance == instance
@@ -192,25 +192,25 @@ impl Tamper for ForgetsGenerations {
         request
     }
 
-    fn answer(
+    fn response(
         &self,
         path: &'static str,
         _request: &Bytes,
-        answer: Result<Bytes, Status>,
+        body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
-        let answer = answer?;
-        if let Some(stored) = acquired(path, &answer) {
-            let present =
+        let body = body?;
+        if let Some(stored) = acquired(path, &body) {
+            let current =
                 (stored.instance, stored.generation, TokenKey(stored.token_key_0, stored.token_key_1));
-            lock(&self.present).insert((stored.topic, stored.consumer), present);
+            lock(&self.current).insert((stored.topic, stored.consumer), current);
         }
-        Ok(answer)
+        Ok(body)
     }
 }
 
 /// Makes a pop acknowledge the previous response, even if the client never received it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AcknowledgesLastAnswer {
+pub(super) struct AcksLastResponse {
     /// The tokens of the last response to each client.
     last: Arc<Mutex<BTreeMap<Caller, Vec<Bytes>>>>,
 }
@@ -222,7 +222,7 @@ fn caller(pop: &PopRequest) -> Caller {
     (pop.topic.clone(), pop.consumer.clone(), pop.client_id.clone())
 }
 
-impl Tamper for AcknowledgesLastAnswer {
+impl Tamper for AcksLastResponse {
     fn request(&self, path: &'static str, request: Bytes) -> Bytes {
         if path != pop_service::POP.path() {
             return request;
@@ -234,18 +234,18 @@ impl Tamper for AcknowledgesLastAnswer {
         })
     }
 
-    fn answer(
+    fn response(
         &self,
         path: &'static str,
         request: &Bytes,
-        answer: Result<Bytes, Status>,
+        body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
-        let answer = answer?;
+        let body = body?;
         if path == pop_service::POP.path() {
-            let (pop, response): (PopRequest, PopResponse) = (decoded(request), decoded(&answer));
+            let (pop, response): (PopRequest, PopResponse) = (decoded(request), decoded(&body));
             let tokens = response.deliveries.into_iter().map(|delivery| delivery.token).collect();
             lock(&self.last).insert(caller(&pop), tokens);
         }
-        Ok(answer)
+        Ok(body)
     }
 }

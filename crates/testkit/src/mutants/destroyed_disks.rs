@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use trunkline_ports::Host;
-use trunkline_types::{LogName, Role};
+use trunkline_ports::NodeContext;
+use trunkline_types::{LogId, Role};
 use trunkline_wire::internal::{LogReport, Report, order_service, session_request};
 
-use super::sessions::{ByName, no_digest, requests};
+use super::sessions::{ResolveAliases, edit_requests, no_digest};
 use super::tamper::{Tamper, TamperStream, lock};
 
 /// Adds the reports of a replaced store to those of its replacement.
@@ -25,37 +25,37 @@ struct Stores {
     /// Maps a store's node ID to its name. A replacement has the same name.
     names: BTreeMap<u64, String>,
     /// Maps (store, group) to the progress that the store has reported for each log.
-    said: BTreeMap<(u64, u32), BTreeMap<LogName, LogReport>>,
+    reported: BTreeMap<(u64, u32), BTreeMap<LogId, LogReport>>,
 }
 
 impl BelievesDestroyedDisks {
     /// Records the name of a store that is starting.
-    pub(super) fn host(&self, host: Host) -> Host {
-        if host.identity.role == Role::MessageStore {
-            lock(&self.stores).names.insert(host.identity.node.0, host.identity.name.clone());
+    pub(super) fn ctx(&self, ctx: NodeContext) -> NodeContext {
+        if ctx.identity.role == Role::MessageStore {
+            lock(&self.stores).names.insert(ctx.identity.node.0, ctx.identity.name.clone());
         }
-        host
+        ctx
     }
 }
 
 impl Tamper for BelievesDestroyedDisks {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        (path == order_service::SESSION.path()).then(|| ByName::boxed(self.clone()))
+        (path == order_service::SESSION.path()).then(|| ResolveAliases::boxed(self.clone()))
     }
 }
 
 impl TamperStream for BelievesDestroyedDisks {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        requests(frame, |request| match &mut request.what {
-            Some(session_request::What::Hello(hello)) => {
+        edit_requests(frame, |request| match &mut request.kind {
+            Some(session_request::Kind::Hello(hello)) => {
                 self.store = hello.envelope.unwrap_or_default().node;
             }
-            Some(session_request::What::Report(report)) => {
+            Some(session_request::Kind::Report(report)) => {
                 let mut stores = lock(&self.stores);
-                stores.note(self.store, report);
-                stores.add_what_was_said_before(self.store, report);
+                stores.record(self.store, report);
+                stores.add_predecessor_reports(self.store, report);
             }
-            what if lock(&self.stores).before(self.store).next().is_some() => no_digest(what),
+            kind if lock(&self.stores).predecessors(self.store).next().is_some() => no_digest(kind),
             _ => {}
         })
     }
@@ -63,29 +63,32 @@ impl TamperStream for BelievesDestroyedDisks {
 
 impl Stores {
     /// Returns the other stores with the same name, which are the ones that `store` has replaced.
-    fn before(&self, store: u64) -> impl Iterator<Item = u64> + '_ {
+    fn predecessors(&self, store: u64) -> impl Iterator<Item = u64> + '_ {
         let name = self.names.get(&store);
-        let same = self.names.iter().filter(move |(other, known)| **other != store && Some(*known) == name);
+        let same = self
+            .names
+            .iter()
+            .filter(move |(other, other_name)| **other != store && Some(*other_name) == name);
         same.map(|(other, _)| *other)
     }
 
-    fn note(&mut self, store: u64, report: &Report) {
-        let said = self.said.entry((store, report.group)).or_default();
+    fn record(&mut self, store: u64, report: &Report) {
+        let reported = self.reported.entry((store, report.group)).or_default();
         for log in &report.logs {
-            let Some(Ok(name)) = log.log.map(LogName::try_from) else { continue };
-            if log.held == 0 {
-                said.remove(&name);
+            let Some(Ok(name)) = log.log.map(LogId::try_from) else { continue };
+            if log.durable_end == 0 {
+                reported.remove(&name);
             } else {
-                said.insert(name, LogReport { from: log.held, runs: Vec::new(), ..log.clone() });
+                reported.insert(name, LogReport { from: log.durable_end, runs: Vec::new(), ..log.clone() });
             }
         }
     }
 
-    fn add_what_was_said_before(&self, store: u64, report: &mut Report) {
-        let before = self.before(store).filter_map(|before| self.said.get(&(before, report.group)));
+    fn add_predecessor_reports(&self, store: u64, report: &mut Report) {
+        let before = self.predecessors(store).filter_map(|before| self.reported.get(&(before, report.group)));
         for old in before.flat_map(BTreeMap::values) {
             match report.logs.iter_mut().find(|log| log.log == old.log) {
-                Some(log) if log.held > 0 => log.held = log.held.max(old.held),
+                Some(log) if log.durable_end > 0 => log.durable_end = log.durable_end.max(old.durable_end),
                 None if report.first => report.logs.push(old.clone()),
                 _ => {}
             }

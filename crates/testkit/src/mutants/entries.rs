@@ -11,9 +11,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ordering::group::{Entry, EntryTime, LogReference, Shape, State};
+use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogReference};
 use trunkline_ports::{
-    Committed, Consensus, ConsensusError, Group, Host, Leadership, Process, ProposeError, StateMachine,
+    Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, Process, ProposeError, StateMachine,
 };
 use trunkline_types::{GroupId, NodeId};
 
@@ -21,22 +21,22 @@ use super::duplicates::Dedupe;
 use super::tamper::lock;
 
 /// Number of recent entries that a new leader proposes again.
-const REMEMBERED: usize = 16;
-const PATIENCE: Duration = Duration::from_secs(5);
+const REPROPOSED_ENTRIES: usize = 16;
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The bug to inject into the ordering groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Breaks {
+pub(super) enum OrderingBug {
     /// A new leader proposes recent entries again, and records that are already ordered are not skipped.
     AppliesAsWritten,
     /// Order events are dropped as soon as they are applied, even if no store has them.
-    ForgetsFacts,
+    DropsEvents,
     /// Retention time is the leader's wall clock.
     OwnClock,
     /// Retention time is the wall-clock time that the voters agree on.
     AgreedClock,
     /// Commit time stays ahead after a forward clock jump has been corrected.
-    MonotonicOrderTime,
+    MonotonicCommitTime,
     /// Duplicates are detected incorrectly.
     Duplicates(Dedupe),
 }
@@ -44,26 +44,26 @@ pub(super) enum Breaks {
 /// A consensus port that injects a bug into the ordering groups and leaves other groups unchanged.
 pub(super) struct BrokenConsensus {
     inner: Arc<dyn Consensus>,
-    breaks: Breaks,
-    host: Host,
+    bug: OrderingBug,
+    ctx: NodeContext,
 }
 
 impl BrokenConsensus {
-    pub(super) fn new(inner: Arc<dyn Consensus>, breaks: Breaks, host: Host) -> Self {
-        Self { inner, breaks, host }
+    pub(super) fn new(inner: Arc<dyn Consensus>, bug: OrderingBug, ctx: NodeContext) -> Self {
+        Self { inner, bug, ctx }
     }
 }
 
 /// State shared between a voter's state machine wrapper and its group wrapper.
 #[derive(Default)]
-struct Seen {
+struct VoterHistory {
     applied: AtomicU64,
     /// The highest commit time that this voter has proposed, in milliseconds.
     order_ms: AtomicU64,
     last: Mutex<VecDeque<Bytes>>,
 }
 
-impl Seen {
+impl VoterHistory {
     fn last(&self) -> MutexGuard<'_, VecDeque<Bytes>> {
         lock(&self.last)
     }
@@ -78,39 +78,44 @@ impl Consensus for BrokenConsensus {
         if group != GroupId::ordering(group.number) {
             return self.inner.start(group, machine);
         }
-        let map = self.host.map();
-        let shape = Shape { group: group.number, groups: map.ordering_groups, buckets: map.buckets };
-        let (breaks, seen) = (self.breaks, Arc::new(Seen::default()));
-        let machine =
-            BrokenMachine { inner: machine, breaks, shape, state: State::new(shape), seen: seen.clone() };
+        let map = self.ctx.map();
+        let layout = GroupLayout { group: group.number, groups: map.ordering_groups, buckets: map.buckets };
+        let (bug, history) = (self.bug, Arc::new(VoterHistory::default()));
+        let machine = BrokenMachine {
+            inner: machine,
+            bug,
+            layout,
+            state: GroupState::new(layout),
+            history: history.clone(),
+        };
         let starting = self.inner.start(group, Box::new(machine));
-        let process = self.host.process.clone();
+        let process = self.ctx.process.clone();
         async move {
             let group = starting.await?;
-            if breaks == Breaks::AppliesAsWritten {
-                process.spawn("old memory", proposes_again(group.clone(), seen.clone()));
+            if bug == OrderingBug::AppliesAsWritten {
+                process.spawn("old memory", repropose_on_election(group.clone(), history.clone()));
             }
-            Ok(Arc::new(BrokenGroup { inner: group, breaks, seen, process }) as Arc<dyn Group>)
+            Ok(Arc::new(BrokenGroup { inner: group, bug, history, process }) as Arc<dyn Group>)
         }
         .boxed()
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, ()> {
-        self.inner.hand_over()
+    fn transfer_all(&self) -> BoxFuture<'static, ()> {
+        self.inner.transfer_all()
     }
 }
 
 /// Proposes the most recently applied entries again whenever this voter becomes the leader.
-async fn proposes_again(group: Arc<dyn Group>, seen: Arc<Seen>) {
+async fn repropose_on_election(group: Arc<dyn Group>, history: Arc<VoterHistory>) {
     let mut leadership = group.leadership();
-    let mut led = 0;
+    let mut last_led_term = 0;
     loop {
-        let Leadership { term, is_here, .. } = *leadership.borrow_and_update();
-        if is_here && term != led {
-            led = term;
-            let remembered: Vec<Bytes> = seen.last().iter().cloned().collect();
+        let Leadership { term, is_leader: is_here, .. } = *leadership.borrow_and_update();
+        if is_here && term != last_led_term {
+            last_led_term = term;
+            let remembered: Vec<Bytes> = history.last().iter().cloned().collect();
             for entry in remembered {
-                let _ = group.propose(entry, Instant::now() + PATIENCE).await;
+                let _ = group.propose(entry, Instant::now() + PROPOSE_TIMEOUT).await;
             }
         }
         if leadership.changed().await.is_err() {
@@ -121,11 +126,11 @@ async fn proposes_again(group: Arc<dyn Group>, seen: Arc<Seen>) {
 
 struct BrokenMachine {
     inner: Box<dyn StateMachine>,
-    breaks: Breaks,
-    shape: Shape,
+    bug: OrderingBug,
+    layout: GroupLayout,
     /// A copy of the group's state, used to look up how far each log is ordered.
-    state: State,
-    seen: Arc<Seen>,
+    state: GroupState,
+    history: Arc<VoterHistory>,
 }
 
 impl BrokenMachine {
@@ -135,7 +140,7 @@ impl BrokenMachine {
             for part in &mut assignment.logs {
                 let open = match &part.log {
                     LogReference::Number(number) => self.state.logs().get(*number),
-                    LogReference::Name { name, .. } => self.state.logs().named(name),
+                    LogReference::Id { log_id: name, .. } => self.state.logs().find(name),
                 };
                 part.from = open.map_or(part.from, |log| log.ordered.max(part.from));
             }
@@ -146,20 +151,20 @@ impl BrokenMachine {
 
 impl StateMachine for BrokenMachine {
     fn apply(&mut self, index: u64, entry: &[u8]) -> Bytes {
-        self.seen.applied.store(index, Ordering::Relaxed);
+        self.history.applied.store(index, Ordering::Relaxed);
         let Ok(written) = Entry::decode(entry) else { return self.inner.apply(index, entry) };
-        if let Breaks::Duplicates(dedupe) = self.breaks {
-            let changed = dedupe.changed(index, written, &self.state);
+        if let OrderingBug::Duplicates(dedupe) = self.bug {
+            let changed = dedupe.rewrite_entry(index, written, &self.state);
             self.state.apply(index, &changed);
             return self.inner.apply(index, &changed.encode());
         }
-        if self.breaks != Breaks::AppliesAsWritten {
+        if self.bug != OrderingBug::AppliesAsWritten {
             return self.inner.apply(index, entry);
         }
         if matches!(written, Entry::Assign(_)) {
-            let mut last = self.seen.last();
+            let mut last = self.history.last();
             last.push_back(Bytes::copy_from_slice(entry));
-            if last.len() > REMEMBERED {
+            if last.len() > REPROPOSED_ENTRIES {
                 last.pop_front();
             }
         }
@@ -177,15 +182,15 @@ impl StateMachine for BrokenMachine {
     }
 
     fn restore(&mut self, index: u64, snapshot: &[u8]) -> Result<(), String> {
-        self.state = State::restore(self.shape, snapshot).map_err(|error| error.to_string())?;
+        self.state = GroupState::restore(self.layout, snapshot).map_err(|error| error.to_string())?;
         self.inner.restore(index, snapshot)
     }
 }
 
 struct BrokenGroup {
     inner: Arc<dyn Group>,
-    breaks: Breaks,
-    seen: Arc<Seen>,
+    bug: OrderingBug,
+    history: Arc<VoterHistory>,
     process: Process,
 }
 
@@ -197,14 +202,14 @@ impl fmt::Debug for BrokenGroup {
 
 impl BrokenGroup {
     fn break_time(&self, time: &mut EntryTime) {
-        match self.breaks {
-            Breaks::OwnClock => time.retention_ms = self.process.wall_clock_ms(),
-            Breaks::AgreedClock => time.retention_ms = time.order_ms,
-            Breaks::MonotonicOrderTime => {
-                let highest_ms = self.seen.order_ms.fetch_max(time.order_ms, Ordering::Relaxed);
-                (time.order_ms, time.ahead_ms) = (time.order_ms.max(highest_ms), 0);
+        match self.bug {
+            OrderingBug::OwnClock => time.retention_ms = self.process.wall_clock_ms(),
+            OrderingBug::AgreedClock => time.retention_ms = time.commit_ms,
+            OrderingBug::MonotonicCommitTime => {
+                let highest_ms = self.history.order_ms.fetch_max(time.commit_ms, Ordering::Relaxed);
+                (time.commit_ms, time.ahead_ms) = (time.commit_ms.max(highest_ms), 0);
             }
-            Breaks::AppliesAsWritten | Breaks::ForgetsFacts | Breaks::Duplicates(_) => {}
+            OrderingBug::AppliesAsWritten | OrderingBug::DropsEvents | OrderingBug::Duplicates(_) => {}
         }
     }
 }
@@ -219,9 +224,9 @@ impl Group for BrokenGroup {
         entry: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Committed, ProposeError>> {
-        let entry = match (self.breaks, Entry::decode(&entry)) {
-            (Breaks::ForgetsFacts, Ok(Entry::Assign(mut assignment))) => {
-                assignment.facts_trim = self.seen.applied.load(Ordering::Relaxed);
+        let entry = match (self.bug, Entry::decode(&entry)) {
+            (OrderingBug::DropsEvents, Ok(Entry::Assign(mut assignment))) => {
+                assignment.events_trim = self.history.applied.load(Ordering::Relaxed);
                 Entry::Assign(assignment).encode().into()
             }
             (_, Ok(Entry::Assign(mut assignment))) => {

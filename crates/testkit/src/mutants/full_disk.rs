@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use trunkline_ports::storage::Row;
-use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 use trunkline_types::NodeId;
-use trunkline_wire::internal::{AppendResponse, appended, store_service};
+use trunkline_wire::internal::{AppendResponse, append_result, store_service};
 use trunkline_wire::status;
 
 use super::tamper::{Tamper, TamperStream, edit, lock};
@@ -21,30 +21,34 @@ pub(super) struct FullDisks(Arc<Mutex<BTreeMap<NodeId, Arc<dyn Storage>>>>);
 impl FullDisks {
     pub(super) fn storage(&self, node: NodeId, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
         lock(&self.0).insert(node, storage.clone());
-        Arc::new(Unnoticed(storage))
+        Arc::new(NeverFull(storage))
     }
 
-    pub(super) fn at(&self, node: NodeId) -> NoticedLate {
+    pub(super) fn tamper_for(&self, node: NodeId) -> RejectsAfterWrite {
         let disks = lock(&self.0);
-        NoticedLate(disks.get(&node).cloned())
+        RejectsAfterWrite(disks.get(&node).cloned())
     }
 }
 
 /// A storage wrapper that always reports free space.
-struct Unnoticed(Arc<dyn Storage>);
+struct NeverFull(Arc<dyn Storage>);
 
-impl Storage for Unnoticed {
+impl Storage for NeverFull {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
         self.0.write(batch)
     }
 
-    fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
+    fn get(
+        &self,
+        space: ColumnFamily,
+        key: Bytes,
+    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
         self.0.get(space, key)
     }
 
     fn scan(
         &self,
-        space: Space,
+        space: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
@@ -52,40 +56,40 @@ impl Storage for Unnoticed {
         self.0.scan(space, from, to, limit)
     }
 
-    fn scan_back(
+    fn scan_reverse(
         &self,
-        space: Space,
+        space: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.0.scan_back(space, from, to, limit)
+        self.0.scan_reverse(space, from, to, limit)
     }
 
-    fn has_room(&self) -> bool {
+    fn has_free_space(&self) -> bool {
         true
     }
 }
 
 /// Turns every append result into a "not stored" error while the disk is full.
 #[derive(Clone)]
-pub(super) struct NoticedLate(Option<Arc<dyn Storage>>);
+pub(super) struct RejectsAfterWrite(Option<Arc<dyn Storage>>);
 
-impl Tamper for NoticedLate {
+impl Tamper for RejectsAfterWrite {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
         (path == store_service::APPEND.path()).then(|| Box::new(self.clone()) as Box<dyn TamperStream>)
     }
 }
 
-impl TamperStream for NoticedLate {
+impl TamperStream for RejectsAfterWrite {
     fn response(&mut self, frame: Bytes) -> Bytes {
-        if self.0.as_ref().is_none_or(|disk| disk.has_room()) {
+        if self.0.as_ref().is_none_or(|disk| disk.has_free_space()) {
             return frame;
         }
         edit(frame, |response: &mut AppendResponse| {
             for result in &mut response.results {
                 let full = status::not_stored(&status::disk_full("the disk is full"));
-                result.what = Some(appended::What::Refused(status::to_message(&full)));
+                result.kind = Some(append_result::Kind::Rejected(status::to_message(&full)));
             }
         })
     }

@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use trunkline_ports::storage::Row;
-use trunkline_ports::{Batch, ScanLimit, Space, Storage, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 
 use super::tamper::lock;
 
@@ -17,13 +17,13 @@ use super::tamper::lock;
 /// because it must see all writes.
 pub(super) struct LyingDisk {
     inner: Arc<dyn Storage>,
-    late: Duration,
+    delay: Duration,
     cached: Mutex<VecDeque<(Instant, Batch)>>,
 }
 
 impl LyingDisk {
-    pub(super) fn new(inner: Arc<dyn Storage>, late: Duration) -> Self {
-        Self { inner, late, cached: Mutex::default() }
+    pub(super) fn new(inner: Arc<dyn Storage>, delay: Duration) -> Self {
+        Self { inner, delay, cached: Mutex::default() }
     }
 
     fn write_back(&self, before: Instant) {
@@ -44,20 +44,24 @@ impl Storage for LyingDisk {
     fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
         let now = Instant::now();
         lock(&self.cached).push_back((now, batch));
-        if let Some(before) = now.checked_sub(self.late) {
+        if let Some(before) = now.checked_sub(self.delay) {
             self.write_back(before);
         }
         std::future::ready(Ok(())).boxed()
     }
 
-    fn get(&self, space: Space, key: Bytes) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
+    fn get(
+        &self,
+        space: ColumnFamily,
+        key: Bytes,
+    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
         self.write_all_back();
         self.inner.get(space, key)
     }
 
     fn scan(
         &self,
-        space: Space,
+        space: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
@@ -66,18 +70,18 @@ impl Storage for LyingDisk {
         self.inner.scan(space, from, to, limit)
     }
 
-    fn scan_back(
+    fn scan_reverse(
         &self,
-        space: Space,
+        space: ColumnFamily,
         from: Bytes,
         to: Bytes,
         limit: ScanLimit,
     ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
         self.write_all_back();
-        self.inner.scan_back(space, from, to, limit)
+        self.inner.scan_reverse(space, from, to, limit)
     }
 
-    fn has_room(&self) -> bool {
-        self.inner.has_room()
+    fn has_free_space(&self) -> bool {
+        self.inner.has_free_space()
     }
 }

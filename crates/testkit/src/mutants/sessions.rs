@@ -7,87 +7,90 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::Host;
-use trunkline_types::limits::{HEARTBEAT_INTERVAL, SILENCE_MAX};
-use trunkline_types::{ClusterMap, LogName, NodeId, Role, TopicId};
+use trunkline_ports::NodeContext;
+use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
+use trunkline_types::{ClusterMap, LogId, NodeId, Role, TopicId};
+use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    Digest, Heartbeat, LogReport, Predecessor, RelayResponse, Report, Run, SessionRequest, SessionRequests,
-    SessionResponse, SessionResponses, fact, order_service, session_request, session_response,
+    Digest, ForwardReportsResponse, Heartbeat, LogReport, Predecessor, Report, Run, SessionRequest,
+    SessionRequests, SessionResponse, SessionResponses, order_event, order_service, session_request,
+    session_response,
 };
-use trunkline_wire::short::Restoring;
 
 use super::tamper::{Tamper, TamperStream, edit, lock};
 
 /// Applies `change` to every request in a frame.
-pub(super) fn requests(frame: Bytes, change: impl FnMut(&mut SessionRequest)) -> Bytes {
+pub(super) fn edit_requests(frame: Bytes, change: impl FnMut(&mut SessionRequest)) -> Bytes {
     edit(frame, |message: &mut SessionRequests| message.requests.iter_mut().for_each(change))
 }
 
 /// Replaces a digest with a heartbeat. The digest would not match the modified reports, and the store would
 /// resend them.
-pub(super) fn no_digest(what: &mut Option<session_request::What>) {
-    if let Some(session_request::What::Digest(Digest { .. })) = what {
-        *what = Some(session_request::What::Heartbeat(Heartbeat {}));
+pub(super) fn no_digest(kind: &mut Option<session_request::Kind>) {
+    if let Some(session_request::Kind::Digest(Digest { .. })) = kind {
+        *kind = Some(session_request::Kind::Heartbeat(Heartbeat {}));
     }
 }
 
 /// Resolves log aliases to full log IDs before passing requests to the inner interceptor.
-pub(super) struct ByName<T> {
-    names: Restoring,
-    reads: T,
+pub(super) struct ResolveAliases<T> {
+    aliases: AliasDecoder,
+    inner: T,
 }
 
-impl<T: TamperStream> ByName<T> {
-    pub(super) fn boxed(reads: T) -> Box<dyn TamperStream> {
-        Box::new(Self { names: Restoring::default(), reads })
+impl<T: TamperStream> ResolveAliases<T> {
+    pub(super) fn boxed(inner: T) -> Box<dyn TamperStream> {
+        Box::new(Self { aliases: AliasDecoder::default(), inner })
     }
 }
 
-impl<T: TamperStream> TamperStream for ByName<T> {
+impl<T: TamperStream> TamperStream for ResolveAliases<T> {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        let whole = requests(frame, |request| self.names.restore(request).expect("a store sends only aliases that it has defined"));
-        self.reads.request(whole)
+        let resolved = edit_requests(frame, |request| {
+            self.aliases.decode(request).expect("a store sends only aliases that it has defined")
+        });
+        self.inner.request(resolved)
     }
 
     fn response(&mut self, frame: Bytes) -> Bytes {
-        self.reads.response(frame)
+        self.inner.response(frame)
     }
 }
 
 /// Reports reach the leader only from a voter of the store's own datacenter, and only directly.
 #[derive(Clone, Debug)]
-pub(super) struct OneRoute(pub(super) Host);
+pub(super) struct OneRoute(pub(super) NodeContext);
 
 impl Tamper for OneRoute {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        if path == order_service::RELAY.path() {
+        if path == order_service::FORWARD_REPORTS.path() {
             return Some(Box::new(self.clone()));
         }
-        let session = || ByName::boxed(LocalReportsOnly { voter: self.0.clone(), is_remote: false });
+        let session = || ResolveAliases::boxed(LocalReportsOnly { voter: self.0.clone(), is_remote: false });
         (path == order_service::SESSION.path()).then(session)
     }
 }
 
 impl TamperStream for OneRoute {
     fn response(&mut self, frame: Bytes) -> Bytes {
-        edit(frame, |response: &mut RelayResponse| response.reaches.clear())
+        edit(frame, |response: &mut ForwardReportsResponse| response.reachable_groups.clear())
     }
 }
 
 struct LocalReportsOnly {
-    voter: Host,
+    voter: NodeContext,
     is_remote: bool,
 }
 
 impl TamperStream for LocalReportsOnly {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        requests(frame, |request| match &request.what {
-            Some(session_request::What::Hello(hello)) => {
+        edit_requests(frame, |request| match &request.kind {
+            Some(session_request::Kind::Hello(hello)) => {
                 let (map, store) = (self.voter.map(), NodeId(hello.envelope.unwrap_or_default().node));
                 self.is_remote =
                     map.node(store).is_some_and(|store| store.datacenter != self.voter.identity.datacenter);
             }
-            _ if self.is_remote => request.what = Some(session_request::What::Heartbeat(Heartbeat {})),
+            _ if self.is_remote => request.kind = Some(session_request::Kind::Heartbeat(Heartbeat {})),
             _ => {}
         })
     }
@@ -95,44 +98,44 @@ impl TamperStream for LocalReportsOnly {
 
 /// Drops reports about the logs of a node's earlier incarnations once the node has restarted.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ForgetsStragglers {
+pub(super) struct IgnoresEarlierIncarnations {
     newest: Arc<Mutex<BTreeMap<u64, u32>>>,
 }
 
-impl Tamper for ForgetsStragglers {
+impl Tamper for IgnoresEarlierIncarnations {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        (path == order_service::SESSION.path()).then(|| ByName::boxed(self.clone()))
+        (path == order_service::SESSION.path()).then(|| ResolveAliases::boxed(self.clone()))
     }
 }
 
-impl TamperStream for ForgetsStragglers {
+impl TamperStream for IgnoresEarlierIncarnations {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        requests(frame, |request| {
+        edit_requests(frame, |request| {
             let mut newest = lock(&self.newest);
-            match &mut request.what {
-                Some(session_request::What::Hello(hello)) => {
+            match &mut request.kind {
+                Some(session_request::Kind::Hello(hello)) => {
                     let envelope = hello.envelope.unwrap_or_default();
-                    let known = newest.entry(envelope.node).or_default();
-                    *known = envelope.boot().counter.max(*known);
+                    let counter = newest.entry(envelope.node).or_default();
+                    *counter = envelope.incarnation().counter.max(*counter);
                 }
-                Some(session_request::What::Report(report)) => report.logs.retain(|said| {
-                    let log = said.log.unwrap_or_default();
-                    let counter = log.boot.unwrap_or_default().counter;
+                Some(session_request::Kind::Report(report)) => report.logs.retain(|log_report| {
+                    let log = log_report.log.unwrap_or_default();
+                    let counter = log.incarnation.unwrap_or_default().counter;
                     newest.get(&log.node).is_none_or(|newest| counter >= *newest)
                 }),
-                what => no_digest(what),
+                kind => no_digest(kind),
             }
         })
     }
 }
 
 /// Maps (group, store) to the topics whose creation the store has received.
-type Told = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
+type KnownTopics = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
 
 /// Treats records of a topic that their store does not know yet as records of a deleted topic.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TakesUnknownForDeleted {
-    told: Arc<Mutex<Told>>,
+    known_topics: Arc<Mutex<KnownTopics>>,
     /// Node ID of the store that opened this session.
     store: u64,
 }
@@ -154,35 +157,35 @@ impl Tamper for TakesUnknownForDeleted {
 
 impl TamperStream for TakesUnknownForDeleted {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        requests(frame, |request| match &mut request.what {
-            Some(session_request::What::Hello(hello)) => self.store = hello.envelope.unwrap_or_default().node,
-            Some(session_request::What::Report(report)) => {
-                let told = lock(&self.told);
-                let of_group = told.iter().filter(|((group, _), _)| *group == report.group);
+        edit_requests(frame, |request| match &mut request.kind {
+            Some(session_request::Kind::Hello(hello)) => self.store = hello.envelope.unwrap_or_default().node,
+            Some(session_request::Kind::Report(report)) => {
+                let known_topics = lock(&self.known_topics);
+                let of_group = known_topics.iter().filter(|((group, _), _)| *group == report.group);
                 let created: BTreeSet<TopicId> = of_group.flat_map(|(_, topics)| topics).copied().collect();
-                let here = told.get(&(report.group, self.store));
+                let store_topics = known_topics.get(&(report.group, self.store));
                 for run in report.logs.iter_mut().flat_map(|log| &mut log.runs) {
                     let topic = TopicId(run.topic_id);
-                    if !here.is_some_and(|here| here.contains(&topic))
+                    if !store_topics.is_some_and(|store_topics| store_topics.contains(&topic))
                         && let Some(deleted) = Self::deleted(&created, topic)
                     {
                         run.topic_id = deleted.0;
                     }
                 }
             }
-            what => no_digest(what),
+            kind => no_digest(kind),
         })
     }
 
     fn response(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |message: &mut SessionResponses| {
-            let mut told = lock(&self.told);
+            let mut known_topics = lock(&self.known_topics);
             for response in &message.responses {
-                let Some(session_response::What::Facts(facts)) = &response.what else { continue };
-                let here = told.entry((facts.group, self.store)).or_default();
-                for fact in facts.at.iter().flat_map(|at| &at.facts) {
-                    if let Some(fact::What::TopicCreated(created)) = &fact.what {
-                        here.extend(created.topic.as_ref().map(|topic| TopicId(topic.topic_id)));
+                let Some(session_response::Kind::Events(facts)) = &response.kind else { continue };
+                let store_topics = known_topics.entry((facts.group, self.store)).or_default();
+                for fact in facts.entries.iter().flat_map(|at| &at.events) {
+                    if let Some(order_event::Kind::TopicCreated(created)) = &fact.kind {
+                        store_topics.extend(created.topic.as_ref().map(|topic| TopicId(topic.topic_id)));
                     }
                 }
             }
@@ -198,41 +201,41 @@ impl TamperStream for TakesUnknownForDeleted {
 pub(super) struct OrdersClosedLogsAgain(Arc<Mutex<Logs>>);
 
 /// Added to the lane of a log that is ordered again. Real lanes are much lower.
-const AGAIN: u32 = 200;
+const LANE_OFFSET: u32 = 200;
 
 #[derive(Debug, Default)]
 struct Logs {
     /// Maps (group, log number) to the log ID.
-    numbers: BTreeMap<(u32, u32), LogName>,
+    numbers: BTreeMap<(u32, u32), LogId>,
     /// The topic ID of every record, by log and sequence.
-    records: BTreeMap<LogName, BTreeMap<u64, u64>>,
+    records: BTreeMap<LogId, BTreeMap<u64, u64>>,
     /// Closed logs with their ends, by group.
-    closed: BTreeMap<u32, BTreeMap<LogName, u64>>,
+    closed: BTreeMap<u32, BTreeMap<LogId, u64>>,
 }
 
 impl Tamper for OrdersClosedLogsAgain {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        (path == order_service::SESSION.path()).then(|| ByName::boxed(self.clone()))
+        (path == order_service::SESSION.path()).then(|| ResolveAliases::boxed(self.clone()))
     }
 }
 
 impl TamperStream for OrdersClosedLogsAgain {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        requests(frame, |request| match &mut request.what {
-            Some(session_request::What::Report(report)) => {
+        edit_requests(frame, |request| match &mut request.kind {
+            Some(session_request::Kind::Report(report)) => {
                 let mut logs = lock(&self.0);
-                report.logs.iter().for_each(|said| logs.note(said));
+                report.logs.iter().for_each(|log_report| logs.record(log_report));
                 if report.first {
                     logs.report_closed(report);
                 }
             }
-            what => no_digest(what),
+            kind => no_digest(kind),
         })
     }
 
     fn response(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |message: &mut SessionResponses| {
-            message.responses.iter_mut().for_each(|response| lock(&self.0).hear(response));
+            message.responses.iter_mut().for_each(|response| lock(&self.0).process_events(response));
         })
     }
 }
@@ -240,19 +243,19 @@ impl TamperStream for OrdersClosedLogsAgain {
 impl Logs {
     /// Tracks opened and closed logs from the order events, and restores the original ID of logs that are
     /// ordered again.
-    fn hear(&mut self, response: &mut SessionResponse) {
-        let Some(session_response::What::Facts(facts)) = &mut response.what else { return };
-        for fact in facts.at.iter_mut().flat_map(|at| &mut at.facts) {
-            match &mut fact.what {
-                Some(fact::What::LogOpened(opened)) => {
+    fn process_events(&mut self, response: &mut SessionResponse) {
+        let Some(session_response::Kind::Events(facts)) = &mut response.kind else { return };
+        for fact in facts.entries.iter_mut().flat_map(|at| &mut at.events) {
+            match &mut fact.kind {
+                Some(order_event::Kind::LogOpened(opened)) => {
                     let Some(log) = &mut opened.log else { continue };
-                    if log.lane >= AGAIN {
-                        log.lane -= AGAIN;
-                    } else if let Ok(name) = LogName::try_from(*log) {
+                    if log.lane >= LANE_OFFSET {
+                        log.lane -= LANE_OFFSET;
+                    } else if let Ok(name) = LogId::try_from(*log) {
                         self.numbers.insert((facts.group, opened.number), name);
                     }
                 }
-                Some(fact::What::LogClosed(closed)) => {
+                Some(order_event::Kind::LogClosed(closed)) => {
                     if let Some(name) = self.numbers.get(&(facts.group, closed.number)).copied() {
                         self.closed.entry(facts.group).or_default().insert(name, closed.end);
                     }
@@ -262,11 +265,11 @@ impl Logs {
         }
     }
 
-    fn note(&mut self, said: &LogReport) {
-        let Some(Ok(name)) = said.log.map(LogName::try_from) else { return };
+    fn record(&mut self, log_report: &LogReport) {
+        let Some(Ok(name)) = log_report.log.map(LogId::try_from) else { return };
         let records = self.records.entry(name).or_default();
-        let mut sequence = said.from;
-        for run in &said.runs {
+        let mut sequence = log_report.from;
+        for run in &log_report.runs {
             for _ in 0..run.count {
                 records.insert(sequence, run.topic_id);
                 sequence += 1;
@@ -281,45 +284,51 @@ impl Logs {
                 .take_while(|(sequence, _)| *sequence < end)
                 .map(|(_, topic_id)| Run { topic_id: *topic_id, count: 1, ..Run::default() })
                 .collect();
-            let mut log = trunkline_wire::internal::LogName::from(*name);
-            log.lane += AGAIN;
+            let mut log = trunkline_wire::internal::LogId::from(*name);
+            log.lane += LANE_OFFSET;
             let before = (name.ordinal.0 > 1).then_some(Predecessor { ordinal: 1, end: 1, overtaking: true });
-            report.logs.push(LogReport { log: Some(log), from: 1, held: *end, runs, predecessor: before });
+            report.logs.push(LogReport {
+                log: Some(log),
+                from: 1,
+                durable_end: *end,
+                runs,
+                predecessor: before,
+            });
         }
     }
 }
 
 /// Treats an unreachable store as if it had stored everything, by removing it from the voters' cluster maps.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TakesSilenceForHeld(Arc<Mutex<Stores>>);
+pub(super) struct IgnoresUnreachableStores(Arc<Mutex<Stores>>);
 
 #[derive(Debug, Default)]
 struct Stores {
     /// Maps a store to its number of open sessions and the time when the last one closed.
-    heard: BTreeMap<u64, (usize, Instant)>,
+    sessions: BTreeMap<u64, (usize, Instant)>,
     maps: Vec<Voter>,
 }
 
 #[derive(Debug)]
 struct Voter {
-    whole: watch::Receiver<Arc<ClusterMap>>,
-    heard: watch::Sender<Arc<ClusterMap>>,
+    real_map: watch::Receiver<Arc<ClusterMap>>,
+    filtered_map: watch::Sender<Arc<ClusterMap>>,
 }
 
-impl TakesSilenceForHeld {
+impl IgnoresUnreachableStores {
     /// Gives a voter a cluster map that omits unreachable stores.
-    pub(super) fn host(&self, mut host: Host) -> Host {
+    pub(super) fn filter_map_of(&self, mut host: NodeContext) -> NodeContext {
         if host.identity.role != Role::MessageId {
             return host;
         }
-        let (heard, map) = watch::channel(host.map.borrow().clone());
-        lock(&self.0).maps.push(Voter { whole: host.map.clone(), heard });
+        let (filtered_map, map) = watch::channel(host.map.borrow().clone());
+        lock(&self.0).maps.push(Voter { real_map: host.map.clone(), filtered_map });
         host.map = map;
         let stores = self.0.clone();
         host.process.spawn("silence", async move {
             loop {
                 sleep(HEARTBEAT_INTERVAL).await;
-                lock(&stores).tell();
+                lock(&stores).publish_maps();
             }
         });
         host
@@ -327,54 +336,57 @@ impl TakesSilenceForHeld {
 }
 
 impl Stores {
-    fn tell(&self) {
-        let silent = |node: &NodeId| {
-            self.heard.get(&node.0).is_some_and(|(open, since)| *open == 0 && since.elapsed() >= SILENCE_MAX)
+    fn publish_maps(&self) {
+        let is_unreachable = |node: &NodeId| {
+            self.sessions
+                .get(&node.0)
+                .is_some_and(|(open, since)| *open == 0 && since.elapsed() >= DEFAULT_FAILURE_TIMEOUT)
         };
-        for Voter { whole, heard } in &self.maps {
-            let mut map = ClusterMap::clone(&whole.borrow());
-            map.nodes.retain(|node| !silent(&node.id));
+        for Voter { real_map, filtered_map } in &self.maps {
+            let mut map = ClusterMap::clone(&real_map.borrow());
+            map.nodes.retain(|node| !is_unreachable(&node.id));
             let map = Arc::new(map);
-            heard.send_if_modified(|was| {
-                let changed = **was != *map;
-                *was = map;
+            filtered_map.send_if_modified(|current| {
+                let changed = **current != *map;
+                *current = map;
                 changed
             });
         }
     }
 }
 
-impl Tamper for TakesSilenceForHeld {
+impl Tamper for IgnoresUnreachableStores {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        let listens = || Box::new(Listens { stores: self.0.clone(), store: None }) as Box<dyn TamperStream>;
-        (path == order_service::SESSION.path()).then(listens)
+        let tracker =
+            || Box::new(SessionTracker { stores: self.0.clone(), store: None }) as Box<dyn TamperStream>;
+        (path == order_service::SESSION.path()).then(tracker)
     }
 }
 
-struct Listens {
+struct SessionTracker {
     stores: Arc<Mutex<Stores>>,
     store: Option<u64>,
 }
 
-impl TamperStream for Listens {
+impl TamperStream for SessionTracker {
     fn request(&mut self, frame: Bytes) -> Bytes {
-        requests(frame, |request| {
-            if let Some(session_request::What::Hello(hello)) = &request.what {
+        edit_requests(frame, |request| {
+            if let Some(session_request::Kind::Hello(hello)) = &request.kind {
                 let store = hello.envelope.unwrap_or_default().node;
                 let mut stores = lock(&self.stores);
-                stores.heard.entry(store).or_insert((0, Instant::now())).0 += 1;
-                stores.tell();
+                stores.sessions.entry(store).or_insert((0, Instant::now())).0 += 1;
+                stores.publish_maps();
                 self.store = Some(store);
             }
         })
     }
 }
 
-impl Drop for Listens {
+impl Drop for SessionTracker {
     fn drop(&mut self) {
         if let Some(store) = self.store {
             let mut stores = lock(&self.stores);
-            if let Some((open, since)) = stores.heard.get_mut(&store) {
+            if let Some((open, since)) = stores.sessions.get_mut(&store) {
                 (*open, *since) = (*open - 1, Instant::now());
             }
         }

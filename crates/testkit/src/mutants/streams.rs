@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use trunkline_types::NodeId;
 use trunkline_wire::Status;
+use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, FollowResponse, RaftFrames, appended, follow_service, raft_service,
-    store_service,
+    AppendRequest, AppendResponse, RaftFrames, ReplicateResponse, append_result, raft_service,
+    replication_service, store_service,
 };
-use trunkline_wire::short::Restoring;
 use trunkline_wire::status;
 use trunkline_wire::v1::{AckLevel, PushResponse, push_service};
 
@@ -22,20 +22,21 @@ pub(super) struct ServesOwnLogsOnly(pub(super) NodeId);
 
 impl Tamper for ServesOwnLogsOnly {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        let of = |node| Box::new(OwnLogs { node, names: Restoring::default() }) as Box<dyn TamperStream>;
-        (path == follow_service::FOLLOW.path()).then(|| of(self.0.0))
+        let new_stream =
+            |node| Box::new(OwnLogs { node, aliases: AliasDecoder::default() }) as Box<dyn TamperStream>;
+        (path == replication_service::REPLICATE.path()).then(|| new_stream(self.0.0))
     }
 }
 
 struct OwnLogs {
     node: u64,
-    names: Restoring,
+    aliases: AliasDecoder,
 }
 
 impl TamperStream for OwnLogs {
     fn response(&mut self, frame: Bytes) -> Bytes {
-        edit(frame, |response: &mut FollowResponse| {
-            self.names.restore(response).expect("a store sends only aliases that it has defined");
+        edit(frame, |response: &mut ReplicateResponse| {
+            self.aliases.decode(response).expect("a store sends only aliases that it has defined");
             response.ends.retain(|end| end.log.is_some_and(|log| log.node == self.node));
             response.records.retain(|records| records.log.is_some_and(|log| log.node == self.node));
         })
@@ -64,15 +65,15 @@ impl TamperStream for DropsPeerProgress {
 
 /// Delays a coordinator's append responses by the given duration.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AnswersLate(pub(super) Duration);
+pub(super) struct RespondsLate(pub(super) Duration);
 
-impl Tamper for AnswersLate {
+impl Tamper for RespondsLate {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
         (path == store_service::APPEND.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
     }
 }
 
-impl TamperStream for AnswersLate {
+impl TamperStream for RespondsLate {
     fn response_delay(&self) -> Duration {
         self.0
     }
@@ -84,18 +85,18 @@ pub(super) struct LocalWaitsForOrder;
 
 impl Tamper for LocalWaitsForOrder {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        let holds_back = || Box::new(HoldsBack::default()) as Box<dyn TamperStream>;
-        (path == store_service::APPEND.path()).then(holds_back)
+        let new_stream = || Box::new(WithholdsStored::default()) as Box<dyn TamperStream>;
+        (path == store_service::APPEND.path()).then(new_stream)
     }
 }
 
 #[derive(Debug, Default)]
-struct HoldsBack {
+struct WithholdsStored {
     /// The "stored" results, by tag, that are withheld until the record is ordered.
-    stored: BTreeMap<u64, appended::What>,
+    stored: BTreeMap<u64, append_result::Kind>,
 }
 
-impl TamperStream for HoldsBack {
+impl TamperStream for WithholdsStored {
     fn request(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |request: &mut AppendRequest| {
             for record in &mut request.records {
@@ -108,22 +109,22 @@ impl TamperStream for HoldsBack {
 
     fn response(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |response: &mut AppendResponse| {
-            let mut said = Vec::new();
+            let mut results = Vec::new();
             for result in std::mem::take(&mut response.results) {
-                match &result.what {
-                    Some(stored @ appended::What::Stored(_)) => {
+                match &result.kind {
+                    Some(stored @ append_result::Kind::Stored(_)) => {
                         self.stored.insert(result.tag, stored.clone());
                     }
-                    Some(appended::What::Ordered(_)) => {
+                    Some(append_result::Kind::Ordered(_)) => {
                         let mut first = result.clone();
-                        first.what = self.stored.remove(&result.tag);
-                        said.extend(first.what.is_some().then_some(first));
-                        said.push(result);
+                        first.kind = self.stored.remove(&result.tag);
+                        results.extend(first.kind.is_some().then_some(first));
+                        results.push(result);
                     }
-                    _ => said.push(result),
+                    _ => results.push(result),
                 }
             }
-            response.results = said;
+            response.results = results;
         })
     }
 }
@@ -146,20 +147,20 @@ impl TamperStream for AppendsBackwards {
 
 /// Reports every failed push as definitely not stored.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CallsFailuresCertain;
+pub(super) struct ReportsFailuresAsNotStored;
 
-impl Tamper for CallsFailuresCertain {
-    fn answer(
+impl Tamper for ReportsFailuresAsNotStored {
+    fn response(
         &self,
         path: &'static str,
         _request: &Bytes,
-        answer: Result<Bytes, Status>,
+        body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
         if path != push_service::PUSH.path() {
-            return answer;
+            return body;
         }
-        let answer = answer.map_err(|error| status::not_stored(&error))?;
-        Ok(edit(answer, |response: &mut PushResponse| {
+        let body = body.map_err(|error| status::not_stored(&error))?;
+        Ok(edit(body, |response: &mut PushResponse| {
             for result in &mut response.results {
                 if let Some(error) = &mut result.error {
                     *error = status::to_message(&status::not_stored(&status::from_message(error)));

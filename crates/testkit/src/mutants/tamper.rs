@@ -31,13 +31,13 @@ pub(super) trait Tamper: Send + Sync + 'static {
     }
 
     /// Modifies the result of a unary call.
-    fn answer(
+    fn response(
         &self,
         _path: &'static str,
         _request: &Bytes,
-        answer: Result<Bytes, Status>,
+        result: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
-        answer
+        result
     }
 
     /// Returns the interceptor for a new stream, or `None` to leave the stream unchanged.
@@ -83,7 +83,7 @@ enum Direction {
     Responses,
 }
 
-struct Passing {
+struct InterceptedFrames {
     frames: Frames,
     tamper: Shared,
     direction: Direction,
@@ -93,7 +93,7 @@ struct Passing {
 }
 
 /// Modifies and delays the frames of one direction according to `tamper`.
-fn passing(frames: Frames, tamper: &Shared, direction: Direction) -> Frames {
+fn intercept_frames(frames: Frames, tamper: &Shared, direction: Direction) -> Frames {
     let delay = {
         let tamper = lock(tamper);
         match direction {
@@ -102,12 +102,11 @@ fn passing(frames: Frames, tamper: &Shared, direction: Direction) -> Frames {
         }
     };
     let waiting = VecDeque::new();
-    let passing = Passing { frames, tamper: tamper.clone(), direction, delay, waiting, ended: false };
-    stream::unfold(passing, |mut passing| async move { passing.next().await.map(|frame| (frame, passing)) })
-        .boxed()
+    let state = InterceptedFrames { frames, tamper: tamper.clone(), direction, delay, waiting, ended: false };
+    stream::unfold(state, |mut state| async move { state.next().await.map(|frame| (frame, state)) }).boxed()
 }
 
-impl Passing {
+impl InterceptedFrames {
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
             let due = self.waiting.front().map(|(due, _)| *due);
@@ -117,7 +116,7 @@ impl Passing {
             if due.is_some_and(|due| due <= Instant::now()) {
                 return self.waiting.pop_front().map(|(_, frame)| frame);
             }
-            let wakes = async move {
+            let timer = async move {
                 match due {
                     Some(due) => sleep_until(due).await,
                     None => std::future::pending().await,
@@ -127,17 +126,17 @@ impl Passing {
                 biased;
                 frame = self.frames.next(), if !self.ended => match frame {
                     Some(frame) => {
-                        let frame = frame.map(|frame| self.changed(frame));
+                        let frame = frame.map(|frame| self.modify(frame));
                         self.waiting.push_back((Instant::now() + self.delay, frame));
                     }
                     None => self.ended = true,
                 },
-                () = wakes => {}
+                () = timer => {}
             }
         }
     }
 
-    fn changed(&self, frame: Bytes) -> Bytes {
+    fn modify(&self, frame: Bytes) -> Bytes {
         let mut tamper = lock(&self.tamper);
         match self.direction {
             Direction::Requests => tamper.request(frame),
@@ -154,14 +153,14 @@ fn received(receiver: mpsc::Receiver<Bytes>) -> Frames {
 }
 
 /// Wraps every handler of `router` with `tamper`.
-pub(super) fn at_the_door(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
+pub(super) fn intercept(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
     router.map(|path, handler| match handler {
         Handler::Unary(handler) => {
             let tamper = tamper.clone();
             Handler::Unary(Arc::new(move |context, request| {
                 let (tamper, request) = (tamper.clone(), tamper.request(path, request));
-                let answered = handler(context, request.clone());
-                async move { tamper.answer(path, &request, answered.await) }.boxed()
+                let response = handler(context, request.clone());
+                async move { tamper.response(path, &request, response.await) }.boxed()
             }))
         }
         Handler::Streaming(handler) => {
@@ -170,8 +169,9 @@ pub(super) fn at_the_door(router: Router, tamper: &Arc<dyn Tamper>) -> Router {
                 let Some(tamper) = tamper.stream(path) else { return handler(context, requests, responder) };
                 let tamper: Shared = Arc::new(Mutex::new(tamper));
                 let (sender, responses) = mpsc::channel(QUEUE_MAX);
-                let handled = handler(context, passing(requests, &tamper, Direction::Requests), sender);
-                let mut responses = passing(received(responses), &tamper, Direction::Responses);
+                let handled =
+                    handler(context, intercept_frames(requests, &tamper, Direction::Requests), sender);
+                let mut responses = intercept_frames(received(responses), &tamper, Direction::Responses);
                 let pump = async move {
                     while let Some(Ok(frame)) = responses.next().await {
                         if responder.send(frame).await.is_err() {

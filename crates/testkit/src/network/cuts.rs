@@ -10,7 +10,7 @@ use trunkline_types::{DatacenterName, hash64};
 
 /// A network endpoint: a node's name and datacenter.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Endpoint {
     pub(crate) name: String,
     pub(crate) datacenter: DatacenterName,
     /// Hash of `name`.
@@ -23,31 +23,31 @@ pub(crate) struct Place {
 
 /// Interns the endpoints and datacenters of a network.
 #[derive(Debug, Default)]
-pub(crate) struct Places {
-    places: Vec<Arc<Place>>,
+pub(crate) struct Endpoints {
+    endpoints: Vec<Arc<Endpoint>>,
     datacenters: Vec<DatacenterName>,
 }
 
-impl Places {
-    pub(crate) fn place(&mut self, name: &str, datacenter: &DatacenterName) -> Arc<Place> {
-        let same = |place: &&Arc<Place>| place.name == name && place.datacenter == *datacenter;
-        if let Some(place) = self.places.iter().find(same) {
+impl Endpoints {
+    pub(crate) fn intern(&mut self, name: &str, datacenter: &DatacenterName) -> Arc<Endpoint> {
+        let same = |place: &&Arc<Endpoint>| place.name == name && place.datacenter == *datacenter;
+        if let Some(place) = self.endpoints.iter().find(same) {
             return place.clone();
         }
-        let place = Arc::new(Place {
+        let place = Arc::new(Endpoint {
             name: name.to_owned(),
             datacenter: datacenter.clone(),
             hash: hash64(name.as_bytes()),
-            number: count(self.places.len()),
+            number: count(self.endpoints.len()),
             datacenter_number: self.datacenter(datacenter),
         });
-        self.places.push(place.clone());
+        self.endpoints.push(place.clone());
         place
     }
 
     pub(crate) fn datacenter(&mut self, name: &DatacenterName) -> u32 {
-        let known = self.datacenters.iter().position(|datacenter| datacenter == name);
-        count(known.unwrap_or_else(|| {
+        let index = self.datacenters.iter().position(|datacenter| datacenter == name);
+        count(index.unwrap_or_else(|| {
             self.datacenters.push(name.clone());
             self.datacenters.len() - 1
         }))
@@ -81,15 +81,15 @@ impl Side {
     }
 
     /// Returns whether `from` is on side `a` and `to` is on side `b`.
-    pub(crate) fn join(a: &Self, b: &Self, from: &Place, to: &Place) -> bool {
-        a.holds(from, b) && b.holds(to, a)
+    pub(crate) fn matches_link(a: &Self, b: &Self, from: &Endpoint, to: &Endpoint) -> bool {
+        a.contains(from, b) && b.contains(to, a)
     }
 
-    fn holds(&self, place: &Place, other: &Self) -> bool {
+    fn contains(&self, place: &Endpoint, other: &Self) -> bool {
         match self {
             Self::Node(name) => place.name == *name,
             Self::Datacenter(datacenter) => place.datacenter == *datacenter,
-            Self::Others => !matches!(other, Self::Others) && !other.holds(place, self),
+            Self::Others => !matches!(other, Self::Others) && !other.contains(place, self),
         }
     }
 }
@@ -108,20 +108,20 @@ impl Cuts {
         self.links.get_mut().clear();
     }
 
-    pub(crate) fn heal(&mut self, which: impl Fn(&Side, &Side) -> bool) {
-        self.since.retain(|(from, to), _| !which(from, to));
+    pub(crate) fn heal(&mut self, predicate: impl Fn(&Side, &Side) -> bool) {
+        self.since.retain(|(from, to), _| !predicate(from, to));
         self.links.get_mut().clear();
     }
 
     /// Returns when traffic from `from` to `to` was cut, or `None` if it is not cut.
-    pub(crate) fn since(&self, from: &Place, to: &Place) -> Option<Instant> {
-        let cut = |(a, b): &(Side, Side)| Side::join(a, b, from, to);
+    pub(crate) fn since(&self, from: &Endpoint, to: &Endpoint) -> Option<Instant> {
+        let cut = |(a, b): &(Side, Side)| Side::matches_link(a, b, from, to);
         let first = || self.since.iter().filter(|(ends, _)| cut(ends)).map(|(_, since)| *since).min();
         *self.links.borrow_mut().entry((from.number, to.number)).or_insert_with(first)
     }
 
     /// Returns the earliest time at which either direction was cut.
-    pub(crate) fn since_either_way(&self, a: &Place, b: &Place) -> Option<Instant> {
+    pub(crate) fn since_either_way(&self, a: &Endpoint, b: &Endpoint) -> Option<Instant> {
         [self.since(a, b), self.since(b, a)].into_iter().flatten().min()
     }
 }
@@ -131,9 +131,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datacenter_that_is_cut_off_still_talks_within_itself() {
-        let mut places = Places::default();
-        let mut place = |name: &str, datacenter: &str| places.place(name, &datacenter.into());
+    fn isolated_datacenter_keeps_internal_links() {
+        let mut places = Endpoints::default();
+        let mut place = |name: &str, datacenter: &str| places.intern(name, &datacenter.into());
         let (a, b, c) = (place("sea-1", "sea"), place("sea-2", "sea"), place("nyc-1", "nyc"));
         let mut cuts = Cuts::default();
         cuts.cut(&Side::datacenter("sea"), &Side::Others, Instant::now());

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::Class;
+use trunkline_ports::TrafficClass;
 use trunkline_types::hash64;
 use trunkline_wire::Status;
 
-use super::cuts::Place;
+use super::cuts::Endpoint;
 use super::incoming::Served;
 
 /// A stream frame with its flow-control permit, which is released when the frame is read.
@@ -35,14 +35,14 @@ pub(super) enum Message {
     /// The caller has dropped the call or stream.
     Cancel,
     Accepted,
-    Answer(Result<Bytes, Status>),
+    Response(Result<Bytes, Status>),
     Finished(Result<(), Status>),
     /// A stream frame in either direction.
     Frame(Frame),
 }
 
 /// The channels on which the caller receives results.
-pub(super) enum Waiting {
+pub(super) enum CallerChannels {
     Call(oneshot::Sender<Result<Bytes, Status>>),
     Stream { opened: Option<oneshot::Sender<()>>, frames: Frames, _ended: oneshot::Sender<()> },
 }
@@ -50,24 +50,24 @@ pub(super) enum Waiting {
 /// One call or stream, from its start until either side ends it.
 pub(super) struct Exchange {
     pub(super) caller: u64,
-    pub(super) from: Arc<Place>,
-    pub(super) to: Arc<Place>,
+    pub(super) from: Arc<Endpoint>,
+    pub(super) to: Arc<Endpoint>,
     pub(super) address: Arc<str>,
     pub(super) path: &'static str,
-    pub(super) class: Class,
-    pub(super) begun: Instant,
+    pub(super) class: TrafficClass,
+    pub(super) started_at: Instant,
     pub(super) callee: Option<u64>,
-    pub(super) waiting: Option<Waiting>,
+    pub(super) waiting: Option<CallerChannels>,
     pub(super) served: Option<Served>,
 }
 
 impl Exchange {
     /// Returns the sender and the receiver of a message in the given direction.
-    pub(super) fn ends(&self, to_callee: bool) -> (&Arc<Place>, &Arc<Place>) {
+    pub(super) fn ends(&self, to_callee: bool) -> (&Arc<Endpoint>, &Arc<Endpoint>) {
         if to_callee { (&self.from, &self.to) } else { (&self.to, &self.from) }
     }
 
-    pub(super) fn concerns(&self, process: u64) -> bool {
+    pub(super) fn involves(&self, process: u64) -> bool {
         self.caller == process || self.callee == Some(process)
     }
 }
@@ -89,8 +89,8 @@ impl Message {
             Self::LastRequest => (3, 0),
             Self::Cancel => (4, 0),
             Self::Accepted => (5, 0),
-            Self::Answer(Ok(body)) => (6, hash64(body)),
-            Self::Answer(Err(status)) | Self::Finished(Err(status)) => {
+            Self::Response(Ok(body)) => (6, hash64(body)),
+            Self::Response(Err(status)) | Self::Finished(Err(status)) => {
                 (7, u64::from(i32::from(status.code()).unsigned_abs()))
             }
             Self::Finished(Ok(())) => (8, 0),

@@ -9,16 +9,16 @@ use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use trunkline_ports::{Class, Handler, Router};
+use trunkline_ports::{Handler, Router, TrafficClass};
 use trunkline_types::{DatacenterName, hash64};
 use trunkline_wire::Status;
 use trunkline_wire::status::{reason, unavailable};
 
 use super::RESET_AFTER;
-use super::cuts::{Cuts, Place, Places, Side};
-use super::exchange::{Exchange, Message, Waiting};
+use super::cuts::{Cuts, Endpoint, Endpoints, Side};
+use super::degradation::Degradation;
+use super::exchange::{CallerChannels, Exchange, Message};
 use super::incoming;
-use super::trouble::Trouble;
 use crate::process::{SimulatedProcess, millis};
 use crate::random::Random;
 
@@ -33,34 +33,34 @@ enum Event {
 }
 
 /// One direction of a connection: the sender's and receiver's endpoint numbers, and the traffic class.
-type Link = (u32, u32, Class);
+type Link = (u32, u32, TrafficClass);
 
 pub(super) struct State {
     pub(super) random: Random,
-    known: Places,
-    places: BTreeMap<u64, Arc<Place>>,
-    declared: BTreeMap<String, Arc<Place>>,
+    endpoints: Endpoints,
+    process_endpoints: BTreeMap<u64, Arc<Endpoint>>,
+    addresses: BTreeMap<String, Arc<Endpoint>>,
     pub(super) processes: BTreeMap<u64, SimulatedProcess>,
     pub(super) listeners: BTreeMap<String, (u64, Router)>,
     /// One-way latency by (source, destination) datacenter number.
     latency: FxHashMap<(u32, u32), Duration>,
     pub(super) jitter: Duration,
     cuts: Cuts,
-    pub(super) trouble: Trouble,
+    pub(super) degradation: Degradation,
     events: BTreeMap<(Instant, u64), Event>,
     /// The latest scheduled arrival on each link. Later messages never arrive before it.
     last_arrival: FxHashMap<Link, Instant>,
     /// Messages blocked by a cut, as (exchange ID, to callee, message).
-    held: VecDeque<(u64, bool, Message)>,
+    blocked: VecDeque<(u64, bool, Message)>,
     pub(super) exchanges: FxHashMap<u64, Exchange>,
     /// When the delivery task's timer fires, or `None` if the task only waits for a notification.
-    looks_at: Option<Instant>,
+    wakes_at: Option<Instant>,
     /// Whether an event was scheduled before `wakes_at`.
-    is_early: bool,
+    needs_wakeup: bool,
     next: u64,
     pub(super) fingerprint: u64,
     /// Number of delivered messages by method path and direction (`true` means to the callee).
-    pub(super) tally: BTreeMap<(&'static str, bool), u64>,
+    pub(super) delivery_counts: BTreeMap<(&'static str, bool), u64>,
 }
 
 pub(super) struct Fabric {
@@ -75,24 +75,24 @@ impl Fabric {
     pub(super) fn start(random: Random) -> Arc<Self> {
         let state = State {
             random,
-            known: Places::default(),
-            places: BTreeMap::new(),
-            declared: BTreeMap::new(),
+            endpoints: Endpoints::default(),
+            process_endpoints: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             processes: BTreeMap::new(),
             listeners: BTreeMap::new(),
             latency: FxHashMap::default(),
             jitter: Duration::ZERO,
             cuts: Cuts::default(),
-            trouble: Trouble::default(),
+            degradation: Degradation::default(),
             events: BTreeMap::new(),
             last_arrival: FxHashMap::default(),
-            held: VecDeque::new(),
+            blocked: VecDeque::new(),
             exchanges: FxHashMap::default(),
-            looks_at: None,
-            is_early: false,
+            wakes_at: None,
+            needs_wakeup: false,
             next: 0,
             fingerprint: 0,
-            tally: BTreeMap::new(),
+            delivery_counts: BTreeMap::new(),
         };
         let fabric = Arc::new(Self {
             state: Mutex::new(state),
@@ -100,7 +100,8 @@ impl Fabric {
             origin: Instant::now(),
             task: Mutex::new(None),
         });
-        let task = tokio::spawn(carry(Arc::downgrade(&fabric), fabric.changed.clone())).abort_handle();
+        let task =
+            tokio::spawn(delivery_loop(Arc::downgrade(&fabric), fabric.changed.clone())).abort_handle();
         *fabric.task.lock().unwrap_or_else(PoisonError::into_inner) = Some(task);
         fabric
     }
@@ -109,8 +110,8 @@ impl Fabric {
         self.origin
     }
 
-    pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut self.lock())
+    pub(super) fn with<T>(&self, f: impl FnOnce(&mut State) -> T) -> T {
+        f(&mut self.lock())
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -119,16 +120,16 @@ impl Fabric {
 
     pub(super) fn declare(&self, address: &str, name: &str, datacenter: &DatacenterName) {
         let mut state = self.lock();
-        let place = state.known.place(name, datacenter);
-        state.declared.insert(address.to_owned(), place);
+        let endpoint = state.endpoints.intern(name, datacenter);
+        state.addresses.insert(address.to_owned(), endpoint);
     }
 
     /// Registers a new process and returns its number and random number generator.
-    pub(super) fn arrive(&self, name: &str, datacenter: &DatacenterName) -> (u64, Random) {
+    pub(super) fn add_process(&self, name: &str, datacenter: &DatacenterName) -> (u64, Random) {
         let mut state = self.lock();
-        let number = state.number();
-        let place = state.known.place(name, datacenter);
-        state.places.insert(number, place);
+        let number = state.next_id();
+        let endpoint = state.endpoints.intern(name, datacenter);
+        state.process_endpoints.insert(number, endpoint);
         let random = state.random.fork(&format!("{name} {number}"));
         (number, random)
     }
@@ -136,29 +137,29 @@ impl Fabric {
     pub(super) fn listen(&self, process: &SimulatedProcess, address: &str, router: Router) {
         let mut state = self.lock();
         if let Some(number) = state.number_of(process) {
-            let place = state.places.get(&number).cloned();
-            state.declared.extend(place.map(|place| (address.to_owned(), place)));
+            let endpoint = state.process_endpoints.get(&number).cloned();
+            state.addresses.extend(endpoint.map(|endpoint| (address.to_owned(), endpoint)));
             state.listeners.insert(address.to_owned(), (number, router));
         }
     }
 
     /// Unregisters a process that has stopped. Removes its listeners and resets its calls and streams.
-    pub(super) fn leave(&self, number: u64) {
+    pub(super) fn remove_process(&self, number: u64) {
         let mut state = self.lock();
         state.processes.remove(&number);
-        state.places.remove(&number);
+        state.process_endpoints.remove(&number);
         state.listeners.retain(|_, (owner, _)| *owner != number);
-        for id in state.exchanges_that(|exchange| exchange.concerns(number)) {
+        for id in state.matching_exchanges(|exchange| exchange.involves(number)) {
             let Some(exchange) = state.exchanges.get_mut(&id) else { continue };
             if exchange.caller == number {
                 exchange.waiting = None;
                 state.send(id, true, Message::Cancel);
             } else {
                 exchange.served = None;
-                state.send(id, false, Message::Finished(Err(lost("the connection was reset"))));
+                state.send(id, false, Message::Finished(Err(unreachable_error("the connection was reset"))));
             }
         }
-        self.carry_on(state);
+        self.wake_if_needed(state);
     }
 
     pub(super) fn cut(&self, from: &Side, to: &Side) {
@@ -166,15 +167,15 @@ impl Fabric {
         let mut state = self.lock();
         state.cuts.cut(from, to, now);
         state.schedule(now + RESET_AFTER, Event::Reset);
-        self.carry_on(state);
+        self.wake_if_needed(state);
     }
 
-    pub(super) fn heal(&self, which: impl Fn(&Side, &Side) -> bool) {
+    pub(super) fn heal(&self, predicate: impl Fn(&Side, &Side) -> bool) {
         let mut state = self.lock();
-        state.cuts.heal(&which);
-        state.trouble.heal(&which);
-        state.release_held();
-        self.carry_on(state);
+        state.cuts.heal(&predicate);
+        state.degradation.heal(&predicate);
+        state.release_blocked();
+        self.wake_if_needed(state);
     }
 
     /// Starts a call or stream from `process` to `address` and returns the exchange ID.
@@ -182,16 +183,23 @@ impl Fabric {
         &self,
         process: &SimulatedProcess,
         address: &Arc<str>,
-        class: Class,
-        waiting: Waiting,
+        class: TrafficClass,
+        waiting: CallerChannels,
         first: Message,
     ) -> Result<u64, Status> {
         let mut state = self.lock();
-        let caller = state.number_of(process).ok_or_else(|| lost("the process has ended"))?;
-        let from = state.places.get(&caller).cloned().ok_or_else(|| lost("the process has ended"))?;
-        let to =
-            state.declared.get(&**address).cloned().ok_or_else(|| lost(format!("unknown address {address}")))?;
-        let id = state.number();
+        let caller = state.number_of(process).ok_or_else(|| unreachable_error("the process has ended"))?;
+        let from = state
+            .process_endpoints
+            .get(&caller)
+            .cloned()
+            .ok_or_else(|| unreachable_error("the process has ended"))?;
+        let to = state
+            .addresses
+            .get(&**address)
+            .cloned()
+            .ok_or_else(|| unreachable_error(format!("unknown address {address}")))?;
+        let id = state.next_id();
         let is_cut = state.cuts.since_either_way(&from, &to).is_some();
         let exchange = Exchange {
             caller,
@@ -200,7 +208,7 @@ impl Fabric {
             address: address.clone(),
             path: first.path(),
             class,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             callee: None,
             waiting: Some(waiting),
             served: None,
@@ -210,29 +218,29 @@ impl Fabric {
         if is_cut {
             state.schedule(Instant::now() + RESET_AFTER, Event::Reset);
         }
-        self.carry_on(state);
+        self.wake_if_needed(state);
         Ok(id)
     }
 
     pub(super) fn send(&self, exchange: u64, to_callee: bool, message: Message) {
         let mut state = self.lock();
         state.send(exchange, to_callee, message);
-        self.carry_on(state);
+        self.wake_if_needed(state);
     }
 
     /// Cancels an exchange on behalf of the caller and notifies the callee.
     pub(super) fn cancel(&self, exchange: u64) {
         let mut state = self.lock();
-        if let Some(known) = state.exchanges.get_mut(&exchange) {
-            known.waiting = None;
+        if let Some(entry) = state.exchanges.get_mut(&exchange) {
+            entry.waiting = None;
             state.send(exchange, true, Message::Cancel);
         }
-        self.carry_on(state);
+        self.wake_if_needed(state);
     }
 
     /// Wakes the delivery task if an event is due before its timer fires.
-    fn carry_on(&self, mut state: MutexGuard<'_, State>) {
-        if std::mem::take(&mut state.is_early) {
+    fn wake_if_needed(&self, mut state: MutexGuard<'_, State>) {
+        if std::mem::take(&mut state.needs_wakeup) {
             drop(state);
             self.changed.notify_one();
         }
@@ -250,9 +258,9 @@ impl Fabric {
                 Event::Reset => state.reset_cut_links(),
             }
         }
-        state.looks_at = state.events.first_key_value().map(|((at, _), _)| *at);
-        state.is_early = false;
-        state.looks_at
+        state.wakes_at = state.events.first_key_value().map(|((at, _), _)| *at);
+        state.needs_wakeup = false;
+        state.wakes_at
     }
 
     fn arrival(
@@ -266,14 +274,14 @@ impl Fabric {
         let Some(exchange) = state.exchanges.get_mut(&id) else { return };
         let (from, to) = exchange.ends(to_callee);
         if state.cuts.since(from, to).is_some() {
-            state.held.push_back((id, to_callee, message));
+            state.blocked.push_back((id, to_callee, message));
             return;
         }
-        if state.trouble.one_in(from, to).is_some_and(|one_in| state.random.one_in(one_in)) {
+        if state.degradation.one_in(from, to).is_some_and(|one_in| state.random.one_in(one_in)) {
             state.reset(id, "a message was lost, and the connection with it");
             return;
         }
-        *state.tally.entry((exchange.path, to_callee)).or_default() += 1;
+        *state.delivery_counts.entry((exchange.path, to_callee)).or_default() += 1;
         let elapsed = now.saturating_duration_since(self.origin);
         let (kind, body) = message.fingerprint();
         let parts = [state.fingerprint, millis(elapsed), from.hash, to.hash, kind, body];
@@ -295,7 +303,7 @@ impl Drop for Fabric {
 }
 
 /// The delivery task. It holds a strong reference to the fabric only while it delivers.
-async fn carry(fabric: Weak<Fabric>, changed: Arc<Notify>) {
+async fn delivery_loop(fabric: Weak<Fabric>, changed: Arc<Notify>) {
     loop {
         let Some(next) = fabric.upgrade().map(|fabric| fabric.deliver_due()) else { return };
         match next {
@@ -312,13 +320,13 @@ async fn carry(fabric: Weak<Fabric>, changed: Arc<Notify>) {
 }
 
 impl State {
-    fn number(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
     fn number_of(&self, process: &SimulatedProcess) -> Option<u64> {
-        self.processes.iter().find(|(_, known)| known.is_same(process)).map(|(number, _)| *number)
+        self.processes.iter().find(|(_, candidate)| candidate.is_same(process)).map(|(number, _)| *number)
     }
 
     /// Returns the number, handler and process of an exchange's callee. The handler is `None` if the callee
@@ -330,15 +338,15 @@ impl State {
     }
 
     /// Returns the IDs of the exchanges that match `predicate`, oldest first.
-    fn exchanges_that(&self, which: impl Fn(&Exchange) -> bool) -> Vec<u64> {
+    fn matching_exchanges(&self, predicate: impl Fn(&Exchange) -> bool) -> Vec<u64> {
         let mut ids: Vec<u64> =
-            self.exchanges.iter().filter(|(_, exchange)| which(exchange)).map(|(id, _)| *id).collect();
+            self.exchanges.iter().filter(|(_, exchange)| predicate(exchange)).map(|(id, _)| *id).collect();
         ids.sort_unstable();
         ids
     }
 
     pub(super) fn set_latency(&mut self, from: &DatacenterName, to: &DatacenterName, latency: Duration) {
-        let link = (self.known.datacenter(from), self.known.datacenter(to));
+        let link = (self.endpoints.datacenter(from), self.endpoints.datacenter(to));
         self.latency.insert(link, latency);
     }
 
@@ -348,8 +356,8 @@ impl State {
     }
 
     fn schedule(&mut self, at: Instant, event: Event) {
-        let number = self.number();
-        self.is_early |= self.looks_at.is_none_or(|looks_at| at < looks_at);
+        let number = self.next_id();
+        self.needs_wakeup |= self.wakes_at.is_none_or(|wakes_at| at < wakes_at);
         self.events.insert((at, number), event);
     }
 
@@ -360,7 +368,7 @@ impl State {
         let latency = self.latency.get(&(from.datacenter_number, to.datacenter_number));
         let latency = latency.copied().unwrap_or_default();
         let jitter = Duration::from_millis(self.random.below(millis(self.jitter) + 1));
-        let earliest = Instant::now() + latency + jitter + self.trouble.delay(from, to);
+        let earliest = Instant::now() + latency + jitter + self.degradation.delay(from, to);
         let at = self.last_arrival.get(&link).map_or(earliest, |last| earliest.max(*last));
         self.last_arrival.insert(link, at);
         self.schedule(at, Event::Arrival { exchange: id, to_callee, message });
@@ -368,9 +376,10 @@ impl State {
 
     /// Resends the messages that cuts have blocked, and reschedules later messages on the same links behind
     /// them.
-    fn release_held(&mut self) {
-        let held = std::mem::take(&mut self.held);
-        let links: BTreeSet<Link> = held.iter().filter_map(|(id, way, _)| self.link(*id, *way)).collect();
+    fn release_blocked(&mut self) {
+        let blocked = std::mem::take(&mut self.blocked);
+        let links: BTreeSet<Link> =
+            blocked.iter().filter_map(|(id, to_callee, _)| self.link(*id, *to_callee)).collect();
         let is_behind = |event: &Event| match event {
             Event::Arrival { exchange, to_callee, .. } => {
                 self.link(*exchange, *to_callee).is_some_and(|link| links.contains(&link))
@@ -380,7 +389,7 @@ impl State {
         let behind: Vec<_> =
             self.events.iter().filter(|(_, event)| is_behind(event)).map(|(key, _)| *key).collect();
         let behind: Vec<Event> = behind.iter().filter_map(|key| self.events.remove(key)).collect();
-        held.into_iter().for_each(|(id, to_callee, message)| self.send(id, to_callee, message));
+        blocked.into_iter().for_each(|(id, to_callee, message)| self.send(id, to_callee, message));
         for event in behind {
             if let Event::Arrival { exchange, to_callee, message } = event {
                 self.send(exchange, to_callee, message);
@@ -398,34 +407,34 @@ impl State {
         let Some(exchange) = self.exchanges.get_mut(&id) else { return };
         match message {
             Message::Accepted => {
-                if let Some(Waiting::Stream { opened, .. }) = &mut exchange.waiting
+                if let Some(CallerChannels::Stream { opened, .. }) = &mut exchange.waiting
                     && let Some(opened) = opened.take()
                 {
                     let _ = opened.send(());
                 }
             }
             Message::Frame(frame) => {
-                if let Some(Waiting::Stream { frames, .. }) = &exchange.waiting {
+                if let Some(CallerChannels::Stream { frames, .. }) = &exchange.waiting {
                     // The flow-control window is smaller than the queue, so this fails only if the queue is
                     // closed.
                     let _ = frames.try_send(Ok(frame));
                 }
             }
-            Message::Answer(answer) => self.end(id, answer.map(Some)),
+            Message::Response(response) => self.end(id, response.map(Some)),
             Message::Finished(result) => self.end(id, result.map(|()| None)),
             Message::Call { .. } | Message::Open { .. } | Message::LastRequest | Message::Cancel => {}
         }
     }
 
     /// Ends the exchange on both sides and passes the result to the caller.
-    fn end(&mut self, id: u64, how: Result<Option<Bytes>, Status>) {
+    fn end(&mut self, id: u64, result: Result<Option<Bytes>, Status>) {
         let Some(exchange) = self.exchanges.remove(&id) else { return };
         match exchange.waiting {
-            Some(Waiting::Call(waiting)) => {
-                let _ = waiting.send(how.map(Option::unwrap_or_default));
+            Some(CallerChannels::Call(waiting)) => {
+                let _ = waiting.send(result.map(Option::unwrap_or_default));
             }
-            Some(Waiting::Stream { frames, .. }) => {
-                if let Err(status) = how {
+            Some(CallerChannels::Stream { frames, .. }) => {
+                if let Err(status) = result {
                     let _ = frames.try_send(Err(status));
                 }
             }
@@ -433,24 +442,24 @@ impl State {
         }
     }
 
-    fn reset(&mut self, id: u64, why: &str) {
-        self.end(id, Err(lost(why)));
-        self.held.retain(|(held, _, _)| *held != id);
+    fn reset(&mut self, id: u64, cause: &str) {
+        self.end(id, Err(unreachable_error(cause)));
+        self.blocked.retain(|(blocked_id, _, _)| *blocked_id != id);
     }
 
     fn reset_cut_links(&mut self) {
         let now = Instant::now();
         let dead = |exchange: &Exchange| {
             let since = self.cuts.since_either_way(&exchange.from, &exchange.to);
-            since.is_some_and(|since| since.max(exchange.begun) + RESET_AFTER <= now)
+            since.is_some_and(|since| since.max(exchange.started_at) + RESET_AFTER <= now)
         };
-        for id in self.exchanges_that(dead) {
+        for id in self.matching_exchanges(dead) {
             self.reset(id, "the connection is silent");
         }
     }
 }
 
 /// Returns `UNAVAILABLE` with reason `UNREACHABLE`. The peer may or may not have received the request.
-pub(super) fn lost(why: impl Into<String>) -> Status {
-    unavailable(reason::UNREACHABLE, why)
+pub(super) fn unreachable_error(cause: impl Into<String>) -> Status {
+    unavailable(reason::UNREACHABLE, cause)
 }

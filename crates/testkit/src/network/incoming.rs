@@ -14,7 +14,7 @@ use trunkline_wire::status::not_stored;
 
 use super::STREAM_FRAMES_MAX;
 use super::exchange::{Frames, Message};
-use super::fabric::{Fabric, State, lost};
+use super::fabric::{Fabric, State, unreachable_error};
 use super::outgoing::{forward, frames_of, window};
 
 /// The callee's state for one exchange. Dropping it aborts the handler.
@@ -45,7 +45,7 @@ pub(super) fn arrive(fabric: &Arc<Fabric>, state: &mut State, id: u64, message: 
             }
         }
         Message::Cancel => drop(state.exchanges.remove(&id)),
-        Message::Accepted | Message::Answer(_) | Message::Finished(_) => {}
+        Message::Accepted | Message::Response(_) | Message::Finished(_) => {}
     }
 }
 
@@ -62,7 +62,7 @@ fn begin(
     body: Option<Bytes>,
 ) {
     let Some((callee, handler, process)) = state.callee_of(id, path) else {
-        state.send(id, false, Message::Finished(Err(not_stored(&lost("connection refused")))));
+        state.send(id, false, Message::Finished(Err(not_stored(&unreachable_error("connection refused")))));
         return;
     };
     let fabric = fabric.clone();
@@ -70,17 +70,21 @@ fn begin(
         (Some(Handler::Unary(handler)), Some(body)) => {
             let serve = async move {
                 let deadline = context.deadline;
-                let answer =
+                let response =
                     tokio::time::timeout_at(deadline, async move { handler(context, body).await }).await;
-                fabric.send(id, false, Message::Answer(answer.unwrap_or_else(|_| Err(too_late()))));
+                fabric.send(
+                    id,
+                    false,
+                    Message::Response(response.unwrap_or_else(|_| Err(deadline_exceeded()))),
+                );
             };
             (process.process().spawn("serve-call", serve), None)
         }
         (Some(Handler::Streaming(handler)), None) => {
             state.send(id, false, Message::Accepted);
-            let (requests, taken) = mpsc::channel(STREAM_FRAMES_MAX + 1);
+            let (requests, request_rx) = mpsc::channel(STREAM_FRAMES_MAX + 1);
             let serve = async move {
-                let requests = frames_of(taken);
+                let requests = frames_of(request_rx);
                 let result = serve_stream(&fabric, id, context.deadline, |responses| {
                     handler(context, requests, responses)
                 });
@@ -117,17 +121,17 @@ where
     let handler = async move {
         let result = tokio::time::timeout_at(deadline, handler(responses)).await;
         let _ = finish.send(());
-        result.unwrap_or_else(|_| Err(too_late()))
+        result.unwrap_or_else(|_| Err(deadline_exceeded()))
     };
     let (result, ()) = futures::join!(handler, forward);
     result
 }
 
-fn too_late() -> Status {
+fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("the deadline has passed")
 }
 
 /// Returns the deadline for a stream that has none: one year from now.
-pub(super) fn far_away() -> Instant {
+pub(super) fn far_future() -> Instant {
     Instant::now() + Duration::from_secs(365 * 24 * 3_600)
 }

@@ -14,9 +14,9 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX, STREAM_WINDOW_
 use trunkline_wire::Status;
 
 use super::STREAM_FRAMES_MAX;
-use super::exchange::{Frame, Message, Waiting};
-use super::fabric::{Fabric, lost};
-use super::incoming::far_away;
+use super::exchange::{CallerChannels, Frame, Message};
+use super::fabric::{Fabric, unreachable_error};
+use super::incoming::far_future;
 use crate::process::SimulatedProcess;
 
 /// Maximum number of bytes in flight in one direction of a stream.
@@ -48,13 +48,14 @@ impl Transport for Outgoing {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
         async move {
             let deadline = options.deadline.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT);
-            let (tell, told) = oneshot::channel();
+            let (response_tx, response_rx) = oneshot::channel();
             let first = Message::Call { path, body: request, deadline, trace: options.trace };
-            let id = fabric.begin(&process, &to.address, to.class, Waiting::Call(tell), first)?;
+            let id =
+                fabric.begin(&process, &to.address, to.class, CallerChannels::Call(response_tx), first)?;
             let _cancel = CancelOnDrop { fabric, id };
-            match tokio::time::timeout_at(deadline, told).await {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(_)) => Err(lost("the connection was reset")),
+            match tokio::time::timeout_at(deadline, response_rx).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(_)) => Err(unreachable_error("the connection was reset")),
                 Err(_) => Err(Status::deadline_exceeded("the deadline has passed")),
             }
         }
@@ -69,11 +70,11 @@ impl Transport for Outgoing {
     ) -> BoxFuture<'static, Result<RawStream, Status>> {
         let (fabric, process, to) = (self.fabric.clone(), self.process.clone(), to.clone());
         async move {
-            let deadline = options.deadline.unwrap_or_else(far_away);
-            let (frames, mut taken) = mpsc::channel(STREAM_FRAMES_MAX + 1);
+            let deadline = options.deadline.unwrap_or_else(far_future);
+            let (frames, mut frame_rx) = mpsc::channel(STREAM_FRAMES_MAX + 1);
             let (open, opened) = oneshot::channel();
             let (ended, stop) = oneshot::channel();
-            let waiting = Waiting::Stream { opened: Some(open), frames, _ended: ended };
+            let waiting = CallerChannels::Stream { opened: Some(open), frames, _ended: ended };
             let first = Message::Open { path, deadline, trace: options.trace };
             let id = fabric.begin(&process, &to.address, to.class, waiting, first)?;
             let cancel = Arc::new(CancelOnDrop { fabric: fabric.clone(), id });
@@ -81,15 +82,15 @@ impl Transport for Outgoing {
                 Ok(Ok(())) => {}
                 // The stream ended before it was accepted, so return its final status.
                 Ok(Err(_)) => {
-                    return Err(match taken.recv().await {
+                    return Err(match frame_rx.recv().await {
                         Some(Err(status)) => status,
-                        _ => lost("the connection was reset"),
+                        _ => unreachable_error("the connection was reset"),
                     });
                 }
                 Err(_) => return Err(Status::deadline_exceeded("the deadline has passed")),
             }
             let (sender, queue) = mpsc::channel(STREAM_QUEUE_MAX);
-            let held = cancel.clone();
+            let cancel_guard = cancel.clone();
             process.process().spawn("send-requests", async move {
                 let (_never, no_stop) = oneshot::channel();
                 tokio::select! {
@@ -99,9 +100,9 @@ impl Transport for Outgoing {
                         fabric.send(id, true, Message::LastRequest);
                     }
                 }
-                drop(held);
+                drop(cancel_guard);
             });
-            Ok(RawStream { sender, receiver: until(deadline, frames_of(taken), cancel) })
+            Ok(RawStream { sender, receiver: with_deadline(deadline, frames_of(frame_rx), cancel) })
         }
         .boxed()
     }
@@ -121,20 +122,20 @@ impl Drop for CancelOnDrop {
 
 /// Wraps `frames` so that they end at `deadline`. The exchange stays open until the returned stream is
 /// dropped.
-fn until(
+fn with_deadline(
     deadline: Instant,
     frames: BoxStream<'static, Result<Bytes, Status>>,
     cancel: Arc<CancelOnDrop>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let state = (frames, cancel, false);
-    futures::stream::unfold(state, move |(mut frames, cancel, over)| async move {
-        if over {
+    futures::stream::unfold(state, move |(mut frames, cancel, finished)| async move {
+        if finished {
             return None;
         }
         match tokio::time::timeout_at(deadline, frames.next()).await {
             Ok(item) => item.map(|item| {
-                let over = item.is_err();
-                (item, (frames, cancel, over))
+                let finished = item.is_err();
+                (item, (frames, cancel, finished))
             }),
             Err(_) => {
                 cancel.fabric.cancel(cancel.id);
@@ -148,11 +149,11 @@ fn until(
 
 /// Converts a frame queue into a stream. Reading a frame releases its flow-control permit.
 pub(super) fn frames_of(
-    taken: mpsc::Receiver<Result<Frame, Status>>,
+    frame_rx: mpsc::Receiver<Result<Frame, Status>>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
-    futures::stream::unfold(taken, |mut taken| async move {
-        let item = taken.recv().await?;
-        Some((item.map(|(bytes, _permit)| bytes), taken))
+    futures::stream::unfold(frame_rx, |mut frame_rx| async move {
+        let item = frame_rx.recv().await?;
+        Some((item.map(|(bytes, _permit)| bytes), frame_rx))
     })
     .boxed()
 }

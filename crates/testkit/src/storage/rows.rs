@@ -19,11 +19,11 @@ pub(super) enum Undo {
 pub(super) type Rows = FxHashMap<&'static str, BTreeMap<Bytes, Bytes>>;
 
 /// Reverts the most recently applied batch. An empty `undo` means that the batch was not applied.
-pub(super) fn take_back(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
+pub(super) fn revert(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
     for (change, before) in batch.changes.iter().zip(undo).rev() {
-        let (Change::Put(space, key, _) | Change::Delete(space, key) | Change::DeleteRange(space, key, _)) =
+        let (Change::Put(family, key, _) | Change::Delete(family, key) | Change::DeleteRange(family, key, _)) =
             change;
-        let rows = rows.entry(space.name).or_default();
+        let rows = rows.entry(family.name).or_default();
         match before {
             Undo::Row(Some(value)) => drop(rows.insert(key.clone(), value)),
             Undo::Row(None) => drop(rows.remove(key)),
@@ -35,12 +35,12 @@ pub(super) fn take_back(rows: &mut Rows, batch: &Batch, undo: Vec<Undo>) {
 /// Applies a batch and returns the records needed to revert it.
 pub(super) fn apply(rows: &mut Rows, batch: &Batch) -> Vec<Undo> {
     let apply = |change: &Change| match change {
-        Change::Put(space, key, value) => {
-            Undo::Row(rows.entry(space.name).or_default().insert(key.clone(), value.clone()))
+        Change::Put(family, key, value) => {
+            Undo::Row(rows.entry(family.name).or_default().insert(key.clone(), value.clone()))
         }
-        Change::Delete(space, key) => Undo::Row(rows.entry(space.name).or_default().remove(key)),
-        Change::DeleteRange(space, from, to) => {
-            let rows = rows.entry(space.name).or_default();
+        Change::Delete(family, key) => Undo::Row(rows.entry(family.name).or_default().remove(key)),
+        Change::DeleteRange(family, from, to) => {
+            let rows = rows.entry(family.name).or_default();
             let keys: Vec<Bytes> = between(rows, from, to).map(|(key, _)| key.clone()).collect();
             Undo::Range(keys.iter().filter_map(|key| rows.remove_entry(key)).collect())
         }

@@ -36,14 +36,14 @@ pub(crate) struct Connections {
     limits: Option<ClientLimits>,
     /// The request budget of a listener without `limits`.
     incomplete: Budget,
-    open: Mutex<BTreeMap<u64, Arc<Accepted>>>,
+    open: Mutex<BTreeMap<u64, Arc<AcceptedConnection>>>,
     next_id: AtomicU64,
     lingering: Arc<Semaphore>,
 }
 
 /// One accepted connection.
 #[derive(Debug)]
-pub(crate) struct Accepted {
+pub(crate) struct AcceptedConnection {
     id: u64,
     all: Arc<Connections>,
     calls_started: AtomicU64,
@@ -54,7 +54,7 @@ pub(crate) struct Accepted {
 /// Keeps a connection registered. The task that owns the socket drops it after the socket.
 #[derive(Debug)]
 pub(super) struct Registration {
-    pub(super) connection: Arc<Accepted>,
+    pub(super) connection: Arc<AcceptedConnection>,
     close: watch::Receiver<bool>,
 }
 
@@ -86,7 +86,7 @@ impl Connections {
             idle.close.closed().await;
         }
         let (sender, close) = watch::channel(false);
-        let connection = Arc::new(Accepted {
+        let connection = Arc::new(AcceptedConnection {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             all: self.clone(),
             calls_started: AtomicU64::new(0),
@@ -100,13 +100,13 @@ impl Connections {
 
     /// Returns the idle connection that has made the fewest calls, or the oldest one in a tie. A connection is idle if it
     /// has no call in flight.
-    fn least_used_idle(&self) -> Option<Arc<Accepted>> {
+    fn least_used_idle(&self) -> Option<Arc<AcceptedConnection>> {
         let open = self.open();
-        let idle = open.values().filter(|one| one.calls_in_flight.load(Ordering::Relaxed) == 0);
-        idle.min_by_key(|one| one.calls_started.load(Ordering::Relaxed)).cloned()
+        let idle = open.values().filter(|connection| connection.calls_in_flight.load(Ordering::Relaxed) == 0);
+        idle.min_by_key(|connection| connection.calls_started.load(Ordering::Relaxed)).cloned()
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Accepted>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AcceptedConnection>>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -125,7 +125,7 @@ impl Drop for Registration {
     }
 }
 
-impl ResponseMeter for Accepted {
+impl ResponseMeter for AcceptedConnection {
     fn count(&self, response: Bytes) -> Bytes {
         match self.reserve_response(response.len()) {
             Some(reservation) => counted(response, reservation),
@@ -138,7 +138,7 @@ impl ResponseMeter for Accepted {
     }
 }
 
-impl Accepted {
+impl AcceptedConnection {
     /// Counts `bytes` against the response budget, and closes the connections that hold the most if it is exceeded.
     /// Returns `None` if the listener is not for clients.
     pub(crate) fn reserve_response(&self, bytes: usize) -> Option<Reservation> {
@@ -170,7 +170,7 @@ pub(crate) fn counted(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
 /// One call on a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
-    connection: Arc<Accepted>,
+    connection: Arc<AcceptedConnection>,
     class: CallClass,
 }
 
@@ -184,7 +184,7 @@ pub(crate) struct InFlight {
 
 impl InFlight {
     /// Starts a call. The receiver resolves when the call has finished.
-    pub(crate) fn start(connection: Arc<Accepted>, path: &str) -> (Self, oneshot::Receiver<()>) {
+    pub(crate) fn start(connection: Arc<AcceptedConnection>, path: &str) -> (Self, oneshot::Receiver<()>) {
         connection.calls_started.fetch_add(1, Ordering::Relaxed);
         connection.calls_in_flight.fetch_add(1, Ordering::Relaxed);
         let (_finished, finished) = oneshot::channel();

@@ -16,7 +16,7 @@ use crate::hosting::Routes;
 /// other nodes does not help.
 const ALIVE: &str = "alive";
 /// How often `Watch` checks for a change.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
 pub(super) struct Health {
@@ -38,9 +38,9 @@ impl Health {
         if service == ALIVE {
             return Some(ServingStatus::Serving);
         }
-        let known = service.is_empty() || self.routes.has_service(service);
-        let said = if (self.healthy)() { ServingStatus::Serving } else { ServingStatus::NotServing };
-        known.then_some(said)
+        let is_served = service.is_empty() || self.routes.has_service(service);
+        let status = if (self.healthy)() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        is_served.then_some(status)
     }
 }
 
@@ -70,15 +70,15 @@ impl Served for Health {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (health, service) = (self.clone(), request.into_inner().service);
-        let changes = unfold(None, move |told| {
+        let changes = unfold(None, move |last_sent| {
             let (health, service) = (health.clone(), service.clone());
             async move {
                 loop {
-                    let now = health.status(&service).unwrap_or(ServingStatus::ServiceUnknown);
-                    if told != Some(now) {
-                        return Some((Ok(response(now)), Some(now)));
+                    let current = health.status(&service).unwrap_or(ServingStatus::ServiceUnknown);
+                    if last_sent != Some(current) {
+                        return Some((Ok(response(current)), Some(current)));
                     }
-                    sleep(LOOK_INTERVAL).await;
+                    sleep(WATCH_POLL_INTERVAL).await;
                 }
             }
         });

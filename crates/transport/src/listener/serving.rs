@@ -14,14 +14,14 @@ use trunkline_types::limits::{
     LISTENER_KEEPALIVE_TIMEOUT, STREAM_RESETS_MAX, STREAM_WINDOW_BYTES, STREAMS_PER_CONNECTION_MAX,
 };
 
+use crate::coalescer::coalesce_writes;
 use crate::connection::FRAME_SIZE;
 use crate::executor::ProcessExecutor;
 use crate::framing::count_head;
-use crate::listener::connections::Accepted;
-use crate::listener::door::Entrance;
-use crate::listener::opening::{Opening, PREFACE_BYTES};
+use crate::listener::connections::AcceptedConnection;
+use crate::listener::dispatch::RequestDispatcher;
+use crate::listener::preface_timeout::{PREFACE_BYTES, PrefaceTimeout};
 use crate::socket::Socket;
-use crate::turns::gather;
 
 /// The receive window of a client's connection. The budget for unread data limits the memory. This window exceeds one
 /// connection's default share of that budget, so that stalled streams do not block the other calls on their connection.
@@ -29,22 +29,22 @@ const CLIENT_CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
 pub(super) async fn serve(
     socket: Box<dyn Socket>,
-    entrance: Arc<Entrance>,
-    accepted: Arc<Accepted>,
+    dispatcher: Arc<RequestDispatcher>,
+    accepted: Arc<AcceptedConnection>,
     mut draining: watch::Receiver<bool>,
 ) {
-    let mut builder = auto::Builder::new(ProcessExecutor(entrance.process().clone()));
-    if !entrance.speaks_http1() {
+    let mut builder = auto::Builder::new(ProcessExecutor(dispatcher.process().clone()));
+    if !dispatcher.serves_http1() {
         builder = builder.http2_only();
     }
     // HTTP/1 has its own timeout for request headers.
     builder.http1().timer(TokioTimer::new());
-    let awaited = if entrance.speaks_http1() { 1 } else { PREFACE_BYTES };
-    let socket = Opening::new(socket, awaited);
+    let first_bytes = if dispatcher.serves_http1() { 1 } else { PREFACE_BYTES };
+    let socket = PrefaceTimeout::new(socket, first_bytes);
     // Callers cancel hundreds of calls at once when they stop or time out, which must not be treated as an
     // attack.
     let resets = STREAM_RESETS_MAX;
-    let (window, connection_window) = if entrance.is_for_clients() {
+    let (window, connection_window) = if dispatcher.is_for_clients() {
         (CLIENT_STREAM_WINDOW_BYTES, CLIENT_CONNECTION_WINDOW_BYTES)
     } else {
         (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
@@ -61,22 +61,22 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(resets)
         .keep_alive_interval(LISTENER_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(LISTENER_KEEPALIVE_TIMEOUT);
-    let answer = service_fn(move |request: http::Request<Incoming>| {
-        let (entrance, accepted) = (entrance.clone(), accepted.clone());
+    let service = service_fn(move |request: http::Request<Incoming>| {
+        let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
         async move {
-            let mut response = entrance.answer(accepted.clone(), request).await;
+            let mut response = dispatcher.handle(accepted.clone(), request).await;
             count_head(&mut response, &accepted);
             Ok::<_, Infallible>(response)
         }
     });
-    let (socket, turns) = gather(socket);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), answer));
+    let (socket, coalescer) = coalesce_writes(socket);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
     let outcome = tokio::select! {
         biased;
-        outcome = turns.run(connection.as_mut()) => outcome,
-        () = told(&mut draining) => {
+        outcome = coalescer.run(connection.as_mut()) => outcome,
+        () = drain_started(&mut draining) => {
             connection.as_mut().graceful_shutdown();
-            turns.run(connection).await
+            coalescer.run(connection).await
         }
     };
     if let Err(error) = outcome {
@@ -85,6 +85,6 @@ pub(super) async fn serve(
 }
 
 /// Resolves when draining begins or the listener is dropped.
-async fn told(draining: &mut watch::Receiver<bool>) {
+async fn drain_started(draining: &mut watch::Receiver<bool>) {
     let _ = draining.wait_for(|draining| *draining).await;
 }

@@ -93,7 +93,8 @@ impl Server {
         limits.register(&mut metrics);
         let (pipes, accepted) = mpsc::channel(1);
         let accept = Pipes(accepted, connections_max);
-        let _listener = Listener::serve(accept, Door::Clients(limits), routes, Arc::new(|| true), &process());
+        let _listener =
+            Listener::serve(accept, ListenerKind::Clients(limits), routes, Arc::new(|| true), &process());
         Self { pipes, metrics, _listener }
     }
 
@@ -267,7 +268,7 @@ async fn internal_listener_limits_incomplete_requests() {
     let (pipes, accepted) = mpsc::channel(1);
     let routes = Routes::starting(router(mpsc::channel(1).0));
     let _listener =
-        Listener::serve(Pipes(accepted, None), Door::Internal, routes, Arc::new(|| true), &process());
+        Listener::serve(Pipes(accepted, None), ListenerKind::Internal, routes, Arc::new(|| true), &process());
     let server = Server { pipes, metrics: Registry::default(), _listener };
     let (mut stalled, mut other) = (server.connect().await, server.connect().await);
     // Each announces 8 MiB, which adds up to three quarters of the budget.
@@ -313,7 +314,7 @@ async fn largest_slow_reader_is_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_connections_make_room() {
+async fn idle_connections_are_evicted() {
     let server = Server::with_connections_max(ClientOptions::default(), Some(64));
     let mut busy = server.connect().await;
     let (_, _poll) = busy.open(POP, empty());

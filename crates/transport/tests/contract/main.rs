@@ -12,12 +12,12 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use trunkline_ports::{
-    CallContext, CallOptions, Class, Network, Peer, Process, Receiver, Responder, Router, Sender,
+    CallContext, CallOptions, Network, Peer, Process, Receiver, Responder, Router, Sender, TrafficClass,
 };
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
-    Bound, ClientLimits, ClientOptions, Door, GrpcTransport, Joined, Listener, Neighbors, Page, Pages,
-    Routes, Wan,
+    BoundSocket, ClientLimits, ClientOptions, GrpcTransport, InProcessRegistration, InProcessTransport,
+    Listener, ListenerKind, Page, Pages, Routes, Wan,
 };
 use trunkline_wire::internal::{BootstrapRequest as Frame, BootstrapResponse as Answer};
 use trunkline_wire::method::{Streaming, Unary};
@@ -34,9 +34,9 @@ const HANG_STREAM: Streaming<Frame, Answer> = Streaming::new("/test.Service/Hang
 const REFUSE: Streaming<Frame, Answer> = Streaming::new("/test.Service/Refuse");
 
 /// Sends an event when the handler that owns it is dropped.
-struct Dropped(mpsc::Sender<&'static str>);
+struct DropSignal(mpsc::Sender<&'static str>);
 
-impl Drop for Dropped {
+impl Drop for DropSignal {
     fn drop(&mut self) {
         let _ = self.0.try_send("dropped");
     }
@@ -55,7 +55,7 @@ fn router(events: mpsc::Sender<&'static str>) -> Router {
         })
         .unary(FAIL, |_, _| async { Err(status::not_stored(&status::unavailable(reason::NO_QUORUM, "no"))) })
         .unary(HANG, move |_, _| {
-            let dropped = Dropped(events.clone());
+            let dropped = DropSignal(events.clone());
             async move {
                 let _dropped = dropped;
                 std::future::pending::<Result<Answer, Status>>().await
@@ -75,7 +75,7 @@ fn router(events: mpsc::Sender<&'static str>) -> Router {
             responses.send(&Answer { map: "bye".into() }).await.map_err(|_| Status::cancelled("gone"))
         })
         .streaming(HANG_STREAM, move |_, _, responses: Responder<Answer>| {
-            let dropped = Dropped(stream_events.clone());
+            let dropped = DropSignal(stream_events.clone());
             async move {
                 let _dropped = dropped;
                 let _ = responses.send(&Answer::default()).await;
@@ -86,11 +86,11 @@ fn router(events: mpsc::Sender<&'static str>) -> Router {
 }
 
 /// A test server and a client connected to it.
-struct World {
+struct Fixture {
     network: Network,
     listener: Option<Listener>,
-    neighbors: Neighbors,
-    joined: Option<Joined>,
+    local: InProcessTransport,
+    registration: Option<InProcessRegistration>,
     address: String,
     served: OsProcess,
     routes: Routes,
@@ -98,56 +98,56 @@ struct World {
     events: mpsc::Receiver<&'static str>,
 }
 
-impl World {
-    async fn with(door: Door) -> Self {
-        Self::behind(door, None).await
+impl Fixture {
+    async fn with(kind: ListenerKind) -> Self {
+        Self::with_wan(kind, None).await
     }
 
-    async fn behind(door: Door, wan: Option<Arc<Wan>>) -> Self {
-        let (told, events) = mpsc::channel(16);
+    async fn with_wan(kind: ListenerKind, wan: Option<Arc<Wan>>) -> Self {
+        let (events_tx, events) = mpsc::channel(16);
         let served = OsProcess::new(|_| ());
-        let bound = Bound::to("127.0.0.1:0").await.expect("a free port");
+        let bound = BoundSocket::bind("127.0.0.1:0").await.expect("a free port");
         let address = bound.address().expect("bound").to_string();
         let routes = Routes::default();
-        routes.replace(router(told));
+        routes.replace(router(events_tx));
         let healthy = Arc::new(AtomicBool::new(true));
-        let says = healthy.clone();
-        let says = Arc::new(move || says.load(Ordering::Relaxed));
-        let listener = Listener::serve(bound, door, routes.clone(), says, &served.process());
+        let is_healthy = healthy.clone();
+        let is_healthy = Arc::new(move || is_healthy.load(Ordering::Relaxed));
+        let listener = Listener::serve(bound, kind, routes.clone(), is_healthy, &served.process());
         if let Some(wan) = &wan {
-            wan.place(address.clone(), "sea".into());
+            wan.add_address(address.clone(), "sea".into());
         }
         let network = Network::new(GrpcTransport::new(process(), "nyc".into(), wan));
         let listener = Some(listener);
-        let (neighbors, joined) = (Neighbors::default(), None);
-        Self { network, listener, neighbors, joined, address, served, routes, healthy, events }
+        let (local, registration) = (InProcessTransport::default(), None);
+        Self { network, listener, local, registration, address, served, routes, healthy, events }
     }
 
     /// Creates a fixture in which the server is reachable only in process.
-    async fn beside() -> Self {
-        let mut world = Self::with(Door::Internal).await;
-        world.listener = None;
-        world.join();
-        let far = GrpcTransport::new(process(), "nyc".into(), None);
-        world.network = Network::new(world.neighbors.transport("nyc".into(), far));
-        world
+    async fn in_process() -> Self {
+        let mut fixture = Self::with(ListenerKind::Internal).await;
+        fixture.listener = None;
+        fixture.join();
+        let fallback = GrpcTransport::new(process(), "nyc".into(), None);
+        fixture.network = Network::new(fixture.local.transport("nyc".into(), fallback));
+        fixture
     }
 
     fn join(&mut self) {
         let process = self.served.process();
-        self.joined = Some(self.neighbors.join("nyc".into(), &self.address, self.routes.clone(), process));
+        self.registration = Some(self.local.join("nyc".into(), &self.address, self.routes.clone(), process));
     }
 
     async fn both() -> [Self; 2] {
-        [Self::with(Door::Internal).await, Self::beside().await]
+        [Self::with(ListenerKind::Internal).await, Self::in_process().await]
     }
 
     fn peer(&self) -> Peer {
-        Peer::new(self.address.as_str(), Class::Calls)
+        Peer::new(self.address.as_str(), TrafficClass::Calls)
     }
 
     async fn call(&self, method: Unary<Frame, Answer>, bytes: &'static str) -> Result<Answer, Status> {
-        self.network.call(&self.peer(), method, &frame(bytes), soon()).await
+        self.network.call(&self.peer(), method, &frame(bytes), call_options()).await
     }
 }
 
@@ -155,7 +155,7 @@ fn process() -> Process {
     OsProcess::new(|_| ()).process()
 }
 
-fn soon() -> CallOptions {
+fn call_options() -> CallOptions {
     CallOptions::until(Instant::now() + Duration::from_secs(5))
 }
 
@@ -164,7 +164,7 @@ async fn next(events: &mut mpsc::Receiver<&'static str>) -> &'static str {
 }
 
 /// Checks that `leave` lets an open CHAT stream finish, and returns as soon as it has.
-async fn ends_with_the_last_stream(
+async fn assert_drains_last_stream(
     leave: impl Future<Output = ()>,
     (sender, mut receiver): (Sender<Frame>, Receiver<Answer>),
 ) {
@@ -180,67 +180,73 @@ async fn ends_with_the_last_stream(
 }
 
 #[tokio::test]
-async fn a_call_brings_its_answer_or_its_error_with_details() {
-    for world in World::both().await {
-        assert_eq!(world.call(ECHO, "hello").await.expect("an answer").map, "hello");
-        let error = world.call(FAIL, "").await.expect_err("a refusal");
+async fn call_returns_response_or_detailed_error() {
+    for fixture in Fixture::both().await {
+        assert_eq!(fixture.call(ECHO, "hello").await.expect("an answer").map, "hello");
+        let error = fixture.call(FAIL, "").await.expect_err("a refusal");
         assert!(
             status::is_not_stored(&error) && status::reason_of(&error).as_deref() == Some(reason::NO_QUORUM)
         );
-        assert_eq!(world.call(MISSING, "").await.expect_err("no such method").code(), Code::Unimplemented);
-        let traced = CallOptions { trace: Some("00-1-2-01".to_owned()), ..soon() };
-        let answer = world.network.call(&world.peer(), ECHO, &frame(""), traced).await.expect("an answer");
-        assert_eq!(answer.map, "00-1-2-01");
+        assert_eq!(fixture.call(MISSING, "").await.expect_err("no such method").code(), Code::Unimplemented);
+        let traced = CallOptions { trace: Some("00-1-2-01".to_owned()), ..call_options() };
+        let response =
+            fixture.network.call(&fixture.peer(), ECHO, &frame(""), traced).await.expect("an answer");
+        assert_eq!(response.map, "00-1-2-01");
     }
 }
 
 #[tokio::test]
-async fn deadlines_travel_and_end_calls_on_both_sides() {
-    for mut world in World::both().await {
+async fn deadlines_apply_on_both_sides() {
+    for mut fixture in Fixture::both().await {
         // A requested deadline, the default, and the maximum.
-        for (asked_seconds, given_ms) in [(Some(2), 2_000_u128), (None, 10_000), (Some(600), 60_000)] {
+        for (requested_seconds, given_ms) in [(Some(2), 2_000_u128), (None, 10_000), (Some(600), 60_000)] {
             let began = Instant::now();
-            let deadline = asked_seconds.map(|seconds| began + Duration::from_secs(seconds));
+            let deadline = requested_seconds.map(|seconds| began + Duration::from_secs(seconds));
             let options = CallOptions { deadline, ..CallOptions::default() };
-            let said =
-                world.network.call(&world.peer(), DEADLINE, &frame(""), options).await.expect("an answer");
-            let left: u128 = std::str::from_utf8(&said.map).expect("digits").parse().expect("digits");
+            let response = fixture
+                .network
+                .call(&fixture.peer(), DEADLINE, &frame(""), options)
+                .await
+                .expect("an answer");
+            let left: u128 = std::str::from_utf8(&response.map).expect("digits").parse().expect("digits");
             // Allow for the duration of the call and for rounding.
             let least = given_ms.saturating_sub(began.elapsed().as_millis() + 10);
             assert!((least..=given_ms).contains(&left), "{left} ms of {given_ms}");
         }
-        let soon = CallOptions::until(Instant::now() + Duration::from_millis(50));
+        let short = CallOptions::until(Instant::now() + Duration::from_millis(50));
         let error =
-            world.network.call(&world.peer(), HANG, &frame(""), soon).await.expect_err("nobody answers");
+            fixture.network.call(&fixture.peer(), HANG, &frame(""), short).await.expect_err("nobody answers");
         assert_eq!(error.code(), Code::DeadlineExceeded);
-        assert_eq!(next(&mut world.events).await, "dropped");
+        assert_eq!(next(&mut fixture.events).await, "dropped");
         let past = CallOptions::until(Instant::now());
-        let error = world.network.call(&world.peer(), ECHO, &frame(""), past).await.expect_err("too late");
+        let error =
+            fixture.network.call(&fixture.peer(), ECHO, &frame(""), past).await.expect_err("too late");
         assert_eq!(error.code(), Code::DeadlineExceeded);
     }
 }
 
 #[tokio::test]
-async fn a_call_whose_caller_is_gone_is_dropped() {
-    for mut world in World::both().await {
-        world.call(ECHO, "connect").await.expect("an answer");
-        let peer = world.peer();
+async fn cancelled_call_drops_handler() {
+    for mut fixture in Fixture::both().await {
+        fixture.call(ECHO, "connect").await.expect("an answer");
+        let peer = fixture.peer();
         let empty = Frame::default();
-        let caller = world.network.call(&peer, HANG, &empty, CallOptions::default());
+        let caller = fixture.network.call(&peer, HANG, &empty, CallOptions::default());
         assert!(timeout(Duration::from_millis(50), caller).await.is_err());
-        assert_eq!(next(&mut world.events).await, "dropped");
+        assert_eq!(next(&mut fixture.events).await, "dropped");
         let (sender, mut receiver) =
-            world.network.open(&peer, HANG_STREAM, CallOptions::default()).await.expect("open");
+            fixture.network.open(&peer, HANG_STREAM, CallOptions::default()).await.expect("open");
         receiver.next().await.expect("open").expect("a first message");
         drop((sender, receiver));
-        assert_eq!(next(&mut world.events).await, "dropped");
+        assert_eq!(next(&mut fixture.events).await, "dropped");
     }
 }
 
 #[tokio::test]
-async fn a_stream_goes_both_ways_and_ends_with_its_handlers_status() {
-    for world in World::both().await {
-        let (sender, mut receiver) = world.network.open(&world.peer(), CHAT, soon()).await.expect("open");
+async fn stream_ends_with_handler_status() {
+    for fixture in Fixture::both().await {
+        let (sender, mut receiver) =
+            fixture.network.open(&fixture.peer(), CHAT, call_options()).await.expect("open");
         for round in 0..500_u32 {
             sender.send(&frame(round.to_string())).await.expect("the stream lives");
             assert_eq!(receiver.next().await.expect("open").expect("an echo").map, round.to_string());
@@ -249,21 +255,23 @@ async fn a_stream_goes_both_ways_and_ends_with_its_handlers_status() {
         assert_eq!(receiver.next().await.expect("open").expect("the last message").map, "bye");
         assert!(receiver.next().await.expect("a clean end").is_none());
 
-        let (sender, mut receiver) = world.network.open(&world.peer(), CHAT, soon()).await.expect("open");
+        let (sender, mut receiver) =
+            fixture.network.open(&fixture.peer(), CHAT, call_options()).await.expect("open");
         sender.send(&frame("")).await.expect("the stream lives");
         assert_eq!(receiver.next().await.expect_err("aborted").code(), Code::Aborted);
         timeout(Duration::from_secs(5), sender.closed()).await.expect("the sender learns it");
 
-        let (_sender, mut receiver) = world.network.open(&world.peer(), REFUSE, soon()).await.expect("open");
+        let (_sender, mut receiver) =
+            fixture.network.open(&fixture.peer(), REFUSE, call_options()).await.expect("open");
         assert_eq!(receiver.next().await.expect_err("refused").code(), Code::PermissionDenied);
     }
 }
 
 #[tokio::test]
-async fn a_reader_that_is_slow_makes_its_writer_wait() {
-    for world in World::both().await {
+async fn slow_reader_applies_backpressure() {
+    for fixture in Fixture::both().await {
         let (sender, mut receiver) =
-            world.network.open(&world.peer(), CHAT, CallOptions::default()).await.expect("open");
+            fixture.network.open(&fixture.peer(), CHAT, CallOptions::default()).await.expect("open");
         let megabyte = frame(vec![1; 1 << 20]);
         let mut sent = 0;
         while timeout(Duration::from_millis(300), sender.send(&megabyte)).await.is_ok() {
@@ -277,12 +285,13 @@ async fn a_reader_that_is_slow_makes_its_writer_wait() {
 }
 
 #[tokio::test]
-async fn large_frames_go_through_and_larger_ones_do_not() {
-    for world in World::both().await {
+async fn frame_size_limit_is_enforced() {
+    for fixture in Fixture::both().await {
         let large = frame(vec![7; 7 << 20]);
-        let answer = world.network.call(&world.peer(), ECHO, &large, soon()).await.expect("an answer");
-        assert_eq!(answer.map, large.map);
+        let response =
+            fixture.network.call(&fixture.peer(), ECHO, &large, call_options()).await.expect("an answer");
+        assert_eq!(response.map, large.map);
         let larger = frame(vec![7; 9 << 20]);
-        world.network.call(&world.peer(), ECHO, &larger, soon()).await.expect_err("too large");
+        fixture.network.call(&fixture.peer(), ECHO, &larger, call_options()).await.expect_err("too large");
     }
 }

@@ -3,41 +3,42 @@
 use super::*;
 
 #[tokio::test]
-async fn who_leaves_finishes_its_calls_and_is_asked_no_more() {
-    let mut world = World::beside().await;
+async fn leaving_node_drains_its_calls() {
+    let mut fixture = Fixture::in_process().await;
     let (sender, receiver) =
-        world.network.open(&world.peer(), CHAT, CallOptions::default()).await.expect("open");
-    let joined = world.joined.take().expect("joined");
-    let left = joined.leave(Instant::now() + Duration::from_secs(5));
-    ends_with_the_last_stream(left, (sender, receiver)).await;
-    let error = world.call(ECHO, "x").await.expect_err("nobody is there");
+        fixture.network.open(&fixture.peer(), CHAT, CallOptions::default()).await.expect("open");
+    let registration = fixture.registration.take().expect("joined");
+    let left = registration.leave(Instant::now() + Duration::from_secs(5));
+    assert_drains_last_stream(left, (sender, receiver)).await;
+    let error = fixture.call(ECHO, "x").await.expect_err("nobody is there");
     assert!(error.code() == Code::Unavailable && status::is_not_stored(&error), "{error:?}");
 }
 
 #[tokio::test]
-async fn what_was_under_way_at_a_node_that_dies_may_have_been_done_and_the_next_one_is_found() {
-    let mut world = World::beside().await;
-    let peer = world.peer();
+async fn crashed_node_can_be_replaced() {
+    let mut fixture = Fixture::in_process().await;
+    let peer = fixture.peer();
     let (_sender, mut receiver) =
-        world.network.open(&peer, HANG_STREAM, CallOptions::default()).await.expect("open");
+        fixture.network.open(&peer, HANG_STREAM, CallOptions::default()).await.expect("open");
     receiver.next().await.expect("open").expect("a first message");
-    world.served.kill().await;
+    fixture.served.kill().await;
     let error = receiver.next().await.expect_err("its node is gone");
     assert_eq!(status::reason_of(&error).as_deref(), Some(reason::UNREACHABLE));
     assert!(!status::is_not_stored(&error), "{error:?}");
 
-    let before = world.joined.take();
-    world.served = OsProcess::new(|_| ());
-    world.join();
+    let before = fixture.registration.take();
+    fixture.served = OsProcess::new(|_| ());
+    fixture.join();
     drop(before);
-    assert_eq!(world.call(ECHO, "x").await.expect("another node at its address").map, "x");
+    assert_eq!(fixture.call(ECHO, "x").await.expect("another node at its address").map, "x");
 }
 
 #[tokio::test]
-async fn nodes_of_another_datacenter_are_no_neighbors() {
-    let world = World::beside().await;
-    let far = GrpcTransport::new(process(), "sea".into(), None);
-    let from_sea = Network::new(world.neighbors.transport("sea".into(), far));
-    let error = from_sea.call(&world.peer(), ECHO, &frame("x"), soon()).await.expect_err("nobody listens");
+async fn other_datacenters_use_the_network() {
+    let fixture = Fixture::in_process().await;
+    let fallback = GrpcTransport::new(process(), "sea".into(), None);
+    let from_sea = Network::new(fixture.local.transport("sea".into(), fallback));
+    let error =
+        from_sea.call(&fixture.peer(), ECHO, &frame("x"), call_options()).await.expect_err("nobody listens");
     assert_eq!(status::reason_of(&error).as_deref(), Some(reason::UNREACHABLE));
 }

@@ -18,7 +18,7 @@ use crate::limits::REPLACED_NODES_MAX;
 /// The stage that a datacenter has reached in joining an existing cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Arrival {
+pub enum JoinStage {
     /// Its stores are copying the existing data and do not count toward durability.
     Copying,
     /// Its stores have finished copying, and its voters are joining their groups.
@@ -31,23 +31,23 @@ pub enum Arrival {
 /// real node has this ID.
 ///
 /// The fence rejects assignments proposed under an older map, which required fewer durable copies.
-pub const FEWER_DATACENTERS: NodeId = NodeId(0);
+pub const EXPANSION_FENCE: NodeId = NodeId(0);
 
 /// The reason why datacenters cannot be added. The map is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GrowError {
     /// An immutable setting differs. The fields are its key, the cluster's value and the requested value.
     #[error("{0}: is {1} in this cluster and cannot be changed to {2}")]
-    Fixed(&'static str, u64, u64),
+    Immutable(&'static str, u64, u64),
     /// The named node is being replaced.
     #[error("{0} is being replaced: one change at a time")]
-    Busy(String),
+    ReplacementInProgress(String),
     /// The named datacenters are still being added.
     #[error("{0} are being added: one change at a time")]
     Growing(String),
     /// The list of replaced nodes is full.
     #[error("the map has reached its limit of {REPLACED_NODES_MAX} replaced nodes")]
-    TooMany,
+    TooManyReplaced,
     /// The request adds a node (first field) to an existing datacenter (second field).
     #[error(
         "node {0} is not a member of datacenter {1}, and `cluster add` adds only whole datacenters; remove the node \
@@ -61,29 +61,29 @@ pub enum GrowError {
 
 impl Datacenter {
     /// Returns `true` if the datacenter has finished joining, and so counts toward durability.
-    pub fn counts(&self) -> bool {
-        !matches!(self.arrival, Some(Arrival::Copying | Arrival::Voting))
+    pub fn is_active(&self) -> bool {
+        !matches!(self.arrival, Some(JoinStage::Copying | JoinStage::Voting))
     }
 }
 
 impl ClusterMap {
     /// Returns the datacenters that have finished joining. In the map, they precede those that are still
     /// joining.
-    pub fn counting(&self) -> impl Iterator<Item = &Datacenter> + Clone + '_ {
-        self.datacenters.iter().filter(|datacenter| datacenter.counts())
+    pub fn active_datacenters(&self) -> impl Iterator<Item = &Datacenter> + Clone + '_ {
+        self.datacenters.iter().filter(|datacenter| datacenter.is_active())
     }
 
     /// Returns `true` if any datacenter is still joining.
     pub fn is_growing(&self) -> bool {
-        self.datacenters.iter().any(|datacenter| !datacenter.counts())
+        self.datacenters.iter().any(|datacenter| !datacenter.is_active())
     }
 
     /// Returns the map version at which the newest datacenters became active, or `None` if no added
     /// datacenter has.
     pub fn grown_since(&self) -> Option<u64> {
         let since = |datacenter: &Datacenter| match datacenter.arrival {
-            Some(Arrival::Since(version)) => Some(version),
-            Some(Arrival::Copying | Arrival::Voting) | None => None,
+            Some(JoinStage::Since(version)) => Some(version),
+            Some(JoinStage::Copying | JoinStage::Voting) | None => None,
         };
         self.datacenters.iter().filter_map(since).max()
     }
@@ -108,8 +108,9 @@ impl ClusterMap {
             ("ordering-groups", self.ordering_groups.into(), wanted.ordering_groups.into()),
             ("position-groups", self.position_groups.into(), wanted.position_groups.into()),
         ];
-        if let Some((field, is, other)) = fixed.into_iter().find(|(_, is, other)| is != other) {
-            return Err(GrowError::Fixed(field, is, other));
+        if let Some((field, current, other)) = fixed.into_iter().find(|(_, current, other)| current != other)
+        {
+            return Err(GrowError::Immutable(field, current, other));
         }
         let members = || self.nodes.iter().chain(self.replacing.as_ref().map(|replacement| &replacement.new));
         let is_unknown = |node: &&Node| {
@@ -122,39 +123,41 @@ impl ClusterMap {
         let is_new = |datacenter: &&Datacenter| self.datacenter(&datacenter.name).is_none();
         let new: Vec<Datacenter> = wanted.datacenters.iter().filter(is_new).cloned().collect();
         if new.is_empty() {
-            return self.begun_anew(wanted);
+            return self.with_recreated_nodes(wanted);
         }
         if let Some(replacement) = &self.replacing {
-            return Err(GrowError::Busy(replacement.new.name.clone()));
+            return Err(GrowError::ReplacementInProgress(replacement.new.name.clone()));
         }
         let growing: Vec<&str> = self
             .datacenters
             .iter()
-            .filter(|known| !known.counts())
-            .map(|known| known.name.0.as_str())
+            .filter(|existing| !existing.is_active())
+            .map(|existing| existing.name.0.as_str())
             .collect();
         if !growing.is_empty() {
             return Err(GrowError::Growing(growing.join(", ")));
         }
         let mut next = Self { version: self.version + 1, ..self.clone() };
-        for known in &mut next.datacenters {
-            let told = wanted.datacenter(&known.name).map(|wanted| wanted.round_trip_ms.clone());
-            known.round_trip_ms.extend(told.unwrap_or_default());
+        for existing in &mut next.datacenters {
+            let round_trips = wanted.datacenter(&existing.name).map(|wanted| wanted.round_trip_ms.clone());
+            existing.round_trip_ms.extend(round_trips.unwrap_or_default());
         }
-        let their = |node: &&Node| new.iter().any(|datacenter| datacenter.name == node.datacenter);
-        next.nodes.extend(wanted.nodes.iter().filter(their).cloned());
-        let copying = |datacenter| Datacenter { arrival: Some(Arrival::Copying), lost: false, ..datacenter };
+        let is_in_new_datacenter =
+            |node: &&Node| new.iter().any(|datacenter| datacenter.name == node.datacenter);
+        next.nodes.extend(wanted.nodes.iter().filter(is_in_new_datacenter).cloned());
+        let copying =
+            |datacenter| Datacenter { arrival: Some(JoinStage::Copying), lost: false, ..datacenter };
         next.datacenters.extend(new.into_iter().map(copying));
         next.validate()?;
         Ok(Some(next))
     }
 
     /// Returns the next map version if nodes of a copying datacenter have new IDs in `wanted`.
-    fn begun_anew(&self, wanted: &Self) -> Result<Option<Self>, GrowError> {
+    fn with_recreated_nodes(&self, wanted: &Self) -> Result<Option<Self>, GrowError> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         let copies = |node: &&mut Node| {
             let datacenter = self.datacenter(&node.datacenter);
-            datacenter.is_some_and(|datacenter| datacenter.arrival == Some(Arrival::Copying))
+            datacenter.is_some_and(|datacenter| datacenter.arrival == Some(JoinStage::Copying))
         };
         for node in next.nodes.iter_mut().filter(copies) {
             if let Some(new) = wanted.nodes.iter().find(|new| new.name == node.name && new.id != node.id) {
@@ -166,7 +169,7 @@ impl ClusterMap {
             return Ok(None);
         }
         if next.replaced.len() >= REPLACED_NODES_MAX {
-            return Err(GrowError::TooMany);
+            return Err(GrowError::TooManyReplaced);
         }
         next.validate()?;
         Ok(Some(next))
@@ -174,16 +177,16 @@ impl ClusterMap {
 
     /// Returns the next map version, which moves the joining datacenters to their next stage. Returns `None`
     /// if no datacenter is joining.
-    pub fn growth_goes_on(&self) -> Option<Self> {
+    pub fn advance_growth(&self) -> Option<Self> {
         let version = self.version + 1;
-        let copies = self.datacenters.iter().any(|datacenter| datacenter.arrival == Some(Arrival::Copying));
-        let arrival = if copies { Arrival::Voting } else { Arrival::Since(version) };
-        self.is_growing().then(|| Self { version, ..self.clone().with_arrival(arrival) })
+        let copies = self.datacenters.iter().any(|datacenter| datacenter.arrival == Some(JoinStage::Copying));
+        let arrival = if copies { JoinStage::Voting } else { JoinStage::Since(version) };
+        self.is_growing().then(|| Self { version, ..self.clone().with_join_stage(arrival) })
     }
 
     /// Sets the stage of all joining datacenters.
-    pub(super) fn with_arrival(mut self, arrival: Arrival) -> Self {
-        let others = self.datacenters.iter_mut().filter(|datacenter| !datacenter.counts());
+    pub(super) fn with_join_stage(mut self, arrival: JoinStage) -> Self {
+        let others = self.datacenters.iter_mut().filter(|datacenter| !datacenter.is_active());
         others.for_each(|datacenter| datacenter.arrival = Some(arrival));
         self
     }
@@ -191,13 +194,13 @@ impl ClusterMap {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::three;
+    use super::super::tests::three_datacenters;
     use super::*;
     use crate::Role;
 
     /// Returns a map with only nyc, the first of the three test datacenters.
-    fn one() -> ClusterMap {
-        let mut map = three();
+    fn one_datacenter() -> ClusterMap {
+        let mut map = three_datacenters();
         map.datacenters.truncate(1);
         map.datacenters[0].round_trip_ms.clear();
         map.nodes.retain(|node| node.datacenter.0 == "nyc");
@@ -206,82 +209,101 @@ mod tests {
     }
 
     #[test]
-    fn datacenters_come_in_three_versions_and_count_from_the_third_on() {
-        let one = one();
-        assert_eq!((one.validate(), one.datacenters_needed(), one.grown_since()), (Ok(()), 1, None));
-        let begun = one.grow(&three()).unwrap().unwrap();
-        assert_eq!((begun.version, begun.validate(), begun.is_growing()), (6, Ok(()), true));
-        assert_eq!((begun.counting().count(), begun.datacenters_needed(), begun.nodes.len()), (1, 1, 9));
-        assert_eq!(begun.gone(Role::MessageStore).count(), 0);
-        let voting = begun.growth_goes_on().unwrap();
-        assert_eq!((voting.version, voting.validate(), voting.counting().count()), (7, Ok(()), 1));
-        let elected = [&begun, &voting].map(|map| map.electing().counting().count());
-        assert_eq!((elected, begun.target().counting().count()), ([1, 3], 3));
-        let done = voting.growth_goes_on().unwrap();
+    fn datacenters_join_in_three_versions() {
+        let one_datacenter = one_datacenter();
+        assert_eq!(
+            (one_datacenter.validate(), one_datacenter.datacenters_needed(), one_datacenter.grown_since()),
+            (Ok(()), 1, None)
+        );
+        let started = one_datacenter.grow(&three_datacenters()).unwrap().unwrap();
+        assert_eq!((started.version, started.validate(), started.is_growing()), (6, Ok(()), true));
+        assert_eq!(
+            (started.active_datacenters().count(), started.datacenters_needed(), started.nodes.len()),
+            (1, 1, 9)
+        );
+        assert_eq!(started.retired_nodes(Role::MessageStore).count(), 0);
+        let voting = started.advance_growth().unwrap();
+        assert_eq!((voting.version, voting.validate(), voting.active_datacenters().count()), (7, Ok(()), 1));
+        let elected = [&started, &voting].map(|map| map.voting_map().active_datacenters().count());
+        assert_eq!((elected, started.target().active_datacenters().count()), ([1, 3], 3));
+        let done = voting.advance_growth().unwrap();
         assert_eq!((done.version, done.validate(), done.is_growing()), (8, Ok(()), false));
         assert_eq!(
-            (done.datacenters_needed(), done.grown_since(), done.growth_goes_on()),
+            (done.datacenters_needed(), done.grown_since(), done.advance_growth()),
             (2, Some(8), None)
         );
-        assert_eq!(done.gone(Role::MessageStore).collect::<Vec<_>>(), [(FEWER_DATACENTERS, 8)]);
-        assert_eq!(done.gone(Role::MessageId).count(), 0);
+        assert_eq!(done.retired_nodes(Role::MessageStore).collect::<Vec<_>>(), [(EXPANSION_FENCE, 8)]);
+        assert_eq!(done.retired_nodes(Role::MessageId).count(), 0);
         assert_eq!(done.round_trip(&"nyc".into(), &"sea".into()).as_millis(), 70);
-        assert_eq!((begun.grow(&three()), done.grow(&three())), (Ok(None), Ok(None)), "repeating the command changes nothing");
+        assert_eq!(
+            (started.grow(&three_datacenters()), done.grow(&three_datacenters())),
+            (Ok(None), Ok(None)),
+            "repeating the command changes nothing"
+        );
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
-        let refused =
+    fn conflicting_growth_is_rejected() {
+        let error_of =
             |map: &ClusterMap, wanted: &ClusterMap| map.grow(wanted).expect_err("refused").to_string();
-        let one = one();
-        let other = ClusterMap { buckets: 512, ..three() };
-        assert_eq!(refused(&one, &other), "buckets: is 256 in this cluster and cannot be changed to 512");
-        let mut empty = three();
-        empty.nodes.retain(|node| node.name != "mci-message-store");
-        assert_eq!(refused(&one, &empty), "nodes: \"mci\" has no message-store");
-        let new = Node { id: NodeId(77), ..one.nodes[2].clone() };
-        let replacing = one.replace(one.nodes[2].id, new.clone()).unwrap().unwrap();
+        let one_datacenter = one_datacenter();
+        let other = ClusterMap { buckets: 512, ..three_datacenters() };
         assert_eq!(
-            refused(&replacing, &three()),
+            error_of(&one_datacenter, &other),
+            "buckets: is 256 in this cluster and cannot be changed to 512"
+        );
+        let mut empty = three_datacenters();
+        empty.nodes.retain(|node| node.name != "mci-message-store");
+        assert_eq!(error_of(&one_datacenter, &empty), "nodes: \"mci\" has no message-store");
+        let new = Node { id: NodeId(77), ..one_datacenter.nodes[2].clone() };
+        let replacing = one_datacenter.replace(one_datacenter.nodes[2].id, new.clone()).unwrap().unwrap();
+        assert_eq!(
+            error_of(&replacing, &three_datacenters()),
             "nyc-message-store is being replaced: one change at a time"
         );
-        let mut two = three();
+        let mut two = three_datacenters();
         two.datacenters.truncate(2);
         two.nodes.retain(|node| node.datacenter.0 != "sea");
-        let growing = one.grow(&two).unwrap().unwrap();
-        assert_eq!(refused(&growing, &three()), "mci are being added: one change at a time");
+        let growing = one_datacenter.grow(&two).unwrap().unwrap();
+        assert_eq!(error_of(&growing, &three_datacenters()), "mci are being added: one change at a time");
     }
 
     #[test]
     fn extra_node_in_existing_datacenter_is_rejected() {
-        let mut wanted = three();
+        let mut wanted = three_datacenters();
         wanted.nodes.push(Node { id: NodeId(77), name: "extra".to_owned(), ..wanted.nodes[2].clone() });
-        for map in [one(), three()] {
+        for map in [one_datacenter(), three_datacenters()] {
             assert_eq!(map.grow(&wanted), Err(GrowError::UnknownNode("extra".to_owned(), "nyc".to_owned())));
         }
     }
 
     #[test]
-    fn a_node_that_is_lost_meanwhile_can_be_replaced() {
-        let growing = one().grow(&three()).unwrap().unwrap();
+    fn node_is_replaceable_during_growth() {
+        let growing = one_datacenter().grow(&three_datacenters()).unwrap().unwrap();
         let lost = growing.nodes.last().expect("the last node is in sea").clone();
         let replacing = growing.replace(lost.id, Node { id: NodeId(77), ..lost }).unwrap().unwrap();
         let target = replacing.target();
-        assert!(!target.is_growing() && target.node(NodeId(77)).is_some(), "the target includes both changes");
-        let replaced = replacing.replacement_done().unwrap();
-        assert!(replaced.is_growing() && replaced.node(NodeId(77)).is_some(), "the replacement finishes independently");
-        assert_eq!(replaced.growth_goes_on().unwrap().validate(), Ok(()));
+        assert!(
+            !target.is_growing() && target.node(NodeId(77)).is_some(),
+            "the target includes both changes"
+        );
+        let replaced = replacing.finish_replacement().unwrap();
+        assert!(
+            replaced.is_growing() && replaced.node(NodeId(77)).is_some(),
+            "the replacement finishes independently"
+        );
+        assert_eq!(replaced.advance_growth().unwrap().validate(), Ok(()));
     }
 
     #[test]
-    fn nodes_that_are_started_anew_while_they_copy_are_taken_by_the_same_command() {
-        let begun = one().grow(&three()).unwrap().unwrap();
-        let mut wanted = three();
+    fn grow_accepts_recreated_copying_nodes() {
+        let started = one_datacenter().grow(&three_datacenters()).unwrap().unwrap();
+        let mut wanted = three_datacenters();
         wanted.nodes.iter_mut().skip(3).for_each(|node| node.id = NodeId(node.id.0 + 100));
-        let anew = begun.grow(&wanted).unwrap().unwrap();
-        assert_eq!((anew.version, anew.validate(), anew.replaced.len()), (7, Ok(()), 6));
-        assert_eq!((&anew.nodes, anew.grow(&wanted)), (&wanted.nodes, Ok(None)));
-        let voting = begun.growth_goes_on().unwrap();
+        let recreated = started.grow(&wanted).unwrap().unwrap();
+        assert_eq!((recreated.version, recreated.validate(), recreated.replaced.len()), (7, Ok(()), 6));
+        assert_eq!((&recreated.nodes, recreated.grow(&wanted)), (&wanted.nodes, Ok(None)));
+        let voting = started.advance_growth().unwrap();
         assert_eq!(voting.grow(&wanted), Ok(None), "voting nodes must be replaced individually");
     }
 }

@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{Arrival, ClusterMap, FEWER_DATACENTERS, InvalidMap, Node, Role};
+use super::{ClusterMap, EXPANSION_FENCE, InvalidMap, JoinStage, Node, Role};
 use crate::ids::NodeId;
 use crate::limits::REPLACED_NODES_MAX;
 
@@ -42,7 +42,7 @@ pub struct Replaced {
 
 /// A node's membership status according to the cluster map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing<'a> {
+pub enum NodeStatus<'a> {
     /// The map does not list the node, so it waits to be added.
     Unknown,
     /// The node is the new node of the replacement in progress.
@@ -71,16 +71,16 @@ pub enum ReplaceError {
     /// The new node's role or datacenter is wrong. The fields are the attribute, the new node's value and the
     /// old node's value.
     #[error("its {0} is {1}, not {2}")]
-    DoesNotFit(&'static str, String, String),
+    Mismatch(&'static str, String, String),
     /// Another node already has the new node's name.
     #[error("the map has another node of the name {0:?}")]
     NameTaken(String),
     /// The named node is being replaced, and only one replacement may be in progress.
     #[error("{0} is being replaced: one at a time")]
-    Busy(String),
+    ReplacementInProgress(String),
     /// The list of replaced nodes is full.
     #[error("the map has reached its limit of {REPLACED_NODES_MAX} replaced nodes")]
-    TooMany,
+    TooManyReplaced,
 }
 
 impl ClusterMap {
@@ -95,54 +95,54 @@ impl ClusterMap {
     }
 
     /// Returns the membership status of the node with this ID.
-    pub fn standing(&self, id: NodeId) -> Standing<'_> {
+    pub fn node_status(&self, id: NodeId) -> NodeStatus<'_> {
         if let Some(replaced) = self.replaced.iter().find(|replaced| replaced.node == id) {
-            Standing::Replaced(replaced)
+            NodeStatus::Replaced(replaced)
         } else if self.node(id).is_some() {
-            Standing::Member
+            NodeStatus::Member
         } else if self.member(id).is_some() {
-            Standing::Joining
+            NodeStatus::Joining
         } else {
-            Standing::Unknown
+            NodeStatus::Unknown
         }
     }
 
     /// Returns `true` if `node` should run its service under this map. A new voter runs as soon as it is
     /// joining, and a new store once it is a full member. Stateless roles run as soon as the cluster is
     /// initialized.
-    pub fn has_work_for(&self, node: NodeId, role: Role) -> bool {
-        let is_there = match self.standing(node) {
-            Standing::Member => true,
-            Standing::Joining => role != Role::MessageStore,
-            Standing::Unknown | Standing::Replaced(_) => false,
+    pub fn should_run(&self, node: NodeId, role: Role) -> bool {
+        let is_active = match self.node_status(node) {
+            NodeStatus::Member => true,
+            NodeStatus::Joining => role != Role::MessageStore,
+            NodeStatus::Unknown | NodeStatus::Replaced(_) => false,
         };
-        self.version > 0 && (is_there || !role.is_stateful())
+        self.version > 0 && (is_active || !role.is_stateful())
     }
 
     /// Returns the nodes with `role` that have been or are being replaced, each with the map version that
     /// first announced it.
     ///
     /// For stores, the result also includes [`EXPANSION_FENCE`] if added datacenters have become active.
-    pub fn gone(&self, role: Role) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+    pub fn retired_nodes(&self, role: Role) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         let replacing = self.replacing.iter().filter(move |replacement| replacement.new.role == role);
         let replaced = self.replaced.iter().filter(move |replaced| replaced.role == role);
         let replaced = replaced.map(|replaced| (replaced.node, replaced.since));
         let grown = self.grown_since().filter(|_| role == Role::MessageStore);
-        let grown = grown.map(|since| (FEWER_DATACENTERS, since));
+        let grown = grown.map(|since| (EXPANSION_FENCE, since));
         replacing.map(|replacement| (replacement.old, replacement.since)).chain(replaced).chain(grown)
     }
 
     /// Returns the map as it will be when the replacement and growth in progress have finished. The version
     /// is unchanged.
     pub fn target(&self) -> Self {
-        self.with_new_node().with_arrival(Arrival::Since(self.version + 1))
+        self.with_new_node().with_join_stage(JoinStage::Since(self.version + 1))
     }
 
     /// Returns the map from which Raft membership is derived now. It includes the new node of a replacement,
     /// and treats joining datacenters as active once they have finished copying.
-    pub fn electing(&self) -> Self {
+    pub fn voting_map(&self) -> Self {
         let is_copied =
-            self.datacenters.iter().all(|datacenter| datacenter.arrival != Some(Arrival::Copying));
+            self.datacenters.iter().all(|datacenter| datacenter.arrival != Some(JoinStage::Copying));
         if is_copied { self.target() } else { self.with_new_node() }
     }
 
@@ -163,47 +163,47 @@ impl ClusterMap {
     /// # Errors
     /// Returns a [`ReplaceError`] if `new` cannot replace `old` or another replacement is in progress.
     pub fn replace(&self, old: NodeId, new: Node) -> Result<Option<Self>, ReplaceError> {
-        if let Standing::Replaced(known) = self.standing(old) {
-            let done = known.by == new.id;
-            return if done { Ok(None) } else { Err(ReplaceError::ReplacedByAnother(old, known.by)) };
+        if let NodeStatus::Replaced(replaced) = self.node_status(old) {
+            let done = replaced.by == new.id;
+            return if done { Ok(None) } else { Err(ReplaceError::ReplacedByAnother(old, replaced.by)) };
         }
-        let place = self.node(old).ok_or(ReplaceError::UnknownNode(old))?;
+        let old_node = self.node(old).ok_or(ReplaceError::UnknownNode(old))?;
         let before = self.replacing.as_ref();
         if let Some(other) = before.filter(|before| before.old != old) {
             let name = self.node(other.old).map_or_else(|| other.old.to_string(), |node| node.name.clone());
-            return Err(ReplaceError::Busy(name));
+            return Err(ReplaceError::ReplacementInProgress(name));
         }
-        self.fits(place, &new)?;
-        let new = Node { place: Some(place.place()), ..new };
+        self.check_replacement(old_node, &new)?;
+        let new = Node { place: Some(old_node.slot()), ..new };
         if before.is_some_and(|before| before.new == new) {
             return Ok(None);
         }
         let mut next = Self { version: self.version + 1, ..self.clone() };
         let since = before.map_or(next.version, |before| before.since);
-        if let Some(given_up) = before.filter(|before| before.new.id != new.id) {
-            let Node { id, role, .. } = given_up.new;
+        if let Some(abandoned) = before.filter(|before| before.new.id != new.id) {
+            let Node { id, role, .. } = abandoned.new;
             next.replaced.push(Replaced { node: id, role, by: new.id, since: next.version });
         }
         if next.replaced.len() >= REPLACED_NODES_MAX {
-            return Err(ReplaceError::TooMany);
+            return Err(ReplaceError::TooManyReplaced);
         }
         next.replacing = Some(Replacement { old, new, since });
         Ok(Some(next))
     }
 
     /// Checks that `new` is a valid replacement for `old`.
-    fn fits(&self, old: &Node, new: &Node) -> Result<(), ReplaceError> {
-        match self.standing(new.id) {
-            Standing::Unknown | Standing::Joining => {}
-            Standing::Member => return Err(ReplaceError::NotNew(new.id)),
-            Standing::Replaced(_) => return Err(ReplaceError::NewIsReplaced(new.id)),
+    fn check_replacement(&self, old: &Node, new: &Node) -> Result<(), ReplaceError> {
+        match self.node_status(new.id) {
+            NodeStatus::Unknown | NodeStatus::Joining => {}
+            NodeStatus::Member => return Err(ReplaceError::NotNew(new.id)),
+            NodeStatus::Replaced(_) => return Err(ReplaceError::NewIsReplaced(new.id)),
         }
         let pairs = [
             ("role", new.role.to_string(), old.role.to_string()),
             ("datacenter", new.datacenter.to_string(), old.datacenter.to_string()),
         ];
-        if let Some((what, has, wanted)) = pairs.into_iter().find(|(_, has, wanted)| has != wanted) {
-            return Err(ReplaceError::DoesNotFit(what, has, wanted));
+        if let Some((attribute, has, wanted)) = pairs.into_iter().find(|(_, has, wanted)| has != wanted) {
+            return Err(ReplaceError::Mismatch(attribute, has, wanted));
         }
         if self.nodes.iter().any(|other| other.name == new.name && other.id != old.id) {
             return Err(ReplaceError::NameTaken(new.name.clone()));
@@ -213,125 +213,133 @@ impl ClusterMap {
 
     /// Returns the next map version, in which the new node has the old node's slot. Returns `None` if no
     /// replacement is in progress.
-    pub fn replacement_done(&self) -> Option<Self> {
+    pub fn finish_replacement(&self) -> Option<Self> {
         self.replacing.is_some().then(|| Self { version: self.version + 1, ..self.with_new_node() })
     }
 
     pub(super) fn validate_replacements(&self) -> Result<(), InvalidMap> {
-        let named = |id: NodeId| self.member(id).map_or_else(|| id.to_string(), |node| node.name.clone());
+        let name_of = |id: NodeId| self.member(id).map_or_else(|| id.to_string(), |node| node.name.clone());
         if let Some(replaced) = self.replaced.iter().find(|replaced| self.member(replaced.node).is_some()) {
-            return Err(InvalidMap::Replaced(named(replaced.node)));
+            return Err(InvalidMap::Replaced(name_of(replaced.node)));
         }
         let Some(Replacement { old, new, since }) = &self.replacing else { return Ok(()) };
-        let takes = |old: &Node| self.fits(old, new).is_ok() && new.place == Some(old.place());
-        let fits = self.node(*old).is_some_and(takes) && (1..=self.version).contains(since);
-        if fits { Ok(()) } else { Err(InvalidMap::Replacement(named(new.id))) }
+        let can_replace =
+            |old: &Node| self.check_replacement(old, new).is_ok() && new.place == Some(old.slot());
+        let is_valid = self.node(*old).is_some_and(can_replace) && (1..=self.version).contains(since);
+        if is_valid { Ok(()) } else { Err(InvalidMap::Replacement(name_of(new.id))) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::three;
+    use super::super::tests::three_datacenters;
     use super::*;
 
     fn new(id: u64) -> Node {
-        let old = three().nodes[2].clone();
+        let old = three_datacenters().nodes[2].clone();
         Node { id: NodeId(id), address: "127.0.0.1:9000".to_owned(), ..old }
     }
 
     const OLD: NodeId = NodeId(3);
 
-    fn begun() -> ClusterMap {
-        three().replace(OLD, new(77)).unwrap().unwrap()
+    fn started() -> ClusterMap {
+        three_datacenters().replace(OLD, new(77)).unwrap().unwrap()
     }
 
     #[test]
-    fn a_node_takes_anothers_place_in_two_versions() {
-        let begun = begun();
-        assert_eq!((begun.version, begun.validate()), (2, Ok(())));
-        assert_eq!((begun.standing(OLD), begun.standing(NodeId(77))), (Standing::Member, Standing::Joining));
-        assert_eq!(begun.gone(Role::MessageStore).collect::<Vec<_>>(), [(OLD, 2)]);
-        assert_eq!(begun.gone(Role::MessageId).count(), 0);
-        assert_eq!((begun.node(NodeId(77)), begun.member(NodeId(77))), (None, begun.joining()));
-        let done = begun.replacement_done().unwrap();
+    fn replacement_takes_two_versions() {
+        let started = started();
+        assert_eq!((started.version, started.validate()), (2, Ok(())));
+        assert_eq!(
+            (started.node_status(OLD), started.node_status(NodeId(77))),
+            (NodeStatus::Member, NodeStatus::Joining)
+        );
+        assert_eq!(started.retired_nodes(Role::MessageStore).collect::<Vec<_>>(), [(OLD, 2)]);
+        assert_eq!(started.retired_nodes(Role::MessageId).count(), 0);
+        assert_eq!((started.node(NodeId(77)), started.member(NodeId(77))), (None, started.joining()));
+        let done = started.finish_replacement().unwrap();
         assert_eq!((done.version, done.validate()), (3, Ok(())));
-        assert_eq!(done, ClusterMap { version: 3, ..begun.target() });
-        assert_eq!(done.node(NodeId(77)).map(Node::place), Some(OLD));
-        assert_eq!(done.standing(NodeId(77)), Standing::Member);
-        assert!(matches!(done.standing(OLD), Standing::Replaced(old) if old.by == NodeId(77)));
-        assert_eq!(done.gone(Role::MessageStore).collect::<Vec<_>>(), [(OLD, 2)]);
-        assert_eq!(done.replacement_done(), None);
+        assert_eq!(done, ClusterMap { version: 3, ..started.target() });
+        assert_eq!(done.node(NodeId(77)).map(Node::slot), Some(OLD));
+        assert_eq!(done.node_status(NodeId(77)), NodeStatus::Member);
+        assert!(matches!(done.node_status(OLD), NodeStatus::Replaced(old) if old.by == NodeId(77)));
+        assert_eq!(done.retired_nodes(Role::MessageStore).collect::<Vec<_>>(), [(OLD, 2)]);
+        assert_eq!(done.finish_replacement(), None);
         let again = Node { name: "other".to_owned(), ..new(78) };
-        let again = done.replace(NodeId(77), again).unwrap().unwrap().replacement_done().unwrap();
-        assert_eq!(again.node(NodeId(78)).map(Node::place), Some(OLD), "the slot survives repeated replacement");
+        let again = done.replace(NodeId(77), again).unwrap().unwrap().finish_replacement().unwrap();
+        assert_eq!(
+            again.node(NodeId(78)).map(Node::slot),
+            Some(OLD),
+            "the slot survives repeated replacement"
+        );
         assert_eq!(again.validate(), Ok(()));
     }
 
     #[test]
-    fn a_command_that_is_repeated_changes_nothing() {
-        let begun = begun();
-        assert_eq!(begun.replace(OLD, new(77)), Ok(None));
-        let done = begun.replacement_done().unwrap();
+    fn replace_is_idempotent() {
+        let started = started();
+        assert_eq!(started.replace(OLD, new(77)), Ok(None));
+        let done = started.finish_replacement().unwrap();
         assert_eq!(done.replace(OLD, new(77)), Ok(None));
     }
 
     #[test]
-    fn another_new_node_may_be_named_until_it_is_done() {
-        let other = begun().replace(OLD, new(78)).unwrap().unwrap();
+    fn new_node_can_change_until_finished() {
+        let other = started().replace(OLD, new(78)).unwrap().unwrap();
         assert_eq!((other.version, other.validate()), (3, Ok(())));
         assert!(
-            matches!(other.standing(NodeId(77)), Standing::Replaced(given_up) if given_up.by == NodeId(78))
+            matches!(other.node_status(NodeId(77)), NodeStatus::Replaced(abandoned) if abandoned.by == NodeId(78))
         );
-        let gone: Vec<_> = other.gone(Role::MessageStore).collect();
-        assert_eq!(gone, [(OLD, 2), (NodeId(77), 3)], "the old node keeps its fence version");
+        let retired_nodes: Vec<_> = other.retired_nodes(Role::MessageStore).collect();
+        assert_eq!(retired_nodes, [(OLD, 2), (NodeId(77), 3)], "the old node keeps its fence version");
         let moved = Node { address: "127.0.0.1:9001".to_owned(), ..new(78) };
         let moved = other.replace(OLD, moved).unwrap().unwrap();
-        assert_eq!((moved.version, moved.standing(NodeId(78))), (4, Standing::Joining));
+        assert_eq!((moved.version, moved.node_status(NodeId(78))), (4, NodeStatus::Joining));
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
-        let refused = |map: &ClusterMap, old, new| map.replace(old, new).expect_err("refused").to_string();
-        let (map, done) = (three(), begun().replacement_done().unwrap());
+    fn invalid_replacement_is_rejected() {
+        let error_of = |map: &ClusterMap, old, new| map.replace(old, new).expect_err("refused").to_string();
+        let (map, done) = (three_datacenters(), started().finish_replacement().unwrap());
         let cases = [
-            (refused(&map, NodeId(99), new(77)), "0000000000000063 is not a node of the map"),
+            (error_of(&map, NodeId(99), new(77)), "0000000000000063 is not a node of the map"),
             (
-                refused(&map, OLD, new(13)),
+                error_of(&map, OLD, new(13)),
                 "node 000000000000000d is in the map already: start the new node with an emptied data directory",
             ),
             (
-                refused(&done, NodeId(13), Node { datacenter: "mci".into(), ..new(3) }),
+                error_of(&done, NodeId(13), Node { datacenter: "mci".into(), ..new(3) }),
                 "node 0000000000000003 was replaced itself: start the new node with an emptied data directory",
             ),
-            (refused(&done, OLD, new(78)), "0000000000000003 was replaced by 000000000000004d already"),
+            (error_of(&done, OLD, new(78)), "0000000000000003 was replaced by 000000000000004d already"),
             (
-                refused(&map, OLD, Node { role: Role::MessageId, ..new(77) }),
+                error_of(&map, OLD, Node { role: Role::MessageId, ..new(77) }),
                 "its role is message-id, not message-store",
             ),
             (
-                refused(&map, OLD, Node { datacenter: "sea".into(), ..new(77) }),
+                error_of(&map, OLD, Node { datacenter: "sea".into(), ..new(77) }),
                 "its datacenter is sea, not nyc",
             ),
             (
-                refused(&map, OLD, Node { name: "mci-message-store".to_owned(), ..new(77) }),
+                error_of(&map, OLD, Node { name: "mci-message-store".to_owned(), ..new(77) }),
                 "the map has another node of the name \"mci-message-store\"",
             ),
             (
-                refused(&begun(), NodeId(13), Node { datacenter: "mci".into(), ..new(78) }),
+                error_of(&started(), NodeId(13), Node { datacenter: "mci".into(), ..new(78) }),
                 "nyc-message-store is being replaced: one at a time",
             ),
         ];
-        for (said, expected) in cases {
-            assert_eq!(said, expected);
+        for (message, expected) in cases {
+            assert_eq!(message, expected);
         }
     }
 
     #[test]
-    fn a_map_that_takes_a_replaced_node_back_is_invalid() {
-        let mut back = begun().replacement_done().unwrap();
+    fn replaced_node_cannot_rejoin() {
+        let mut back = started().finish_replacement().unwrap();
         (back.nodes[0].place, back.nodes[0].id) = (Some(back.nodes[0].id), OLD);
         assert_eq!(back.validate(), Err(InvalidMap::Replaced("nyc-message-id".to_owned())));
-        let mut misplaced = begun();
+        let mut misplaced = started();
         misplaced.replacing.as_mut().unwrap().new.place = None;
         assert_eq!(misplaced.validate(), Err(InvalidMap::Replacement("nyc-message-store".to_owned())));
     }

@@ -12,7 +12,7 @@ impl ChunkedPayload {
     ///
     /// # Errors
     /// [`Malformed`] if the body cannot be decoded, has no large payload, or fails [`ChunkedPayload::check`].
-    pub fn of_body(body: bytes::Bytes) -> Result<Self, Malformed> {
+    pub fn from_body(body: bytes::Bytes) -> Result<Self, Malformed> {
         let body = <RecordBody as prost::Message>::decode(body).map_err(|_| Malformed("record.body"))?;
         let payload = body.large.ok_or(Malformed("record.large"))?;
         payload.check()?;
@@ -37,14 +37,14 @@ impl ChunkedPayload {
     }
 
     /// Returns whether `bytes` have the length and the checksum of the chunk with index `chunk`.
-    pub fn is_sound(&self, chunk: u32, bytes: &[u8]) -> bool {
+    pub fn is_valid_chunk(&self, chunk: u32, bytes: &[u8]) -> bool {
         let expected = usize::try_from(chunk).ok().and_then(|chunk| self.chunks.get(chunk));
         bytes.len() as u64 == length(self.bytes, self.chunk_bytes, chunk)
             && expected == Some(&checksum(bytes))
     }
 
     /// Converts the description to the form that the public API returns.
-    pub fn public(&self) -> LargePayload {
+    pub fn to_public(&self) -> LargePayload {
         LargePayload { bytes: self.bytes, checksum: self.checksum }
     }
 }
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_malformed_and_names_its_field() {
+    fn rejects_inconsistent_descriptions() {
         for (payload, expected) in [
             (payload(100_000_000, 256 << 10, 382), Ok(())),
             (payload(10, 3, 4), Ok(())),
@@ -101,25 +101,25 @@ mod tests {
         ] {
             assert_eq!(payload.check(), expected, "{} by {}", payload.bytes, payload.chunk_bytes);
             let body = RecordBody { large: Some(payload.clone()), ..RecordBody::default() };
-            let read = ChunkedPayload::of_body(body.encode_to_vec().into());
+            let read = ChunkedPayload::from_body(body.encode_to_vec().into());
             assert_eq!(read, expected.map(|()| payload));
         }
         let none = RecordBody::default().encode_to_vec();
-        assert_eq!(ChunkedPayload::of_body(none.into()), Err(Malformed("record.large")));
-        assert_eq!(ChunkedPayload::of_body(vec![7].into()), Err(Malformed("record.body")));
+        assert_eq!(ChunkedPayload::from_body(none.into()), Err(Malformed("record.large")));
+        assert_eq!(ChunkedPayload::from_body(vec![7].into()), Err(Malformed("record.body")));
     }
 
     #[test]
-    fn a_chunk_is_sound_by_its_length_and_its_checksum() {
-        let of = |bytes, chunks: &[&[u8]]| ChunkedPayload {
+    fn validates_chunk_length_and_checksum() {
+        let with_chunks = |bytes, chunks: &[&[u8]]| ChunkedPayload {
             chunks: chunks.iter().map(|chunk| checksum(chunk)).collect(),
             ..payload(bytes, 2, 0)
         };
-        let three = of(5, &[b"ab", b"cd", b"e"]);
+        let three = with_chunks(5, &[b"ab", b"cd", b"e"]);
         for (chunk, bytes, expected) in
             [(0, &b"ab"[..], true), (2, b"e", true), (1, b"cx", false), (2, b"ef", false), (3, b"", false)]
         {
-            assert_eq!(three.is_sound(chunk, bytes), expected, "{chunk}: {bytes:?}");
+            assert_eq!(three.is_valid_chunk(chunk, bytes), expected, "{chunk}: {bytes:?}");
         }
         assert_eq!((three.count(), length(5, 2, 1), length(5, 2, 2), length(5, 2, 3)), (3, 2, 1, 0));
     }

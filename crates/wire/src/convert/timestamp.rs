@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn milliseconds_survive_and_what_is_no_time_is_none() {
+    fn round_trips_and_rejects_invalid_times() {
         for ms in [0, 999, 1_800_000_000_250, PEER_NUMBER_MAX] {
             assert_eq!(to_ms(&from_ms(ms)), Some(ms));
         }

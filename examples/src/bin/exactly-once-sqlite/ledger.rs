@@ -9,7 +9,7 @@ pub(crate) struct Ledger {
 }
 
 /// The position in the topic at which reading continues.
-pub(crate) struct Place {
+pub(crate) struct Position {
     /// The ID of the topic, or 0 if nothing has been read yet.
     pub(crate) topic_id: u64,
     /// The ID of the next message to read.
@@ -28,15 +28,15 @@ impl Ledger {
         Ok(Self { database })
     }
 
-    pub(crate) fn place(&self, topic: &str) -> anyhow::Result<Place> {
+    pub(crate) fn position(&self, topic: &str) -> anyhow::Result<Position> {
         let query = "SELECT topic_id, next FROM places WHERE topic = ?1";
         let row =
             |row: &rusqlite::Row<'_>| -> rusqlite::Result<(i64, i64)> { Ok((row.get(0)?, row.get(1)?)) };
         match self.database.query_row(query, [topic], row).optional()? {
             Some((topic_id, next)) => {
-                Ok(Place { topic_id: topic_id.cast_unsigned(), next: next.cast_unsigned() })
+                Ok(Position { topic_id: topic_id.cast_unsigned(), next: next.cast_unsigned() })
             }
-            None => Ok(Place { topic_id: 0, next: 1 }),
+            None => Ok(Position { topic_id: 0, next: 1 }),
         }
     }
 
@@ -61,6 +61,7 @@ impl Ledger {
 fn payment(received: &ReceivedMessage) -> anyhow::Result<(&str, i64)> {
     let message = received.message.as_ref().context("a message without content")?;
     let amount = std::str::from_utf8(&message.payload).ok().and_then(|text| text.trim().parse().ok());
-    let amount = amount.with_context(|| format!("message {} does not contain an amount", received.message_id))?;
+    let amount =
+        amount.with_context(|| format!("message {} does not contain an amount", received.message_id))?;
     Ok((&message.key, amount))
 }

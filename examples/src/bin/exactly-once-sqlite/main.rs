@@ -17,7 +17,7 @@ use ledger::Ledger;
 use trunkline_examples::client;
 
 /// The maximum number of messages in one transaction.
-const AT_ONCE: u32 = 100;
+const BATCH_SIZE: u32 = 100;
 /// How long to wait for the next message.
 const WAIT: Duration = Duration::from_secs(20);
 
@@ -30,10 +30,10 @@ async fn main() -> anyhow::Result<()> {
     let client = client()?;
     let mut ledger = Ledger::open(&file)?;
     loop {
-        let place = ledger.place(&topic)?;
-        let page = client.read(&topic, place.next, AT_ONCE, WAIT).await?;
+        let position = ledger.position(&topic)?;
+        let page = client.read(&topic, position.next, BATCH_SIZE, WAIT).await?;
         // A topic that was deleted and created again has a new topic ID, and its message IDs restart at 1.
-        if place.topic_id != 0 && place.topic_id != page.topic_id {
+        if position.topic_id != 0 && position.topic_id != page.topic_id {
             bail!("{topic} was recreated after {file} read from it; use a new database");
         }
         // Expired messages will never be delivered, so the balances would be wrong.

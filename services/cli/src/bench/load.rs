@@ -15,14 +15,14 @@ use trunkline_client::{Client, Code, Endpoints, Options};
 use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{Network, Process};
 
-use super::board::{Pushed, Shared};
-use super::disk::Disk;
-use super::figures::Figures;
-use super::memory::Memory;
-use super::payload::{Pool, Sizes};
-use super::processor::Processor;
-use super::report::{Report, Surroundings};
+use super::disk::DiskProbe;
+use super::memory::MemorySamples;
+use super::payload::{PayloadGenerator, PayloadSizes};
+use super::processor::CpuTicks;
+use super::recorder::{PushPhase, Recorder};
+use super::report::{Report, RunEnvironment};
 use super::subscribers::Subscribers;
+use super::usage::ClusterUsage;
 use super::{poppers, readers, senders};
 use crate::args::{Connection, StartAt};
 use crate::context::Context;
@@ -31,24 +31,24 @@ use crate::failure::Failure;
 /// Maximum number of topics that each get their own push stream and reader. With more topics, each message is
 /// a unary call and most topics are read only at the end, so that thousands of waiting calls do not distort
 /// the results.
-pub(super) const TOPICS_FOLLOWED_MAX: usize = 64;
+pub(super) const STREAMED_TOPICS_MAX: usize = 64;
 /// Maximum number of concurrent calls that create or delete topics.
-const AT_ONCE: usize = 64;
+const TOPIC_CALLS_MAX: usize = 64;
 /// Maximum number of concurrent Subscribe calls. It is higher because each takes several WAN round trips.
-const SUBSCRIBED_AT_ONCE: usize = 512;
+const SUBSCRIBE_CALLS_MAX: usize = 512;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
-pub(super) struct Load {
+pub(super) struct LoadSpec {
     /// Messages per second across all datacenters. `None` selects a closed loop.
     pub(super) rate: Option<u64>,
-    pub(super) sizes: Sizes,
+    pub(super) sizes: PayloadSizes,
     pub(super) duration: Duration,
     pub(super) level: AckLevel,
     pub(super) topics: u32,
     pub(super) subscribers: Subscribers,
     /// How long to wait at the end without progress before undelivered messages count as lost.
-    pub(super) stragglers: Duration,
+    pub(super) settle_timeout: Duration,
     pub(super) probe_dir: PathBuf,
     pub(super) connection: Connection,
     /// Whether clients fail over when their datacenter is unreachable. Otherwise such calls count as failed.
@@ -63,7 +63,7 @@ pub(super) struct Load {
 
 /// The state that all tasks of a run share.
 #[derive(Clone)]
-pub(super) struct Bench {
+pub(super) struct RunState {
     pub(super) process: Process,
     /// One client per datacenter, for pushes and pops.
     pub(super) clients: Arc<Vec<Client>>,
@@ -71,9 +71,9 @@ pub(super) struct Bench {
     pub(super) readers: Arc<Vec<Client>>,
     pub(super) datacenters: Arc<Vec<String>>,
     pub(super) topics: Arc<Vec<String>>,
-    pub(super) pool: Arc<Pool>,
-    pub(super) board: Shared,
-    pub(super) begun: Instant,
+    pub(super) pool: Arc<PayloadGenerator>,
+    pub(super) recorder: Recorder,
+    pub(super) started: Instant,
     pub(super) level: AckLevel,
 }
 
@@ -94,109 +94,115 @@ pub(super) type Interrupted = BoxFuture<'static, ()>;
 /// Fails if the setup fails or the run is interrupted. The topics are deleted even then, unless `keep_topics`
 /// is set.
 pub(super) async fn run(
-    load: &Load,
+    load: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<Report, Failure> {
-    run_beside(load, context, interrupted, ready(Ok(()))).await
+    run_with(load, context, interrupted, ready(Ok(()))).await
 }
 
 /// Like [`run`], but also runs `meanwhile`, starting with the first push.
 ///
 /// # Errors
 /// Fails as `run` does, or if `meanwhile` fails.
-pub(super) async fn run_beside(
-    load: &Load,
+pub(super) async fn run_with(
+    load: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
     meanwhile: impl Future<Output = Result<(), Failure>>,
 ) -> Result<Report, Failure> {
-    if load.rate.is_none() && load.topics as usize > TOPICS_FOLLOWED_MAX {
-        let problem = format!("--topics is at most {TOPICS_FOLLOWED_MAX} without --rate");
+    if load.rate.is_none() && load.topics as usize > STREAMED_TOPICS_MAX {
+        let problem = format!("--topics is at most {STREAMED_TOPICS_MAX} without --rate");
         return Err(Failure::Usage(problem));
     }
-    let all = context.client(&load.connection)?;
+    let client = context.client(&load.connection)?;
     let datacenters = match &load.connection.datacenter {
-        Some(one) => vec![one.clone()],
-        None => all.datacenters(),
+        Some(name) => vec![name.clone()],
+        None => client.datacenters(),
     };
-    let bound: Result<Vec<Client>, _> = datacenters.iter().map(|name| all.only(name)).collect();
+    let bound: Result<Vec<Client>, _> = datacenters.iter().map(|name| client.only(name)).collect();
     let bound = bound?;
     let clients = if load.failover {
-        datacenters.iter().map(|name| preferring(load, context, name)).collect()
+        datacenters.iter().map(|name| failover_client(load, context, name)).collect()
     } else {
         bound.clone()
     };
     let run = context.process.random();
     let topics: Vec<String> = (0..load.topics).map(|n| format!("bench-{run:016x}-{n}")).collect();
-    let bench = Bench {
+    let bench = RunState {
         process: context.process.clone(),
         clients: Arc::new(clients),
         readers: Arc::new(bound),
-        board: Shared::new(
+        recorder: Recorder::new(
             datacenters.len(),
             topics.len(),
-            load.subscribers.places(datacenters.len(), topics.len()),
+            load.subscribers.slots(datacenters.len(), topics.len()),
         ),
         datacenters: Arc::new(datacenters),
         topics: Arc::new(topics),
-        pool: Arc::new(Pool::new(&context.process, run, load.sizes)),
-        begun: Instant::now(),
+        pool: Arc::new(PayloadGenerator::new(&context.process, run, load.sizes)),
+        started: Instant::now(),
         level: load.level,
     };
     let outcome = measure(load, bench.clone(), context, interrupted, meanwhile).await;
     let deleted = if load.keep_topics { Ok(()) } else { delete(&bench).await };
     let mut report = outcome?;
-    report.wrong.extend(deleted.err().map(|failure| format!("cannot delete the topics: {failure}")));
+    report
+        .inconsistencies
+        .extend(deleted.err().map(|failure| format!("cannot delete the topics: {failure}")));
     Ok(report)
 }
 
 /// Returns a client that prefers `datacenter` and fails over to the others.
-fn preferring(load: &Load, context: &Context, datacenter: &str) -> Client {
+fn failover_client(load: &LoadSpec, context: &Context, datacenter: &str) -> Client {
     let mut endpoints: Vec<_> = load.connection.endpoints.iter().cloned().collect();
     endpoints.sort_by_key(|endpoint| endpoint.datacenter != datacenter);
     let endpoints = Endpoints::new(endpoints).expect("the same ones in another order");
     // Keep the configured order, because on one machine all endpoints are equally near.
-    let options = Options { as_configured: true, ..Options::default() };
+    let options = Options { prefer_configured_order: true, ..Options::default() };
     Client::new(context.network.clone(), context.process.clone(), &endpoints, options)
 }
 
 async fn measure(
-    load: &Load,
-    mut bench: Bench,
+    load: &LoadSpec,
+    mut bench: RunState,
     context: &mut Context,
     interrupted: &mut Interrupted,
     meanwhile: impl Future<Output = Result<(), Failure>>,
 ) -> Result<Report, Failure> {
-    let mut disk = Disk::new(&load.probe_dir, bench.pool.random(), load.sizes.mean());
-    let is_closed = load.rate.is_none();
-    probe(&mut disk, is_closed, context).await;
+    let mut disk = DiskProbe::new(&load.probe_dir, bench.pool.random(), load.sizes.mean());
+    let is_closed_loop = load.rate.is_none();
+    probe(&mut disk, is_closed_loop, context).await;
     tokio::select! {
         biased;
         prepared = prepare(load, &bench) => prepared?,
         () = &mut *interrupted => return Err(Failure::Interrupted),
     }
-    let before = Figures::read(&context.network, &load.admin).await;
-    let bar = context.bar(load.duration);
-    let processor = Processor::read();
-    bench.begun = Instant::now();
-    let until = bench.begun + load.duration;
-    let (phase, told) = watch::channel(Phase::Push);
-    let mut tasks = readers::start(&bench, &told);
+    let before = ClusterUsage::read(&context.network, &load.admin).await;
+    let bar = context.progress_bar(load.duration);
+    let processor = CpuTicks::read();
+    bench.started = Instant::now();
+    let until = bench.started + load.duration;
+    let (phase, phase_rx) = watch::channel(Phase::Push);
+    let mut tasks = readers::start(&bench, &phase_rx);
     tasks.extend(poppers::start(&bench, load.subscribers, load.duration));
-    let sending = senders::start(&bench, load.rate, until, &told);
-    let mut memory = Memory::default();
+    let sending = senders::start(&bench, load.rate, until, &phase_rx);
+    let mut memory = MemorySamples::default();
     // A trial run can be shorter than the warm-up. It then underestimates the pop rate.
-    let first_turn = load.subscribers.first_turn();
-    let first_turn = if first_turn < load.duration { first_turn } else { Duration::ZERO };
-    let at_first = async {
-        sleep_until(bench.begun + first_turn).await;
-        bench.board.popped_count()
+    let warm_up = load.subscribers.warm_up();
+    let warm_up = if warm_up < load.duration { warm_up } else { Duration::ZERO };
+    let popped_in_warm_up = async {
+        sleep_until(bench.started + warm_up).await;
+        bench.recorder.popped_count()
     };
     let pushing = async {
-        let (before, ()) = tokio::join!(at_first, progress(&bench, &bar, until, load.acked_max));
-        let after = bench.begun.elapsed();
-        Ok(Pushed { after, popped: bench.board.popped_count() - before, popped_for: after - first_turn })
+        let (before, ()) = tokio::join!(popped_in_warm_up, progress(&bench, &bar, until, load.acked_max));
+        let after = bench.started.elapsed();
+        Ok(PushPhase {
+            elapsed: after,
+            popped: bench.recorder.popped_count() - before,
+            popped_for: after - warm_up,
+        })
     };
     let pushed = tokio::select! {
         biased;
@@ -204,70 +210,80 @@ async fn measure(
         never = memory.watch(&context.network, &load.admin) => match never {},
         both = async { tokio::try_join!(pushing, meanwhile) } => Some(both?.0),
     };
-    let processor = processor.and_then(|before| Processor::read()?.since(before));
+    let processor = processor.and_then(|before| CpuTicks::read()?.since(before));
     phase.send_replace(Phase::Settle);
     sending.finish().await;
     let Some(pushed) = pushed else { return Err(Failure::Interrupted) };
     // An open loop leaves no backlog, so read the CPU time now and exclude the final sweep of all topics.
-    let used = if is_closed { None } else { Figures::read(&context.network, &load.admin).await.cpu_seconds };
+    let used = if is_closed_loop {
+        None
+    } else {
+        ClusterUsage::read(&context.network, &load.admin).await.cpu_seconds
+    };
     let settled = async {
-        settle(&bench, &bar, load.stragglers).await;
-        let until = Instant::now() + load.stragglers;
-        replicated(&context.network, &load.admin, until).await.then(|| bench.begun.elapsed())
+        settle(&bench, &bar, load.settle_timeout).await;
+        let until = Instant::now() + load.settle_timeout;
+        wait_for_replication(&context.network, &load.admin, until).await.then(|| bench.started.elapsed())
     };
     let replicated_for = tokio::select! {
         biased;
         () = &mut *interrupted => return Err(Failure::Interrupted),
         replicated_for = settled => replicated_for,
     };
-    let mut after = Figures::read(&context.network, &load.admin).await;
+    let mut after = ClusterUsage::read(&context.network, &load.admin).await;
     after.cpu_seconds = used.or(after.cpu_seconds);
     bar.finish_and_clear();
     drop::<Vec<TaskGuard>>(tasks);
-    probe(&mut disk, is_closed, context).await;
-    let surroundings = Surroundings {
+    probe(&mut disk, is_closed_loop, context).await;
+    let env = RunEnvironment {
         commit: context.commit,
-        disk: disk.speed(),
+        disk: disk.stats(),
         processor,
-        figures: Figures::between(before, after),
+        usage: ClusterUsage::between(before, after),
         memory,
     };
-    Ok(bench.board.report(&bench.datacenters, pushed, replicated_for, surroundings))
+    Ok(bench.recorder.report(&bench.datacenters, pushed, replicated_for, env))
 }
 
-async fn probe(disk: &mut Disk, is_closed: bool, context: &mut Context) {
-    if let Err(why) = disk.probe(is_closed).await {
+async fn probe(disk: &mut DiskProbe, is_closed_loop: bool, context: &mut Context) {
+    if let Err(why) = disk.probe(is_closed_loop).await {
         context.note(&format!("the disk could not be probed: {why}"));
     }
 }
 
 /// Creates the topics and subscriptions. Polling subscriptions also pop once, because otherwise the run would
 /// start with thousands of dispatcher acquisitions.
-async fn prepare(load: &Load, bench: &Bench) -> Result<(), Failure> {
+async fn prepare(load: &LoadSpec, bench: &RunState) -> Result<(), Failure> {
     let first = &bench.clients[0];
     let creating = bench.topics.iter().map(|topic| first.create_topic(topic, TopicOptions::default()));
-    let mut creating = stream::iter(creating).buffer_unordered(AT_ONCE);
+    let mut creating = stream::iter(creating).buffer_unordered(TOPIC_CALLS_MAX);
     while let Some(created) = creating.next().await {
         created?;
     }
     let subscriptions = load.subscribers.subscriptions(&bench.datacenters, bench.topics.len());
-    let subscribing = subscriptions.into_iter().map(async |one| {
+    let subscribing = subscriptions.into_iter().map(async |subscription| {
         let start = Some(StartAt::Earliest.start(0));
         let ack_deadline = load.subscribers.ack_deadline().and_then(|deadline| deadline.try_into().ok());
         let options = SubscriptionOptions { start, ack_deadline, ..SubscriptionOptions::default() };
-        bench.clients[one.datacenter].subscribe(&bench.topics[one.topic], &one.consumer, options).await?;
-        if load.subscribers.are_at_work_before() { poppers::begin(bench, &one).await } else { Ok(()) }
+        bench.clients[subscription.datacenter]
+            .subscribe(&bench.topics[subscription.topic], &subscription.consumer, options)
+            .await?;
+        if load.subscribers.pops_before_load() {
+            poppers::acquire(bench, &subscription).await
+        } else {
+            Ok(())
+        }
     });
-    let mut subscribing = stream::iter(subscribing).buffer_unordered(SUBSCRIBED_AT_ONCE);
+    let mut subscribing = stream::iter(subscribing).buffer_unordered(SUBSCRIBE_CALLS_MAX);
     while let Some(subscribed) = subscribing.next().await {
         subscribed?;
     }
     Ok(())
 }
 
-async fn delete(bench: &Bench) -> Result<(), Failure> {
+async fn delete(bench: &RunState) -> Result<(), Failure> {
     let deleting = bench.topics.iter().map(|topic| bench.clients[0].delete_topic(topic));
-    let mut deleting = stream::iter(deleting).buffer_unordered(AT_ONCE);
+    let mut deleting = stream::iter(deleting).buffer_unordered(TOPIC_CALLS_MAX);
     let mut failed = Ok(());
     while let Some(deleted) = deleting.next().await {
         match deleted {
@@ -279,7 +295,7 @@ async fn delete(bench: &Bench) -> Result<(), Failure> {
     failed
 }
 
-async fn progress(bench: &Bench, bar: &ProgressBar, until: Instant, acked_max: Option<u64>) {
+async fn progress(bench: &RunState, bar: &ProgressBar, until: Instant, acked_max: Option<u64>) {
     let mut ticks = interval(Duration::from_millis(250));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -287,9 +303,9 @@ async fn progress(bench: &Bench, bar: &ProgressBar, until: Instant, acked_max: O
             biased;
             () = sleep_until(until) => return,
             _ = ticks.tick() => {
-                bar.set_position(u64::try_from(bench.begun.elapsed().as_millis()).unwrap_or(u64::MAX));
-                bar.set_message(bench.board.progress());
-                if acked_max.is_some_and(|most| bench.board.acked_count() >= most) {
+                bar.set_position(u64::try_from(bench.started.elapsed().as_millis()).unwrap_or(u64::MAX));
+                bar.set_message(bench.recorder.progress());
+                if acked_max.is_some_and(|max| bench.recorder.acked_count() >= max) {
                     return;
                 }
             }
@@ -299,32 +315,32 @@ async fn progress(bench: &Bench, bar: &ProgressBar, until: Instant, acked_max: O
 
 /// Waits until every acknowledged message has been received everywhere, or until there is no progress for
 /// `idle_timeout`.
-async fn settle(bench: &Bench, bar: &ProgressBar, patience: Duration) {
+async fn settle(bench: &RunState, bar: &ProgressBar, idle_timeout: Duration) {
     bar.set_message("waiting for messages in flight");
-    let (mut seen, mut until) = (0, Instant::now() + patience);
+    let (mut seen, mut until) = (0, Instant::now() + idle_timeout);
     let mut ticks = interval(Duration::from_millis(50));
-    while Instant::now() < until && !bench.board.complete() {
+    while Instant::now() < until && !bench.recorder.complete() {
         ticks.tick().await;
         bar.tick();
-        let now = bench.board.seen();
+        let now = bench.recorder.seen();
         if now > seen {
-            (seen, until) = (now, Instant::now() + patience);
+            (seen, until) = (now, Instant::now() + idle_timeout);
         }
     }
 }
 
 /// Waits until no store reports replication lag. Returns false on timeout or if the lag is not reported.
-async fn replicated(network: &Network, admin: &[String], until: Instant) -> bool {
+async fn wait_for_replication(network: &Network, admin: &[String], until: Instant) -> bool {
     let mut ticks = interval(Duration::from_millis(100));
-    let all = async {
+    let caught_up = async {
         loop {
             ticks.tick().await;
-            match Figures::read(network, admin).await.records_behind {
+            match ClusterUsage::read(network, admin).await.records_behind {
                 Some(0) => return true,
                 Some(_) => {}
                 None => return false,
             }
         }
     };
-    timeout_at(until, all).await.unwrap_or(false)
+    timeout_at(until, caught_up).await.unwrap_or(false)
 }

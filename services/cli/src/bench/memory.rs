@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use trunkline_ports::Network;
 
-use super::figures::Figures;
+use super::usage::ClusterUsage;
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 /// The fraction of a run that is excluded from the slope, because caches are still filling.
@@ -16,25 +16,26 @@ const SAMPLES_MIN: usize = 6;
 
 /// Samples of (seconds since the start, resident bytes).
 #[derive(Clone, Debug, Default)]
-pub(super) struct Memory(Vec<(f64, f64)>);
+pub(super) struct MemorySamples(Vec<(f64, f64)>);
 
-impl Memory {
+impl MemorySamples {
     /// Takes samples until the future is dropped.
     pub(super) async fn watch(&mut self, network: &Network, admin: &[String]) -> Infallible {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut ticks = interval(SAMPLE_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
-            if let Some(bytes) = Figures::read(network, admin).await.resident_bytes {
-                self.0.push((begun.elapsed().as_secs_f64(), bytes));
+            if let Some(bytes) = ClusterUsage::read(network, admin).await.resident_bytes {
+                self.0.push((started.elapsed().as_secs_f64(), bytes));
             }
         }
     }
 
     /// Returns the peak resident bytes of each minute.
     pub(super) fn by_minute(&self) -> Vec<f64> {
-        let minutes = self.0.chunk_by(|(one, _), (next, _)| (one / 60.0).floor() == (next / 60.0).floor());
+        let minutes =
+            self.0.chunk_by(|(previous, _), (next, _)| (previous / 60.0).floor() == (next / 60.0).floor());
         minutes.map(|samples| samples.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max)).collect()
     }
 
@@ -49,9 +50,9 @@ impl Memory {
         let count = warm.len() as f64;
         let mean = |of: fn(&(f64, f64)) -> f64| warm.iter().map(|sample| of(sample)).sum::<f64>() / count;
         let (time, bytes) = (mean(|sample| sample.0), mean(|sample| sample.1));
-        let together: f64 = warm.iter().map(|(at, held)| (at - time) * (held - bytes)).sum();
-        let spread: f64 = warm.iter().map(|(at, _)| (at - time).powi(2)).sum();
-        Some(together / spread * 60.0)
+        let covariance: f64 = warm.iter().map(|(at, resident)| (at - time) * (resident - bytes)).sum();
+        let variance: f64 = warm.iter().map(|(at, _)| (at - time).powi(2)).sum();
+        Some(covariance / variance * 60.0)
     }
 }
 
@@ -60,21 +61,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slope_is_that_after_the_warm_up() {
+    fn slope_excludes_warm_up() {
         let samples = |bytes: fn(f64) -> f64| {
-            Memory((0..18).map(|number| f64::from(number) * 5.0).map(|at| (at, bytes(at))).collect())
+            MemorySamples((0..18).map(|number| f64::from(number) * 5.0).map(|at| (at, bytes(at))).collect())
         };
         let flat = samples(|at| if at < 25.0 { at * 1e9 } else { 7e8 });
         assert!(flat.slope().expect("enough samples").abs() < 1.0);
         let grows = samples(|at| 1e8 + at * 1e3);
         assert!((grows.slope().expect("enough samples") - 60_000.0).abs() < 1.0);
-        assert_eq!(Memory(vec![(0.0, 1.0); 3]).slope(), None);
-        assert_eq!(Memory::default().slope(), None);
+        assert_eq!(MemorySamples(vec![(0.0, 1.0); 3]).slope(), None);
+        assert_eq!(MemorySamples::default().slope(), None);
     }
 
     #[test]
-    fn each_minute_is_told_by_its_peak() {
-        let memory = Memory(vec![(0.0, 1.0), (30.0, 5.0), (59.9, 2.0), (60.0, 3.0), (125.0, 4.0)]);
+    fn by_minute_returns_peaks() {
+        let memory = MemorySamples(vec![(0.0, 1.0), (30.0, 5.0), (59.9, 2.0), (60.0, 3.0), (125.0, 4.0)]);
         assert_eq!(memory.by_minute(), [5.0, 3.0, 4.0]);
     }
 }

@@ -13,7 +13,7 @@ const POOL_BYTES: usize = 4 << 20;
 
 /// The header of a payload, which identifies the message within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct PayloadHeader {
     /// Index of the datacenter that the message was pushed to.
     pub(super) origin: usize,
     pub(super) topic: usize,
@@ -23,46 +23,46 @@ pub(super) struct Mark {
     pub(super) at: Duration,
 }
 
-impl Mark {
+impl PayloadHeader {
     /// Returns the time since the intended send time.
-    pub(super) fn age(&self, begun: Instant) -> Duration {
-        begun.elapsed().saturating_sub(self.at)
+    pub(super) fn age(&self, started: Instant) -> Duration {
+        started.elapsed().saturating_sub(self.at)
     }
 }
 
 /// Builds and parses the payloads of one run.
 #[derive(Debug)]
-pub(super) struct Pool {
+pub(super) struct PayloadGenerator {
     run: u64,
-    sizes: Sizes,
+    sizes: PayloadSizes,
     random: Bytes,
 }
 
 /// The distribution of payload sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Sizes {
-    All(usize),
+pub(super) enum PayloadSizes {
+    Fixed(usize),
     /// Uniformly distributed from 0.5 to 1.5 times this size.
-    Around(usize),
+    Uniform(usize),
 }
 
-impl Sizes {
+impl PayloadSizes {
     pub(super) fn mean(self) -> usize {
         match self {
-            Self::All(size) | Self::Around(size) => size,
+            Self::Fixed(size) | Self::Uniform(size) => size,
         }
     }
 
-    fn draw(self, random: u64) -> usize {
+    fn sample(self, random: u64) -> usize {
         match self {
-            Self::All(size) => size,
-            Self::Around(size) => size / 2 + usize::try_from(random % (size as u64 + 1)).unwrap_or(0),
+            Self::Fixed(size) => size,
+            Self::Uniform(size) => size / 2 + usize::try_from(random % (size as u64 + 1)).unwrap_or(0),
         }
     }
 }
 
-impl Pool {
-    pub(super) fn new(process: &Process, run: u64, sizes: Sizes) -> Self {
+impl PayloadGenerator {
+    pub(super) fn new(process: &Process, run: u64, sizes: PayloadSizes) -> Self {
         let bytes = POOL_BYTES + 2 * sizes.mean();
         let mut random = Vec::with_capacity(bytes + 8);
         while random.len() < bytes {
@@ -76,28 +76,28 @@ impl Pool {
         self.random.clone()
     }
 
-    pub(super) fn payload(&self, mark: Mark) -> Bytes {
+    pub(super) fn payload(&self, header: PayloadHeader) -> Bytes {
         let mut payload = BytesMut::with_capacity(2 * self.sizes.mean());
         payload.put_u64(self.run);
-        payload.put_u32(u32::try_from(mark.origin).unwrap_or(u32::MAX));
-        payload.put_u32(u32::try_from(mark.topic).unwrap_or(u32::MAX));
-        payload.put_u64(mark.sequence);
-        payload.put_u64(u64::try_from(mark.at.as_micros()).unwrap_or(u64::MAX));
-        let drawn = checksum(&payload);
-        let rest = self.sizes.draw(drawn >> 32) - HEADER_BYTES;
-        let from = usize::try_from(drawn % POOL_BYTES as u64).unwrap_or(0);
+        payload.put_u32(u32::try_from(header.origin).unwrap_or(u32::MAX));
+        payload.put_u32(u32::try_from(header.topic).unwrap_or(u32::MAX));
+        payload.put_u64(header.sequence);
+        payload.put_u64(u64::try_from(header.at.as_micros()).unwrap_or(u64::MAX));
+        let hash = checksum(&payload);
+        let rest = self.sizes.sample(hash >> 32) - HEADER_BYTES;
+        let from = usize::try_from(hash % POOL_BYTES as u64).unwrap_or(0);
         payload.extend_from_slice(&self.random[from..from + rest]);
         payload.freeze()
     }
 
     /// Parses the header. Returns `None` if the payload is not from this run.
-    pub(super) fn mark(&self, payload: &[u8]) -> Option<Mark> {
+    pub(super) fn parse_header(&self, payload: &[u8]) -> Option<PayloadHeader> {
         let (run, rest) = payload.split_first_chunk::<8>()?;
         let (origin, rest) = rest.split_first_chunk::<4>()?;
         let (topic, rest) = rest.split_first_chunk::<4>()?;
         let (sequence, rest) = rest.split_first_chunk::<8>()?;
         let (at, _) = rest.split_first_chunk::<8>()?;
-        (u64::from_be_bytes(*run) == self.run).then_some(Mark {
+        (u64::from_be_bytes(*run) == self.run).then_some(PayloadHeader {
             origin: usize::try_from(u32::from_be_bytes(*origin)).ok()?,
             topic: usize::try_from(u32::from_be_bytes(*topic)).ok()?,
             sequence: u64::from_be_bytes(*sequence),
@@ -112,25 +112,28 @@ mod tests {
 
     use super::*;
 
-    fn pool(run: u64, sizes: Sizes) -> Pool {
-        Pool::new(&SimulatedProcess::alone(1).process(), run, sizes)
+    fn pool(run: u64, sizes: PayloadSizes) -> PayloadGenerator {
+        PayloadGenerator::new(&SimulatedProcess::standalone(1).process(), run, sizes)
     }
 
-    fn mark(sequence: u64) -> Mark {
-        Mark { origin: 2, topic: 9, sequence, at: Duration::from_micros(678) }
+    fn mark(sequence: u64) -> PayloadHeader {
+        PayloadHeader { origin: 2, topic: 9, sequence, at: Duration::from_micros(678) }
     }
 
     #[tokio::test]
-    async fn a_mark_survives_its_payload() {
-        let made = pool(7, Sizes::All(100));
+    async fn header_round_trips() {
+        let made = pool(7, PayloadSizes::Fixed(100));
         let payload = made.payload(mark(12_345));
-        assert_eq!((payload.len(), made.mark(&payload)), (100, Some(mark(12_345))));
-        assert_eq!((pool(8, Sizes::All(100)).mark(&payload), made.mark(b"short")), (None, None));
+        assert_eq!((payload.len(), made.parse_header(&payload)), (100, Some(mark(12_345))));
+        assert_eq!(
+            (pool(8, PayloadSizes::Fixed(100)).parse_header(&payload), made.parse_header(b"short")),
+            (None, None)
+        );
     }
 
     #[tokio::test]
-    async fn sizes_are_drawn_around_their_mean() {
-        let pool = pool(7, Sizes::Around(1_000));
+    async fn uniform_sizes_have_expected_mean() {
+        let pool = pool(7, PayloadSizes::Uniform(1_000));
         let sizes: Vec<usize> = (0..10_000).map(|sequence| pool.payload(mark(sequence)).len()).collect();
         assert!(sizes.iter().all(|size| (500..=1_500).contains(size)));
         let mean = sizes.iter().sum::<usize>() / sizes.len();

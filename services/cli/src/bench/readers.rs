@@ -8,24 +8,24 @@ use tokio::sync::watch;
 use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
-use super::load::{Bench, Phase, TOPICS_FOLLOWED_MAX};
+use super::load::{Phase, RunState, STREAMED_TOPICS_MAX};
 
 /// How long a read waits for the first message.
 const WAIT: Duration = Duration::from_secs(5);
 /// Delay after a failed read. The client has already retried by then.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of topics that the sweep reads concurrently. More would only queue at the disk, until the pop
 /// server falls back to another datacenter.
-const SWEPT_AT_ONCE: usize = 16;
+const SWEEP_READS_MAX: usize = 16;
 
-pub(super) fn start(bench: &Bench, phase: &watch::Receiver<Phase>) -> Vec<TaskGuard> {
+pub(super) fn start(bench: &RunState, phase: &watch::Receiver<Phase>) -> Vec<TaskGuard> {
     let mut tasks = Vec::new();
     for datacenter in 0..bench.datacenters.len() {
-        for topic in (0..bench.topics.len()).filter(|topic| is_followed(bench, *topic)) {
+        for topic in (0..bench.topics.len()).filter(|topic| has_live_reader(bench, *topic)) {
             let reader = read(bench.clone(), datacenter, topic);
             tasks.push(bench.process.spawn("bench-reader", reader).abort_on_drop());
         }
-        if bench.topics.len() > TOPICS_FOLLOWED_MAX {
+        if bench.topics.len() > STREAMED_TOPICS_MAX {
             let sweeper = sweep(bench.clone(), datacenter, phase.clone());
             tasks.push(bench.process.spawn("bench-sweeper", sweeper).abort_on_drop());
         }
@@ -35,55 +35,59 @@ pub(super) fn start(bench: &Bench, phase: &watch::Receiver<Phase>) -> Vec<TaskGu
 
 /// Returns whether `topic` has a live reader. The sample is spread evenly, because senders cycle through the
 /// topics and adjacent topics would cover only one moment of each cycle.
-fn is_followed(bench: &Bench, topic: usize) -> bool {
-    topic.is_multiple_of(bench.topics.len().div_ceil(TOPICS_FOLLOWED_MAX))
+fn has_live_reader(bench: &RunState, topic: usize) -> bool {
+    topic.is_multiple_of(bench.topics.len().div_ceil(STREAMED_TOPICS_MAX))
 }
 
 /// After the push phase, repeatedly reads the topics that have no live reader.
-async fn sweep(bench: Bench, datacenter: usize, mut phase: watch::Receiver<Phase>) {
+async fn sweep(bench: RunState, datacenter: usize, mut phase: watch::Receiver<Phase>) {
     if phase.wait_for(|phase| *phase == Phase::Settle).await.is_err() {
         return;
     }
-    let others = || (0..bench.topics.len()).filter(|topic| !is_followed(&bench, *topic));
+    let others = || (0..bench.topics.len()).filter(|topic| !has_live_reader(&bench, *topic));
     let client = &bench.readers[datacenter];
-    let most = u32::try_from(READ_MESSAGES_MAX).unwrap_or(u32::MAX);
+    let batch_max = u32::try_from(READ_MESSAGES_MAX).unwrap_or(u32::MAX);
     let mut next: Vec<u64> = vec![1; bench.topics.len()];
     loop {
         let from = next.clone();
         let reads = others().map(|topic| {
             let (name, from) = (&bench.topics[topic], from[topic]);
-            async move { (topic, client.read(name, from, most, Duration::ZERO).await) }
+            async move { (topic, client.read(name, from, batch_max, Duration::ZERO).await) }
         });
         // Process each page as it arrives, because together they hold all pushed data.
-        let mut reads = stream::iter(reads).buffer_unordered(SWEPT_AT_ONCE);
+        let mut reads = stream::iter(reads).buffer_unordered(SWEEP_READS_MAX);
         while let Some((topic, page)) = reads.next().await {
             let Ok(page) = page else { continue };
-            let marks = page.messages.iter();
-            let marks = marks.filter_map(|one| bench.pool.mark(&one.message.as_ref()?.payload));
-            bench.board.swept(datacenter, &marks.collect::<Vec<_>>());
+            let headers = page.messages.iter();
+            let headers =
+                headers.filter_map(|received| bench.pool.parse_header(&received.message.as_ref()?.payload));
+            bench.recorder.swept(datacenter, &headers.collect::<Vec<_>>());
             next[topic] = page.next.max(next[topic]);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn read(bench: Bench, datacenter: usize, topic: usize) {
+async fn read(bench: RunState, datacenter: usize, topic: usize) {
     let client = &bench.readers[datacenter];
-    let most = u32::try_from(READ_MESSAGES_MAX).unwrap_or(u32::MAX);
+    let batch_max = u32::try_from(READ_MESSAGES_MAX).unwrap_or(u32::MAX);
     let mut next = 1;
     loop {
-        let page = match client.read(&bench.topics[topic], next, most, WAIT).await {
+        let page = match client.read(&bench.topics[topic], next, batch_max, WAIT).await {
             Ok(page) => page,
             Err(why) => {
                 tracing::debug!(%why, "a read failed");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
-        let marks = page.messages.iter().filter_map(|one| bench.pool.mark(&one.message.as_ref()?.payload));
-        let seen: Vec<_> = marks.map(|mark| (mark, mark.age(bench.begun))).collect();
+        let headers = page
+            .messages
+            .iter()
+            .filter_map(|received| bench.pool.parse_header(&received.message.as_ref()?.payload));
+        let seen: Vec<_> = headers.map(|header| (header, header.age(bench.started))).collect();
         if !seen.is_empty() {
-            bench.board.read(datacenter, topic, &seen);
+            bench.recorder.read(datacenter, topic, &seen);
         }
         next = page.next.max(next);
     }

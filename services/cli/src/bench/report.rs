@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::disk::Speed;
-use super::figures::Figures;
-use super::memory::Memory;
-use super::processor::Shares;
+use super::disk::DiskStats;
+use super::memory::MemorySamples;
+use super::processor::CpuLoad;
+use super::usage::ClusterUsage;
 use crate::context::Context;
 use crate::output;
 
@@ -25,7 +25,7 @@ pub(super) struct Latency {
 
 /// The latency from a push in one datacenter to a read in another.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct Pair {
+pub(super) struct PairLatency {
     pub(super) from: String,
     pub(super) to: String,
     #[serde(flatten)]
@@ -34,15 +34,15 @@ pub(super) struct Pair {
 
 /// The environment of a run and the resources that it used.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Surroundings {
+pub(super) struct RunEnvironment {
     /// The git commit that this program was built from.
     pub(super) commit: &'static str,
-    pub(super) disk: Speed,
+    pub(super) disk: DiskStats,
     /// CPU load during the push phase.
-    pub(super) processor: Option<Shares>,
-    pub(super) figures: Figures,
+    pub(super) processor: Option<CpuLoad>,
+    pub(super) usage: ClusterUsage,
     /// The cluster's memory usage during the push phase.
-    pub(super) memory: Memory,
+    pub(super) memory: MemorySamples,
 }
 
 /// All results of a run.
@@ -53,7 +53,7 @@ pub(super) struct Report {
     pub(super) visible: Latency,
     pub(super) push_by_datacenter: Vec<(String, Latency)>,
     pub(super) pop_by_datacenter: Vec<(String, Latency)>,
-    pub(super) visible_by_pair: Vec<Pair>,
+    pub(super) visible_by_pair: Vec<PairLatency>,
     pub(super) sent: u64,
     pub(super) acked: u64,
     pub(super) failed: u64,
@@ -66,7 +66,7 @@ pub(super) struct Report {
     /// Messages popped per second during the push phase, after the warm-up.
     pub(super) popped_rate: f64,
     /// The fraction of failures among all pushes and all timed or failed pops.
-    pub(super) failed_share: f64,
+    pub(super) failure_ratio: f64,
     pub(super) lost: u64,
     /// Messages that have more than one ID.
     pub(super) duplicated: u64,
@@ -75,8 +75,8 @@ pub(super) struct Report {
     /// Acknowledged messages per second, measured until every store had all of them on disk.
     pub(super) replicated_rate: Option<f64>,
     /// Inconsistent counts and cleanup failures.
-    pub(super) wrong: Vec<String>,
-    pub(super) surroundings: Surroundings,
+    pub(super) inconsistencies: Vec<String>,
+    pub(super) env: RunEnvironment,
 }
 
 #[derive(Debug, Serialize)]
@@ -86,7 +86,7 @@ pub(super) struct Line<'a> {
     visible: Latency,
     push_by_datacenter: BTreeMap<&'a str, Latency>,
     pop_by_datacenter: BTreeMap<&'a str, Latency>,
-    visible_by_pair: &'a [Pair],
+    visible_by_pair: &'a [PairLatency],
     sent: u64,
     acked: u64,
     failed: u64,
@@ -113,9 +113,9 @@ pub(super) struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     disk_bytes_per_second: Option<f64>,
     #[serde(flatten)]
-    processor: Option<Shares>,
+    processor: Option<CpuLoad>,
     #[serde(flatten)]
-    figures: &'a Figures,
+    figures: &'a ClusterUsage,
     #[serde(skip_serializing_if = "Option::is_none")]
     resident_bytes_per_minute: Option<f64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -135,32 +135,35 @@ pub(super) fn cores() -> usize {
 
 impl Report {
     /// Returns the reasons why the run failed: violated guarantees and implausible measurements.
-    pub(super) fn complaints(&self) -> Vec<String> {
-        let mut complaints = self.wrong.clone();
+    pub(super) fn problems(&self) -> Vec<String> {
+        let mut problems = self.inconsistencies.clone();
         if self.lost > 0 {
-            complaints.push(format!("{} acknowledged messages were lost", self.lost));
+            problems.push(format!("{} acknowledged messages were lost", self.lost));
         }
         if self.duplicated > 0 {
-            complaints.push(format!("{} messages have more than one ID", self.duplicated));
+            problems.push(format!("{} messages have more than one ID", self.duplicated));
         }
         if self.unanswered > 0 {
-            complaints.push(format!("{} messages have no result", self.unanswered));
+            problems.push(format!("{} messages have no result", self.unanswered));
         }
         if self.acked + self.failed + self.unanswered != self.sent {
-            complaints.push(format!("{} messages were sent, but the number of results differs", self.sent));
+            problems.push(format!("{} messages were sent, but the number of results differs", self.sent));
         }
-        for Pair { from, to, latency } in self.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0) {
-            let light = self.surroundings.figures.distances.visible_min(from, to).as_secs_f64() * 1_000.0;
-            if latency.p50_ms < light {
+        for PairLatency { from, to, latency } in
+            self.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0)
+        {
+            let lower_bound = self.env.usage.distances.visible_min(from, to).as_secs_f64() * 1_000.0;
+            if latency.p50_ms < lower_bound {
                 let seen = format!("{from} to {to}: visible after {} ms (p50)", latency.p50_ms);
-                complaints.push(format!("{seen}, but the WAN delays impose a lower bound of {light:.1} ms"));
+                problems
+                    .push(format!("{seen}, but the WAN delays impose a lower bound of {lower_bound:.1} ms"));
             }
         }
-        complaints
+        problems
     }
 
     pub(super) fn append_fsync_p50_ms(&self) -> Option<f64> {
-        self.surroundings.disk.append_fsync_p50.map(ms)
+        self.env.disk.append_fsync_p50.map(ms)
     }
 
     pub(super) fn print(&self, context: &mut Context, json: bool) -> io::Result<()> {
@@ -169,7 +172,7 @@ impl Report {
         }
         self.table(context)?;
         let Self { sent, acked, failed, popped, lost, duplicated, redelivered, .. } = self;
-        let Surroundings { commit, disk, processor, figures, memory } = &self.surroundings;
+        let RunEnvironment { commit, disk, processor, usage, memory } = &self.env;
         let out = &mut context.stdout;
         writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
         writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
@@ -189,16 +192,16 @@ impl Report {
         if let Some(bytes) = disk.bytes_per_second {
             write!(out, " and {:.0} MB/s", bytes / 1e6)?;
         }
-        if let Some(Shares { busy, withheld }) = processor {
+        if let Some(CpuLoad { busy, withheld }) = processor {
             write!(out, ", its processor {busy:.0} % busy and {withheld:.1} % withheld by the host")?;
         }
-        for (what, value) in [
-            ("seconds of CPU", figures.cpu_seconds),
-            ("bytes over the WAN", figures.wan_bytes),
-            ("bytes of Raft", figures.raft_bytes),
+        for (label, value) in [
+            ("seconds of CPU", usage.cpu_seconds),
+            ("bytes over the WAN", usage.wan_bytes),
+            ("bytes of Raft", usage.raft_bytes),
         ] {
             if let Some(value) = value {
-                write!(out, ", {value:.0} {what}")?;
+                write!(out, ", {value:.0} {label}")?;
             }
         }
         if let Some(slope) = memory.slope() {
@@ -228,16 +231,16 @@ impl Report {
             first_pop_failure: self.first_pop_failure.as_deref(),
             replicated_rate: self.replicated_rate,
             cores,
-            commit: self.surroundings.commit,
+            commit: self.env.commit,
             disk_append_fsync_p50_ms: self.append_fsync_p50_ms(),
-            disk_six_files_p50_ms: self.surroundings.disk.together_p50.map(ms),
-            disk_six_files_p99_ms: self.surroundings.disk.together_p99.map(ms),
-            disk_bytes_per_second: self.surroundings.disk.bytes_per_second.map(f64::round),
-            processor: self.surroundings.processor,
-            figures: &self.surroundings.figures,
-            resident_bytes_per_minute: self.surroundings.memory.slope().map(f64::round),
-            resident_bytes_by_minute: self.surroundings.memory.by_minute(),
-            errors: self.complaints(),
+            disk_six_files_p50_ms: self.env.disk.concurrent_p50.map(ms),
+            disk_six_files_p99_ms: self.env.disk.concurrent_p99.map(ms),
+            disk_bytes_per_second: self.env.disk.bytes_per_second.map(f64::round),
+            processor: self.env.processor,
+            figures: &self.env.usage,
+            resident_bytes_per_minute: self.env.memory.slope().map(f64::round),
+            resident_bytes_by_minute: self.env.memory.by_minute(),
+            errors: self.problems(),
         }
     }
 
@@ -246,7 +249,7 @@ impl Report {
             &["what", "from", "to", "per second", "p50 ms", "p99 ms", "p99.9 ms"],
             &[3, 4, 5, 6],
         );
-        let mut row = |what: &str, from: &str, to: &str, latency: &Latency| {
+        let mut row = |label: &str, from: &str, to: &str, latency: &Latency| {
             let Latency { rate, p50_ms, p99_ms, p999_ms } = latency;
             let numbers = [
                 format!("{rate:.0}"),
@@ -254,8 +257,8 @@ impl Report {
                 format!("{p99_ms:.2}"),
                 format!("{p999_ms:.2}"),
             ];
-            let words = [what, from, to].map(str::to_owned);
-            table.add_row(words.into_iter().chain(numbers));
+            let labels = [label, from, to].map(str::to_owned);
+            table.add_row(labels.into_iter().chain(numbers));
         };
         row("push", "all", "", &self.push);
         self.push_by_datacenter.iter().for_each(|(name, latency)| row("push", name, "", latency));
@@ -276,7 +279,7 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::bench::light::Distances;
+    use crate::bench::lower_bound::WanDelays;
 
     fn latency(ms: f64) -> Latency {
         Latency { rate: 10.0, p50_ms: ms, p99_ms: ms * 2.0, p999_ms: ms * 3.0 }
@@ -289,7 +292,11 @@ pub(super) mod tests {
             visible: latency(3.0),
             push_by_datacenter: vec![("nyc".to_owned(), latency(1.0))],
             pop_by_datacenter: vec![],
-            visible_by_pair: vec![Pair { from: "nyc".into(), to: "sea".into(), latency: latency(3.0) }],
+            visible_by_pair: vec![PairLatency {
+                from: "nyc".into(),
+                to: "sea".into(),
+                latency: latency(3.0),
+            }],
             sent: 5,
             acked: 4,
             failed: 1,
@@ -299,24 +306,27 @@ pub(super) mod tests {
             first_pop_failure: None,
             popped: 4,
             popped_rate: 2.0,
-            failed_share: 0.1,
+            failure_ratio: 0.1,
             lost: 0,
             duplicated: 0,
             redelivered: 0,
             replicated_rate: None,
-            wrong: vec![],
-            surroundings: Surroundings {
+            inconsistencies: vec![],
+            env: RunEnvironment {
                 commit: "unknown",
-                disk: Speed { append_fsync_p50: Some(Duration::from_micros(500)), ..Speed::default() },
-                processor: Some(Shares { busy: 75.0, withheld: 2.5 }),
-                figures: Figures { cpu_seconds: Some(1.5), ..Figures::default() },
-                memory: Memory::default(),
+                disk: DiskStats {
+                    append_fsync_p50: Some(Duration::from_micros(500)),
+                    ..DiskStats::default()
+                },
+                processor: Some(CpuLoad { busy: 75.0, withheld: 2.5 }),
+                usage: ClusterUsage { cpu_seconds: Some(1.5), ..ClusterUsage::default() },
+                memory: MemorySamples::default(),
             },
         }
     }
 
     #[test]
-    fn json_has_exactly_the_fields_that_are_promised() {
+    fn json_has_documented_fields() {
         let json = serde_json::to_string(&report().line(2)).expect("serializable");
         let numbers = |ms: &str, two: &str, three: &str| {
             format!("\"rate\":10.0,\"p50_ms\":{ms},\"p99_ms\":{two},\"p999_ms\":{three}")
@@ -335,31 +345,31 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_cannot_be_true_is_an_error() {
+    fn implausible_results_are_errors() {
         let ms = Duration::from_millis;
         let far = |delay| {
-            let ways = [("nyc", "sea"), ("sea", "nyc")];
-            Distances::new(ways.map(|(from, to)| (from.to_owned(), to.to_owned(), delay)))
+            let links = [("nyc", "sea"), ("sea", "nyc")];
+            WanDelays::new(links.map(|(from, to)| (from.to_owned(), to.to_owned(), delay)))
         };
         let with = |change: fn(&mut Report), delay| {
             let mut report = report();
-            report.surroundings.figures.distances = far(delay);
+            report.env.usage.distances = far(delay);
             change(&mut report);
-            report.complaints()
+            report.problems()
         };
         assert_eq!(with(|_| {}, ms(1)), Vec::<String>::new());
-        for (change, says) in [
+        for (change, expected) in [
             ((|_| {}) as fn(&mut Report), "lower bound"),
             (|report| report.lost = 1, "lost"),
             (|report| report.duplicated = 1, "more than one ID"),
             (|report| report.sent = 6, "sent"),
             (|report| report.unanswered = 1, "no result"),
-            (|report| report.wrong = vec!["odd".to_owned()], "odd"),
+            (|report| report.inconsistencies = vec!["odd".to_owned()], "odd"),
         ] {
             // The bound is three one-way delays, so 1.5 ms per hop exceeds the measured 3 ms.
-            let delay = if says == "lower bound" { Duration::from_micros(1_500) } else { ms(0) };
-            let complaints = with(change, delay);
-            assert!(complaints.iter().any(|complaint| complaint.contains(says)), "{says}: {complaints:?}");
+            let delay = if expected == "lower bound" { Duration::from_micros(1_500) } else { ms(0) };
+            let problems = with(change, delay);
+            assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub(super) enum Subscribers {
     /// This many subscribers per datacenter, each subscribed to every topic. They pop as soon as messages are
     /// readable.
-    Prompt(u32),
+    Eager(u32),
     /// `count` subscribers spread over the datacenters. Each subscribes to `topics_each` topics and pops each
     /// once per `every`.
     Polling { count: u32, topics_each: u32, every: Duration },
@@ -21,17 +21,20 @@ pub(super) struct Subscription {
     pub(super) consumer: String,
     /// The index among the topic's subscriptions. The subscriptions with the same slot cover every topic
     /// exactly once.
-    pub(super) place: usize,
+    pub(super) slot: usize,
 }
 
 impl Subscribers {
     /// Returns the number of subscriptions per topic.
-    pub(super) fn places(self, datacenters: usize, topics: usize) -> usize {
+    pub(super) fn slots(self, datacenters: usize, topics: usize) -> usize {
         match self {
-            Self::Prompt(each) => datacenters * each as usize,
+            Self::Eager(each) => datacenters * each as usize,
             Self::Polling { count, topics_each, .. } => {
                 let subscriptions = count as usize * topics_each as usize;
-                assert!(subscriptions.is_multiple_of(topics), "every topic must have the same number of subscriptions");
+                assert!(
+                    subscriptions.is_multiple_of(topics),
+                    "every topic must have the same number of subscriptions"
+                );
                 subscriptions / topics
             }
         }
@@ -40,38 +43,38 @@ impl Subscribers {
     /// Returns an ack deadline that is long enough for the next pop to acknowledge the previous one.
     pub(super) fn ack_deadline(self) -> Option<Duration> {
         match self {
-            Self::Prompt(_) => None,
+            Self::Eager(_) => None,
             Self::Polling { every, .. } => Some(2 * every),
         }
     }
 
     /// Returns the time until every subscription has popped once under load. Until then, pops return fewer
     /// messages than in the steady state.
-    pub(super) fn first_turn(self) -> Duration {
+    pub(super) fn warm_up(self) -> Duration {
         match self {
-            Self::Prompt(_) => Duration::ZERO,
+            Self::Eager(_) => Duration::ZERO,
             Self::Polling { every, .. } => every,
         }
     }
 
     /// Returns whether every subscription pops once before the load starts.
-    pub(super) fn are_at_work_before(self) -> bool {
+    pub(super) fn pops_before_load(self) -> bool {
         matches!(self, Self::Polling { .. })
     }
 
     pub(super) fn subscriptions(self, datacenters: &[String], topics: usize) -> Vec<Subscription> {
-        let places = self.places(datacenters.len(), topics);
-        let all = (0..places * topics).map(|number| {
-            let (place, topic) = (number / topics, number % topics);
+        let slots = self.slots(datacenters.len(), topics);
+        let all = (0..slots * topics).map(|number| {
+            let (slot, topic) = (number / topics, number % topics);
             let (datacenter, subscriber) = match self {
-                Self::Prompt(each) => (place / each as usize, place % each as usize),
+                Self::Eager(each) => (slot / each as usize, slot % each as usize),
                 Self::Polling { topics_each, .. } => {
                     let subscriber = number / topics_each as usize;
                     (subscriber % datacenters.len(), subscriber)
                 }
             };
             let consumer = format!("bench-{}-{subscriber}", datacenters[datacenter]);
-            Subscription { datacenter, topic, consumer, place }
+            Subscription { datacenter, topic, consumer, slot }
         });
         all.collect()
     }
@@ -84,18 +87,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_place_has_every_topic_once_and_each_subscriber_its_topics_in_one_datacenter() {
+    fn slots_cover_every_topic_once() {
         let datacenters = ["nyc", "mci", "sea"].map(str::to_owned);
         let polling = Subscribers::Polling { count: 20, topics_each: 3, every: Duration::ZERO };
-        for (subscribers, topics, places, consumers) in
-            [(Subscribers::Prompt(2), 4, 6, 6), (Subscribers::Prompt(0), 4, 0, 0), (polling, 12, 5, 20)]
+        for (subscribers, topics, slots, consumers) in
+            [(Subscribers::Eager(2), 4, 6, 6), (Subscribers::Eager(0), 4, 0, 0), (polling, 12, 5, 20)]
         {
             let all = subscribers.subscriptions(&datacenters, topics);
-            assert_eq!((subscribers.places(3, topics), all.len()), (places, places * topics));
-            let once: BTreeSet<_> = all.iter().map(|one| (one.place, one.topic)).collect();
+            assert_eq!((subscribers.slots(3, topics), all.len()), (slots, slots * topics));
+            let once: BTreeSet<_> = all.iter().map(|entry| (entry.slot, entry.topic)).collect();
             assert_eq!(once.len(), all.len());
-            let names: BTreeSet<_> = all.iter().map(|one| &one.consumer).collect();
-            let homes: BTreeSet<_> = all.iter().map(|one| (&one.consumer, one.datacenter)).collect();
+            let names: BTreeSet<_> = all.iter().map(|entry| &entry.consumer).collect();
+            let homes: BTreeSet<_> = all.iter().map(|entry| (&entry.consumer, entry.datacenter)).collect();
             assert_eq!((names.len(), homes.len()), (consumers, consumers));
         }
     }

@@ -10,7 +10,6 @@
 //!
 //! Outcomes are saved per case, so rerunning some cases keeps the results of the others.
 
-mod bars;
 mod case;
 mod cases;
 mod cluster;
@@ -18,6 +17,7 @@ mod large;
 mod replay;
 mod start;
 mod table;
+mod targets;
 pub(super) mod verify;
 
 use std::collections::BTreeMap;
@@ -28,10 +28,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use self::bars::Row;
 use self::case::Outcome;
-use self::cases::{CASES, Case, PLANET};
+use self::cases::{CASES, Case, FULL_LOAD};
 use self::cluster::Site;
+use self::targets::Row;
 use crate::args::duration;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -57,7 +57,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     rate: Option<u64>,
     #[command(flatten)]
-    place: Place,
+    place: SiteArgs,
     /// Save the outcomes in this file, keeping its outcomes of other cases
     #[arg(long, value_name = "FILE")]
     figures: Option<PathBuf>,
@@ -68,7 +68,7 @@ pub(super) struct Args {
 
 /// The flags that locate the benchmark clusters, which run one after another.
 #[derive(Clone, Debug, clap::Args)]
-struct Place {
+struct SiteArgs {
     /// Parent of the cluster's data directory `bench-cluster`, which is deleted before and after each case
     #[arg(long, value_name = "DIR", default_value = "data")]
     data: PathBuf,
@@ -77,7 +77,7 @@ struct Place {
     base_port: u16,
 }
 
-impl Place {
+impl SiteArgs {
     fn site(&self) -> Result<Site, Failure> {
         Site::new(self.base_port, &self.data)
     }
@@ -85,28 +85,28 @@ impl Place {
 
 /// The results file: the outcome of each case, and the table rows derived from them.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Kept {
+struct SavedResults {
     /// Informational. Recomputed from `cases` on every write.
     #[serde(default, skip_deserializing)]
     figures: Vec<Row>,
     cases: BTreeMap<String, Outcome>,
 }
 
-impl Kept {
+impl SavedResults {
     fn read(file: Option<&Path>) -> Result<Self, Failure> {
         let Some(file) = file.filter(|file| file.exists()) else { return Ok(Self::default()) };
-        let text = fs::read_to_string(file).map_err(|error| failed(file, &error))?;
-        serde_json::from_str(&text).map_err(|error| failed(file, &error))
+        let text = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
+        serde_json::from_str(&text).map_err(|error| file_error(file, &error))
     }
 
     fn write(&self, file: &Path) -> Result<(), Failure> {
-        let mut text = serde_json::to_string_pretty(self).map_err(|error| failed(file, &error))?;
+        let mut text = serde_json::to_string_pretty(self).map_err(|error| file_error(file, &error))?;
         text.push('\n');
-        fs::write(file, text).map_err(|error| failed(file, &error))
+        fs::write(file, text).map_err(|error| file_error(file, &error))
     }
 }
 
-fn failed(file: &Path, error: &impl std::fmt::Display) -> Failure {
+fn file_error(file: &Path, error: &impl std::fmt::Display) -> Failure {
     Failure::Failed(format!("{}: {error}", file.display()))
 }
 
@@ -115,7 +115,7 @@ pub(super) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
 }
 
 pub(super) async fn planet(args: Args, context: &mut Context) -> Result<(), Failure> {
-    run_all(args, PLANET, &table::PLANET, context).await
+    run_all(args, FULL_LOAD, &table::FULL_LOAD, context).await
 }
 
 /// Runs the selected `cases`. `markers` are the lines of the page between which the table is written.
@@ -126,20 +126,20 @@ async fn run_all(
     context: &mut Context,
 ) -> Result<(), Failure> {
     if let Some(unknown) = args.cases.iter().find(|name| cases.iter().all(|case| case.name != **name)) {
-        let known: Vec<_> = cases.iter().map(|case| case.name).collect();
-        return Err(Failure::Usage(format!("{unknown:?} is not a case; choose from {}", known.join(", "))));
+        let names: Vec<_> = cases.iter().map(|case| case.name).collect();
+        return Err(Failure::Usage(format!("{unknown:?} is not a case; choose from {}", names.join(", "))));
     }
-    let mut kept = Kept::read(args.figures.as_deref())?;
+    let mut saved = SavedResults::read(args.figures.as_deref())?;
     // Drop the outcomes of cases that no longer exist.
-    kept.cases.retain(|name, _| cases.iter().any(|case| case.name == *name));
+    saved.cases.retain(|name, _| cases.iter().any(|case| case.name == *name));
     let site = args.place.site()?;
     let mut interrupted = (context.interrupted)();
-    let mut broken = Vec::new();
-    let wanted =
+    let mut failed_cases = Vec::new();
+    let selected =
         cases.iter().filter(|case| args.cases.is_empty() || args.cases.iter().any(|name| name == case.name));
-    for case in wanted {
-        let case = &args.rate.map_or(*case, |rate| case.at(rate));
-        context.note(&format!("{}: {}", case.name, case.what));
+    for case in selected {
+        let case = &args.rate.map_or(*case, |rate| case.with_rate(rate));
+        context.note(&format!("{}: {}", case.name, case.description));
         let outcome = match case::run(case, &site, args.duration, context, &mut interrupted).await {
             Ok(outcome) => outcome,
             Err(Failure::Interrupted) => return Err(Failure::Interrupted),
@@ -147,29 +147,33 @@ async fn run_all(
         };
         if let Some(error) = &outcome.error {
             context.note(&format!("{}: {error}", case.name));
-            broken.push(case.name);
+            failed_cases.push(case.name);
         }
-        kept.cases.insert(case.name.to_owned(), outcome);
-        kept.figures = bars::rows(&kept.cases);
+        saved.cases.insert(case.name.to_owned(), outcome);
+        saved.figures = targets::rows(&saved.cases);
         // Save after each case, so that an interrupted suite keeps its results.
         if let Some(file) = &args.figures {
-            kept.write(file)?;
+            saved.write(file)?;
         }
         if let Some(file) = &args.readme {
-            rewrite(file, markers, &table::table(&kept.cases, &kept.figures))?;
+            rewrite(file, markers, &table::table(&saved.cases, &saved.figures))?;
         }
     }
-    write!(context.stdout, "{}", table::table(&kept.cases, &kept.figures))?;
-    let missed = kept.figures.iter().filter(|row| row.missed_by.is_some()).count();
-    context.note(&format!("{missed} of {} results miss their targets", kept.figures.len()));
-    if broken.is_empty() { Ok(()) } else { Err(Failure::Failed(format!("failed: {}", broken.join(", ")))) }
+    write!(context.stdout, "{}", table::table(&saved.cases, &saved.figures))?;
+    let missed = saved.figures.iter().filter(|row| row.missed_by.is_some()).count();
+    context.note(&format!("{missed} of {} results miss their targets", saved.figures.len()));
+    if failed_cases.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Failed(format!("failed: {}", failed_cases.join(", "))))
+    }
 }
 
 fn rewrite(page: &Path, markers: &[&str; 2], table: &str) -> Result<(), Failure> {
-    let text = fs::read_to_string(page).map_err(|error| failed(page, &error))?;
-    let rewritten =
-        table::put(&text, markers, table).ok_or_else(|| failed(page, &"it has no markers for the table"))?;
-    fs::write(page, rewritten).map_err(|error| failed(page, &error))
+    let text = fs::read_to_string(page).map_err(|error| file_error(page, &error))?;
+    let rewritten = table::replace_between(&text, markers, table)
+        .ok_or_else(|| file_error(page, &"it has no markers for the table"))?;
+    fs::write(page, rewritten).map_err(|error| file_error(page, &error))
 }
 
 /// Removes a directory tree if it exists.
@@ -185,16 +189,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_is_read_again_and_its_figures_follow() {
+    fn saved_results_round_trip() {
         let file = std::env::temp_dir().join(format!("trunkline-kept-{}", std::process::id()));
         let outcome = Outcome { values: [("push_p50_ms".to_owned(), 2.0)].into(), ..Outcome::default() };
-        let mut kept = Kept { cases: [("local-real".to_owned(), outcome)].into(), ..Kept::default() };
-        kept.figures = bars::rows(&kept.cases);
-        kept.write(&file).expect("written");
-        let again = Kept::read(Some(&file)).expect("read");
-        assert_eq!(again.cases, kept.cases);
+        let mut saved =
+            SavedResults { cases: [("local-real".to_owned(), outcome)].into(), ..SavedResults::default() };
+        saved.figures = targets::rows(&saved.cases);
+        saved.write(&file).expect("written");
+        let again = SavedResults::read(Some(&file)).expect("read");
+        assert_eq!(again.cases, saved.cases);
         assert!(again.figures.is_empty(), "they are made from the cases");
         fs::remove_file(&file).expect("removed");
-        assert!(Kept::read(Some(&file)).expect("nothing is kept yet").cases.is_empty());
+        assert!(SavedResults::read(Some(&file)).expect("nothing is kept yet").cases.is_empty());
     }
 }

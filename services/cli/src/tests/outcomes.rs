@@ -3,9 +3,9 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn exit_codes_tell_a_failure_from_a_mistake() {
-    let world = World::new();
-    let (exit, out, err) = world.run("push late hello --json").await;
+async fn exit_codes_distinguish_usage_errors() {
+    let fixture = Fixture::new();
+    let (exit, out, err) = fixture.run("push late hello --json").await;
     assert_eq!(exit, Exit::Failed);
     assert_eq!(
         out,
@@ -13,45 +13,45 @@ async fn exit_codes_tell_a_failure_from_a_mistake() {
          \"code\":\"UNAVAILABLE\"}\n"
     );
     assert_eq!(err, "trunkline: ORDERED was not reached (UNAVAILABLE); stored\n");
-    let (exit, _, err) = world.run("push orders hello --dc lax").await;
+    let (exit, _, err) = fixture.run("push orders hello --dc lax").await;
     assert_eq!(exit, Exit::Usage);
     assert_eq!(err, "trunkline: there is no endpoint of datacenter \"lax\"; there are nyc, mci, sea\n");
-    let (exit, _, err) = world.run("pop orders nobody").await;
+    let (exit, _, err) = fixture.run("pop orders nobody").await;
     assert_eq!(
         (exit, err.as_str()),
         (Exit::Failed, "trunkline: call Subscribe first (FAILED_PRECONDITION)\n")
     );
-    let (exit, _, _) = world.run("push orders --file /nowhere/at/all").await;
+    let (exit, _, _) = fixture.run("push orders --file /nowhere/at/all").await;
     assert_eq!(exit, Exit::Usage);
-    let (exit, _, err) = world.run("cut lax").await;
+    let (exit, _, err) = fixture.run("cut lax").await;
     assert_eq!(
         (exit, err.as_str()),
         (Exit::Usage, "trunkline: datacenter is not known (INVALID_ARGUMENT)\n")
     );
-    let (exit, out, _) = world.run("cut sea").await;
+    let (exit, out, _) = fixture.run("cut sea").await;
     assert_eq!((exit, out.as_str()), (Exit::Done, "sea is cut off from the others\n"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lag_of_what_is_not_there_is_not_an_empty_table() {
-    let world = World::new();
-    for (words, told) in [
+async fn lag_fails_for_unknown_names() {
+    let fixture = Fixture::new();
+    for (args, expected) in [
         ("lag nope", "trunkline: there is no topic nope (NOT_FOUND)\n"),
         ("lag a nobody --json", "trunkline: there is no subscription of nobody to a (NOT_FOUND)\n"),
     ] {
-        let (exit, out, err) = world.run(words).await;
-        assert_eq!((exit, out.as_str(), err.as_str()), (Exit::Failed, "", told), "{words}");
+        let (exit, out, err) = fixture.run(args).await;
+        assert_eq!((exit, out.as_str(), err.as_str()), (Exit::Failed, "", expected), "{args}");
     }
-    let (exit, _, err) = world.run("lag a").await;
+    let (exit, _, err) = fixture.run("lag a").await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""), "a topic without subscriptions");
 }
 
 #[tokio::test(start_paused = true)]
-async fn tables_are_for_people_and_lines_for_programs() {
-    let world = World::new();
-    let (_, out, _) = world.run("topics list").await;
+async fn list_prints_table_or_json() {
+    let fixture = Fixture::new();
+    let (_, out, _) = fixture.run("topics list").await;
     assert_eq!(out, "TOPIC      ID  ACK\na           7  local\norders  65543  local\n");
-    let (_, out, _) = world.run("topics list --json").await;
+    let (_, out, _) = fixture.run("topics list --json").await;
     assert_eq!(
         out.lines().next(),
         Some(
@@ -63,7 +63,7 @@ async fn tables_are_for_people_and_lines_for_programs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn confirm_fails_if_a_voter_does_not_respond() {
-    let (exit, _, err) = World::new().run("order-time confirm").await;
+async fn confirm_fails_on_unreachable_voter() {
+    let (exit, _, err) = Fixture::new().run("order-time confirm").await;
     assert!(exit == Exit::Failed && err.contains("no response from sea-id"), "{exit:?} {err}");
 }

@@ -34,30 +34,30 @@ fn status(lag_messages: u64) -> SubscriptionStatus {
 }
 
 /// A log of the requests that the fake server received.
-type Asked = Arc<Mutex<Vec<String>>>;
+type RequestLog = Arc<Mutex<Vec<String>>>;
 
 /// Returns a fake server with subscriptions, and its request log.
-fn world() -> (World, Asked) {
+fn start_server() -> (Fixture, RequestLog) {
     let network = SimulatedNetwork::new(&Random::new(5));
     let process = network.process("server", &"nyc".into());
-    let asked = Asked::default();
-    let note = |asked: &Asked, what: String| asked.lock().expect("not poisoned").push(what);
-    let [seek, update, delete, read] = std::array::from_fn(|_| asked.clone());
+    let requests = RequestLog::default();
+    let record = |requests: &RequestLog, entry: String| requests.lock().expect("not poisoned").push(entry);
+    let [seek, update, delete, read] = std::array::from_fn(|_| requests.clone());
     let router = Router::new()
         .unary(pop_service::SEEK, move |_, request| {
-            note(&seek, format!("{:?}", request.to.and_then(|to: Start| to.at)));
+            record(&seek, format!("{:?}", request.to.and_then(|to: Start| to.at)));
             async move { Ok(SeekResponse { subscription: Some(subscription(&request.consumer, 41)) }) }
         })
         .unary(pop_service::UPDATE_SUBSCRIPTION, move |_, request| {
             let seconds =
                 request.options.as_ref().and_then(|options| options.ack_deadline).map(|after| after.seconds);
-            note(&update, format!("{seconds:?}"));
+            record(&update, format!("{seconds:?}"));
             let mut updated = subscription(&request.consumer, 7);
             updated.options = request.options;
             async move { Ok(UpdateSubscriptionResponse { subscription: Some(updated) }) }
         })
         .unary(pop_service::DELETE_SUBSCRIPTION, move |_, request| {
-            note(&delete, format!("{}/{}", request.topic, request.consumer));
+            record(&delete, format!("{}/{}", request.topic, request.consumer));
             async move { Ok(DeleteSubscriptionResponse { deleted: true }) }
         })
         .unary(pop_service::GET_SUBSCRIPTION, |_, request| async move {
@@ -81,27 +81,27 @@ fn world() -> (World, Asked) {
             })
         })
         .unary(pop_service::READ, move |_, request| {
-            note(&read, format!("{} {:?}", request.from, request.from_time));
+            record(&read, format!("{} {:?}", request.from, request.from_time));
             let messages =
                 if request.topic == "empty" { vec![] } else { vec![received(request.from.max(1))] };
             let next = request.from.max(1) + messages.len() as u64;
             async move { Ok(ReadResponse { messages, next, watermark: 99, ..Default::default() }) }
         });
     network.listen(&process, "127.0.0.1:7101", router);
-    (World { network, state: Arc::default() }, asked)
+    (Fixture { network, state: Arc::default() }, requests)
 }
 
 fn received(id: u64) -> ReceivedMessage {
     delivery(id).message.expect("it has one")
 }
 
-fn take(asked: &Asked) -> Vec<String> {
-    std::mem::take(&mut *asked.lock().expect("not poisoned"))
+fn take(requests: &RequestLog) -> Vec<String> {
+    std::mem::take(&mut *requests.lock().expect("not poisoned"))
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_seek_goes_where_the_words_say() {
-    let (world, asked) = world();
+async fn seek_sends_requested_position() {
+    let (fixture, requests) = start_server();
     let time = |ms| format!("{:?}", Some(At::Time(timestamp::from_ms(ms))));
     for (to, expected) in [
         ("1000", format!("{:?}", Some(At::MessageId(1_000)))),
@@ -109,71 +109,71 @@ async fn a_seek_goes_where_the_words_say() {
         ("latest", format!("{:?}", Some(At::Latest(Default::default())))),
         ("2027-01-15T08:00:00.25Z", time(1_800_000_000_250)),
     ] {
-        let (exit, out, err) = world.run(&format!("seek orders billing --to {to}")).await;
+        let (exit, out, err) = fixture.run(&format!("seek orders billing --to {to}")).await;
         assert_eq!((exit, err.as_str()), (Exit::Done, ""), "{to}");
         assert_eq!(out, "billing continues in orders from message 42\n");
-        assert_eq!(take(&asked), [expected], "{to}");
+        assert_eq!(take(&requests), [expected], "{to}");
     }
-    let (_, out, _) = world.run("seek orders billing --to 7 --json").await;
+    let (_, out, _) = fixture.run("seek orders billing --to 7 --json").await;
     assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"position\":41,\"generation\":2}\n");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_oldest_is_of_the_topic_or_of_what_a_consumer_has_not_acknowledged() {
-    let (world, asked) = world();
-    for (words, from, out) in [
+async fn oldest_respects_consumer_position() {
+    let (fixture, requests) = start_server();
+    for (text, from, out) in [
         ("oldest orders", "0 None", "       1  1970-01-01T00:00:00Z  m1\n"),
         ("oldest orders billing", "8 None", "       8  1970-01-01T00:00:00Z  m8\n"),
     ] {
-        assert_eq!(world.run(words).await, (Exit::Done, out.to_owned(), String::new()), "{words}");
-        assert_eq!(take(&asked), [from], "{words}");
+        assert_eq!(fixture.run(text).await, (Exit::Done, out.to_owned(), String::new()), "{text}");
+        assert_eq!(take(&requests), [from], "{text}");
     }
-    let (exit, out, err) = world.run("oldest orders done").await;
+    let (exit, out, err) = fixture.run("oldest orders done").await;
     assert_eq!((exit, out.as_str()), (Exit::Done, ""));
     assert_eq!(err, "done has acknowledged every message of orders\n");
-    let (_, _, err) = world.run("oldest empty").await;
+    let (_, _, err) = fixture.run("oldest empty").await;
     assert_eq!(err, "there is no message in empty\n");
 }
 
 #[tokio::test(start_paused = true)]
 async fn tail_begins_at_a_time_once() {
-    let (world, asked) = world();
-    let (exit, out, _) = world.run("tail orders --from 2027-01-15 --max 2").await;
+    let (fixture, requests) = start_server();
+    let (exit, out, _) = fixture.run("tail orders --from 2027-01-15 --max 2").await;
     assert_eq!((exit, out.lines().count()), (Exit::Done, 2));
     let first = format!("0 {:?}", Some(timestamp::from_ms(1_799_971_200_000)));
-    assert_eq!(take(&asked), [first, "2 None".to_owned()]);
+    assert_eq!(take(&requests), [first, "2 None".to_owned()]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscriptions_are_changed_and_ended() {
-    let (world, asked) = world();
-    let (exit, out, _) = world.run("subscriptions update orders billing --ack-deadline 2m").await;
+async fn subscriptions_update_and_delete() {
+    let (fixture, requests) = start_server();
+    let (exit, out, _) = fixture.run("subscriptions update orders billing --ack-deadline 2m").await;
     assert_eq!(
         (exit, out.as_str()),
         (Exit::Done, "billing of orders: ack deadline 2m, ack mode on next pop\n")
     );
     let all = "--ack-mode explicit --retry 1s..5m --dead-letter dead --attempts 9";
-    let (_, out, _) = world.run(&format!("subscriptions update orders billing {all}")).await;
-    let words = "ack mode explicit, retry 1s..5m, dead letters to dead after 9 attempts\n";
-    assert!(out.ends_with(words), "{out}");
-    let (exit, out, _) = world.run("subscriptions delete orders billing").await;
+    let (_, out, _) = fixture.run(&format!("subscriptions update orders billing {all}")).await;
+    let text = "ack mode explicit, retry 1s..5m, dead letters to dead after 9 attempts\n";
+    assert!(out.ends_with(text), "{out}");
+    let (exit, out, _) = fixture.run("subscriptions delete orders billing").await;
     assert_eq!((exit, out.as_str()), (Exit::Done, "billing is not subscribed to orders any more\n"));
-    let (_, out, _) = world.run("subscriptions delete orders billing --json").await;
+    let (_, out, _) = fixture.run("subscriptions delete orders billing --json").await;
     assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"deleted\":true}\n");
-    assert_eq!(take(&asked), ["Some(120)", "None", "orders/billing", "orders/billing"]);
-    let (exit, _, err) = world.run("subscriptions update orders billing").await;
+    assert_eq!(take(&requests), ["Some(120)", "None", "orders/billing", "orders/billing"]);
+    let (exit, _, err) = fixture.run("subscriptions update orders billing").await;
     assert_eq!(exit, Exit::Usage);
     assert!(err.starts_with("trunkline: give at least one option to change: --ack-deadline, "), "{err}");
-    let (_, out, _) = world.run("subscriptions describe orders billing").await;
+    let (_, out, _) = fixture.run("subscriptions describe orders billing").await;
     let ends = "dispatched in           nyc\nseeks                   2\n\
                 options                 ack deadline 30s, ack mode on next pop\n";
     assert!(out.ends_with(ends), "{out}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn lag_tells_what_it_can_and_says_what_it_cannot() {
-    let (world, _) = world();
-    let (exit, out, err) = world.run("lag --json").await;
+async fn lag_reports_partial_failures() {
+    let (fixture, _) = start_server();
+    let (exit, out, err) = fixture.run("lag --json").await;
     assert_eq!(exit, Exit::Failed, "one status is unavailable");
     assert_eq!(err, "trunkline: b of orders: no store answers (UNAVAILABLE)\n");
     let line = |consumer: &str, lag: u64, seconds: &str| {
@@ -184,6 +184,6 @@ async fn lag_tells_what_it_can_and_says_what_it_cannot() {
         )
     };
     assert_eq!(out, line("a", 3, "6.25") + &line("c", 9, "null"));
-    let (_, out, _) = world.run("lag").await;
+    let (_, out, _) = fixture.run("lag").await;
     assert!(out.contains("6.250s") && out.contains(" ? "), "{out}");
 }

@@ -5,36 +5,36 @@ use std::io::Cursor;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_push_says_where_it_is() {
-    let world = World::new();
-    let (exit, out, err) = world.run("push orders hello --json --attribute kind=order --key k").await;
+async fn push_prints_id_and_receipt() {
+    let fixture = Fixture::new();
+    let (exit, out, err) = fixture.run("push orders hello --json --attribute kind=order --key k").await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""));
     assert_eq!(out, "{\"topic\":\"orders\",\"receipt\":\"r6\",\"message_id\":7}\n");
-    let pushed = world.state.lock().expect("not poisoned").pushed[0].clone();
+    let pushed = fixture.state.lock().expect("not poisoned").pushed[0].clone();
     assert_eq!((&pushed.payload[..], pushed.key.as_str()), (&b"hello"[..], "k"));
     assert_eq!(pushed.attributes["kind"], "order");
     assert_eq!((pushed.producer_id.len(), pushed.producer_sequence), (16, 1), "generated");
-    let (_, out, _) = world.run("push orders hello").await;
+    let (_, out, _) = fixture.run("push orders hello").await;
     assert_eq!(out, "pushed to orders as message 7\nreceipt r6\n");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_with_a_producer_says_when_it_is_a_duplicate() {
-    let world = World::new();
-    let (_, out, _) = world.run("push again hello --producer billing-1 --sequence 7").await;
+async fn push_reports_duplicates() {
+    let fixture = Fixture::new();
+    let (_, out, _) = fixture.run("push again hello --producer billing-1 --sequence 7").await;
     assert_eq!(out, "pushed to again as message 7 (a duplicate of an earlier push)\nreceipt r6\n");
-    let pushed = world.state.lock().expect("not poisoned").pushed[0].clone();
+    let pushed = fixture.state.lock().expect("not poisoned").pushed[0].clone();
     assert_eq!((&pushed.producer_id[..9], pushed.producer_sequence), (&b"billing-1"[..], 7));
-    let (_, out, _) = world.run("push again hello --producer billing-1 --sequence 7 --json").await;
+    let (_, out, _) = fixture.run("push again hello --producer billing-1 --sequence 7 --json").await;
     assert_eq!(out, "{\"topic\":\"again\",\"receipt\":\"r6\",\"message_id\":7,\"duplicate\":true}\n");
 }
 
 #[tokio::test]
-async fn lines_are_pushed_in_order_and_each_failure_is_told() {
-    let world = World::new();
+async fn lines_report_results_in_order() {
+    let fixture = Fixture::new();
     let input =
         |context: &mut Context| context.stdin = Some(Box::new(Cursor::new(b"one\nbad\ntwo\n".to_vec())));
-    let (exit, out, err) = world.run_with("push orders --lines --json", input).await;
+    let (exit, out, err) = fixture.run_with("push orders --lines --json", input).await;
     assert_eq!(exit, Exit::Failed);
     let lines: Vec<_> = out.lines().collect();
     assert_eq!(lines[0], "{\"topic\":\"orders\",\"receipt\":\"r0\",\"message_id\":1}");
@@ -53,29 +53,29 @@ async fn lines_are_pushed_in_order_and_each_failure_is_told() {
 }
 
 #[tokio::test]
-async fn a_line_that_is_too_large_is_told_with_its_limit_and_the_others_are_pushed() {
-    let world = World::new();
+async fn oversized_line_fails_alone() {
+    let fixture = Fixture::new();
     let mut lines = b"one\n".to_vec();
     lines.resize(lines.len() + 100_000_001, b'x');
     lines.extend_from_slice(b"\ntwo\n");
     let input = |context: &mut Context| context.stdin = Some(Box::new(Cursor::new(lines)));
-    let (exit, out, err) = world.run_with("push orders --lines", input).await;
+    let (exit, out, err) = fixture.run_with("push orders --lines", input).await;
     assert_eq!((exit, out.as_str()), (Exit::Failed, "pushed 2 messages to orders\n"));
     assert_eq!(
         err,
         "trunkline: line 2: large.payload_bytes is 100000001, at most 100000000 are allowed \
          (INVALID_ARGUMENT); not stored\ntrunkline: 1 of 3 messages failed\n"
     );
-    assert_eq!(world.state.lock().expect("not poisoned").pushed.len(), 2);
+    assert_eq!(fixture.state.lock().expect("not poisoned").pushed.len(), 2);
 }
 
 #[tokio::test]
 async fn closed_output_neither_stops_nor_hides_pushes() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let prepare = |context: &mut Context| {
         context.stdin = Some(Box::new(Cursor::new(b"one\ntwo\nbad\n".to_vec())));
-        context.stdout = Box::new(Closing(0));
+        context.stdout = Box::new(ClosingOutput(0));
     };
-    let (exit, _, err) = world.run_with("push orders --lines --json", prepare).await;
+    let (exit, _, err) = fixture.run_with("push orders --lines --json", prepare).await;
     assert!(exit == Exit::Failed && err.ends_with("1 of 3 messages failed\n"), "{exit:?} {err}");
 }

@@ -5,56 +5,63 @@ use trunkline_ports::Consensus as _;
 use trunkline_runtime::{Shutdown, Ticks};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork};
-use trunkline_types::limits::RELAY_QUEUE_MAX;
+use trunkline_types::limits::FORWARD_QUEUE_MAX;
 use trunkline_types::{GroupId, Role};
-use trunkline_wire::internal::RelayedFrame;
+use trunkline_wire::internal::ForwardedReport;
 
 use super::*;
-use crate::clocks::Clocks;
-use crate::machine::Machine;
-use crate::metrics::Figures;
+use crate::clocks::VoterClocks;
+use crate::forward::ReturnPath;
+use crate::machine::OrderingMachine;
+use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::relay::Path;
 
 /// Returns the driver of a single-voter group whose report queue is full.
-async fn overwhelmed() -> (Driver, mpsc::Sender<Relayed>, mpsc::Receiver<Relayed>) {
-    let map = MapBuilder::of(&["nyc"]).groups(1, 1).build();
+async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::Receiver<RoutedReport>) {
+    let map = MapBuilder::with_datacenters(&["nyc"]).groups(1, 1).build();
     let network = SimulatedNetwork::new(&Random::new(7));
     let own = node(Role::MessageId, &"nyc".into(), 1);
-    let host = SimulatedNode::start(&network, &map, &own, 1).host;
-    let figures = Figures::default();
-    let (machine, view) =
-        Machine::new(crate::voter::shape(&map, 0), host.process.clone(), figures.clone(), Default::default());
+    let ctx = SimulatedNode::start(&network, &map, &own, 1).ctx;
+    let metrics = Metrics::default();
+    let (machine, view) = OrderingMachine::new(
+        crate::voter::layout(&map, 0),
+        ctx.process.clone(),
+        metrics.clone(),
+        Default::default(),
+    );
     let consensus = MemoryCluster::new(&map).consensus(own.id);
     let group = consensus.start(GroupId::ordering(0), Box::new(machine)).await.unwrap();
-    let (reports, queue) = mpsc::channel(RELAY_QUEUE_MAX);
+    let (reports, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
     let member = Arc::new(Member { number: 0, group, view, reports: reports.clone() });
     let voter = Voter {
-        host,
+        ctx,
         options: Options::default(),
         shutdown: Shutdown::new(),
-        figures,
-        clocks: Clocks::new(),
+        metrics,
+        clocks: VoterClocks::new(),
         members: BTreeMap::new(),
         routes: watch::Sender::default(),
         links: watch::Sender::default(),
         outgoing: watch::Sender::default(),
-        last_path: AtomicU64::new(0),
+        last_path_id: AtomicU64::new(0),
         confirmations: watch::Sender::default(),
         ticks: Ticks::every(Options::default().assignment_interval),
     };
-    let frame = RelayedFrame::default();
-    while reports.try_send(Relayed { path: Path::new(1).0, frame: frame.clone() }).is_ok() {}
-    (Driver::new(Arc::new(voter), member), reports, queue)
+    let frame = ForwardedReport::default();
+    while reports.try_send(RoutedReport { path: ReturnPath::new(1).0, frame: frame.clone() }).is_ok() {}
+    (LeaderDriver::new(Arc::new(voter), member), reports, queue)
 }
 
 #[tokio::test(start_paused = true)]
-async fn reports_that_never_end_do_not_hold_up_what_is_due() {
-    let (mut driver, _reports, mut queue) = overwhelmed().await;
+async fn reports_do_not_starve_periodic_tasks() {
+    let (mut driver, _reports, mut queue) = saturated_driver().await;
     driver.leadership_changed();
-    assert!(matches!(driver.next(&mut queue).await, Some(Event::Reported(_))), "nothing else is due");
-    tokio::time::advance(HELD_INTERVAL).await;
-    assert!(matches!(driver.next(&mut queue).await, Some(Event::DutiesDue)));
-    driver.duties();
-    assert!(matches!(driver.next(&mut queue).await, Some(Event::Reported(_))), "periodic tasks run only once per interval");
+    assert!(matches!(driver.next_event(&mut queue).await, Some(Event::Report(_))), "nothing else is due");
+    tokio::time::advance(PROGRESS_INTERVAL).await;
+    assert!(matches!(driver.next_event(&mut queue).await, Some(Event::PeriodicTasksDue)));
+    driver.run_periodic_tasks();
+    assert!(
+        matches!(driver.next_event(&mut queue).await, Some(Event::Report(_))),
+        "periodic tasks run only once per interval"
+    );
 }

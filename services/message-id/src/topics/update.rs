@@ -9,25 +9,25 @@ use trunkline_wire::v1::TopicOptions;
 /// # Errors
 /// `INVALID_ARGUMENT` if `mask` has a name that is not a topic option.
 pub(super) fn merge(
-    there: TopicOptions,
-    asked: &TopicOptions,
+    current: TopicOptions,
+    requested: &TopicOptions,
     mask: &[String],
 ) -> Result<TopicOptions, Status> {
     if mask.is_empty() {
-        return Ok(asked.clone());
+        return Ok(requested.clone());
     }
-    let mut merged = there;
+    let mut merged = current;
     for name in mask {
         match name.as_str() {
-            "default_ack_level" => merged.default_ack_level = asked.default_ack_level,
-            "message_bytes_max" => merged.message_bytes_max = asked.message_bytes_max,
-            "labels" => merged.labels.clone_from(&asked.labels),
-            "retention_age" => merged.retention_age = asked.retention_age,
-            "retention_bytes" => merged.retention_bytes = asked.retention_bytes,
+            "default_ack_level" => merged.default_ack_level = requested.default_ack_level,
+            "message_bytes_max" => merged.message_bytes_max = requested.message_bytes_max,
+            "labels" => merged.labels.clone_from(&requested.labels),
+            "retention_age" => merged.retention_age = requested.retention_age,
+            "retention_bytes" => merged.retention_bytes = requested.retention_bytes,
             "retain_until_acknowledged" => {
-                merged.retain_until_acknowledged = asked.retain_until_acknowledged;
+                merged.retain_until_acknowledged = requested.retain_until_acknowledged;
             }
-            "declared_lost_below" => merged.declared_lost_below = asked.declared_lost_below,
+            "declared_lost_below" => merged.declared_lost_below = requested.declared_lost_below,
             other => return Err(invalid("update_mask", format!("names {other:?}, which is not an option"))),
         }
     }
@@ -44,19 +44,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_mask_names_is_changed() {
-        let there = TopicOptions { message_bytes_max: 5, retention_bytes: 6, ..TopicOptions::default() };
-        let asked = TopicOptions { message_bytes_max: 7, default_ack_level: 2, ..TopicOptions::default() };
+    fn only_masked_fields_change() {
+        let current = TopicOptions { message_bytes_max: 5, retention_bytes: 6, ..TopicOptions::default() };
+        let requested =
+            TopicOptions { message_bytes_max: 7, default_ack_level: 2, ..TopicOptions::default() };
         let mask = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
-        let merged = |names| merge(there.clone(), &asked, &mask(names));
-        assert_eq!(merged(&[]).unwrap(), asked);
-        let one = TopicOptions { message_bytes_max: 7, ..there.clone() };
-        assert_eq!(merged(&["message_bytes_max"]).unwrap(), one);
-        let two = TopicOptions { retention_bytes: 0, default_ack_level: 2, ..there.clone() };
-        assert_eq!(merged(&["retention_bytes", "default_ack_level"]).unwrap(), two);
-        let lost = TopicOptions { declared_lost_below: 9, ..there.clone() };
-        assert_eq!(merge(there.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
-        let refused = merged(&["retention"]).expect_err("no such option");
-        assert_eq!(refused.message(), "update_mask names \"retention\", which is not an option");
+        let merged = |names| merge(current.clone(), &requested, &mask(names));
+        assert_eq!(merged(&[]).unwrap(), requested);
+        let one_field = TopicOptions { message_bytes_max: 7, ..current.clone() };
+        assert_eq!(merged(&["message_bytes_max"]).unwrap(), one_field);
+        let two_fields = TopicOptions { retention_bytes: 0, default_ack_level: 2, ..current.clone() };
+        assert_eq!(merged(&["retention_bytes", "default_ack_level"]).unwrap(), two_fields);
+        let lost = TopicOptions { declared_lost_below: 9, ..current.clone() };
+        assert_eq!(merge(current.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
+        let error = merged(&["retention"]).expect_err("no such option");
+        assert_eq!(error.message(), "update_mask names \"retention\", which is not an option");
     }
 }

@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_message_id::{Options, start};
-use trunkline_ports::{CallOptions, Class, Peer};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::network::Side;
@@ -59,7 +59,7 @@ impl Cluster {
 
     pub fn without_voters(map: ClusterMap) -> Self {
         let network = SimulatedNetwork::new(&Random::new(7));
-        network.follow(&map);
+        network.apply_map(&map);
         let caller = SimulatedNode::start(&network, &map, &node(Role::Push, &"nyc".into(), 1), 1);
         let consensus = MemoryCluster::new(&map);
         Self { map, network, consensus, voters: Vec::new(), caller, options: Options::default() }
@@ -70,9 +70,9 @@ impl Cluster {
         let simulated = SimulatedNode::start(&self.network, &self.map, &node, starts);
         let consensus = Arc::new(self.consensus.consensus(node.id));
         let shutdown = Shutdown::new();
-        let mut metrics = Registry::default();
+        let mut registry = Registry::default();
         let started =
-            start(simulated.host.clone(), consensus, self.options.clone(), shutdown.clone(), &mut metrics)
+            start(simulated.ctx.clone(), consensus, self.options.clone(), shutdown.clone(), &mut registry)
                 .await
                 .unwrap();
         simulated.listen(started.service.internal.clone());
@@ -89,13 +89,13 @@ impl Cluster {
     }
 
     /// Returns the `number`th topic name that maps to the same bucket as "orders".
-    pub fn neighbor(&self, number: usize) -> String {
+    pub fn topic_in_same_bucket(&self, number: usize) -> String {
         let mut names = (0..).map(|n| format!("t{n}"));
         names.by_ref().filter(|name| self.bucket_of(name) == self.bucket_of("orders")).nth(number).unwrap()
     }
 
     pub fn voter(&self, datacenter: &str) -> &Voter {
-        self.voters.iter().find(|voter| voter.node.host.identity.datacenter == datacenter.into()).unwrap()
+        self.voters.iter().find(|voter| voter.node.ctx.identity.datacenter == datacenter.into()).unwrap()
     }
 
     pub fn id(&self, datacenter: &str) -> NodeId {
@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     /// Returns a metric from the status of the voter in `datacenter`.
-    pub fn figure(&self, datacenter: &str, name: &str) -> f64 {
+    pub fn metric(&self, datacenter: &str, name: &str) -> f64 {
         (self.voter(datacenter).service.status)().figures[name]
     }
 
@@ -123,7 +123,7 @@ impl Cluster {
     }
 
     /// Returns the two datacenters whose voters do not lead the group under test.
-    pub fn others(&self) -> (String, String) {
+    pub fn followers(&self) -> (String, String) {
         let leader = self.leader();
         let mut others =
             DATACENTERS.iter().filter(|datacenter| **datacenter != leader).map(|name| name.to_string());
@@ -140,14 +140,14 @@ impl Cluster {
         method: Unary<Q, A>,
         request: Q,
     ) -> Result<A, Status> {
-        let peer = Peer::new(self.address(datacenter), Class::Calls);
+        let peer = Peer::new(self.address(datacenter), TrafficClass::Calls);
         let options = CallOptions::until(Instant::now() + Duration::from_secs(5));
-        self.caller.host.network.call(&peer, method, &request, options).await
+        self.caller.ctx.network.call(&peer, method, &request, options).await
     }
 
     pub async fn create(&self, datacenter: &str, name: &str) -> Result<OrderCreateTopicResponse, Status> {
         let request = OrderCreateTopicRequest {
-            envelope: Some(self.caller.host.envelope()),
+            envelope: Some(self.caller.ctx.envelope()),
             name: name.to_owned(),
             options: None,
             automatic: false,
@@ -157,11 +157,13 @@ impl Cluster {
 }
 
 /// Polls until `condition` is true. Panics after 30 s of simulated time.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
+    tokio::time::timeout(Duration::from_secs(30), waiting)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }

@@ -1,28 +1,28 @@
 use std::time::Duration;
 
 use crate::cluster::{Cluster, DATACENTERS};
-use crate::store::{Store, holds};
+use crate::store::{FakeStore, log_report};
 
 /// Three origin logs grow concurrently. The test sums the bytes of all entries that batching produces for
 /// them.
 #[tokio::test(start_paused = true)]
-async fn a_message_of_a_busy_topic_costs_at_most_four_bytes_of_entries() {
+async fn ordering_costs_four_bytes_per_message() {
     const SECOND_MS: u64 = 1_000;
     let cluster = Cluster::new().await;
     let topic = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
     let mut stores = Vec::new();
     for datacenter in DATACENTERS {
-        let mut store = Store::open(&cluster, datacenter, datacenter, 0).await;
+        let mut store = FakeStore::open(&cluster, datacenter, datacenter, 0).await;
         store.report(true, vec![]).await;
         stores.push(store);
     }
     let origins: Vec<_> = stores.iter().map(|store| store.log(&cluster)).collect();
     let leader = cluster.leader();
-    let bytes = || cluster.figure(&leader, "message_id_entry_bytes");
+    let bytes = || cluster.metric(&leader, "message_id_entry_bytes");
     let before = bytes();
     for sequence in 1..=SECOND_MS {
         for store in &mut stores {
-            let logs = origins.iter().map(|&origin| holds(origin, sequence, &[(topic, 1)])).collect();
+            let logs = origins.iter().map(|&origin| log_report(origin, sequence, &[(topic, 1)])).collect();
             store.report(false, logs).await;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -4,7 +4,7 @@ use trunkline_types::{GroupId, NodeId};
 use crate::cluster::{Cluster, DATACENTERS, until};
 
 #[tokio::test(start_paused = true)]
-async fn groups_are_led_by_their_first_voter_and_the_map_is_committed() {
+async fn startup_elects_leaders_and_commits_map() {
     let cluster = Cluster::new().await;
     for voter in &cluster.voters {
         assert_eq!(voter.map.borrow().as_deref(), Some(&cluster.map));
@@ -19,7 +19,7 @@ async fn groups_are_led_by_their_first_voter_and_the_map_is_committed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_is_ready_once_its_groups_have_leaders() {
+async fn readiness_requires_leaders() {
     let map = MapBuilder::three_datacenters().buckets(8).groups(2, 1).build();
     let mut cluster = Cluster::without_voters(map);
     let ranked = trunkline_placement::voters(&cluster.map, cluster.group());
@@ -34,10 +34,10 @@ async fn a_voter_is_ready_once_its_groups_have_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leadership_is_handed_over_on_drain() {
+async fn drain_transfers_leadership() {
     let mut cluster = Cluster::new().await;
     let first = cluster.leader();
-    let at = cluster.voters.iter().position(|voter| voter.node.host.identity.datacenter.0 == first).unwrap();
+    let at = cluster.voters.iter().position(|voter| voter.node.ctx.identity.datacenter.0 == first).unwrap();
     let draining = cluster.voters.remove(at);
     draining.shutdown.drain();
     draining.service.drained.await;

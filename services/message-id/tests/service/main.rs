@@ -5,9 +5,9 @@
 #![allow(missing_debug_implementations, unreachable_pub, reason = "a test binary has no public API")]
 
 mod cluster;
+mod commit_clock;
 mod entries;
 mod groups;
-mod order_time;
 mod producers;
 mod replace;
 mod sessions;

@@ -3,38 +3,38 @@ use std::time::Duration;
 use trunkline_ordering::group::{Entry, EntryTime, Trim};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::process::EPOCH_MS;
-use trunkline_types::{LogName, Role};
-use trunkline_wire::internal::{LogReport, OrderCreateTopicRequest, Run, fact, order_service};
+use trunkline_types::{LogId, Role};
+use trunkline_wire::internal::{LogReport, OrderCreateTopicRequest, Run, order_event, order_service};
 use trunkline_wire::v1::TopicOptions;
 
 use crate::cluster::{Cluster, DATACENTERS};
-use crate::store::{Store, holds};
+use crate::store::{FakeStore, log_report};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 const PRODUCER: [u8; 16] = [7; 16];
 
 /// Returns a report of one record from [`PRODUCER`].
-fn produced(log: LogName, from: u64, topic_id: u64, producer_sequence: u64) -> LogReport {
+fn producer_report(log: LogId, from: u64, topic_id: u64, producer_sequence: u64) -> LogReport {
     let run = Run { topic_id, count: 1, producer_id: PRODUCER.to_vec().into(), producer_sequence };
-    LogReport { runs: vec![run], ..holds(log, from, &[(topic_id, 1)]) }
+    LogReport { runs: vec![run], ..log_report(log, from, &[(topic_id, 1)]) }
 }
 
 /// A cluster with all its stores, each connected to the group's leader.
-struct Ordering {
+struct Fixture {
     cluster: Cluster,
     leader: String,
     topic: u64,
-    stores: Vec<Store>,
-    held: u64,
+    stores: Vec<FakeStore>,
+    durable_end: u64,
 }
 
-impl Ordering {
+impl Fixture {
     async fn new() -> Self {
         let cluster = Cluster::new().await;
         // A producer is also remembered for as long as its topic retains messages, which is one week here.
         let week = prost_types::Duration { seconds: 7 * 24 * 3_600, nanos: 0 };
         let request = OrderCreateTopicRequest {
-            envelope: Some(cluster.caller.host.envelope()),
+            envelope: Some(cluster.caller.ctx.envelope()),
             name: "orders".to_owned(),
             options: Some(TopicOptions { retention_age: Some(week), ..TopicOptions::default() }),
             automatic: false,
@@ -42,44 +42,50 @@ impl Ordering {
         let created = cluster.call("nyc", order_service::CREATE_TOPIC, request).await.unwrap();
         let topic = created.topic.unwrap().topic_id;
         let (leader, mut stores) = (cluster.leader(), Vec::new());
-        for place in 0..cluster.map.nodes_of(Role::MessageStore).count() {
-            let mut store = Self::open(&cluster, &leader, place, 0, 1).await;
+        for index in 0..cluster.map.nodes_of(Role::MessageStore).count() {
+            let mut store = Self::open(&cluster, &leader, index, 0, 1).await;
             store.report(true, vec![]).await;
             stores.push(store);
         }
-        Self { cluster, leader, topic, stores, held: 1 }
+        Self { cluster, leader, topic, stores, durable_end: 1 }
     }
 
-    async fn open(cluster: &Cluster, leader: &str, place: usize, facts_from: u64, session: u64) -> Store {
-        let number = u16::try_from(place / DATACENTERS.len() + 1).unwrap();
-        let node = node(Role::MessageStore, &DATACENTERS[place % DATACENTERS.len()].into(), number);
+    async fn open(
+        cluster: &Cluster,
+        leader: &str,
+        index: usize,
+        events_from: u64,
+        session: u64,
+    ) -> FakeStore {
+        let number = u16::try_from(index / DATACENTERS.len() + 1).unwrap();
+        let node = node(Role::MessageStore, &DATACENTERS[index % DATACENTERS.len()].into(), number);
         let node = SimulatedNode::start(&cluster.network, &cluster.map, &node, 1);
-        Store::open_on(node, cluster, leader, facts_from, session).await.unwrap()
+        FakeStore::open_on(node, cluster, leader, events_from, session).await.unwrap()
     }
 
-    fn log(&self) -> LogName {
+    fn log(&self) -> LogId {
         self.stores[0].log(&self.cluster)
     }
 
     /// Reports one more record of the producer from every store. Returns its ID, or 0 if it is a duplicate.
     async fn push(&mut self, sequence: u64) -> u64 {
-        self.decide(produced(self.log(), self.held, self.topic, sequence)).await
+        self.sequence_record(producer_report(self.log(), self.durable_end, self.topic, sequence)).await
     }
 
     /// Like `push`, for a record without a producer. This advances the commit time.
-    async fn others_push(&mut self) {
-        self.decide(holds(self.log(), self.held, &[(self.topic, 1)])).await;
+    async fn push_anonymous(&mut self) {
+        self.sequence_record(log_report(self.log(), self.durable_end, &[(self.topic, 1)])).await;
     }
 
-    async fn decide(&mut self, report: LogReport) -> u64 {
-        self.held += 1;
+    async fn sequence_record(&mut self, report: LogReport) -> u64 {
+        self.durable_end += 1;
         for store in &mut self.stores {
             store.report(false, vec![report.clone()]).await;
         }
-        let decided = usize::try_from(self.held - 1).unwrap();
+        let sequenced = usize::try_from(self.durable_end - 1).unwrap();
         for store in &mut self.stores {
-            while runs(store).len() < decided {
-                store.told(store.applied + 1).await;
+            while runs(store).len() < sequenced {
+                store.wait_applied(store.applied + 1).await;
             }
         }
         *runs(&self.stores[0]).last().unwrap()
@@ -87,13 +93,13 @@ impl Ordering {
 
     /// For five seconds, all stores except `silent` report that they have applied all events and have no new
     /// records.
-    async fn seconds_pass(&mut self, silent: Option<usize>) {
-        let (log, held) = (self.log(), self.held);
+    async fn report_idle(&mut self, silent: Option<usize>) {
+        let (log, durable_end) = (self.log(), self.durable_end);
         for _ in 0..5 {
-            let speaking = self.stores.iter().enumerate().filter(|(place, _)| Some(*place) != silent);
-            for (_, store) in speaking {
-                store.held(store.applied).await;
-                store.digest(&[(log, held)]).await;
+            let active = self.stores.iter().enumerate().filter(|(index, _)| Some(*index) != silent);
+            for (_, store) in active {
+                store.report_progress(store.applied).await;
+                store.digest(&[(log, durable_end)]).await;
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -101,7 +107,7 @@ impl Ordering {
 
     /// Advances the group's retention time to `retention_ms`.
     async fn advance_to(&self, retention_ms: u64) {
-        let time = EntryTime { order_ms: EPOCH_MS, retention_ms, ahead_ms: 0 };
+        let time = EntryTime { commit_ms: EPOCH_MS, retention_ms, ahead_ms: 0 };
         let entry = Entry::Trim(Trim { time, ..Trim::default() });
         self.cluster.consensus.commit(self.cluster.group(), entry.encode().into());
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -109,45 +115,48 @@ impl Ordering {
 }
 
 /// Returns the first ID of each run that `store` has received. Each run has one record.
-fn runs(store: &Store) -> Vec<u64> {
-    let ordered = store.facts.iter().filter_map(|(_, fact)| match &fact.what {
-        Some(fact::What::Ordered(ordered)) => Some(&ordered.runs),
+fn runs(store: &FakeStore) -> Vec<u64> {
+    let ordered = store.events.iter().filter_map(|(_, event)| match &event.kind {
+        Some(order_event::Kind::Ordered(ordered)) => Some(&ordered.runs),
         _ => None,
     });
     ordered.flatten().map(|run| run.first_id).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_producer_is_forgotten_two_weeks_after_its_last_push_and_not_while_a_store_is_away() {
-    let mut ordering = Ordering::new().await;
-    assert_eq!([ordering.push(5).await, ordering.push(5).await], [1, 0]);
-    ordering.seconds_pass(None).await;
-    assert_eq!(ordering.push(5).await, 0, "remembered after a few seconds");
-    ordering.advance_to(15 * DAY_MS).await;
-    ordering.push(6).await;
-    ordering.advance_to(16 * DAY_MS).await;
-    ordering.seconds_pass(None).await;
-    assert_eq!(ordering.push(5).await, 0, "remembered one day after the last push");
-    ordering.advance_to(40 * DAY_MS).await;
-    ordering.others_push().await;
-    let last = ordering.stores.len() - 1;
-    ordering.stores[last].fall_silent();
+async fn producer_expiry_waits_for_all_stores() {
+    let mut fixture = Fixture::new().await;
+    assert_eq!([fixture.push(5).await, fixture.push(5).await], [1, 0]);
+    fixture.report_idle(None).await;
+    assert_eq!(fixture.push(5).await, 0, "remembered after a few seconds");
+    fixture.advance_to(15 * DAY_MS).await;
+    fixture.push(6).await;
+    fixture.advance_to(16 * DAY_MS).await;
+    fixture.report_idle(None).await;
+    assert_eq!(fixture.push(5).await, 0, "remembered one day after the last push");
+    fixture.advance_to(40 * DAY_MS).await;
+    fixture.push_anonymous().await;
+    let last = fixture.stores.len() - 1;
+    fixture.stores[last].stop_heartbeats();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    ordering.seconds_pass(Some(last)).await;
-    let (log, held) = (ordering.log(), ordering.held);
-    let away = &mut ordering.stores[last];
-    let (known, facts_from) = (std::mem::take(&mut away.facts), away.applied + 1);
-    let mut back = Ordering::open(&ordering.cluster, &ordering.leader, last, facts_from, 9).await;
-    back.facts = known;
-    back.report(true, vec![LogReport { held, ..holds(log, held, &[]) }]).await;
-    ordering.stores[last] = back;
-    assert_eq!(ordering.push(5).await, 0, "remembered, because the absent store may have had its records");
-    ordering.advance_to(60 * DAY_MS).await;
-    ordering.others_push().await;
-    ordering.seconds_pass(None).await;
-    let told = |store: &Store| {
-        store.facts.iter().any(|(_, fact)| matches!(&fact.what, Some(fact::What::ProducersForgotten(_))))
+    fixture.report_idle(Some(last)).await;
+    let (log, durable_end) = (fixture.log(), fixture.durable_end);
+    let absent = &mut fixture.stores[last];
+    let (events, events_from) = (std::mem::take(&mut absent.events), absent.applied + 1);
+    let mut reconnected = Fixture::open(&fixture.cluster, &fixture.leader, last, events_from, 9).await;
+    reconnected.events = events;
+    reconnected.report(true, vec![LogReport { durable_end, ..log_report(log, durable_end, &[]) }]).await;
+    fixture.stores[last] = reconnected;
+    assert_eq!(fixture.push(5).await, 0, "remembered, because the absent store may have had its records");
+    fixture.advance_to(60 * DAY_MS).await;
+    fixture.push_anonymous().await;
+    fixture.report_idle(None).await;
+    let saw_forgotten = |store: &FakeStore| {
+        store
+            .events
+            .iter()
+            .any(|(_, event)| matches!(&event.kind, Some(order_event::Kind::ProducersForgotten(_))))
     };
-    assert_ne!(ordering.push(5).await, 0, "the producer has been forgotten");
-    assert!(ordering.stores.iter().all(told));
+    assert_ne!(fixture.push(5).await, 0, "the producer has been forgotten");
+    assert!(fixture.stores.iter().all(saw_forgotten));
 }

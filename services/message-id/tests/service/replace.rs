@@ -1,4 +1,4 @@
-use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role, Standing};
+use trunkline_types::{ClusterMap, GroupId, Node, NodeId, NodeStatus, Role};
 use trunkline_wire::internal::map_service::{GET_FENCES, REPLACE_NODE};
 use trunkline_wire::internal::{
     Fence, GetFencesRequest, GetFencesResponse, ReplaceNodeRequest, ReplaceNodeResponse,
@@ -8,7 +8,7 @@ use trunkline_wire::{Code, Status};
 
 use crate::cluster::{Cluster, DATACENTERS, until};
 
-fn asked(cluster: &Cluster, old: &Node, new: u64) -> ReplaceNodeRequest {
+fn replace_request(cluster: &Cluster, old: &Node, new: u64) -> ReplaceNodeRequest {
     ReplaceNodeRequest {
         cluster: cluster.map.cluster.0,
         old: old.id.0,
@@ -26,87 +26,86 @@ async fn replace(
     old: &Node,
     new: u64,
 ) -> Result<ReplaceNodeResponse, Status> {
-    cluster.call(datacenter, REPLACE_NODE, asked(cluster, old, new)).await
+    cluster.call(datacenter, REPLACE_NODE, replace_request(cluster, old, new)).await
 }
 
 /// Waits until every voter has applied map `version`, and then makes all nodes adopt that map.
-async fn committed(cluster: &Cluster, version: u64) -> ClusterMap {
+async fn adopt_committed_map(cluster: &Cluster, version: u64) -> ClusterMap {
     for voter in &cluster.voters {
         let map = || voter.map.borrow().as_ref().map_or(0, |map| map.version);
         until("the map is committed", || map() >= version).await;
     }
     let map = cluster.voters[0].map.borrow().as_deref().cloned().unwrap();
-    cluster.voters.iter().for_each(|voter| voter.node.learn(&map));
-    cluster.caller.learn(&map);
+    cluster.voters.iter().for_each(|voter| voter.node.set_map(&map));
+    cluster.caller.set_map(&map);
     map
 }
 
 async fn fences(cluster: &Cluster, group: u16) -> Vec<Fence> {
-    let envelope = Some(cluster.caller.host.envelope());
+    let envelope = Some(cluster.caller.ctx.envelope());
     let request = GetFencesRequest { envelope, group: GroupId::ordering(group).to_u32() };
-    let answer: GetFencesResponse = cluster.call("nyc", GET_FENCES, request).await.unwrap();
-    answer.fences
+    let response: GetFencesResponse = cluster.call("nyc", GET_FENCES, request).await.unwrap();
+    response.fences
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_is_fenced_off_in_every_group_before_another_has_its_place() {
+async fn store_is_fenced_before_replacement() {
     let cluster = Cluster::new().await;
     let old = cluster.map.nodes_of(Role::MessageStore).next().unwrap().clone();
-    let begun = replace(&cluster, "mci", &old, 77).await.unwrap();
-    assert_eq!((begun.map_version, begun.done), (2, false));
+    let started = replace(&cluster, "mci", &old, 77).await.unwrap();
+    assert_eq!((started.map_version, started.done), (2, false));
     let again = replace(&cluster, "sea", &old, 77).await.unwrap();
     assert_eq!((again.map_version, again.done), (2, false), "the replacement is still in progress");
     for group in 0..2 {
         assert_eq!(fences(&cluster, group).await, [], "no node has adopted that map yet");
     }
-    let map = committed(&cluster, 2).await;
-    assert_eq!(map.standing(NodeId(77)), Standing::Joining);
-    let map = committed(&cluster, 3).await;
+    let map = adopt_committed_map(&cluster, 2).await;
+    assert_eq!(map.node_status(NodeId(77)), NodeStatus::Joining);
+    let map = adopt_committed_map(&cluster, 3).await;
     for group in 0..2 {
         assert_eq!(fences(&cluster, group).await, [Fence { store: old.id.0, map_version: 2 }]);
     }
-    assert_eq!((map.standing(NodeId(77)), map.replacing.is_none()), (Standing::Member, true));
+    assert_eq!((map.node_status(NodeId(77)), map.replacing.is_none()), (NodeStatus::Member, true));
     let again = replace(&cluster, "nyc", &old, 77).await.unwrap();
     assert_eq!((again.map_version, again.done), (3, true));
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_leads_group_0_goes_on_with_what_another_began() {
+async fn new_map_leader_resumes_replacement() {
     let mut cluster = Cluster::new().await;
     let old = cluster.map.nodes_of(Role::MessageStore).last().unwrap().clone();
     let leader = cluster.leader_of(GroupId::MAP);
     replace(&cluster, &leader, &old, 77).await.unwrap();
-    let at = cluster.voters.iter().position(|voter| voter.node.host.identity.datacenter.0 == leader).unwrap();
+    let at = cluster.voters.iter().position(|voter| voter.node.ctx.identity.datacenter.0 == leader).unwrap();
     let draining = cluster.voters.remove(at);
     draining.shutdown.drain();
     draining.service.drained.await;
-    committed(&cluster, 2).await;
-    draining.node.learn(&cluster.voters[0].map.borrow().as_deref().cloned().unwrap());
-    let map = committed(&cluster, 3).await;
-    assert_eq!(map.standing(NodeId(77)), Standing::Member);
+    adopt_committed_map(&cluster, 2).await;
+    draining.node.set_map(&cluster.voters[0].map.borrow().as_deref().cloned().unwrap());
+    let map = adopt_committed_map(&cluster, 3).await;
+    assert_eq!(map.node_status(NodeId(77)), NodeStatus::Member);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_replaced_is_refused_and_changes_nothing() {
+async fn invalid_replacement_changes_nothing() {
     let cluster = Cluster::new().await;
     let old = cluster.map.nodes_of(Role::MessageStore).next().unwrap().clone();
-    let strange = Node { id: NodeId(5), ..old.clone() };
-    let refused = replace(&cluster, "nyc", &strange, 77).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert_eq!(refused.message(), "0000000000000005 is not a node of the map");
-    let other = ReplaceNodeRequest { cluster: 9, ..asked(&cluster, &old, 77) };
-    let refused =
-        cluster.call("nyc", REPLACE_NODE, other).await.map(|_: ReplaceNodeResponse| ()).unwrap_err();
-    assert_eq!(reason_of(&refused).as_deref(), Some(reason::STALE));
+    let unknown = Node { id: NodeId(5), ..old.clone() };
+    let error = replace(&cluster, "nyc", &unknown, 77).await.unwrap_err();
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert_eq!(error.message(), "0000000000000005 is not a node of the map");
+    let other = ReplaceNodeRequest { cluster: 9, ..replace_request(&cluster, &old, 77) };
+    let error = cluster.call("nyc", REPLACE_NODE, other).await.map(|_: ReplaceNodeResponse| ()).unwrap_err();
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::STALE));
     for (field, wrong) in [
-        ("role", ReplaceNodeRequest { role: "store".to_owned(), ..asked(&cluster, &old, 77) }),
-        ("new", asked(&cluster, &old, 0)),
-        ("address", ReplaceNodeRequest { address: String::new(), ..asked(&cluster, &old, 77) }),
+        ("role", ReplaceNodeRequest { role: "store".to_owned(), ..replace_request(&cluster, &old, 77) }),
+        ("new", replace_request(&cluster, &old, 0)),
+        ("address", ReplaceNodeRequest { address: String::new(), ..replace_request(&cluster, &old, 77) }),
     ] {
-        let refused =
+        let error =
             cluster.call("nyc", REPLACE_NODE, wrong).await.map(|_: ReplaceNodeResponse| ()).unwrap_err();
-        assert_eq!(refused.code(), Code::InvalidArgument, "{field}");
-        assert!(refused.message().starts_with(field), "{}", refused.message());
+        assert_eq!(error.code(), Code::InvalidArgument, "{field}");
+        assert!(error.message().starts_with(field), "{}", error.message());
     }
     for datacenter in DATACENTERS {
         assert_eq!(cluster.voter(datacenter).map.borrow().as_ref().unwrap().version, 1);
@@ -114,18 +113,18 @@ async fn what_cannot_be_replaced_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_node_is_refused_and_a_replaced_voter_stops() {
+async fn replaced_voter_is_rejected_and_stops() {
     let cluster = Cluster::new().await;
-    let old = cluster.voter("sea").node.host.identity.clone();
-    let place = cluster.map.node(old.node).unwrap().clone();
-    let begun = cluster.map.replace(old.node, Node { id: NodeId(77), ..place }).unwrap().unwrap();
-    let done = begun.replacement_done().unwrap();
-    cluster.voter("nyc").node.learn(&done);
-    let envelope = Some(cluster.voter("sea").node.host.envelope());
+    let old = cluster.voter("sea").node.ctx.identity.clone();
+    let old_node = cluster.map.node(old.node).unwrap().clone();
+    let started = cluster.map.replace(old.node, Node { id: NodeId(77), ..old_node }).unwrap().unwrap();
+    let done = started.finish_replacement().unwrap();
+    cluster.voter("nyc").node.set_map(&done);
+    let envelope = Some(cluster.voter("sea").node.ctx.envelope());
     let request = GetFencesRequest { envelope, group: cluster.group().to_u32() };
-    let refused = cluster.call("nyc", GET_FENCES, request).await.map(|_: GetFencesResponse| ()).unwrap_err();
-    assert_eq!(reason_of(&refused).as_deref(), Some(reason::NODE_REPLACED));
-    cluster.voter("sea").node.learn(&done);
-    let why = cluster.voter("sea").node.process.ended().await;
-    assert!(why.contains("was replaced by"), "{why}");
+    let error = cluster.call("nyc", GET_FENCES, request).await.map(|_: GetFencesResponse| ()).unwrap_err();
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::NODE_REPLACED));
+    cluster.voter("sea").node.set_map(&done);
+    let message = cluster.voter("sea").node.process.ended().await;
+    assert!(message.contains("was replaced by"), "{message}");
 }

@@ -24,7 +24,7 @@ async fn create(
     options: Option<v1::TopicOptions>,
     automatic: bool,
 ) -> Result<(u64, bool, v1::TopicOptions), Status> {
-    let envelope = Some(cluster.caller.host.envelope());
+    let envelope = Some(cluster.caller.ctx.envelope());
     let request = OrderCreateTopicRequest { envelope, name: "orders".to_owned(), options, automatic };
     let response = cluster.call("sea", order_service::CREATE_TOPIC, request).await?;
     let topic = response.topic.unwrap();
@@ -37,33 +37,37 @@ async fn find(
     name: &str,
     id: u64,
 ) -> Result<OrderFindTopicResponse, Status> {
-    let envelope = Some(cluster.caller.host.envelope());
+    let envelope = Some(cluster.caller.ctx.envelope());
     let request = OrderFindTopicRequest { envelope, name: name.to_owned(), topic_id: id, confirmed: true };
     cluster.call(datacenter, order_service::FIND_TOPIC, request).await
 }
 
 async fn delete(cluster: &Cluster, datacenter: &str, name: &str) -> Result<OrderDeleteTopicResponse, Status> {
     let request =
-        OrderDeleteTopicRequest { envelope: Some(cluster.caller.host.envelope()), name: name.to_owned() };
+        OrderDeleteTopicRequest { envelope: Some(cluster.caller.ctx.envelope()), name: name.to_owned() };
     cluster.call(datacenter, order_service::DELETE_TOPIC, request).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn creating_again_answers_the_topic_unless_the_options_differ() {
+async fn create_is_idempotent_for_equal_options() {
     let cluster = Cluster::new().await;
     let (id, created, options) = create(&cluster, Some(labeled("a")), false).await.unwrap();
     assert!(created);
     assert_eq!(options.default_ack_level(), v1::AckLevel::Local, "an unset option gets its default");
     assert_eq!(TopicId(id).bucket(), cluster.bucket_of("orders"));
     assert_eq!(create(&cluster, Some(labeled("a")), false).await.unwrap(), (id, false, options.clone()));
-    assert_eq!(create(&cluster, None, true).await.unwrap(), (id, false, options), "automatic creation returns the existing topic");
+    assert_eq!(
+        create(&cluster, None, true).await.unwrap(),
+        (id, false, options),
+        "automatic creation returns the existing topic"
+    );
     let differs = create(&cluster, Some(labeled("b")), false).await.unwrap_err();
     assert_eq!(differs.code(), Code::AlreadyExists);
     assert_eq!(reason_of(&differs).as_deref(), Some(reason::OPTIONS_DIFFER));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_topic_is_found_by_name_and_id_everywhere_until_it_is_deleted() {
+async fn topic_is_found_until_deleted() {
     let cluster = Cluster::new().await;
     let topic = cluster.create("nyc", "orders").await.unwrap().topic.unwrap();
     for datacenter in DATACENTERS {
@@ -77,22 +81,22 @@ async fn a_topic_is_found_by_name_and_id_everywhere_until_it_is_deleted() {
     let again = cluster.create("nyc", "orders").await.unwrap();
     assert!(again.created);
     assert_ne!(again.topic.as_ref().unwrap().topic_id, topic.topic_id);
-    let gone = find(&cluster, "sea", "", topic.topic_id).await.unwrap();
-    assert_eq!((gone.found, gone.deleted), (false, true));
+    let deleted = find(&cluster, "sea", "", topic.topic_id).await.unwrap();
+    assert_eq!((deleted.found, deleted.deleted), (false, true));
     let live = TopicId(again.topic.unwrap().topic_id);
     let forged =
         find(&cluster, "sea", "", TopicId::new(live.counter(), Bucket(live.bucket().0 ^ 4)).0).await.unwrap();
     assert_eq!((forged.found, forged.deleted), (false, false), "the counter belongs to another bucket");
     let beyond = TopicId::new(TopicId(topic.topic_id).counter() + 2, TopicId(topic.topic_id).bucket());
-    let yet_to_come = find(&cluster, "sea", "", beyond.0).await.unwrap();
-    assert_eq!((yet_to_come.found, yet_to_come.deleted), (false, false), "a future ID is not reported as deleted");
+    let future = find(&cluster, "sea", "", beyond.0).await.unwrap();
+    assert_eq!((future.found, future.deleted), (false, false), "a future ID is not reported as deleted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn feed_reports_updates_and_deletions() {
     let cluster = Cluster::new().await;
     let topic_id = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
-    let envelope = Some(cluster.caller.host.envelope());
+    let envelope = Some(cluster.caller.ctx.envelope());
     let request = OrderUpdateTopicRequest {
         envelope,
         name: "orders".to_owned(),
@@ -121,7 +125,7 @@ async fn write_waits_for_lease_holders() {
     let cluster = Cluster::new().await;
     cluster.create("nyc", "orders").await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (envelope, group) = (Some(cluster.caller.host.envelope()), cluster.group().to_u32());
+    let (envelope, group) = (Some(cluster.caller.ctx.envelope()), cluster.group().to_u32());
     let poll = async |seen| {
         let cursors = vec![WatchCursor { group, seen, lease: true }];
         let request = WatchChangesRequest { envelope, cursors, wait: false };
@@ -138,9 +142,9 @@ async fn write_waits_for_lease_holders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topics_are_listed_by_page_and_prefix_as_new_as_the_caller_knows() {
+async fn list_supports_paging_and_prefix() {
     let cluster = Cluster::new().await;
-    let mut names: Vec<String> = (0..5).map(|number| cluster.neighbor(number)).collect();
+    let mut names: Vec<String> = (0..5).map(|number| cluster.topic_in_same_bucket(number)).collect();
     let mut at_least = 0;
     for name in &names {
         at_least = cluster.create("nyc", name).await.unwrap().index;
@@ -148,7 +152,7 @@ async fn topics_are_listed_by_page_and_prefix_as_new_as_the_caller_knows() {
     names.sort();
     let list = |prefix: &str, after: &str, limit, at_least| {
         let request = OrderListTopicsRequest {
-            envelope: Some(cluster.caller.host.envelope()),
+            envelope: Some(cluster.caller.ctx.envelope()),
             group: cluster.group().to_u32(),
             prefix: prefix.to_owned(),
             after: after.to_owned(),
@@ -170,13 +174,13 @@ async fn topics_are_listed_by_page_and_prefix_as_new_as_the_caller_knows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_page_of_topics_with_many_labels_fits_a_message() {
+async fn list_page_respects_byte_limit() {
     let cluster = Cluster::new().await;
-    let names: Vec<String> = (0..100).map(|number| cluster.neighbor(number)).collect();
+    let names: Vec<String> = (0..100).map(|number| cluster.topic_in_same_bucket(number)).collect();
     let mut at_least = 0;
     for name in &names {
         let request = OrderCreateTopicRequest {
-            envelope: Some(cluster.caller.host.envelope()),
+            envelope: Some(cluster.caller.ctx.envelope()),
             name: name.clone(),
             options: Some(labeled(&"x".repeat(16_000))),
             automatic: false,
@@ -187,7 +191,7 @@ async fn a_page_of_topics_with_many_labels_fits_a_message() {
     let mut more = true;
     while more {
         let request = OrderListTopicsRequest {
-            envelope: Some(cluster.caller.host.envelope()),
+            envelope: Some(cluster.caller.ctx.envelope()),
             group: cluster.group().to_u32(),
             prefix: String::new(),
             after: listed.last().cloned().unwrap_or_default(),
@@ -205,26 +209,29 @@ async fn a_page_of_topics_with_many_labels_fits_a_message() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_with_as_many_topics_as_it_may_have_takes_another_once_one_is_deleted() {
+async fn deletion_frees_topic_capacity() {
     let cluster = Cluster::with(Options { topics_per_group_max: 2, ..Options::default() }).await;
     for number in 0..2 {
-        cluster.create("nyc", &cluster.neighbor(number)).await.unwrap();
+        cluster.create("nyc", &cluster.topic_in_same_bucket(number)).await.unwrap();
     }
-    let refused = cluster.create("nyc", &cluster.neighbor(2)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert_eq!(refused.message(), "the maximum number of topics is reached");
-    assert!(!cluster.create("nyc", &cluster.neighbor(1)).await.unwrap().created, "an existing topic is still returned");
-    delete(&cluster, "nyc", &cluster.neighbor(0)).await.unwrap();
-    assert!(cluster.create("nyc", &cluster.neighbor(2)).await.unwrap().created);
+    let error = cluster.create("nyc", &cluster.topic_in_same_bucket(2)).await.unwrap_err();
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    assert_eq!(error.message(), "the maximum number of topics is reached");
+    assert!(
+        !cluster.create("nyc", &cluster.topic_in_same_bucket(1)).await.unwrap().created,
+        "an existing topic is still returned"
+    );
+    delete(&cluster, "nyc", &cluster.topic_in_same_bucket(0)).await.unwrap();
+    assert!(cluster.create("nyc", &cluster.topic_in_same_bucket(2)).await.unwrap().created);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_quorum_nothing_is_created_and_that_is_certain() {
+async fn topic_calls_fail_without_quorum() {
     let cluster = Cluster::new().await;
     cluster.create("nyc", "orders").await.unwrap();
-    cluster.consensus.lead(cluster.group(), None);
-    let refused = cluster.create("nyc", &cluster.neighbor(1)).await.unwrap_err();
-    assert_eq!((refused.code(), is_not_stored(&refused)), (Code::Unavailable, true));
+    cluster.consensus.set_leader(cluster.group(), None);
+    let error = cluster.create("nyc", &cluster.topic_in_same_bucket(1)).await.unwrap_err();
+    assert_eq!((error.code(), is_not_stored(&error)), (Code::Unavailable, true));
     let unconfirmed = cluster.create("nyc", "orders").await.unwrap_err();
     assert_eq!(unconfirmed.code(), Code::Unavailable, "the topic may have been deleted elsewhere");
     assert_eq!(find(&cluster, "nyc", "orders", 0).await.unwrap_err().code(), Code::Unavailable);
@@ -232,16 +239,16 @@ async fn without_a_quorum_nothing_is_created_and_that_is_certain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_a_topic_is_refused_in_words() {
+async fn invalid_topic_requests_are_rejected() {
     let cluster = Cluster::new().await;
-    let refused = cluster.create("nyc", "a/b").await.unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
+    let error = cluster.create("nyc", "a/b").await.unwrap_err();
+    assert_eq!(error.code(), Code::InvalidArgument);
     let large = v1::TopicOptions { message_bytes_max: 100_000_001, ..Default::default() };
-    let refused = create(&cluster, Some(large), false).await.unwrap_err();
-    assert_eq!(refused.message(), "options.message_bytes_max is 100000001, at most 100000000 is allowed");
-    let mut envelope = cluster.caller.host.envelope();
+    let error = create(&cluster, Some(large), false).await.unwrap_err();
+    assert_eq!(error.message(), "options.message_bytes_max is 100000001, at most 100000000 is allowed");
+    let mut envelope = cluster.caller.ctx.envelope();
     envelope.cluster += 1;
     let request = OrderDeleteTopicRequest { envelope: Some(envelope), name: "orders".to_owned() };
-    let refused = cluster.call("nyc", order_service::DELETE_TOPIC, request).await.unwrap_err();
-    assert_eq!(reason_of(&refused).as_deref(), Some(reason::STALE));
+    let error = cluster.call("nyc", order_service::DELETE_TOPIC, request).await.unwrap_err();
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::STALE));
 }

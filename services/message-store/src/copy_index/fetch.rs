@@ -7,54 +7,54 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{CopiedTopic, GONE};
+use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC};
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, Class, Host, Peer};
+use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_runtime::Backoff;
 use trunkline_types::limits::CONNECT_TIMEOUT;
-use trunkline_types::{Bucket, LogName, NodeId, Produced, TopicId};
-use trunkline_wire::convert::{Malformed, number, produced_run};
-use trunkline_wire::internal::follow_service::COPY_INDEX;
+use trunkline_types::{Bucket, LogId, NodeId, ProducerSeq, TopicId};
+use trunkline_wire::convert::{Malformed, number, producer_seq_run};
+use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{self, CopyIndexRequest, CopyIndexResponse};
 use trunkline_wire::{Code, Message as _, Status};
 
 use crate::convert;
-use crate::follow_stream::silent;
-use crate::handle::{Handle, Input};
+use crate::handle::{Input, WorkerHandle};
+use crate::replication_stream::peer_timeout;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The buckets to copy and the stores to copy them from, nearest first.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct CopyPlan {
     pub(super) group: u16,
     /// The minimum event index of an acceptable copy. No local row, even from a partial copy, reflects a
     /// later event.
-    pub(super) facts_index: u64,
+    pub(super) event_index: u64,
     pub(super) buckets: BTreeSet<Bucket>,
-    pub(super) sources: Vec<Source>,
+    pub(super) sources: Vec<CopySource>,
 }
 
 /// A store to copy from, and the needed buckets that it replicates.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct CopySource {
     pub(super) address: Arc<str>,
-    pub(super) holds: BTreeSet<Bucket>,
+    pub(super) buckets: BTreeSet<Bucket>,
 }
 
 /// One validated message of an index copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct IndexPart {
     /// The event index that the whole stream reflects.
-    pub(super) facts_index: u64,
+    pub(super) event_index: u64,
     /// Events up to this index are durable in every datacenter. Set only in the first message.
     pub(super) everywhere: u64,
-    pub(super) boots_ended: Vec<(NodeId, u32)>,
+    pub(super) incarnations_ended: Vec<(NodeId, u32)>,
     pub(super) topics: Vec<CopiedTopic>,
-    pub(super) logs: Vec<LogThere>,
-    pub(super) ordered: Vec<OrderedThere>,
-    pub(super) sequences: Vec<SequencesThere>,
+    pub(super) logs: Vec<SourceLog>,
+    pub(super) ordered: Vec<SourceRuns>,
+    pub(super) sequences: Vec<SourceSequences>,
     /// Tuples of topic, first ID and commit time in milliseconds.
     pub(super) times: Vec<(TopicId, u64, u64)>,
     /// True for the last message of a complete copy.
@@ -63,10 +63,10 @@ pub(crate) struct Part {
 
 /// A log as the source describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LogThere {
+pub(super) struct SourceLog {
     /// The number that refers to this log within the stream.
-    pub(super) in_stream: u32,
-    pub(super) name: LogName,
+    pub(super) stream_number: u32,
+    pub(super) name: LogId,
     pub(super) predecessor: Option<Predecessor>,
     /// The ordering group's number for the log, or `None` if the log is closed.
     pub(super) number: Option<u32>,
@@ -76,36 +76,36 @@ pub(super) struct LogThere {
 
 /// Consecutive ordered runs of one log, starting at sequence `from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct OrderedThere {
-    pub(super) in_stream: u32,
+pub(super) struct SourceRuns {
+    pub(super) stream_number: u32,
     pub(super) from: u64,
     pub(super) runs: Vec<OrderedRun>,
     /// Maps the first sequence of each discarded run to the index of the event that discarded it.
-    pub(super) voids: BTreeMap<u64, u64>,
+    pub(super) discarded_runs: BTreeMap<u64, u64>,
 }
 
 /// A range of producer sequence numbers that maps to consecutive message IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SequencesThere {
+pub(super) struct SourceSequences {
     pub(super) topic: TopicId,
-    pub(super) first: Produced,
+    pub(super) first: ProducerSeq,
     pub(super) first_id: u64,
     pub(super) count: u64,
 }
 
 /// Copies each bucket from the first source that provides it. Retries until all buckets are copied.
-pub(super) async fn fetch(host: Host, handle: Handle, mut wanted: Wanted) {
+pub(super) async fn fetch(ctx: NodeContext, handle: WorkerHandle, mut plan: CopyPlan) {
     let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
-    let group = wanted.group;
-    let mut facts_index = u64::MAX;
+    let group = plan.group;
+    let mut event_index = u64::MAX;
     loop {
-        for source in std::mem::take(&mut wanted.sources) {
-            let buckets: BTreeSet<Bucket> = source.holds.intersection(&wanted.buckets).copied().collect();
+        for source in std::mem::take(&mut plan.sources) {
+            let buckets: BTreeSet<Bucket> = source.buckets.intersection(&plan.buckets).copied().collect();
             if !buckets.is_empty() {
-                match fetch_once(&host, &handle, &mut wanted, &source.address, &buckets).await {
-                    Ok(of) => {
-                        facts_index = facts_index.min(of);
-                        wanted.buckets.retain(|bucket| !buckets.contains(bucket));
+                match fetch_once(&ctx, &handle, &mut plan, &source.address, &buckets).await {
+                    Ok(copied_index) => {
+                        event_index = event_index.min(copied_index);
+                        plan.buckets.retain(|bucket| !buckets.contains(bucket));
                     }
                     Err(status) if matches!(status.code(), Code::DataLoss | Code::InvalidArgument) => {
                         tracing::warn!(group, address = %source.address, %status, "the source's index is corrupt or malformed");
@@ -115,49 +115,52 @@ pub(super) async fn fetch(host: Host, handle: Handle, mut wanted: Wanted) {
                     }
                 }
             }
-            wanted.sources.push(source);
+            plan.sources.push(source);
         }
-        if wanted.buckets.is_empty() {
-            let _ = handle.tell(Input::CopyEnded { group, facts_index }).await;
+        if plan.buckets.is_empty() {
+            let _ = handle.send(Input::CopyEnded { group, event_index }).await;
             return;
         }
-        backoff.wait(&host.process).await;
+        backoff.wait(&ctx.process).await;
     }
 }
 
 /// Copies `buckets` from one store and returns the event index of the copy.
 async fn fetch_once(
-    host: &Host,
-    handle: &Handle,
-    wanted: &mut Wanted,
+    ctx: &NodeContext,
+    handle: &WorkerHandle,
+    plan: &mut CopyPlan,
     address: &Arc<str>,
     buckets: &BTreeSet<Bucket>,
 ) -> Result<u64, Status> {
-    let group = wanted.group;
-    let peer = Peer::new(address.clone(), Class::Calls);
-    let opening = host.network.open(&peer, COPY_INDEX, CallOptions::default());
-    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| silent())??;
+    let group = plan.group;
+    let peer = Peer::new(address.clone(), TrafficClass::Calls);
+    let opening = ctx.network.open(&peer, COPY_INDEX, CallOptions::default());
+    let (sender, mut receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
     let request = CopyIndexRequest {
-        envelope: Some(host.envelope()),
-        group: convert::packed(group),
+        envelope: Some(ctx.envelope()),
+        group: convert::pack_group(group),
         buckets: buckets.iter().map(|bucket| bucket.0.into()).collect(),
     };
-    sender.send(&request).await.map_err(|_| silent())?;
-    let stream = handle.stream();
-    let mut check = None;
-    while let Some(frame) = timeout(failure_timeout() * 5, receiver.next()).await.map_err(|_| silent())?? {
-        let permit = handle.follow_room(frame.encoded_len()).await?;
-        let check = check.get_or_insert_with(|| Check::new(buckets.clone(), frame.facts_index));
-        let part = check.take(frame)?;
-        if part.facts_index < wanted.facts_index {
+    sender.send(&request).await.map_err(|_| peer_timeout())?;
+    let stream = handle.next_stream_id();
+    let mut validator = None;
+    while let Some(frame) =
+        timeout(failure_timeout() * 5, receiver.next()).await.map_err(|_| peer_timeout())??
+    {
+        let permit = handle.reserve_replication(frame.encoded_len()).await?;
+        let validator =
+            validator.get_or_insert_with(|| CopyValidator::new(buckets.clone(), frame.event_index));
+        let part = validator.validate(frame)?;
+        if part.event_index < plan.event_index {
             return Err(Status::unavailable("the source has not applied enough order events"));
         }
         // Rows from this copy are about to be written, so older copies are no longer acceptable.
-        wanted.facts_index = part.facts_index;
-        let (done, facts_index) = (part.done, part.facts_index);
-        handle.tell(Input::CopyPart { group, stream, part, permit }).await?;
+        plan.event_index = part.event_index;
+        let (done, event_index) = (part.done, part.event_index);
+        handle.send(Input::CopyPart { group, stream, part, permit }).await?;
         if done {
-            return Ok(facts_index);
+            return Ok(event_index);
         }
     }
     Err(Status::unavailable("the copy ended before it was complete"))
@@ -165,50 +168,50 @@ async fn fetch_once(
 
 /// Checks that the messages of one copy stream are consistent and complete.
 #[derive(Debug)]
-struct Check {
+struct CopyValidator {
     buckets: BTreeSet<Bucket>,
-    facts_index: u64,
+    event_index: u64,
     /// The bucket, next expected sequence and ordered end of each log.
     logs: BTreeMap<u32, (Bucket, u64, u64)>,
-    ids: BTreeMap<TopicId, Ids>,
+    ids: BTreeMap<TopicId, IdCounts>,
     /// The number of records that the stream describes only as trimmed.
-    gone: u64,
+    trimmed_records: u64,
 }
 
 /// Counts the message IDs of one topic, to detect an incomplete copy.
 #[derive(Clone, Copy, Debug)]
-struct Ids {
+struct IdCounts {
     /// The number of IDs received so far.
-    told: u64,
+    received: u64,
     /// The number of IDs that the topic has assigned.
-    all: u64,
+    total: u64,
     /// The number of trimmed IDs, which the copy may omit. It may omit all IDs of a deleted topic.
     trimmed: u64,
     is_deleted: bool,
 }
 
-impl Ids {
+impl IdCounts {
     fn missing(&self) -> u64 {
-        if self.is_deleted { 0 } else { self.all.saturating_sub(self.told) }
+        if self.is_deleted { 0 } else { self.total.saturating_sub(self.received) }
     }
 
-    fn are_whole(&self) -> bool {
-        self.is_deleted || (self.told <= self.all && self.missing() <= self.trimmed)
+    fn is_complete(&self) -> bool {
+        self.is_deleted || (self.received <= self.total && self.missing() <= self.trimmed)
     }
 }
 
-impl Check {
-    fn new(buckets: BTreeSet<Bucket>, facts_index: u64) -> Self {
-        Self { buckets, facts_index, logs: BTreeMap::new(), ids: BTreeMap::new(), gone: 0 }
+impl CopyValidator {
+    fn new(buckets: BTreeSet<Bucket>, event_index: u64) -> Self {
+        Self { buckets, event_index, logs: BTreeMap::new(), ids: BTreeMap::new(), trimmed_records: 0 }
     }
 
-    fn take(&mut self, frame: CopyIndexResponse) -> Result<Part, Malformed> {
-        let facts_index = number(self.facts_index, "facts_index")?;
-        let ended = frame.boots_ended.iter().map(|ended| (NodeId(ended.node), ended.counter));
-        let part = Part {
-            facts_index,
-            everywhere: number(frame.everywhere, "everywhere")?,
-            boots_ended: ended.collect(),
+    fn validate(&mut self, frame: CopyIndexResponse) -> Result<IndexPart, Malformed> {
+        let event_index = number(self.event_index, "facts_index")?;
+        let ended = frame.incarnations_ended.iter().map(|ended| (NodeId(ended.node), ended.counter));
+        let part = IndexPart {
+            event_index,
+            everywhere: number(frame.durable_everywhere, "everywhere")?,
+            incarnations_ended: ended.collect(),
             topics: frame.topics.into_iter().map(|topic| self.topic(topic)).collect::<Result<_, _>>()?,
             logs: frame.logs.into_iter().map(|log| self.log(log)).collect::<Result<_, _>>()?,
             ordered: frame.ordered.iter().map(|ordered| self.ordered(ordered)).collect::<Result<_, _>>()?,
@@ -221,17 +224,18 @@ impl Check {
             done: frame.done,
         };
         let complete = self.logs.values().all(|(_, next, ordered)| next == ordered)
-            && self.ids.values().all(Ids::are_whole)
-            && self.ids.values().map(Ids::missing).sum::<u64>() <= self.gone;
+            && self.ids.values().all(IdCounts::is_complete)
+            && self.ids.values().map(IdCounts::missing).sum::<u64>() <= self.trimmed_records;
         if part.done && !complete { Err(Malformed("done")) } else { Ok(part) }
     }
 
     fn topic(&mut self, copied: internal::CopiedTopic) -> Result<CopiedTopic, Malformed> {
         let topic = copied.topic.ok_or(Malformed("topics.topic"))?;
-        let (id, next) = (TopicId(topic.topic_id), convert::place(copied.next_id, "topics.next_id")?);
-        let earliest = convert::place(copied.earliest.max(1), "topics.earliest")?;
+        let (id, next) = (TopicId(topic.topic_id), convert::positive(copied.next_id, "topics.next_id")?);
+        let earliest = convert::positive(copied.earliest.max(1), "topics.earliest")?;
         let deleted_at = number(copied.deleted_at, "topics.deleted_at")?;
-        let ids = Ids { told: 0, all: next - 1, trimmed: earliest - 1, is_deleted: deleted_at > 0 };
+        let ids =
+            IdCounts { received: 0, total: next - 1, trimmed: earliest - 1, is_deleted: deleted_at > 0 };
         if earliest > next || !self.buckets.contains(&id.bucket()) || self.ids.insert(id, ids).is_some() {
             return Err(Malformed("topics.topic_id"));
         }
@@ -239,74 +243,74 @@ impl Check {
         Ok(CopiedTopic { topic: id, name: topic.name, options, deleted_at, next, trimmed: earliest })
     }
 
-    fn log(&mut self, copied: internal::CopiedLog) -> Result<LogThere, Malformed> {
-        let name: LogName = convert::log_name(copied.log)?;
-        let ordered = convert::place(copied.ordered, "logs.ordered")?;
-        let known = self.logs.insert(copied.number, (name.bucket, 1, ordered)).is_some();
-        if known || !self.buckets.contains(&name.bucket) {
+    fn log(&mut self, copied: internal::CopiedLog) -> Result<SourceLog, Malformed> {
+        let name: LogId = convert::log_id(copied.log)?;
+        let ordered = convert::positive(copied.ordered, "logs.ordered")?;
+        let is_repeated = self.logs.insert(copied.number, (name.bucket, 1, ordered)).is_some();
+        if is_repeated || !self.buckets.contains(&name.bucket) {
             return Err(Malformed("logs.log"));
         }
         let predecessor = convert::predecessor(copied.predecessor);
         let number = (!copied.closed).then_some(copied.group_number);
-        Ok(LogThere { in_stream: copied.number, name, predecessor, number, ordered })
+        Ok(SourceLog { stream_number: copied.number, name, predecessor, number, ordered })
     }
 
-    fn sequences(&self, copied: &internal::CopiedSequences) -> Result<SequencesThere, Malformed> {
-        let count = convert::place(copied.count, "sequences.count")?;
-        let first_id = convert::place(copied.first_id, "sequences.first_id")?;
-        let produced = produced_run(&copied.producer_id, copied.producer_sequence, count)?;
-        let first = produced.ok_or(Malformed("sequences.producer_id"))?;
+    fn sequences(&self, copied: &internal::CopiedSequences) -> Result<SourceSequences, Malformed> {
+        let count = convert::positive(copied.count, "sequences.count")?;
+        let first_id = convert::positive(copied.first_id, "sequences.first_id")?;
+        let producer_seq = producer_seq_run(&copied.producer_id, copied.producer_sequence, count)?;
+        let first = producer_seq.ok_or(Malformed("sequences.producer_id"))?;
         let topic = TopicId(copied.topic_id);
         let ids = self.ids.get(&topic).ok_or(Malformed("sequences.topic_id"))?;
-        if first_id + count - 1 > ids.all {
+        if first_id + count - 1 > ids.total {
             return Err(Malformed("sequences.count"));
         }
-        Ok(SequencesThere { topic, first, first_id, count })
+        Ok(SourceSequences { topic, first, first_id, count })
     }
 
     fn time(&self, copied: &internal::CopiedTime) -> Result<(TopicId, u64, u64), Malformed> {
         let topic = TopicId(copied.topic_id);
         let ids = self.ids.get(&topic).ok_or(Malformed("times.topic_id"))?;
-        if copied.id == 0 || copied.id > ids.all {
+        if copied.id == 0 || copied.id > ids.total {
             return Err(Malformed("times.id"));
         }
-        Ok((topic, copied.id, number(copied.order_time_ms, "times.order_time_ms")?))
+        Ok((topic, copied.id, number(copied.commit_time_ms, "times.order_time_ms")?))
     }
 
-    fn ordered(&mut self, told: &internal::RecordsOrdered) -> Result<OrderedThere, Malformed> {
-        let (bucket, next, end) = self.logs.get_mut(&told.number).ok_or(Malformed("ordered.number"))?;
-        let (from, runs) = convert::ordered(told)?;
+    fn ordered(&mut self, message: &internal::RecordsOrdered) -> Result<SourceRuns, Malformed> {
+        let (bucket, next, end) = self.logs.get_mut(&message.number).ok_or(Malformed("ordered.number"))?;
+        let (from, runs) = convert::ordered(message)?;
         let upto = from + runs.iter().map(|run| run.count).sum::<u64>();
         if from != *next || upto > *end {
             return Err(Malformed("ordered.from"));
         }
         *next = upto;
-        let (mut voids, mut seq) = (BTreeMap::new(), from);
-        for (run, said) in runs.iter().zip(&told.runs) {
-            if run.topic == GONE && run.first_id == 0 {
-                self.gone += run.count;
+        let (mut discarded_runs, mut seq) = (BTreeMap::new(), from);
+        for (run, encoded) in runs.iter().zip(&message.runs) {
+            if run.topic == TRIMMED_TOPIC && run.first_id == 0 {
+                self.trimmed_records += run.count;
                 seq += run.count;
                 continue;
             }
-            if run.first_id == 0 && said.void_index > 0 {
-                voids.insert(seq, number(said.void_index, "ordered.runs.void_index")?);
+            if run.first_id == 0 && encoded.discard_index > 0 {
+                discarded_runs.insert(seq, number(encoded.discard_index, "ordered.runs.void_index")?);
             }
             seq += run.count;
             if run.topic.bucket() != *bucket {
                 return Err(Malformed("ordered.runs.topic_id"));
             }
             if run.first_id != 0 {
-                let known = self.ids.get_mut(&run.topic).ok_or(Malformed("ordered.runs.topic_id"))?;
-                known.told += run.count;
+                let counts = self.ids.get_mut(&run.topic).ok_or(Malformed("ordered.runs.topic_id"))?;
+                counts.received += run.count;
             }
         }
-        Ok(OrderedThere { in_stream: told.number, from, runs, voids })
+        Ok(SourceRuns { stream_number: message.number, from, runs, discarded_runs })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{Boot, Lane, Ordinal};
+    use trunkline_types::{Incarnation, Lane, Ordinal};
     use trunkline_wire::v1::Topic;
 
     use super::*;
@@ -315,14 +319,14 @@ mod tests {
         TopicId::new(counter, Bucket(3))
     }
 
-    fn named(counter: u64, next_id: u64) -> internal::CopiedTopic {
+    fn copied_topic(counter: u64, next_id: u64) -> internal::CopiedTopic {
         let topic = Topic { name: "t".to_owned(), topic_id: topic(counter).0, options: None };
         internal::CopiedTopic { topic: Some(topic), next_id, ..internal::CopiedTopic::default() }
     }
 
     fn log(number: u32, bucket: u16, ordered: u64) -> internal::CopiedLog {
-        let (boot, ordinal) = (Boot { counter: 1, random: 1 }, Ordinal(number));
-        let log = LogName { bucket: Bucket(bucket), node: NodeId(1), boot, lane: Lane(0), ordinal };
+        let (incarnation, ordinal) = (Incarnation { counter: 1, random: 1 }, Ordinal(number));
+        let log = LogId { bucket: Bucket(bucket), node: NodeId(1), incarnation, lane: Lane(0), ordinal };
         internal::CopiedLog { number, log: Some(log.into()), ordered, ..internal::CopiedLog::default() }
     }
 
@@ -331,7 +335,7 @@ mod tests {
             topic_id: topic(counter).0,
             first_id,
             count,
-            void_index: u64::from(first_id == 0),
+            discard_index: u64::from(first_id == 0),
             ..internal::OrderedRun::default()
         };
         internal::RecordsOrdered { number, from, runs: runs.iter().map(run).collect() }
@@ -349,9 +353,9 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_taken_only_if_it_is_whole_and_of_what_was_asked_for() {
-        let whole = || CopyIndexResponse {
-            topics: vec![named(1, 4), named(2, 1)],
+    fn validator_rejects_incomplete_or_unrequested_copies() {
+        let valid = || CopyIndexResponse {
+            topics: vec![copied_topic(1, 4), copied_topic(2, 1)],
             logs: vec![log(1, 3, 4), log(2, 3, 2)],
             ordered: vec![
                 ordered(1, 1, &[(1, 1, 2)]),
@@ -363,12 +367,12 @@ mod tests {
             ..CopyIndexResponse::default()
         };
         type Change = fn(&mut CopyIndexResponse);
-        let time = |counter, id, order_time_ms| internal::CopiedTime {
+        let time = |counter, id, commit_time_ms| internal::CopiedTime {
             topic_id: topic(counter).0,
             id,
-            order_time_ms,
+            commit_time_ms,
         };
-        let whole = || CopyIndexResponse { times: vec![time(1, 1, 500), time(1, 3, 700)], ..whole() };
+        let valid = || CopyIndexResponse { times: vec![time(1, 1, 500), time(1, 3, 700)], ..valid() };
         let cases: [(&str, Option<&str>, Change); 21] = [
             ("whole", None, |_| {}),
             ("not the last message", None, |frame| {
@@ -405,15 +409,18 @@ mod tests {
             ("no sequence", Some("producer_sequence"), |frame| frame.sequences[0].producer_sequence = 0),
             ("a time of no such topic", Some("times.topic_id"), |frame| frame.times[0].topic_id = 1),
             ("a time of an unknown ID", Some("times.id"), |frame| frame.times[1].id = 4),
-            ("no time", Some("times.order_time_ms"), |frame| frame.times[1].order_time_ms = u64::MAX),
+            ("no time", Some("times.order_time_ms"), |frame| frame.times[1].commit_time_ms = u64::MAX),
             ("a log twice", Some("logs.log"), |frame| frame.logs[1] = log(1, 3, 2)),
         ];
-        for (name, refused, change) in cases {
-            let mut frame = whole();
+        for (name, expected, change) in cases {
+            let mut frame = valid();
             change(&mut frame);
-            let taken = Check::new([Bucket(3)].into(), 7).take(frame);
-            assert_eq!(taken.err().map(|malformed| malformed.0), refused, "{name}");
+            let result = CopyValidator::new([Bucket(3)].into(), 7).validate(frame);
+            assert_eq!(result.err().map(|malformed| malformed.0), expected, "{name}");
         }
-        assert_eq!(Check::new([Bucket(3)].into(), u64::MAX).take(whole()), Err(Malformed("facts_index")));
+        assert_eq!(
+            CopyValidator::new([Bucket(3)].into(), u64::MAX).validate(valid()),
+            Err(Malformed("facts_index"))
+        );
     }
 }

@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use trunkline_ordering::store::{GONE, LogNo};
-use trunkline_ports::{Host, Responder, ScanLimit, Storage, StorageError};
+use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
+use trunkline_ports::{NodeContext, Responder, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, TopicId};
-use trunkline_wire::convert::{Malformed, from_produced};
+use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
-    self, BootEnded, CopiedLog, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest,
-    CopyIndexResponse, RecordsOrdered,
+    self, CopiedLog, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest, CopyIndexResponse,
+    IncarnationsEnded, RecordsOrdered,
 };
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::{Topic, TopicOptions};
 use trunkline_wire::{Message, Status};
 
-use crate::handle::{Handle, Input};
+use crate::handle::{Input, WorkerHandle};
 use crate::keys::{self, LogRow};
-use crate::recover::Rows;
+use crate::recover::RowScanner;
 use crate::worker::Worker;
 use crate::{cold, convert};
 
@@ -29,16 +29,16 @@ const ROWS_MAX: usize = 2_000;
 
 /// The catalog's state for a set of buckets at one point in time.
 #[derive(Debug, Default)]
-pub(crate) struct Snapshot {
-    facts_index: u64,
+pub(crate) struct IndexSnapshot {
+    event_index: u64,
     logs: Vec<CopiedLog>,
     topics: Vec<CopiedTopic>,
-    boots_ended: Vec<BootEnded>,
+    incarnations_ended: Vec<IncarnationsEnded>,
     everywhere: u64,
     /// Logs with this number or a higher one were opened after the snapshot.
     next_log: LogNo,
     /// Prevents trimmed rows from being merged while the snapshot exists.
-    _served: Arc<()>,
+    _merge_guard: Arc<()>,
 }
 
 impl Worker {
@@ -47,34 +47,41 @@ impl Worker {
         &mut self,
         group: u16,
         buckets: &BTreeSet<Bucket>,
-        reply: oneshot::Sender<Result<Snapshot, Status>>,
+        reply: oneshot::Sender<Result<IndexSnapshot, Status>>,
     ) {
-        let whole = |bucket: &Bucket| self.catalog.holds(*bucket) && self.catalog.group_of(*bucket) == group;
-        if self.copying.contains_key(&group) {
-            let refused = status::unavailable(reason::STALE, "this store is itself copying the index; use another replica");
-            return drop(reply.send(Err(refused)));
+        let is_served =
+            |bucket: &Bucket| self.catalog.is_replica_of(*bucket) && self.catalog.group_of(*bucket) == group;
+        if self.index_copies.contains_key(&group) {
+            let error = status::unavailable(
+                reason::STALE,
+                "this store is itself copying the index; use another replica",
+            );
+            return drop(reply.send(Err(error)));
         }
-        if let Err(refused) = buckets.iter().try_for_each(|bucket| self.diverged.check(*bucket)) {
-            return drop(reply.send(Err(refused)));
+        if let Err(error) = buckets.iter().try_for_each(|bucket| self.diverged.check(*bucket)) {
+            return drop(reply.send(Err(error)));
         }
-        if !buckets.iter().all(whole) {
-            let refused = status::failed_precondition(reason::STALE, "this store is not a replica of every requested bucket");
-            return drop(reply.send(Err(refused)));
+        if !buckets.iter().all(is_served) {
+            let error = status::failed_precondition(
+                reason::STALE,
+                "this store is not a replica of every requested bucket",
+            );
+            return drop(reply.send(Err(error)));
         }
         let snapshot = self.snapshot(group, buckets);
-        self.commit.tell_after(snapshot, reply);
+        self.batcher.send_when_durable(snapshot, reply);
     }
 
-    fn snapshot(&self, group: u16, buckets: &BTreeSet<Bucket>) -> Snapshot {
-        let facts_index = self.catalog.facts_from(group) - 1;
-        let open = self.catalog.open_logs(group).map(|no| (no, self.catalog.log(no)));
-        let known = open.filter(|(_, log)| buckets.contains(&log.name.bucket) && log.is_named());
-        let logs = known.map(|(no, log)| CopiedLog {
-            number: no.0,
-            log: Some(log.name.into()),
+    fn snapshot(&self, group: u16, buckets: &BTreeSet<Bucket>) -> IndexSnapshot {
+        let event_index = self.catalog.events_from(group) - 1;
+        let open = self.catalog.open_logs(group).map(|log_no| (log_no, self.catalog.log(log_no)));
+        let selected = open.filter(|(_, log)| buckets.contains(&log.log_id.bucket) && log.is_registered());
+        let logs = selected.map(|(log_no, log)| CopiedLog {
+            number: log_no.0,
+            log: Some(log.log_id.into()),
             predecessor: convert::to_predecessor(log.predecessor),
             group_number: log.number().unwrap_or(0),
-            ordered: log.staged(),
+            ordered: log.staged_end(),
             closed: log.closed.is_some(),
         });
         let topics = self.catalog.topics().filter(|(id, _)| buckets.contains(&id.bucket()));
@@ -89,45 +96,62 @@ impl Worker {
             earliest: topic.earliest(),
         });
         // Include fully purged topics, because the logs' ordered runs may still refer to them.
-        let gone = self.catalog.gone().filter(|id| buckets.contains(&id.bucket())).map(|id| CopiedTopic {
-            topic: Some(Topic { topic_id: id.0, ..Topic::default() }),
-            deleted_at: 1,
-            next_id: 1,
-            earliest: 1,
-        });
-        let topics = topics.chain(gone);
-        let ended = self.catalog.boots_ended(group);
-        let boots_ended = ended.map(|(node, counter)| BootEnded { node: node.0, counter }).collect();
+        let purged =
+            self.catalog.purged_topics().filter(|id| buckets.contains(&id.bucket())).map(|id| CopiedTopic {
+                topic: Some(Topic { topic_id: id.0, ..Topic::default() }),
+                deleted_at: 1,
+                next_id: 1,
+                earliest: 1,
+            });
+        let topics = topics.chain(purged);
+        let ended = self.catalog.incarnations_ended(group);
+        let incarnations_ended =
+            ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter }).collect();
         let next_log = self.catalog.next_log();
-        let everywhere = self.catalog.everywhere(group);
+        let everywhere = self.catalog.durable_everywhere(group);
         let (logs, topics) = (logs.collect(), topics.collect());
-        let _served = self.purges.copied();
-        Snapshot { facts_index, logs, topics, boots_ended, everywhere, next_log, _served }
+        let _merge_guard = self.purges.merge_guard();
+        IndexSnapshot { event_index, logs, topics, incarnations_ended, everywhere, next_log, _merge_guard }
     }
 }
 
 /// Handles a `COPY_INDEX` call.
 pub(crate) async fn serve(
-    host: Host,
-    handle: Handle,
+    ctx: NodeContext,
+    handle: WorkerHandle,
     storage: Arc<dyn Storage>,
     request: CopyIndexRequest,
     responses: Responder<CopyIndexResponse>,
 ) -> Result<(), Status> {
-    host.check(request.envelope.as_ref())?;
+    ctx.check_envelope(request.envelope.as_ref())?;
     let group = convert::ordering_group(request.group)?;
     let bucket = |&bucket: &u32| u16::try_from(bucket).map(Bucket).map_err(|_| Malformed("buckets"));
     let buckets = request.buckets.iter().map(bucket).collect::<Result<BTreeSet<_>, _>>()?;
-    let (of, asked) = (buckets.clone(), &handle);
-    let snapshot = asked.ask(|reply| Input::CopySnapshot { group, buckets: of, reply }).await??;
-    let Snapshot { facts_index, mut logs, topics, boots_ended, everywhere, next_log, _served } = snapshot;
-    let first = CopyIndexResponse { facts_index, boots_ended, everywhere, ..CopyIndexResponse::default() };
+    let (requested, worker) = (buckets.clone(), &handle);
+    let snapshot = worker.request(|reply| Input::CopySnapshot { group, buckets: requested, reply }).await??;
+    let IndexSnapshot {
+        event_index,
+        mut logs,
+        topics,
+        incarnations_ended,
+        everywhere,
+        next_log,
+        _merge_guard,
+    } = snapshot;
+    let first = CopyIndexResponse {
+        event_index,
+        incarnations_ended,
+        durable_everywhere: everywhere,
+        ..CopyIndexResponse::default()
+    };
     send(&responses, first).await?;
-    logs.extend(closed_logs(&*storage, &buckets, &logs, next_log).await.map_err(|e| cold::failed(&e))?);
+    logs.extend(
+        closed_logs(&*storage, &buckets, &logs, next_log).await.map_err(|e| cold::storage_status(&e))?,
+    );
     let ends: Vec<(LogNo, u64)> = logs.iter().map(|log| (LogNo(log.number), log.ordered)).collect();
-    let named = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
+    let id_of = |topic: &CopiedTopic| topic.topic.as_ref().map_or(0, |topic| topic.topic_id);
     let next_ids: Vec<(TopicId, u64)> =
-        topics.iter().map(|topic| (TopicId(named(topic)), topic.next_id)).collect();
+        topics.iter().map(|topic| (TopicId(id_of(topic)), topic.next_id)).collect();
     for topics in pages(topics) {
         send(&responses, CopyIndexResponse { topics, ..CopyIndexResponse::default() }).await?;
     }
@@ -149,18 +173,20 @@ pub(crate) async fn serve(
 async fn closed_logs(
     storage: &dyn Storage,
     buckets: &BTreeSet<Bucket>,
-    known: &[CopiedLog],
+    in_memory: &[CopiedLog],
     next_log: LogNo,
 ) -> Result<Vec<CopiedLog>, StorageError> {
-    let known: BTreeSet<u32> = known.iter().map(|log| log.number).collect();
+    let in_memory: BTreeSet<u32> = in_memory.iter().map(|log| log.number).collect();
     let mut closed = Vec::new();
-    let mut rows = Rows::new(keys::LOGS);
+    let mut rows = RowScanner::new(keys::LOGS);
     while let Some((key, value)) = rows.next(storage).await? {
         let corrupt = || StorageError::Corrupt("a row of logs".to_owned());
-        let number = keys::log_of(&key).ok_or_else(corrupt)?.0;
+        let number = keys::decode_log_key(&key).ok_or_else(corrupt)?.0;
         let row: LogRow = keys::decode(&value).ok_or_else(corrupt)?;
         let wanted = row.complete && buckets.contains(&row.name().bucket);
-        if let Some(end) = row.closed.filter(|_| wanted && number < next_log.0 && !known.contains(&number)) {
+        if let Some(end) =
+            row.closed.filter(|_| wanted && number < next_log.0 && !in_memory.contains(&number))
+        {
             closed.push(CopiedLog {
                 number,
                 log: Some(row.name().into()),
@@ -199,12 +225,12 @@ async fn send_times(
     topic: TopicId,
     next_id: u64,
 ) -> Result<(), Status> {
-    let mut rows = Rows::within(keys::TIMES, keys::topic_key(topic), keys::id_key(topic, next_id));
+    let mut rows = RowScanner::within(keys::TIMES, keys::topic_key(topic), keys::id_key(topic, next_id));
     let mut times = Vec::new();
-    while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::failed(&error))? {
-        let row = keys::id_of(&key).zip(keys::time(&value));
-        let ((_, id), order_time_ms) = row.ok_or_else(|| Status::data_loss("a row of times"))?;
-        times.push(CopiedTime { topic_id: topic.0, id, order_time_ms });
+    while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::storage_status(&error))? {
+        let row = keys::decode_id_key(&key).zip(keys::decode_time(&value));
+        let ((_, id), commit_time_ms) = row.ok_or_else(|| Status::data_loss("a row of times"))?;
+        times.push(CopiedTime { topic_id: topic.0, id, commit_time_ms });
         if times.len() == ROWS_MAX {
             let times = std::mem::take(&mut times);
             send(responses, CopyIndexResponse { times, ..CopyIndexResponse::default() }).await?;
@@ -226,31 +252,37 @@ async fn send_orders(
     let mut from = 1;
     while from < ordered {
         let limit = ScanLimit::rows(ROWS_MAX);
-        let rows = storage.scan(keys::ORDERS, keys::place(log, from), keys::place(log, ordered), limit).await;
-        let rows = rows.map_err(|error| cold::failed(&error))?;
+        let rows = storage
+            .scan(keys::ORDERS, keys::record_key(log, from), keys::record_key(log, ordered), limit)
+            .await;
+        let rows = rows.map_err(|error| cold::storage_status(&error))?;
         let mut runs = Vec::with_capacity(rows.len());
         let mut next = from;
         for (key, value) in rows {
-            let run = keys::order_run(&value).ok_or_else(|| Status::data_loss("a row of orders"))?;
-            if keys::place_of(&key) != Some((log, next)) {
-                return Err(gap());
+            let run = keys::decode_ordered_run(&value).ok_or_else(|| Status::data_loss("a row of orders"))?;
+            if keys::decode_record_key(&key) != Some((log, next)) {
+                return Err(gap_error());
             }
-            let void = if run.first_id == 0 && run.topic != GONE {
-                storage.get(keys::VOIDS, keys::place(log, next)).await.map_err(|e| cold::failed(&e))?
+            let discarded = if run.first_id == 0 && run.topic != TRIMMED_TOPIC {
+                storage
+                    .get(keys::DISCARDED, keys::record_key(log, next))
+                    .await
+                    .map_err(|e| cold::storage_status(&e))?
             } else {
                 None
             };
-            let void_index = void.as_deref().and_then(keys::void).map_or(0, |void| void.index);
+            let void_index =
+                discarded.as_deref().and_then(keys::decode_discarded).map_or(0, |discarded| discarded.index);
             // Discarded records that have been purged are sent as trimmed. Duplicates keep their topic and
             // deduplication key.
-            let is_gone = run.first_id == 0 && void_index == 0 && !run.is_duplicate();
-            let topic = if is_gone { GONE } else { run.topic };
+            let is_purged = run.first_id == 0 && void_index == 0 && !run.is_duplicate();
+            let topic = if is_purged { TRIMMED_TOPIC } else { run.topic };
             next += run.count;
             let ordered = convert::ordered_run(&run);
-            runs.push(internal::OrderedRun { topic_id: topic.0, void_index, ..ordered });
+            runs.push(internal::OrderedRun { topic_id: topic.0, discard_index: void_index, ..ordered });
         }
         if next == from {
-            return Err(gap());
+            return Err(gap_error());
         }
         let ordered = vec![RecordsOrdered { number: log.0, from, runs }];
         send(responses, CopyIndexResponse { ordered, ..CopyIndexResponse::default() }).await?;
@@ -266,15 +298,15 @@ async fn send_sequences(
     topic: TopicId,
     next_id: u64,
 ) -> Result<(), Status> {
-    let mut rows = Rows::within(keys::SEQUENCES, keys::topic_key(topic), keys::topic_end(topic));
+    let mut rows = RowScanner::within(keys::SEQUENCES, keys::topic_key(topic), keys::topic_end_key(topic));
     let mut sequences = Vec::new();
-    while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::failed(&error))? {
+    while let Some((key, value)) = rows.next(storage).await.map_err(|error| cold::storage_status(&error))? {
         let corrupt = || Status::data_loss("a row of sequences");
-        let (_, of) = keys::sequence_of(&key).ok_or_else(corrupt)?;
-        let (first_id, count) = keys::pair(&value).ok_or_else(corrupt)?;
+        let (_, of) = keys::decode_sequence_key(&key).ok_or_else(corrupt)?;
+        let (first_id, count) = keys::decode_pair(&value).ok_or_else(corrupt)?;
         let count = count.min(next_id.saturating_sub(first_id));
         if count > 0 {
-            let (producer_id, producer_sequence) = from_produced(Some(of));
+            let (producer_id, producer_sequence) = from_producer_seq(Some(of));
             let topic_id = topic.0;
             sequences.push(CopiedSequences { topic_id, producer_id, producer_sequence, first_id, count });
         }
@@ -289,7 +321,7 @@ async fn send_sequences(
     send(responses, CopyIndexResponse { sequences, ..CopyIndexResponse::default() }).await
 }
 
-fn gap() -> Status {
+fn gap_error() -> Status {
     Status::data_loss("the index has a gap")
 }
 
@@ -302,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topics_with_many_labels_take_several_messages() {
+    fn large_topics_span_several_pages() {
         let labels = [("team".to_owned(), "x".repeat(16_000))].into();
         let options = Some(TopicOptions { labels, ..TopicOptions::default() });
         let topic = |topic_id| CopiedTopic {

@@ -2,44 +2,44 @@
 
 use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{Boot, NodeId};
+use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::internal::AppliedHash;
 
-use super::{Fields, PayloadNo};
+use super::{FieldReader, PayloadNo};
 
 /// The key of the format version.
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
-const FACTS: u8 = b'f';
+const EVENT_INDEX: u8 = b'f';
 const NUMBER: u8 = b'n';
-const BOOT: u8 = b'b';
+const INCARNATIONS_ENDED: u8 = b'b';
 const COPYING: u8 = b'c';
 const SEEN: u8 = b's';
 const EVERYWHERE: u8 = b'e';
-const BEGUN: u8 = b'p';
+const PENDING_PAYLOAD: u8 = b'p';
 const CHECKPOINT: u8 = b'h';
 const DIVERGED: u8 = b'd';
 const PEER_PROGRESS: u8 = b't';
 /// Stored instead of a log number if this store does not replicate the log.
-const NOT_HELD: u32 = u32::MAX;
+const NOT_REPLICATED: u32 = u32::MAX;
 
-pub(crate) fn facts_key(group: u16) -> Bytes {
-    [&[FACTS][..], &group.to_be_bytes()].concat().into()
+pub(crate) fn event_index_key(group: u16) -> Bytes {
+    [&[EVENT_INDEX][..], &group.to_be_bytes()].concat().into()
 }
 
 pub(crate) fn number_key(group: u16, number: u32) -> Bytes {
     [&[NUMBER][..], &group.to_be_bytes(), &number.to_be_bytes()].concat().into()
 }
 
-pub(crate) fn boot_key(group: u16, node: NodeId) -> Bytes {
-    [&[BOOT][..], &group.to_be_bytes(), &node.0.to_be_bytes()].concat().into()
+pub(crate) fn incarnations_ended_key(group: u16, node: NodeId) -> Bytes {
+    [&[INCARNATIONS_ENDED][..], &group.to_be_bytes(), &node.0.to_be_bytes()].concat().into()
 }
 
 pub(crate) fn seen_key(node: NodeId) -> Bytes {
     [&[SEEN][..], &node.0.to_be_bytes()].concat().into()
 }
 
-pub(crate) fn seen_value(boot: Boot) -> Bytes {
-    [&boot.counter.to_be_bytes()[..], &boot.random.to_be_bytes()].concat().into()
+pub(crate) fn seen_value(incarnation: Incarnation) -> Bytes {
+    [&incarnation.counter.to_be_bytes()[..], &incarnation.random.to_be_bytes()].concat().into()
 }
 
 pub(crate) fn copying_key(group: u16) -> Bytes {
@@ -75,24 +75,24 @@ pub(crate) fn peer_progress_row(node: NodeId, progress: PeerProgress) -> (Bytes,
     ([&[PEER_PROGRESS][..], &node.0.to_be_bytes()].concat().into(), value.into())
 }
 
-pub(crate) fn begun_key(payload: PayloadNo) -> Bytes {
-    [&[BEGUN][..], &payload.0.to_be_bytes()].concat().into()
+pub(crate) fn pending_payload_key(payload: PayloadNo) -> Bytes {
+    [&[PENDING_PAYLOAD][..], &payload.0.to_be_bytes()].concat().into()
 }
 
 /// A decoded row of `meta`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Meta {
     /// The group's order events are applied up to `index`.
-    Facts { group: u16, index: u64 },
+    EventIndex { group: u16, index: u64 },
     /// Maps the group's number for an open log to the local one. `None` if this store does not replicate the
     /// log.
     Number { group: u16, number: u32, log: Option<LogNo> },
     /// The node's incarnations below `counter` have ended.
-    Boot { group: u16, node: NodeId, counter: u32 },
+    IncarnationsEnded { group: u16, node: NodeId, counter: u32 },
     /// An index copy is incomplete. Its rows reflect events up to `upto`.
     Copying { group: u16, upto: u64 },
     /// The newest observed incarnation of another store.
-    Seen { node: NodeId, boot: Boot },
+    Seen { node: NodeId, incarnation: Incarnation },
     /// The group's events up to `index` are durable in every datacenter.
     Everywhere { group: u16, index: u64 },
     /// The running hash of the group's latest events.
@@ -102,24 +102,24 @@ pub(crate) enum Meta {
     /// The latest progress that another store has reported.
     PeerProgress { node: NodeId, progress: PeerProgress },
     /// A payload that has chunks on disk but no record yet.
-    Begun(PayloadNo),
+    PendingPayload(PayloadNo),
 }
 
-pub(crate) fn meta(key: &[u8], value: &[u8]) -> Option<Meta> {
+pub(crate) fn decode_meta(key: &[u8], value: &[u8]) -> Option<Meta> {
     let (&kind, key) = key.split_first()?;
-    let mut key = Fields(key);
-    let mut value = Fields(value);
+    let mut key = FieldReader(key);
+    let mut value = FieldReader(value);
     match kind {
-        FACTS => Some(Meta::Facts { group: key.u16()?, index: value.u64()? }),
+        EVENT_INDEX => Some(Meta::EventIndex { group: key.u16()?, index: value.u64()? }),
         NUMBER => {
             let (group, number, log) = (key.u16()?, key.u32()?, value.u32()?);
-            Some(Meta::Number { group, number, log: (log != NOT_HELD).then_some(LogNo(log)) })
+            Some(Meta::Number { group, number, log: (log != NOT_REPLICATED).then_some(LogNo(log)) })
         }
         EVERYWHERE => Some(Meta::Everywhere { group: key.u16()?, index: value.u64()? }),
         COPYING => Some(Meta::Copying { group: key.u16()?, upto: value.u64()? }),
         SEEN => {
-            let boot = Boot { counter: value.u32()?, random: value.u64()? };
-            Some(Meta::Seen { node: NodeId(key.u64()?), boot })
+            let incarnation = Incarnation { counter: value.u32()?, random: value.u64()? };
+            Some(Meta::Seen { node: NodeId(key.u64()?), incarnation })
         }
         CHECKPOINT => {
             let applied = AppliedHash { index: value.u64()?, hash: value.u64()? };
@@ -131,14 +131,18 @@ pub(crate) fn meta(key: &[u8], value: &[u8]) -> Option<Meta> {
                 PeerProgress { counter: value.u32()?, log: LogNo(value.u32()?), end: value.u64()? };
             Some(Meta::PeerProgress { node: NodeId(key.u64()?), progress })
         }
-        BEGUN => Some(Meta::Begun(PayloadNo(key.u64()?))),
-        BOOT => Some(Meta::Boot { group: key.u16()?, node: NodeId(key.u64()?), counter: value.u32()? }),
+        PENDING_PAYLOAD => Some(Meta::PendingPayload(PayloadNo(key.u64()?))),
+        INCARNATIONS_ENDED => Some(Meta::IncarnationsEnded {
+            group: key.u16()?,
+            node: NodeId(key.u64()?),
+            counter: value.u32()?,
+        }),
         _ => None,
     }
 }
 
 pub(crate) fn number_value(log: Option<LogNo>) -> Bytes {
-    Bytes::copy_from_slice(&log.map_or(NOT_HELD, |log| log.0).to_be_bytes())
+    Bytes::copy_from_slice(&log.map_or(NOT_REPLICATED, |log| log.0).to_be_bytes())
 }
 
 #[cfg(test)]
@@ -146,9 +150,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn meta_rows_tell_themselves_apart() {
+    fn meta_rows_round_trip() {
         let rows = [
-            (facts_key(7), Bytes::copy_from_slice(&9u64.to_be_bytes()), Meta::Facts { group: 7, index: 9 }),
+            (
+                event_index_key(7),
+                Bytes::copy_from_slice(&9u64.to_be_bytes()),
+                Meta::EventIndex { group: 7, index: 9 },
+            ),
             (number_key(7, 8), number_value(None), Meta::Number { group: 7, number: 8, log: None }),
             (
                 number_key(7, 8),
@@ -156,19 +164,19 @@ mod tests {
                 Meta::Number { group: 7, number: 8, log: Some(LogNo(1)) },
             ),
             (
-                boot_key(7, NodeId(5)),
+                incarnations_ended_key(7, NodeId(5)),
                 Bytes::copy_from_slice(&6u32.to_be_bytes()),
-                Meta::Boot { group: 7, node: NodeId(5), counter: 6 },
+                Meta::IncarnationsEnded { group: 7, node: NodeId(5), counter: 6 },
             ),
             (
                 seen_key(NodeId(5)),
-                seen_value(Boot { counter: 2, random: 9 }),
-                Meta::Seen { node: NodeId(5), boot: Boot { counter: 2, random: 9 } },
+                seen_value(Incarnation { counter: 2, random: 9 }),
+                Meta::Seen { node: NodeId(5), incarnation: Incarnation { counter: 2, random: 9 } },
             ),
             (
-                begun_key(PayloadNo(3 << 32 | 7)),
+                pending_payload_key(PayloadNo(3 << 32 | 7)),
                 Bytes::new(),
-                Meta::Begun(PayloadNo::new(Boot { counter: 3, random: 0 }, 7)),
+                Meta::PendingPayload(PayloadNo::new(Incarnation { counter: 3, random: 0 }, 7)),
             ),
             (
                 copying_key(7),
@@ -182,15 +190,15 @@ mod tests {
             ),
         ];
         for (key, value, expected) in rows {
-            assert_eq!(meta(&key, &value), Some(expected));
+            assert_eq!(decode_meta(&key, &value), Some(expected));
         }
-        assert_eq!(meta(b"format", b"1"), None);
+        assert_eq!(decode_meta(b"format", b"1"), None);
     }
 
     /// A version that does not know a kind of row reports the store as corrupt, so a new kind needs a new format.
     #[test]
     fn format_names_the_kinds_of_rows() {
-        let is_known = |kind: &u8| meta(&[*kind; 32], &[0; 32]).is_some();
+        let is_known = |kind: &u8| decode_meta(&[*kind; 32], &[0; 32]).is_some();
         let kinds: String = (0..=u8::MAX).filter(is_known).map(char::from).collect();
         assert_eq!((crate::keys::FORMAT, kinds.as_str()), (7, "bcdefhnpst"));
     }

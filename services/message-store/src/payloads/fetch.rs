@@ -8,57 +8,61 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender, Storage, StorageError};
-use trunkline_types::LogName;
-use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_ASKED_MAX};
+use trunkline_ports::{
+    CallOptions, NodeContext, Peer, Receiver, Sender, Storage, StorageError, TrafficClass,
+};
+use trunkline_types::LogId;
+use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_IN_FLIGHT_MAX};
 use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
-use trunkline_wire::internal::{ReadPayloadRequest, ReadPayloadResponse, RecordPlace, read_payload_request};
+use trunkline_wire::internal::{
+    ReadPayloadRequest, ReadPayloadResponse, RecordAddress, read_payload_request,
+};
 
-use super::{ChunkDisk, Chunks, Kept};
-use crate::follow_stream::silent;
-use crate::handle::{Handle, Input};
+use super::{ChunkDisk, ChunkWriter, PayloadRef};
+use crate::handle::{Input, WorkerHandle};
+use crate::replication_stream::peer_timeout;
 
 /// The maximum number of outstanding chunk requests of one payload: half of the store's limit.
-const AHEAD_MAX: usize = PAYLOAD_CHUNKS_ASKED_MAX / 2;
+const AHEAD_MAX: usize = PAYLOAD_CHUNKS_IN_FLIGHT_MAX / 2;
 /// The delay before reporting a fetch that made no progress. The worker then queues it again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Fetches payloads from other stores. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Fetches {
-    host: Host,
-    handle: Handle,
+pub(crate) struct PayloadFetcher {
+    ctx: NodeContext,
+    handle: WorkerHandle,
     disk: ChunkDisk,
     /// One permit per chunk that has been requested and is not yet durable.
-    asked: Arc<Semaphore>,
+    chunk_permits: Arc<Semaphore>,
 }
 
-impl std::fmt::Debug for Fetches {
+impl std::fmt::Debug for PayloadFetcher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("PayloadFetcher")
     }
 }
 
 /// A payload to fetch, and the stores to try, in order.
-pub(crate) struct Wanted {
-    pub(crate) name: LogName,
+pub(crate) struct FetchPlan {
+    pub(crate) name: LogId,
     pub(crate) at: (LogNo, u64),
-    pub(crate) kept: Kept,
+    pub(crate) payload_ref: PayloadRef,
     /// The number of chunks that are durable here.
-    pub(crate) have: Arc<watch::Sender<u32>>,
+    pub(crate) durable_chunks: Arc<watch::Sender<u32>>,
     pub(crate) sources: Vec<Arc<str>>,
 }
 
 /// A `ReadPayload` stream to one store.
-struct Source {
+struct PayloadStream {
     sender: Sender<ReadPayloadRequest>,
     receiver: Receiver<ReadPayloadResponse>,
 }
 
-impl Fetches {
-    pub(crate) fn new(host: Host, handle: Handle, disk: ChunkDisk) -> Self {
-        Self { host, handle, disk, asked: Arc::new(Semaphore::new(PAYLOAD_CHUNKS_ASKED_MAX)) }
+impl PayloadFetcher {
+    pub(crate) fn new(ctx: NodeContext, handle: WorkerHandle, disk: ChunkDisk) -> Self {
+        Self { ctx, handle, disk, chunk_permits: Arc::new(Semaphore::new(PAYLOAD_CHUNKS_IN_FLIGHT_MAX)) }
     }
 
     pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
@@ -66,29 +70,29 @@ impl Fetches {
     }
 
     /// Tries the sources repeatedly for as long as there is progress, then reports the outcome to the worker.
-    pub(crate) async fn run(self, wanted: Wanted) {
-        let (log, seq) = wanted.at;
+    pub(crate) async fn run(self, plan: FetchPlan) {
+        let (log, seq) = plan.at;
         let complete = loop {
-            let before = *wanted.have.borrow();
-            if self.round(&wanted).await {
+            let before = *plan.durable_chunks.borrow();
+            if self.try_sources(&plan).await {
                 break true;
             }
-            if *wanted.have.borrow() == before {
-                sleep(PAUSE).await;
+            if *plan.durable_chunks.borrow() == before {
+                sleep(RETRY_DELAY).await;
                 break false;
             }
         };
         // Sending fails only if the process is shutting down.
-        let _ = self.handle.tell(Input::PayloadFetched { log, seq, complete }).await;
+        let _ = self.handle.send(Input::PayloadFetched { log, seq, complete }).await;
     }
 
     /// Tries each source once. Returns whether the payload is complete.
-    async fn round(&self, wanted: &Wanted) -> bool {
-        for address in &wanted.sources {
-            match self.from(address, wanted).await {
+    async fn try_sources(&self, plan: &FetchPlan) -> bool {
+        for address in &plan.sources {
+            match self.fetch_from(address, plan).await {
                 Ok(()) => return true,
                 Err(status) => {
-                    let (log, seq) = (wanted.name, wanted.at.1);
+                    let (log, seq) = (plan.name, plan.at.1);
                     tracing::debug!(%log, seq, %address, %status, "failed to fetch a payload from this source");
                 }
             }
@@ -96,113 +100,125 @@ impl Fetches {
         false
     }
 
-    async fn from(&self, address: &Arc<str>, wanted: &Wanted) -> Result<(), Status> {
-        let mut chunks = Chunks::new(self.disk.clone(), wanted.kept.number, *wanted.have.borrow());
-        let all = wanted.kept.what.count();
-        if chunks.written() == all {
+    async fn fetch_from(&self, address: &Arc<str>, plan: &FetchPlan) -> Result<(), Status> {
+        let mut chunks =
+            ChunkWriter::new(self.disk.clone(), plan.payload_ref.number, *plan.durable_chunks.borrow());
+        let total = plan.payload_ref.descriptor.count();
+        if chunks.written() == total {
             return Ok(());
         }
-        let mut source = self.open(address, wanted, chunks.next()).await?;
+        let mut source = self.open(address, plan, chunks.next()).await?;
         let begin = chunks.next();
-        let mut asked = begin;
-        let mut heard = Instant::now();
+        let mut requested = begin;
+        let mut last_received = Instant::now();
         let mut permits: std::collections::VecDeque<OwnedSemaphorePermit> = Default::default();
         loop {
             // Until the source has sent a chunk, take only one permit, so that an unresponsive source blocks
             // little.
             let ahead = if chunks.next() > begin { AHEAD_MAX } else { 1 };
-            let may_ask = asked < all && permits.len() < ahead;
-            let waits = asked > chunks.next();
+            let may_request = requested < total && permits.len() < ahead;
+            let is_waiting = requested > chunks.next();
             tokio::select! {
                 biased;
-                written = chunks.one_written() => {
+                written = chunks.next_written() => {
                     permits.pop_front();
-                    let written = written.map_err(|error| self.failed(&error))?;
-                    wanted.have.send_replace(written);
-                    if written == all {
+                    let written = written.map_err(|error| self.on_write_error(&error))?;
+                    plan.durable_chunks.send_replace(written);
+                    if written == total {
                         return Ok(());
                     }
                 }
-                response = timeout_at(heard + failure_timeout(), source.receiver.next()), if waits => {
-                    let response = response.map_err(|_| silent())??.ok_or_else(silent)?;
-                    heard = Instant::now();
+                response = timeout_at(last_received + failure_timeout(), source.receiver.next()), if is_waiting => {
+                    let response = response.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)?;
+                    last_received = Instant::now();
                     if !response.chunk.is_empty() {
-                        if !wanted.kept.what.is_sound(chunks.next(), &response.chunk) {
+                        if !plan.payload_ref.descriptor.is_valid_chunk(chunks.next(), &response.chunk) {
                             return Err(Status::data_loss("a chunk does not match its checksum"));
                         }
                         chunks.push(response.chunk);
                     }
                 }
-                permit = self.asked.clone().acquire_owned(), if may_ask => {
+                permit = self.chunk_permits.clone().acquire_owned(), if may_request => {
                     permits.extend(permit.ok());
-                    if !waits {
-                        heard = Instant::now();
+                    if !is_waiting {
+                        last_received = Instant::now();
                     }
-                    asked += 1;
-                    source.say(ReadPayloadRequest { credit: 1, ..ReadPayloadRequest::default() }).await?;
+                    requested += 1;
+                    source.send(ReadPayloadRequest { credit: 1, ..ReadPayloadRequest::default() }).await?;
                 }
             }
         }
     }
 
-    async fn open(&self, address: &Arc<str>, wanted: &Wanted, first_chunk: u32) -> Result<Source, Status> {
-        let place = RecordPlace { log: Some(wanted.name.into()), sequence: wanted.at.1 };
-        let mut source = Source::open(&self.host, address, place, first_chunk, 0).await?;
-        let first = source.hear().await?;
-        if first.payload.as_ref() != Some(&*wanted.kept.what) {
+    async fn open(
+        &self,
+        address: &Arc<str>,
+        plan: &FetchPlan,
+        first_chunk: u32,
+    ) -> Result<PayloadStream, Status> {
+        let record = RecordAddress { log: Some(plan.name.into()), sequence: plan.at.1 };
+        let mut source = PayloadStream::open(&self.ctx, address, record, first_chunk, 0).await?;
+        let first = source.receive().await?;
+        if first.payload.as_ref() != Some(&*plan.payload_ref.descriptor) {
             return Err(Status::data_loss("the source has a different payload for this record"));
         }
         Ok(source)
     }
 
     /// Stops the process after a failed write, because the state of the disk is unknown.
-    fn failed(&self, error: &StorageError) -> Status {
-        self.host.process.fail(&format!("the store cannot write: {error}"));
+    fn on_write_error(&self, error: &StorageError) -> Status {
+        self.ctx.process.fail(&format!("the store cannot write: {error}"));
         Status::unavailable(error.to_string())
     }
 }
 
-impl Source {
+impl PayloadStream {
     async fn open(
-        host: &Host,
+        ctx: &NodeContext,
         address: &Arc<str>,
-        place: RecordPlace,
+        record: RecordAddress,
         first_chunk: u32,
         credit: u32,
     ) -> Result<Self, Status> {
-        let peer = Peer::new(address.clone(), Class::Payloads);
-        let opening = host.network.open(&peer, READ_PAYLOAD, CallOptions::default());
-        let (sender, receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| silent())??;
+        let peer = Peer::new(address.clone(), TrafficClass::Payloads);
+        let opening = ctx.network.open(&peer, READ_PAYLOAD, CallOptions::default());
+        let (sender, receiver) = timeout(CONNECT_TIMEOUT, opening).await.map_err(|_| peer_timeout())??;
         let mut source = Self { sender, receiver };
-        let of = Some(read_payload_request::Of::Record(place));
-        source.say(ReadPayloadRequest { hello: Some(host.envelope()), of, first_chunk, credit }).await?;
+        let target = Some(read_payload_request::Target::Record(record));
+        source.send(ReadPayloadRequest { hello: Some(ctx.envelope()), target, first_chunk, credit }).await?;
         Ok(source)
     }
 
-    async fn say(&mut self, request: ReadPayloadRequest) -> Result<(), Status> {
-        let sent = timeout(failure_timeout(), self.sender.send(&request)).await.map_err(|_| silent())?;
+    async fn send(&mut self, request: ReadPayloadRequest) -> Result<(), Status> {
+        let sent =
+            timeout(failure_timeout(), self.sender.send(&request)).await.map_err(|_| peer_timeout())?;
         sent.map_err(|_| Status::unavailable("the stream is closed"))
     }
 
-    async fn hear(&mut self) -> Result<ReadPayloadResponse, Status> {
-        timeout(failure_timeout(), self.receiver.next()).await.map_err(|_| silent())??.ok_or_else(silent)
+    async fn receive(&mut self) -> Result<ReadPayloadResponse, Status> {
+        timeout(failure_timeout(), self.receiver.next())
+            .await
+            .map_err(|_| peer_timeout())??
+            .ok_or_else(peer_timeout)
     }
 }
 
 /// Fetches a single chunk from one store. Returns `None` if the chunk is corrupt.
-pub(crate) async fn one_chunk(
-    host: &Host,
+pub(crate) async fn fetch_chunk(
+    ctx: &NodeContext,
     address: &Arc<str>,
-    place: RecordPlace,
-    kept: &Kept,
+    record: RecordAddress,
+    payload_ref: &PayloadRef,
     chunk: u32,
 ) -> Result<Option<bytes::Bytes>, Status> {
-    let mut source = Source::open(host, address, place, chunk, 1).await?;
-    source.hear().await?;
+    let mut source = PayloadStream::open(ctx, address, record, chunk, 1).await?;
+    source.receive().await?;
     loop {
-        let response = source.hear().await?;
+        let response = source.receive().await?;
         if !response.chunk.is_empty() {
-            return Ok(Some(response.chunk).filter(|bytes| kept.what.is_sound(chunk, bytes)));
+            return Ok(
+                Some(response.chunk).filter(|bytes| payload_ref.descriptor.is_valid_chunk(chunk, bytes))
+            );
         }
     }
 }

@@ -10,44 +10,40 @@ use trunkline_ordering::store::LogNo;
 use trunkline_ports::process::failure_timeout;
 use trunkline_ports::{Receiver, Responder};
 use trunkline_types::limits::{CONNECT_TIMEOUT, DEADLINE_MAX, HEARTBEAT_INTERVAL};
-use trunkline_types::{LogName, TopicId};
+use trunkline_types::{LogId, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
-    MessagePlace, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordPlace, read_payload_request,
+    MessageAddress, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, RecordAddress, read_payload_request,
 };
 use trunkline_wire::status::{failed_precondition, not_found, reason, unavailable};
 
-use super::{Kept, chunk, of_record};
+use super::{PayloadRef, find_for_record, read_chunk};
 use crate::cold;
 use crate::convert;
-use crate::follow_stream::silent;
-use crate::grpc::Doors;
+use crate::grpc::StoreService;
 use crate::handle::Input;
 use crate::repair::RepairError;
+use crate::replication_stream::peer_timeout;
 
 /// If an incoming payload makes no progress for this long, its readers get an error and try another store.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// The location of a record's payload, according to the worker.
 #[derive(Debug)]
-pub(crate) enum PayloadAt {
+pub(crate) enum PayloadLocation {
     /// The record is not durable here yet. `durable_chunks` counts the chunks that are.
-    UnderWay {
-        log: LogNo,
-        kept: Kept,
-        have: watch::Receiver<u32>,
-    },
+    InFlight { log: LogNo, payload_ref: PayloadRef, durable_chunks: watch::Receiver<u32> },
     /// The record is durable, so the payload can be looked up on disk.
     OnDisk(LogNo),
 }
 
 /// A payload that is being served.
-struct Found {
+struct PayloadReader {
     at: (LogNo, u64),
-    kept: Kept,
+    payload_ref: PayloadRef,
     /// The number of durable chunks, or `None` if the payload is complete.
-    have: Option<watch::Receiver<u32>>,
+    durable_chunks: Option<watch::Receiver<u32>>,
     /// Whether to repair a corrupt chunk before responding. True for reads by message ID, which come from pop
     /// servers.
     repair: bool,
@@ -55,114 +51,138 @@ struct Found {
 
 /// Handles a `READ_PAYLOAD` call.
 pub(crate) async fn serve(
-    doors: Doors,
+    service: StoreService,
     mut requests: Receiver<ReadPayloadRequest>,
     responses: Responder<ReadPayloadResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| silent())??.ok_or_else(silent)?;
-    doors.host.check(first.hello.as_ref())?;
-    let mut found = match first.of.ok_or(Malformed("of"))? {
-        read_payload_request::Of::Record(place) => by_record(&doors, place).await?,
-        read_payload_request::Of::Message(place) => by_message(&doors, place).await?,
+    let first = timeout(CONNECT_TIMEOUT, requests.next())
+        .await
+        .map_err(|_| peer_timeout())??
+        .ok_or_else(peer_timeout)?;
+    service.ctx.check_envelope(first.hello.as_ref())?;
+    let mut reader = match first.target.ok_or(Malformed("of"))? {
+        read_payload_request::Target::Record(address) => open_by_record(&service, address).await?,
+        read_payload_request::Target::Message(address) => open_by_message(&service, address).await?,
     };
-    let payload = Some((*found.kept.what).clone());
-    answer(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;
+    let payload = Some((*reader.payload_ref.descriptor).clone());
+    send_response(&responses, &ReadPayloadResponse { payload, chunk: Bytes::new() }).await?;
     let mut credit = first.credit;
-    for next in first.first_chunk..found.kept.what.count() {
+    for next in first.first_chunk..reader.payload_ref.descriptor.count() {
         while credit == 0 {
-            let more = timeout(DEADLINE_MAX, requests.next()).await.map_err(|_| silent())??;
+            let more = timeout(DEADLINE_MAX, requests.next()).await.map_err(|_| peer_timeout())??;
             let Some(more) = more else { return Ok(()) };
             credit = credit.saturating_add(more.credit);
         }
         credit -= 1;
-        found.wait_for(next, &responses).await?;
-        let chunk = found.read(&doors, next).await?;
-        doors.metrics.payload_bytes.inc_by(chunk.len() as u64);
-        answer(&responses, &ReadPayloadResponse { payload: None, chunk }).await?;
+        reader.wait_for(next, &responses).await?;
+        let chunk = reader.read(&service, next).await?;
+        service.metrics.payload_bytes.inc_by(chunk.len() as u64);
+        send_response(&responses, &ReadPayloadResponse { payload: None, chunk }).await?;
     }
     Ok(())
 }
 
-async fn by_record(doors: &Doors, place: RecordPlace) -> Result<Found, Status> {
-    let (log, seq) = (convert::log_name(place.log)?, number(place.sequence, "sequence")?);
+async fn open_by_record(service: &StoreService, address: RecordAddress) -> Result<PayloadReader, Status> {
+    let (log, seq) = (convert::log_id(address.log)?, number(address.sequence, "sequence")?);
     let not_here = || not_found("this store does not have the payload");
-    let log = match doors.handle.ask(|reply| Input::LocatePayload { log, seq, reply }).await? {
-        Some(PayloadAt::UnderWay { log, kept, have }) => {
-            return Ok(Found { at: (log, seq), kept, have: Some(have), repair: false });
+    let log = match service.handle.request(|reply| Input::LocatePayload { log, seq, reply }).await? {
+        Some(PayloadLocation::InFlight { log, payload_ref, durable_chunks }) => {
+            return Ok(PayloadReader {
+                at: (log, seq),
+                payload_ref,
+                durable_chunks: Some(durable_chunks),
+                repair: false,
+            });
         }
-        Some(PayloadAt::OnDisk(log)) => log,
-        None => closed(doors, &log, seq).await?.ok_or_else(not_here)?,
+        Some(PayloadLocation::OnDisk(log)) => log,
+        None => find_closed_log(service, &log, seq).await?.ok_or_else(not_here)?,
     };
-    let kept = of_record(&*doors.storage, log, seq).await.map_err(|error| cold::failed(&error))?;
-    Ok(Found { at: (log, seq), kept: kept.ok_or_else(not_here)?, have: None, repair: false })
+    let payload_ref =
+        find_for_record(&*service.storage, log, seq).await.map_err(|error| cold::storage_status(&error))?;
+    Ok(PayloadReader {
+        at: (log, seq),
+        payload_ref: payload_ref.ok_or_else(not_here)?,
+        durable_chunks: None,
+        repair: false,
+    })
 }
 
-async fn closed(doors: &Doors, log: &LogName, seq: u64) -> Result<Option<LogNo>, Status> {
-    let located = cold::locate_closed(&*doors.storage, log).await?;
+async fn find_closed_log(service: &StoreService, log: &LogId, seq: u64) -> Result<Option<LogNo>, Status> {
+    let located = cold::locate_closed(&*service.storage, log).await?;
     Ok(located.filter(|location| seq < location.durable).map(|location| location.log))
 }
 
 /// Looks up a payload in the index. Returns `NOT_FOUND` if the message is not readable here.
-async fn by_message(doors: &Doors, place: MessagePlace) -> Result<Found, Status> {
-    let (topic_id, id) = (place.topic_id, number(place.message_id, "message_id")?);
+async fn open_by_message(service: &StoreService, address: MessageAddress) -> Result<PayloadReader, Status> {
+    let (topic_id, id) = (address.topic_id, number(address.message_id, "message_id")?);
     let not_here = || not_found(format!("message {id} is not readable on this store"));
     let topic = TopicId(topic_id);
-    doors.diverged.check(topic.bucket())?;
-    let runs = doors.handle.ask(|reply| Input::LocateMessage { topic, id, reply }).await?;
+    service.diverged.check(topic.bucket())?;
+    let runs = service.handle.request(|reply| Input::LocateMessage { topic, id, reply }).await?;
     let request = ReadRequest { topic_id, from: id, max_messages: 1, ..ReadRequest::default() };
-    let runs = cold::index(&*doors.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await;
-    let runs = runs.map_err(|error| cold::failed(&error))?;
+    let runs =
+        cold::find_index_runs(&*service.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await;
+    let runs = runs.map_err(|error| cold::storage_status(&error))?;
     let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;
     let at = (run.log, run.seq_of(id));
-    let kept = of_record(&*doors.storage, at.0, at.1).await.map_err(|error| cold::failed(&error))?;
+    let payload_ref =
+        find_for_record(&*service.storage, at.0, at.1).await.map_err(|error| cold::storage_status(&error))?;
     let not_large = || failed_precondition(reason::NOT_LARGE, format!("message {id} has no large payload"));
-    Ok(Found { at, kept: kept.ok_or_else(not_large)?, have: None, repair: true })
+    Ok(PayloadReader {
+        at,
+        payload_ref: payload_ref.ok_or_else(not_large)?,
+        durable_chunks: None,
+        repair: true,
+    })
 }
 
-impl Found {
+impl PayloadReader {
     /// Waits until `chunk` is durable here, sending heartbeats. Fails if the payload stalls or is dropped.
     async fn wait_for(
         &mut self,
         chunk: u32,
         responses: &Responder<ReadPayloadResponse>,
     ) -> Result<(), Status> {
-        let Some(have) = &mut self.have else { return Ok(()) };
-        let mut moved_at = Instant::now();
-        while *have.borrow_and_update() <= chunk {
-            match timeout(HEARTBEAT_INTERVAL, have.changed()).await {
-                Ok(Ok(())) => moved_at = Instant::now(),
-                Ok(Err(_)) if *have.borrow() > chunk => return Ok(()),
+        let Some(durable_chunks) = &mut self.durable_chunks else { return Ok(()) };
+        let mut progress_at = Instant::now();
+        while *durable_chunks.borrow_and_update() <= chunk {
+            match timeout(HEARTBEAT_INTERVAL, durable_chunks.changed()).await {
+                Ok(Ok(())) => progress_at = Instant::now(),
+                Ok(Err(_)) if *durable_chunks.borrow() > chunk => return Ok(()),
                 Ok(Err(_)) => return Err(not_found("the payload was dropped from this store")),
-                Err(_) if moved_at.elapsed() >= STALLED_AFTER => {
-                    return Err(unavailable(reason::UNREACHABLE, "the payload's transfer to this store has stalled"));
+                Err(_) if progress_at.elapsed() >= STALLED_AFTER => {
+                    return Err(unavailable(
+                        reason::UNREACHABLE,
+                        "the payload's transfer to this store has stalled",
+                    ));
                 }
-                Err(_) => answer(responses, &ReadPayloadResponse::default()).await?,
+                Err(_) => send_response(responses, &ReadPayloadResponse::default()).await?,
             }
         }
         Ok(())
     }
 
-    async fn read(&self, doors: &Doors, next: u32) -> Result<Bytes, Status> {
-        if let Some(bytes) = chunk(&*doors.storage, &self.kept, next).await {
+    async fn read(&self, service: &StoreService, next: u32) -> Result<Bytes, Status> {
+        if let Some(bytes) = read_chunk(&*service.storage, &self.payload_ref, next).await {
             return Ok(bytes);
         }
         if !self.repair {
             // The calling store can use another replica, so repair the chunk in the background.
-            doors.repairs.chunk_in_background(self.at, self.kept.clone(), next);
+            service.repairs.chunk_in_background(self.at, self.payload_ref.clone(), next);
             return Err(Status::data_loss(format!("chunk {next} cannot be read here")));
         }
-        let repaired = doors.repairs.chunk(self.at, &self.kept, next).await;
+        let repaired = service.repairs.repair_chunk(self.at, &self.payload_ref, next).await;
         repaired.map_err(|error| match error {
-            RepairError::Gone => not_found("the payload is no longer retained"),
-            error => cold::not_repaired(error, &format!("chunk {next} of a payload")),
+            RepairError::Deleted => not_found("the payload is no longer retained"),
+            error => cold::repair_status(error, &format!("chunk {next} of a payload")),
         })
     }
 }
 
-async fn answer(
+async fn send_response(
     responses: &Responder<ReadPayloadResponse>,
     response: &ReadPayloadResponse,
 ) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| silent())?;
+    let sent = timeout(failure_timeout(), responses.send(response)).await.map_err(|_| peer_timeout())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -12,18 +12,18 @@ use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};
 use trunkline_wire::internal::{UploadRequest, UploadResponse};
 use trunkline_wire::status::{self, not_stored};
 
-use super::Chunks;
-use crate::follow_stream::silent;
-use crate::grpc::{Doors, disk_full};
-use crate::handle::{Handle, Input};
+use super::ChunkWriter;
+use crate::grpc::{StoreService, disk_full};
+use crate::handle::{Input, WorkerHandle};
 use crate::keys::PayloadNo;
+use crate::replication_stream::peer_timeout;
 
 /// How long a complete upload waits for its record.
-const RECORD_WITHIN: Duration = DEADLINE_MAX;
+const RECORD_TIMEOUT: Duration = DEADLINE_MAX;
 
 /// The topic and sizes that a push server declares at the start of an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Announced {
+pub(crate) struct UploadHeader {
     pub(crate) topic: TopicId,
     pub(crate) bytes: u64,
     pub(crate) chunk_bytes: u32,
@@ -31,82 +31,85 @@ pub(crate) struct Announced {
 
 /// Notifies the worker when the upload stream ends for any reason, so that a payload without a record is
 /// deleted.
-struct Open {
-    handle: Handle,
+struct UploadGuard {
+    handle: WorkerHandle,
     process: Process,
     upload: PayloadNo,
 }
 
-impl Drop for Open {
+impl Drop for UploadGuard {
     fn drop(&mut self) {
         let (handle, upload) = (self.handle.clone(), self.upload);
-        let telling = async move {
+        let notify = async move {
             // Sending fails only if the process is shutting down. The next start then deletes the payload.
-            let _ = handle.tell(Input::UploadGone { upload }).await;
+            let _ = handle.send(Input::UploadClosed { upload }).await;
         };
-        self.process.spawn("store-upload-gone", telling);
+        self.process.spawn("store-upload-gone", notify);
     }
 }
 
 /// Handles an `UPLOAD` call until the caller closes the stream. All errors occur before a record is appended.
-pub(crate) async fn take(
-    doors: Doors,
+pub(crate) async fn serve(
+    service: StoreService,
     mut requests: Receiver<UploadRequest>,
     responses: Responder<UploadResponse>,
 ) -> Result<(), Status> {
-    let first = timeout(CONNECT_TIMEOUT, requests.next()).await.map_err(|_| silent())??.ok_or_else(silent)?;
-    doors.host.check(first.hello.as_ref())?;
+    let first = timeout(CONNECT_TIMEOUT, requests.next())
+        .await
+        .map_err(|_| peer_timeout())??
+        .ok_or_else(peer_timeout)?;
+    service.ctx.check_envelope(first.hello.as_ref())?;
     check_sizes(first.bytes, first.chunk_bytes).map_err(|malformed| not_stored(&malformed.into()))?;
-    if !doors.storage.has_room() {
+    if !service.storage.has_free_space() {
         return Err(not_stored(&disk_full()));
     }
-    let announced =
-        Announced { topic: TopicId(first.topic_id), bytes: first.bytes, chunk_bytes: first.chunk_bytes };
-    let upload = doors.handle.ask(|reply| Input::UploadBegin { announced, reply }).await?;
-    let upload = upload.map_err(|refused| not_stored(&refused))?;
-    let _open = Open { handle: doors.handle.clone(), process: doors.host.process.clone(), upload };
-    answer(&responses, UploadResponse { upload: upload.0, written: 0 }).await?;
-    let chunks = take_chunks(&doors, announced, upload, &mut requests, &responses).await?;
+    let header =
+        UploadHeader { topic: TopicId(first.topic_id), bytes: first.bytes, chunk_bytes: first.chunk_bytes };
+    let upload = service.handle.request(|reply| Input::UploadBegin { header, reply }).await?;
+    let upload = upload.map_err(|error| not_stored(&error))?;
+    let _guard = UploadGuard { handle: service.handle.clone(), process: service.ctx.process.clone(), upload };
+    send_response(&responses, UploadResponse { upload: upload.0, written: 0 }).await?;
+    let chunks = receive_chunks(&service, header, upload, &mut requests, &responses).await?;
     let written = u32::try_from(chunks.len()).unwrap_or(u32::MAX);
-    doors.handle.tell(Input::UploadDone { upload, chunks }).await?;
-    answer(&responses, UploadResponse { upload: 0, written }).await?;
+    service.handle.send(Input::UploadDone { upload, chunks }).await?;
+    send_response(&responses, UploadResponse { upload: 0, written }).await?;
     // The caller closes the stream once it has the record's result or gives up.
-    let _ = timeout(RECORD_WITHIN, requests.next()).await;
+    let _ = timeout(RECORD_TIMEOUT, requests.next()).await;
     Ok(())
 }
 
 /// Receives and writes all chunks. Returns their checksums once they are durable.
-async fn take_chunks(
-    doors: &Doors,
-    announced: Announced,
+async fn receive_chunks(
+    service: &StoreService,
+    header: UploadHeader,
     upload: PayloadNo,
     requests: &mut Receiver<UploadRequest>,
     responses: &Responder<UploadResponse>,
 ) -> Result<Vec<u64>, Status> {
-    let all = count(announced.bytes, announced.chunk_bytes);
-    let mut chunks = Chunks::new(doors.chunk_disk.clone(), upload, 0);
+    let total = count(header.bytes, header.chunk_bytes);
+    let mut chunks = ChunkWriter::new(service.chunk_disk.clone(), upload, 0);
     let mut checksums = Vec::new();
     let mut idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
-    while chunks.written() < all {
+    while chunks.written() < total {
         let ahead = chunks.next() - chunks.written();
-        let wanted = chunks.next() < all && ahead < trunkline_types::limits::UPLOAD_CHUNKS_AHEAD;
+        let may_receive = chunks.next() < total && ahead < trunkline_types::limits::UPLOAD_CHUNKS_AHEAD;
         tokio::select! {
             biased;
-            written = chunks.one_written() => {
-                let written = written.map_err(|error| doors.failed(&error))?;
+            written = chunks.next_written() => {
+                let written = written.map_err(|error| service.on_write_error(&error))?;
                 idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
-                if written < all {
-                    answer(responses, UploadResponse { upload: 0, written }).await?;
+                if written < total {
+                    send_response(responses, UploadResponse { upload: 0, written }).await?;
                 }
             }
-            request = timeout_at(idle_at, requests.next()), if wanted => {
-                let request = request.map_err(|_| silent())??.ok_or_else(silent)?;
+            request = timeout_at(idle_at, requests.next()), if may_receive => {
+                let request = request.map_err(|_| peer_timeout())??.ok_or_else(peer_timeout)?;
                 idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
                 let next = chunks.next();
-                let expected = length(announced.bytes, announced.chunk_bytes, next);
-                let sound = request.chunk.len() as u64 == expected
+                let expected = length(header.bytes, header.chunk_bytes, next);
+                let is_valid = request.chunk.len() as u64 == expected
                     && checksum(&request.chunk) == request.checksum;
-                if !sound {
+                if !is_valid {
                     return Err(status::invalid("chunk", format!("{next} does not match its length or checksum")));
                 }
                 checksums.push(request.checksum);
@@ -117,7 +120,10 @@ async fn take_chunks(
     Ok(checksums)
 }
 
-async fn answer(responses: &Responder<UploadResponse>, response: UploadResponse) -> Result<(), Status> {
-    let sent = timeout(failure_timeout(), responses.send(&response)).await.map_err(|_| silent())?;
+async fn send_response(
+    responses: &Responder<UploadResponse>,
+    response: UploadResponse,
+) -> Result<(), Status> {
+    let sent = timeout(failure_timeout(), responses.send(&response)).await.map_err(|_| peer_timeout())?;
     sent.map_err(|_| Status::unavailable("the stream is closed"))
 }

@@ -1,47 +1,47 @@
 //! The coordinator role: appends records from push servers to the current origin log of their bucket, and
 //! sends a result at each ack level that they reach.
 
-mod recorded;
+mod spans;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{Answer, Appends, Level, LogNo, Run, Succession};
+use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends, Run};
 use trunkline_ports::Span;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, Lane, LogName, Ordinal, Produced, TopicId};
+use trunkline_types::{Bucket, Lane, LogId, Ordinal, ProducerSeq, TopicId};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    Accepted, AppendRecord, AppendResponse, Appended, Duplicate, Everywhere, Ordered, Record, Stored,
-    appended,
+    Accepted, AppendRecord, AppendResponse, AppendResult, Duplicate, Everywhere, Ordered, Record, Stored,
+    append_result,
 };
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::AckLevel;
 
 use super::Worker;
 use crate::convert;
-use crate::outlet::Outlet;
-use recorded::Recorded;
+use crate::stream_queue::StreamTx;
+use spans::PushSpans;
 
 /// The maximum number of pushes waiting for a result. Further pushes are rejected.
 const WAITING_MAX: usize = 1 << 18;
 /// The maximum number of unsent results per stream. A stream that exceeds it is closed.
-const ANSWERS_MAX: usize = 1 << 17;
+const UNSENT_RESULTS_MAX: usize = 1 << 17;
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Identifies a push by its stream ID and its tag in that stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Push {
+pub(crate) struct PushId {
     stream: u64,
     tag: u64,
 }
 
 #[derive(Debug)]
 struct AppendStream {
-    outlet: Outlet<AppendResponse>,
-    answers: Vec<Appended>,
+    tx: StreamTx<AppendResponse>,
+    results: Vec<AppendResult>,
 }
 
 /// The coordinator's origin logs and the pushes that are waiting for results.
@@ -50,31 +50,31 @@ pub(crate) struct Coordinator {
     /// This incarnation's current lane 0 log of each bucket.
     current: Vec<Option<LogNo>>,
     /// Decides, for each bucket, when to start an overtaking log.
-    successions: Vec<Succession>,
-    appends: BTreeMap<LogNo, Appends<Push>>,
+    rollovers: Vec<LogRollover>,
+    appends: BTreeMap<LogNo, PendingAppends<PushId>>,
     streams: BTreeMap<u64, AppendStream>,
     /// Streams that have unsent results.
-    answering: BTreeSet<u64>,
+    streams_with_results: BTreeSet<u64>,
     waiting: usize,
-    recorded: Recorded,
+    spans: PushSpans,
 }
 
 impl Coordinator {
     pub(crate) fn new(buckets: usize) -> Self {
         Self {
             current: vec![None; buckets],
-            successions: vec![Succession::default(); buckets],
+            rollovers: vec![LogRollover::default(); buckets],
             appends: BTreeMap::new(),
             streams: BTreeMap::new(),
-            answering: BTreeSet::new(),
+            streams_with_results: BTreeSet::new(),
             waiting: 0,
-            recorded: Recorded::default(),
+            spans: PushSpans::default(),
         }
     }
 
     pub(crate) fn resize(&mut self, buckets: usize) {
         self.current.resize(buckets, None);
-        self.successions.resize(buckets, Succession::default());
+        self.rollovers.resize(buckets, LogRollover::default());
     }
 
     /// Returns the number of pushes that are waiting for a result.
@@ -89,12 +89,12 @@ impl Coordinator {
 
     /// Returns whether pushes at `level` must be rejected. The levels that stall when other datacenters are
     /// unreachable are rejected earlier, so that their backlog leaves capacity for the lower levels (I7).
-    fn is_full_for(&self, level: Level) -> bool {
+    fn is_full_for(&self, level: AppendStage) -> bool {
         self.waiting
             >= match level {
-                Level::Stored => WAITING_MAX,
-                Level::Ordered => WAITING_MAX / 4 * 3,
-                Level::Everywhere => WAITING_MAX / 2,
+                AppendStage::Stored => WAITING_MAX,
+                AppendStage::Ordered => WAITING_MAX / 4 * 3,
+                AppendStage::Everywhere => WAITING_MAX / 2,
             }
     }
 
@@ -109,13 +109,13 @@ impl Coordinator {
 
     /// Returns whether a push is waiting for a record of this log below `end`.
     pub(crate) fn waits_below(&self, log: LogNo, end: u64) -> bool {
-        self.appends.get(&log).is_some_and(|appends| appends.waits_below(end))
+        self.appends.get(&log).is_some_and(|appends| appends.has_pending_below(end))
     }
 
-    pub(super) fn answer(&mut self, push: Push, what: appended::What) {
+    pub(super) fn queue_result(&mut self, push: PushId, kind: append_result::Kind) {
         if let Some(stream) = self.streams.get_mut(&push.stream) {
-            stream.answers.push(Appended { tag: push.tag, what: Some(what) });
-            self.answering.insert(push.stream);
+            stream.results.push(AppendResult { tag: push.tag, kind: Some(kind) });
+            self.streams_with_results.insert(push.stream);
         }
     }
 
@@ -123,95 +123,96 @@ impl Coordinator {
     fn step(
         &mut self,
         log: LogNo,
-        step: impl FnOnce(&mut Appends<Push>, &mut Vec<Answer<Push>>),
-    ) -> Vec<Answer<Push>> {
-        let mut answers = Vec::new();
+        step: impl FnOnce(&mut PendingAppends<PushId>, &mut Vec<AppendUpdate<PushId>>),
+    ) -> Vec<AppendUpdate<PushId>> {
+        let mut results = Vec::new();
         if let Some(appends) = self.appends.get_mut(&log) {
             let before = appends.len();
-            step(appends, &mut answers);
+            step(appends, &mut results);
             self.waiting -= before - appends.len();
         }
-        answers
+        results
     }
 }
 
 impl Worker {
-    pub(super) fn append_up(&mut self, stream: u64, outlet: Outlet<AppendResponse>) {
-        self.coordinator.streams.insert(stream, AppendStream { outlet, answers: Vec::new() });
+    pub(super) fn on_append_opened(&mut self, stream: u64, tx: StreamTx<AppendResponse>) {
+        self.coordinator.streams.insert(stream, AppendStream { tx, results: Vec::new() });
     }
 
     pub(super) fn append(&mut self, stream: u64, records: Vec<AppendRecord>, permit: OwnedSemaphorePermit) {
         for record in records {
-            let push = Push { stream, tag: record.tag };
-            let span = self.host.traces.under(Some(&record.traceparent), "append");
-            if let Err(refused) = self.append_one(push, record, span.as_ref()) {
-                self.metrics.refused.inc();
-                span.inspect(|span| span.attribute("refused", refused.message().to_owned()));
-                let refused = appended::What::Refused(status::to_message(&status::not_stored(&refused)));
-                self.coordinator.answer(push, refused);
+            let push = PushId { stream, tag: record.tag };
+            let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
+            if let Err(rejection) = self.append_one(push, record, span.as_ref()) {
+                self.metrics.rejected.inc();
+                span.inspect(|span| span.attribute("refused", rejection.message().to_owned()));
+                let rejection =
+                    append_result::Kind::Rejected(status::to_message(&status::not_stored(&rejection)));
+                self.coordinator.queue_result(push, rejection);
             }
         }
-        self.commit.hold(permit);
+        self.batcher.hold_permit(permit);
     }
 
-    fn append_one(&mut self, push: Push, append: AppendRecord, span: Option<&Span>) -> Result<(), Status> {
+    fn append_one(&mut self, push: PushId, append: AppendRecord, span: Option<&Span>) -> Result<(), Status> {
         let level = match AckLevel::try_from(append.level) {
             Ok(AckLevel::None) => None,
-            Ok(AckLevel::Unspecified | AckLevel::Local) => Some(Level::Stored),
-            Ok(AckLevel::Ordered) => Some(Level::Ordered),
-            Ok(AckLevel::Everywhere) => Some(Level::Everywhere),
+            Ok(AckLevel::Unspecified | AckLevel::Local) => Some(AppendStage::Stored),
+            Ok(AckLevel::Ordered) => Some(AppendStage::Ordered),
+            Ok(AckLevel::Everywhere) => Some(AppendStage::Everywhere),
             Err(_) => return Err(status::invalid("level", "is unknown")),
         };
         if level.is_some_and(|level| self.coordinator.is_full_for(level)) {
             return Err(status::overloaded("too many pushes are waiting for this ack level", RETRY_AFTER));
         }
         if let Some(barrier) = append.barrier {
-            return self.barrier(push, barrier, append.patience_ms);
+            return self.barrier(push, barrier, append.timeout_ms);
         }
         let record = append.record.ok_or_else(|| status::invalid("record", "is missing"))?;
-        let kind = convert::kind(&record)?;
-        self.admit(kind.topic, kind.produced)?;
+        let run = convert::record_run(&record)?;
+        self.admit(run.topic, run.producer_seq)?;
         let (log, seq) = match append.upload {
-            0 => self.append_small(&record, kind),
-            upload => self.append_large(&record, kind, upload)?,
+            0 => self.append_small(&record, run),
+            upload => self.append_large(&record, run, upload)?,
         };
         let duplicate =
-            kind.produced.is_some_and(|of| self.catalog.producers_mut().appended(kind.topic, &of));
+            run.producer_seq.is_some_and(|key| self.catalog.producers_mut().record_appended(run.topic, &key));
         self.metrics.appended.inc();
         match level {
             None => {
                 span.inspect(|span| span.event("accepted"));
-                self.coordinator.answer(push, appended::What::Accepted(Accepted {}));
+                self.coordinator.queue_result(push, append_result::Kind::Accepted(Accepted {}));
             }
             Some(level) => {
-                let until = self.wait_for(log, seq, push, level, append.patience_ms, duplicate);
+                let deadline = self.wait_for(log, seq, push, level, append.timeout_ms, duplicate);
                 if let Some(span) = span {
-                    self.coordinator.recorded.begin(push, span.clone(), level, until);
+                    self.coordinator.spans.begin(push, span.clone(), level, deadline);
                 }
             }
         }
         Ok(())
     }
 
-    fn append_small(&mut self, record: &Record, kind: Run) -> (LogNo, u64) {
-        let (now, bucket) = (self.now(), kind.topic.bucket());
+    fn append_small(&mut self, record: &Record, run: Run) -> (LogNo, u64) {
+        let (now, bucket) = (self.now(), run.topic.bucket());
         let log = self.current_log(bucket, now);
-        let seq = self.catalog.log(log).accepted();
-        self.catalog.accept(log, seq, &[kind]);
-        self.store(log, seq, record, kind);
+        let seq = self.catalog.log(log).accepted_end();
+        self.catalog.accept(log, seq, &[run]);
+        self.store_record(log, seq, record, run);
         if self.layout.datacenters > 1 {
-            self.coordinator.successions[usize::from(bucket.0)].appended(now);
+            self.coordinator.rollovers[usize::from(bucket.0)].appended(now);
         }
         (log, seq)
     }
 
-    fn append_large(&mut self, record: &Record, kind: Run, upload: u64) -> Result<(LogNo, u64), Status> {
-        let kept = self.uploaded(upload, record)?;
-        let log = self.current_large_log(kind.topic.bucket());
-        let seq = self.catalog.log(log).accepted();
-        self.catalog.accept(log, seq, &[kind]);
-        self.store_large(log, seq, record, kind, kept);
-        self.metrics.payloads_taken.inc();
+    fn append_large(&mut self, record: &Record, run: Run, upload: u64) -> Result<(LogNo, u64), Status> {
+        let payload_ref = self.claim_upload(upload, record)?;
+        let log = self.current_large_log(run.topic.bucket());
+        let seq = self.catalog.log(log).accepted_end();
+        self.catalog.accept(log, seq, &[run]);
+        self.store_large(log, seq, record, run, payload_ref);
+        self.metrics.payloads_uploaded.inc();
         Ok((log, seq))
     }
 
@@ -220,29 +221,32 @@ impl Worker {
         &mut self,
         log: LogNo,
         seq: u64,
-        push: Push,
-        level: Level,
-        patience_ms: u32,
+        push: PushId,
+        level: AppendStage,
+        timeout_ms: u32,
         duplicate: bool,
     ) -> Duration {
-        let patience = match patience_ms {
+        let timeout = match timeout_ms {
             0 => DEADLINE_MAX,
             ms => Duration::from_millis(ms.into()).min(DEADLINE_MAX),
         };
-        let until = self.now() + patience;
-        self.coordinator.appends.entry(log).or_default().push(seq, push, level, until, duplicate);
+        let deadline = self.now() + timeout;
+        self.coordinator.appends.entry(log).or_default().push(seq, push, level, deadline, duplicate);
         self.coordinator.waiting += 1;
-        until
+        deadline
     }
 
     /// Checks that a record of this topic may be appended. An unknown topic is allowed, because its order
     /// event may still be on its way.
-    pub(super) fn admit(&self, topic: TopicId, produced: Option<Produced>) -> Result<(), Status> {
+    pub(super) fn admit(&self, topic: TopicId, producer_seq: Option<ProducerSeq>) -> Result<(), Status> {
         if self.shutdown.is_draining() {
             return Err(status::unavailable(reason::DRAINING, "the store is draining"));
         }
-        if topic.counter() == 0 || !self.catalog.holds(topic.bucket()) {
-            return Err(status::failed_precondition(reason::STALE, "this store is not a replica of the topic's bucket"));
+        if topic.counter() == 0 || !self.catalog.is_replica_of(topic.bucket()) {
+            return Err(status::failed_precondition(
+                reason::STALE,
+                "this store is not a replica of the topic's bucket",
+            ));
         }
         self.diverged.check(topic.bucket())?;
         if self.catalog.is_deleted(topic) {
@@ -251,38 +255,39 @@ impl Worker {
         if self.coordinator.is_full() {
             return Err(status::overloaded("too many pushes are waiting for results", RETRY_AFTER));
         }
-        let fits = produced.map_or(Ok(()), |of| self.catalog.producers().check(topic, &of));
-        fits.map_err(|unfit| status::producer_limit(unfit.to_string()))
+        let within_limits = producer_seq.map_or(Ok(()), |key| self.catalog.producers().check(topic, &key));
+        within_limits.map_err(|error| status::producer_limit(error.to_string()))
     }
 
     /// Adds an accepted record to the cache and to the next write.
-    pub(super) fn store(&mut self, log: LogNo, seq: u64, record: &Record, kind: Run) {
-        let name = self.catalog.log(log).name;
+    pub(super) fn store_record(&mut self, log: LogNo, seq: u64, record: &Record, run: Run) {
+        let name = self.catalog.log(log).log_id;
         let value = self.recent.push(log, seq, record, self.now());
-        self.commit.record(log, seq, value, kind, self.layout.is_near(name.node));
+        self.batcher.add_record(log, seq, value, run, self.layout.is_local(name.node));
         self.grown.insert(log);
     }
 
     /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.
     fn current_log(&mut self, bucket: Bucket, now: Duration) -> LogNo {
-        let at = usize::from(bucket.0);
-        let current = self.coordinator.current[at];
-        let overtaking = self.coordinator.successions[at].take_due(now);
+        let index = usize::from(bucket.0);
+        let current = self.coordinator.current[index];
+        let overtaking = self.coordinator.rollovers[index].take_due(now);
         let predecessor = match current {
             Some(log) if !overtaking => return log,
             Some(log) => {
-                let (ordinal, end) = (self.catalog.log(log).name.ordinal.0, self.catalog.log(log).accepted());
+                let (ordinal, end) =
+                    (self.catalog.log(log).log_id.ordinal.0, self.catalog.log(log).accepted_end());
                 Some(Predecessor { ordinal, end, overtaking })
             }
             None => None,
         };
         let ordinal = Ordinal(predecessor.map_or(1, |before| before.ordinal + 1));
-        let (node, boot) = (self.me(), self.host.identity.boot);
-        let name = LogName { bucket, node, boot, lane: Lane(0), ordinal };
+        let (node, incarnation) = (self.me(), self.ctx.identity.incarnation);
+        let name = LogId { bucket, node, incarnation, lane: Lane(0), ordinal };
         let mut rows = Vec::new();
         let log = self.catalog.open_log(name, predecessor, &mut rows);
-        self.commit.rows(&self.catalog, rows);
-        self.coordinator.current[at] = Some(log);
+        self.batcher.add_rows(&self.catalog, rows);
+        self.coordinator.current[index] = Some(log);
         if predecessor.is_some() {
             tracing::info!(log = %name, "an outage has ended: fresh messages overtake the backlog");
         }
@@ -291,50 +296,53 @@ impl Worker {
 
     /// Sends `Stored` and `Everywhere` results after more of a log has become durable, here or on another
     /// store.
-    pub(super) fn own_log_moved(&mut self, log: LogNo) {
-        let known = self.catalog.log(log);
-        let stored = known.stored_end(self.layout.is_alone(known.name.bucket));
-        let everywhere = known.everywhere_end(self.layout.here, self.layout.datacenters);
-        let answers = self.coordinator.step(log, |appends, answers| {
-            appends.stored(stored, answers);
-            appends.everywhere(everywhere, answers);
+    pub(super) fn on_replica_progress(&mut self, log: LogNo) {
+        let state = self.catalog.log(log);
+        let stored = state.stored_end(self.layout.is_only_replica(state.log_id.bucket));
+        let everywhere = state.everywhere_end(self.layout.local_datacenter, self.layout.datacenters);
+        let results = self.coordinator.step(log, |appends, results| {
+            appends.stored(stored, results);
+            appends.everywhere(everywhere, results);
         });
-        self.answer(log, answers);
+        self.queue_results(log, results);
     }
 
     /// Sends `Ordered` and `Duplicate` results for records that have been sequenced.
-    pub(crate) fn own_log_ordered(&mut self, log: LogNo, from: u64, runs: &[OrderedRun]) {
-        let answers = self.coordinator.step(log, |appends, answers| appends.ordered(from, runs, answers));
-        self.answer(log, answers);
+    pub(crate) fn on_records_ordered(&mut self, log: LogNo, from: u64, runs: &[OrderedRun]) {
+        let results = self.coordinator.step(log, |appends, results| appends.ordered(from, runs, results));
+        self.queue_results(log, results);
     }
 
     /// Completes the pushes of a closed log. A log closes only after every replica in every datacenter has it
     /// on disk up to its end.
-    pub(super) fn own_log_closed(&mut self, log: LogNo) {
-        let answers = self.coordinator.step(log, |appends, answers| appends.everywhere(u64::MAX, answers));
-        self.answer(log, answers);
+    pub(super) fn on_log_closed(&mut self, log: LogNo) {
+        let results = self.coordinator.step(log, |appends, results| appends.everywhere(u64::MAX, results));
+        self.queue_results(log, results);
         let waiting = self.coordinator.appends.remove(&log).map_or(0, |appends| appends.len());
         self.coordinator.waiting -= waiting;
     }
 
-    fn answer(&mut self, log: LogNo, answers: Vec<Answer<Push>>) {
-        let name = self.catalog.log(log).name;
-        for answer in answers {
-            self.coordinator.recorded.answered(&answer);
-            match answer {
-                Answer::Stored { push, seq, duplicate } => {
+    fn queue_results(&mut self, log: LogNo, results: Vec<AppendUpdate<PushId>>) {
+        let name = self.catalog.log(log).log_id;
+        for result in results {
+            self.coordinator.spans.on_result(&result);
+            match result {
+                AppendUpdate::Stored { push, seq, duplicate } => {
                     let stored = Stored { log: Some(name.into()), sequence: seq, duplicate };
-                    self.coordinator.answer(push, appended::What::Stored(stored));
+                    self.coordinator.queue_result(push, append_result::Kind::Stored(stored));
                 }
-                Answer::Ordered { push, id } => {
-                    self.coordinator.answer(push, appended::What::Ordered(Ordered { message_id: id }));
+                AppendUpdate::Ordered { push, id } => {
+                    self.coordinator
+                        .queue_result(push, append_result::Kind::Ordered(Ordered { message_id: id }));
                 }
-                Answer::Duplicate { push } => {
-                    self.coordinator.answer(push, appended::What::Duplicate(Duplicate {}));
+                AppendUpdate::Duplicate { push } => {
+                    self.coordinator.queue_result(push, append_result::Kind::Duplicate(Duplicate {}));
                 }
-                Answer::Everywhere { push } => {
-                    let datacenters = self.layout.map.counting().map(|dc| dc.name.0.clone()).collect();
-                    self.coordinator.answer(push, appended::What::Everywhere(Everywhere { datacenters }));
+                AppendUpdate::Everywhere { push } => {
+                    let datacenters =
+                        self.layout.map.active_datacenters().map(|dc| dc.name.0.clone()).collect();
+                    self.coordinator
+                        .queue_result(push, append_result::Kind::Everywhere(Everywhere { datacenters }));
                 }
             }
         }
@@ -346,41 +354,41 @@ impl Worker {
     }
 
     /// Notes that more of one of this incarnation's logs is durable in another datacenter.
-    pub(super) fn progressed_away(&mut self, log: LogNo) {
-        let known = self.catalog.log(log);
-        let bucket = known.name.bucket;
+    pub(super) fn on_remote_progress(&mut self, log: LogNo) {
+        let state = self.catalog.log(log);
+        let bucket = state.log_id.bucket;
         if self.coordinator.is_current(log, bucket) {
-            let all = known.away_end(self.layout.here) >= known.accepted();
+            let is_caught_up = state.remote_end(self.layout.local_datacenter) >= state.accepted_end();
             let now = self.now();
-            self.coordinator.successions[usize::from(bucket.0)].progressed(now, all);
+            self.coordinator.rollovers[usize::from(bucket.0)].progressed(now, is_caught_up);
         }
     }
 
     /// Notes that a follower in another datacenter has connected, which may end an outage.
-    pub(super) fn contact(&mut self, node: trunkline_types::NodeId) {
+    pub(super) fn on_remote_contact(&mut self, node: trunkline_types::NodeId) {
         let now = self.now();
-        for (bucket, succession) in (0u16..).zip(self.coordinator.successions.iter_mut()) {
-            if self.layout.shares(node, Bucket(bucket)) {
-                succession.contact(now);
+        for (bucket, rollover) in (0u16..).zip(self.coordinator.rollovers.iter_mut()) {
+            if self.layout.is_replica(node, Bucket(bucket)) {
+                rollover.follower_connected(now);
             }
         }
     }
 
     /// Sends the queued results. Drops streams that are closed or too far behind.
-    pub(super) fn flush_answers(&mut self) {
+    pub(super) fn flush_results(&mut self) {
         let coordinator = &mut self.coordinator;
         let streams = &mut coordinator.streams;
-        coordinator.answering.retain(|id| {
+        coordinator.streams_with_results.retain(|id| {
             let Some(stream) = streams.get_mut(id) else { return false };
-            if stream.outlet.is_closed() || stream.answers.len() > ANSWERS_MAX {
+            if stream.tx.is_closed() || stream.results.len() > UNSENT_RESULTS_MAX {
                 streams.remove(id);
                 return false;
             }
-            if !stream.outlet.has_room() {
+            if !stream.tx.has_capacity() {
                 return true;
             }
-            let results = std::mem::take(&mut stream.answers);
-            stream.outlet.send(AppendResponse { hello: None, results });
+            let results = std::mem::take(&mut stream.results);
+            stream.tx.send(AppendResponse { hello: None, results });
             false
         });
     }
@@ -388,14 +396,14 @@ impl Worker {
     /// Drops pushes that have timed out or whose stream has closed.
     pub(super) fn expire_appends(&mut self) {
         let now = self.now();
-        self.coordinator.streams.retain(|_, stream| !stream.outlet.is_closed());
+        self.coordinator.streams.retain(|_, stream| !stream.tx.is_closed());
         let streams = &self.coordinator.streams;
         for appends in self.coordinator.appends.values_mut() {
             appends.expire(now, |push| !streams.contains_key(&push.stream));
         }
-        self.coordinator.recorded.expire(now, |push| !streams.contains_key(&push.stream));
+        self.coordinator.spans.expire(now, |push| !streams.contains_key(&push.stream));
         self.coordinator.appends.retain(|_, appends| !appends.is_empty());
-        self.coordinator.waiting = self.coordinator.appends.values().map(Appends::len).sum();
+        self.coordinator.waiting = self.coordinator.appends.values().map(PendingAppends::len).sum();
     }
 }
 
@@ -404,10 +412,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn higher_levels_are_refused_first() {
+    fn higher_levels_are_rejected_first() {
         let full = |waiting| {
             let coordinator = Coordinator { waiting, ..Coordinator::new(1) };
-            [Level::Stored, Level::Ordered, Level::Everywhere].map(|level| coordinator.is_full_for(level))
+            [AppendStage::Stored, AppendStage::Ordered, AppendStage::Everywhere]
+                .map(|level| coordinator.is_full_for(level))
         };
         assert_eq!(full(131_071), [false, false, false]);
         assert_eq!(full(131_072), [false, false, true]);

@@ -5,21 +5,21 @@
 //! stops the follower's process.
 
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{Boot, LogName, NodeId};
+use trunkline_types::{Incarnation, LogId, NodeId};
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::internal::{DiskBehind, FollowRefused, FollowResponse, follow_refused};
+use trunkline_wire::internal::{DiskBehind, ReplicateRejected, ReplicateResponse, replicate_rejected};
 
 use super::Worker;
-use crate::outlet::Outlet;
+use crate::stream_queue::StreamTx;
 
 /// The reason for closing a follower's stream.
 #[derive(Debug)]
-pub(super) enum Unfollowed {
+pub(super) enum FollowerError {
     Malformed(Malformed),
-    Behind(DiskBehind),
+    RolledBack(DiskBehind),
 }
 
-impl From<Malformed> for Unfollowed {
+impl From<Malformed> for FollowerError {
     fn from(malformed: Malformed) -> Self {
         Self::Malformed(malformed)
     }
@@ -28,30 +28,39 @@ impl From<Malformed> for Unfollowed {
 impl Worker {
     /// Checks that `incarnation` is the newest one of `node`. The error is a conflicting incarnation that
     /// this store has seen or that the order events imply.
-    pub(super) fn is_newest(&mut self, node: NodeId, boot: Boot) -> Result<(), Boot> {
-        let before = self.boots.newest(node);
-        self.boots.admit(node, boot)?;
-        if before != Some(boot) {
-            self.commit.seen(node, boot);
+    pub(super) fn check_incarnation(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> Result<(), Incarnation> {
+        let before = self.incarnations.newest(node);
+        self.incarnations.admit(node, incarnation)?;
+        if before != Some(incarnation) {
+            self.batcher.save_incarnation(node, incarnation);
         }
-        let ended = self.catalog.boots_ended_below(node);
-        if boot.counter < ended { Err(Boot { counter: ended, random: 0 }) } else { Ok(()) }
+        let ended = self.catalog.incarnations_ended_below(node);
+        if incarnation.counter < ended { Err(Incarnation { counter: ended, random: 0 }) } else { Ok(()) }
     }
 }
 
 /// The source's side.
 impl Worker {
     /// Returns whether this incarnation may replicate from this store. If not, sends it a rejection.
-    pub(super) fn admits(&mut self, node: NodeId, boot: Boot, outlet: &Outlet<FollowResponse>) -> bool {
-        if let Some(behind) = self.behind.get(&node) {
-            refuse(outlet, follow_refused::Why::DiskBehind(*behind));
+    pub(super) fn admit_follower(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        tx: &StreamTx<ReplicateResponse>,
+    ) -> bool {
+        if let Some(behind) = self.rolled_back.get(&node) {
+            reject(tx, replicate_rejected::Reason::DiskBehind(*behind));
             return false;
         }
-        let Err(other) = self.is_newest(node, boot) else { return true };
-        if other.counter == boot.counter {
-            tracing::warn!(%node, %boot, %other, "rejecting a follower: two processes have this incarnation counter");
+        let Err(other) = self.check_incarnation(node, incarnation) else { return true };
+        if other.counter == incarnation.counter {
+            tracing::warn!(%node, %incarnation, %other, "rejecting a follower: two processes have this incarnation counter");
         }
-        refuse(outlet, follow_refused::Why::OtherBoot(other.into()));
+        reject(tx, replicate_rejected::Reason::OtherIncarnation(other.into()));
         false
     }
 
@@ -60,45 +69,55 @@ impl Worker {
     ///
     /// All later incarnations of that store are rejected too, because it may have lost other data. A restart
     /// of this store keeps only the latest progress of each peer ([`crate::keys::PeerProgress`]).
-    pub(super) fn has_lost(&mut self, node: NodeId, boot: Boot, log: LogNo, now: u64) -> Option<DiskBehind> {
-        let known = self.catalog.log(log);
-        let told = known.told_before(node, boot.counter);
+    pub(super) fn detect_rollback(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        log: LogNo,
+        now: u64,
+    ) -> Option<DiskBehind> {
+        let state = self.catalog.log(log);
+        let told = state.acknowledged_before(node, incarnation.counter);
         if now >= told {
             return None;
         }
-        tracing::warn!(%node, %boot, log = %known.name, told, now, "rejecting a follower: its disk was rolled back");
-        let behind = DiskBehind { log: Some(known.name.into()), told, now };
-        self.behind.insert(node, behind);
+        tracing::warn!(%node, %incarnation, log = %state.log_id, told, now, "rejecting a follower: its disk was rolled back");
+        let behind = DiskBehind { log: Some(state.log_id.into()), acknowledged_end: told, current_end: now };
+        self.rolled_back.insert(node, behind);
         Some(behind)
     }
 }
 
 /// Sends a rejection to a follower. If the queue is full, the follower gets it on its next stream.
-pub(super) fn refuse(outlet: &Outlet<FollowResponse>, why: follow_refused::Why) {
-    if outlet.has_room() {
-        let refused = Some(FollowRefused { why: Some(why) });
-        outlet.send(FollowResponse { refused, ..FollowResponse::default() });
+pub(super) fn reject(tx: &StreamTx<ReplicateResponse>, reason: replicate_rejected::Reason) {
+    if tx.has_capacity() {
+        let rejection = Some(ReplicateRejected { reason: Some(reason) });
+        tx.send(ReplicateResponse { rejected: rejection, ..ReplicateResponse::default() });
     }
 }
 
 /// The follower's side.
 impl Worker {
     /// Stops the process because a source has evidence that this data directory is stale.
-    pub(super) fn refused(&self, holder: NodeId, why: follow_refused::Why) {
-        let boot = self.host.identity.boot;
-        match why {
-            follow_refused::Why::OtherBoot(other) => {
-                let other = Boot::from(other);
-                self.superseded(
+    pub(super) fn on_rejected(&self, source: NodeId, reason: replicate_rejected::Reason) {
+        let incarnation = self.ctx.identity.incarnation;
+        match reason {
+            replicate_rejected::Reason::OtherIncarnation(other) => {
+                let other = Incarnation::from(other);
+                self.stop_superseded(
                     other.counter,
-                    &format!("store {holder} has seen incarnation {other}, but this is {boot}"),
+                    &format!("store {source} has seen incarnation {other}, but this is {incarnation}"),
                 );
             }
-            follow_refused::Why::DiskBehind(DiskBehind { log, told, now }) => {
-                let log = log.and_then(|log| LogName::try_from(log).ok());
+            replicate_rejected::Reason::DiskBehind(DiskBehind {
+                log,
+                acknowledged_end: told,
+                current_end: now,
+            }) => {
+                let log = log.and_then(|log| LogId::try_from(log).ok());
                 let log = log.map_or_else(String::new, |log| log.to_string());
-                self.give_up(&format!(
-                    "an earlier incarnation reported to store {holder} that it had log {log} on disk up to {told}, now it ends at {now}"
+                self.stop_rolled_back(&format!(
+                    "an earlier incarnation reported to store {source} that it had log {log} on disk up to {told}, now it ends at {now}"
                 ));
             }
         }
@@ -106,20 +125,20 @@ impl Worker {
 
     /// Stops the process because the incarnations below `ended` have ended. `u32::MAX` means that the node
     /// was replaced.
-    pub(super) fn superseded(&self, ended: u32, proof: &str) {
+    pub(super) fn stop_superseded(&self, ended: u32, evidence: &str) {
         if ended < u32::MAX {
-            return self.give_up(proof);
+            return self.stop_rolled_back(evidence);
         }
         let me = self.me();
-        self.host
+        self.ctx
             .process
             .refuse(&format!("node {me} was replaced by another: empty its data directory, or remove it"));
     }
 
     /// Stops the process, because it must not continue under this node's identity.
-    pub(super) fn give_up(&self, proof: &str) {
-        self.host.process.refuse(&format!(
-            "the data directory was rolled back or copied: {proof}. Replace this node: restart it with an empty directory"
+    pub(super) fn stop_rolled_back(&self, evidence: &str) {
+        self.ctx.process.refuse(&format!(
+            "the data directory was rolled back or copied: {evidence}. Replace this node: restart it with an empty directory"
         ));
     }
 }

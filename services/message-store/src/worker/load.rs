@@ -11,8 +11,8 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use trunkline_ordering::group::OrderedRun;
-use trunkline_ordering::store::{Chunk, IndexRun, LogNo, Purge, Run, Void, Written};
-use trunkline_ports::{Part, ScanLimit, Storage, StorageError};
+use trunkline_ordering::store::{Discarded, DurableEnds, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
+use trunkline_ports::{KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::{NodeId, TopicId, checksum};
 use trunkline_wire::internal::Record;
 
@@ -28,34 +28,34 @@ const SIZES_BYTES: usize = 1 << 20;
 
 /// The rows needed to purge the next part of a topic.
 #[derive(Debug)]
-pub(crate) struct Page {
-    pub(super) purge: Purge,
+pub(crate) struct PurgePage {
+    pub(super) purge: PurgePlan,
     /// The topic's next index runs.
     pub(super) runs: Vec<IndexRun>,
     /// There are no index runs after `runs`.
-    pub(super) all: bool,
+    pub(super) is_last: bool,
     /// The first ID of the commit time row that covers the first run. Earlier time rows can be deleted.
     pub(super) times_from: u64,
-    pub(super) payloads: Payloads,
+    pub(super) payloads: PayloadNumbers,
 }
 
 /// One page of discarded runs to purge.
 #[derive(Debug)]
-pub(crate) struct Voids {
-    pub(super) voids: Vec<(LogNo, u64, Void)>,
-    pub(super) payloads: Payloads,
+pub(crate) struct DiscardedPage {
+    pub(super) discarded_runs: Vec<(LogNo, u64, Discarded)>,
+    pub(super) payloads: PayloadNumbers,
     /// The logs' durable ends when the read started.
-    pub(super) written: Written,
+    pub(super) written: DurableEnds,
     /// The key at which the next page starts, if there is one.
     pub(super) next: Option<Bytes>,
 }
 
 /// The large payloads of records to purge, by log and sequence.
-pub(crate) type Payloads = BTreeMap<(LogNo, u64), PayloadNo>;
+pub(crate) type PayloadNumbers = BTreeMap<(LogNo, u64), PayloadNo>;
 
 /// The result of a background read.
 #[derive(Debug)]
-pub(crate) enum Loaded {
+pub(crate) enum LoadResult {
     /// Index runs that the catalog requested.
     Index {
         topic: TopicId,
@@ -75,17 +75,17 @@ pub(crate) enum Loaded {
         records: Vec<Record>,
         damaged: bool,
     },
-    Page(Page),
-    Voids(Voids),
-    Orders {
+    PurgePage(PurgePage),
+    Discarded(DiscardedPage),
+    OrderedRuns {
         log: LogNo,
-        orders: Orders,
-        why: OrdersFor,
+        orders: OrderedRuns,
+        purpose: LoadPurpose,
     },
     /// The saved size chunks of a topic.
     Chunks {
         topic: TopicId,
-        chunks: Vec<Chunk>,
+        chunks: Vec<SizeChunk>,
     },
     /// The sizes of a topic's messages, starting at ID `from`.
     Sizes {
@@ -98,18 +98,18 @@ pub(crate) enum Loaded {
 
 /// The sequencing results of a range of a log's records, as stored on disk.
 #[derive(Debug, Default)]
-pub(crate) struct Orders {
+pub(crate) struct OrderedRuns {
     /// Consecutive runs with their first sequences.
     pub(crate) runs: Vec<(u64, OrderedRun)>,
     /// Discarded runs that have not been purged, by first sequence.
-    pub(crate) voids: BTreeMap<u64, Void>,
+    pub(crate) discarded_runs: BTreeMap<u64, Discarded>,
     /// The first sequences of the log's oldest remaining write batches, in ascending order.
     pub(crate) writes: Vec<u64>,
 }
 
 /// The reason for reading a log's ordered runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OrdersFor {
+pub(crate) enum LoadPurpose {
     /// To merge the log's trimmed prefix into one row. `copies` counts the index copy parts applied before
     /// the read.
     Prefix { copies: u64 },
@@ -122,34 +122,34 @@ pub(crate) enum OrdersFor {
 }
 
 /// The background reads that are in flight or queued.
-pub(crate) struct Loads {
+pub(crate) struct Loader {
     storage: Arc<dyn Storage>,
-    under_way: FuturesUnordered<BoxFuture<'static, Loaded>>,
-    waiting: VecDeque<BoxFuture<'static, Loaded>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, LoadResult>>,
+    waiting: VecDeque<BoxFuture<'static, LoadResult>>,
 }
 
-impl fmt::Debug for Loads {
+impl fmt::Debug for Loader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Loads").field("in_flight", &self.under_way.len()).finish_non_exhaustive()
+        f.debug_struct("Loads").field("in_flight", &self.in_flight.len()).finish_non_exhaustive()
     }
 }
 
-impl Loads {
+impl Loader {
     pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
-        Self { storage, under_way: FuturesUnordered::new(), waiting: VecDeque::new() }
+        Self { storage, in_flight: FuturesUnordered::new(), waiting: VecDeque::new() }
     }
 
     /// Returns the next completed read. Stays pending if there are no reads. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<Loaded> {
-        while self.under_way.len() < LOADS_MAX
+    pub(crate) async fn next(&mut self) -> Option<LoadResult> {
+        while self.in_flight.len() < LOADS_MAX
             && let Some(load) = self.waiting.pop_front()
         {
-            self.under_way.push(load);
+            self.in_flight.push(load);
         }
-        if self.under_way.is_empty() {
+        if self.in_flight.is_empty() {
             return futures::future::pending().await;
         }
-        self.under_way.next().await
+        self.in_flight.next().await
     }
 
     /// Reads a topic's index runs, starting with the run that contains `from`.
@@ -157,7 +157,7 @@ impl Loads {
         let storage = self.storage.clone();
         self.push(async move {
             let runs = index_runs(&*storage, topic, from, u64::MAX, ROWS_MAX).await?;
-            Ok(Loaded::Index { topic, runs })
+            Ok(LoadResult::Index { topic, runs })
         });
     }
 
@@ -166,19 +166,25 @@ impl Loads {
         let storage = self.storage.clone();
         self.push(async move {
             let before = storage
-                .scan_back(keys::RUNS, keys::place(log, 0), keys::place(log, from), ScanLimit::rows(1))
+                .scan_reverse(
+                    keys::RUNS,
+                    keys::record_key(log, 0),
+                    keys::record_key(log, from),
+                    ScanLimit::rows(1),
+                )
                 .await?;
             let limit = ScanLimit::rows(ROWS_MAX);
-            let after = storage.scan(keys::RUNS, keys::place(log, from), keys::place_end(log), limit).await?;
+            let after =
+                storage.scan(keys::RUNS, keys::record_key(log, from), keys::log_end_key(log), limit).await?;
             let mut runs = Vec::new();
             for (key, value) in before.into_iter().chain(after) {
-                let (_, mut seq) = keys::place_of(&key).ok_or_else(|| corrupt("runs"))?;
-                for run in keys::runs(&value).ok_or_else(|| corrupt("runs"))? {
+                let (_, mut seq) = keys::decode_record_key(&key).ok_or_else(|| corrupt("runs"))?;
+                for run in keys::decode_runs(&value).ok_or_else(|| corrupt("runs"))? {
                     runs.push((seq, run));
                     seq += run.count;
                 }
             }
-            Ok(Loaded::Runs { log, runs })
+            Ok(LoadResult::Runs { log, runs })
         });
     }
 
@@ -196,7 +202,7 @@ impl Loads {
         self.push(async move {
             let limit = ScanLimit { rows: ROWS_MAX, bytes };
             let (records, damaged) = records(&*storage, log, from, until, limit).await?;
-            Ok(Loaded::Records { node, stream, log, from, records, damaged })
+            Ok(LoadResult::Records { node, stream, log, from, records, damaged })
         });
     }
 
@@ -205,54 +211,59 @@ impl Loads {
     }
 
     /// Reads the next page of a topic's purge.
-    pub(crate) fn page(&mut self, purge: Purge) {
+    pub(crate) fn purge_page(&mut self, purge: PurgePlan) {
         let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
         self.push(async move {
             let runs = index_runs(&*storage, topic, from, u64::MAX, ROWS_MAX).await?;
-            let all = runs.len() < ROWS_MAX - 1;
-            let times_from = times::row_of(&*storage, topic, from).await?.map_or(0, |(first, _)| first);
-            let places = runs.iter().map(|run| (run.log, run.seq..run.seq + run.count));
-            let payloads = payloads(&*storage, places).await?;
-            Ok(Loaded::Page(Page { purge, runs, all, times_from, payloads }))
+            let is_last = runs.len() < ROWS_MAX - 1;
+            let times_from = times::find_row(&*storage, topic, from).await?.map_or(0, |(first, _)| first);
+            let ranges = runs.iter().map(|run| (run.log, run.seq..run.seq + run.count));
+            let payloads = payloads(&*storage, ranges).await?;
+            Ok(LoadResult::PurgePage(PurgePage { purge, runs, is_last, times_from, payloads }))
         });
     }
 
     /// Reads a page of discarded runs across all logs, starting at the key `from`.
-    pub(crate) fn voids(&mut self, from: Bytes, written: Written) {
+    pub(crate) fn discarded_runs(&mut self, from: Bytes, written: DurableEnds) {
         let storage = self.storage.clone();
         self.push(async move {
             let end = Bytes::from_static(&[0xff; 16]);
-            let rows = storage.scan(keys::VOIDS, from, end, ScanLimit::rows(ROWS_MAX)).await?;
+            let rows = storage.scan(keys::DISCARDED, from, end, ScanLimit::rows(ROWS_MAX)).await?;
             let next = rows.last().filter(|_| rows.len() == ROWS_MAX);
             let next = next.map(|(last, _)| [&last[..], &[0]].concat().into());
-            let voids = rows.iter().map(|(key, value)| {
-                let ((log, seq), void) = keys::place_of(key).zip(keys::void(value))?;
-                Some((log, seq, void))
+            let discarded_runs = rows.iter().map(|(key, value)| {
+                let ((log, seq), discarded) =
+                    keys::decode_record_key(key).zip(keys::decode_discarded(value))?;
+                Some((log, seq, discarded))
             });
-            let voids: Vec<_> = voids.collect::<Option<_>>().ok_or_else(|| corrupt("voids"))?;
-            let places = voids.iter().map(|(log, seq, void): &(_, _, Void)| (*log, *seq..*seq + void.count));
-            let payloads = payloads(&*storage, places).await?;
-            Ok(Loaded::Voids(Voids { voids, payloads, written, next }))
+            let discarded_runs: Vec<_> =
+                discarded_runs.collect::<Option<_>>().ok_or_else(|| corrupt("voids"))?;
+            let ranges = discarded_runs
+                .iter()
+                .map(|(log, seq, discarded): &(_, _, Discarded)| (*log, *seq..*seq + discarded.count));
+            let payloads = payloads(&*storage, ranges).await?;
+            Ok(LoadResult::Discarded(DiscardedPage { discarded_runs, payloads, written, next }))
         });
     }
 
     /// Reads a log's ordered runs, starting at `from`.
-    pub(crate) fn orders(&mut self, log: LogNo, from: u64, why: OrdersFor) {
+    pub(crate) fn orders(&mut self, log: LogNo, from: u64, purpose: LoadPurpose) {
         let storage = self.storage.clone();
         self.push(async move {
-            let orders = orders(&*storage, log, from, matches!(why, OrdersFor::Prefix { .. })).await?;
-            Ok(Loaded::Orders { log, orders, why })
+            let orders = orders(&*storage, log, from, matches!(purpose, LoadPurpose::Prefix { .. })).await?;
+            Ok(LoadResult::OrderedRuns { log, orders, purpose })
         });
     }
 
     /// Reads the saved size chunks of a topic.
-    pub(crate) fn chunks(&mut self, topic: TopicId) {
+    pub(crate) fn size_chunks(&mut self, topic: TopicId) {
         let storage = self.storage.clone();
         self.push(async move {
             let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, u64::MAX));
             let rows = storage.scan(keys::SIZES, from, to, ScanLimit::rows(usize::MAX)).await?;
-            let chunks = rows.iter().map(|(key, value)| keys::chunk(key, value)).collect::<Option<_>>();
-            Ok(Loaded::Chunks { topic, chunks: chunks.ok_or_else(|| corrupt("sizes"))? })
+            let chunks =
+                rows.iter().map(|(key, value)| keys::decode_size_chunk(key, value)).collect::<Option<_>>();
+            Ok(LoadResult::Chunks { topic, chunks: chunks.ok_or_else(|| corrupt("sizes"))? })
         });
     }
 
@@ -273,31 +284,33 @@ impl Loads {
                 let first = bytes.len();
                 bytes.extend(records.iter().map(|record| record.body.len() as u64));
                 bytes.extend(damaged.then_some(0));
-                for (of, payload) in payloads::of_places(&*storage, run.log, seq..seq + count).await? {
-                    let at = usize::try_from(of - seq).unwrap_or(usize::MAX).saturating_add(first);
-                    bytes.get_mut(at).into_iter().for_each(|bytes| *bytes += payload.what.bytes);
+                for (payload_seq, payload) in
+                    payloads::find_in_range(&*storage, run.log, seq..seq + count).await?
+                {
+                    let at = usize::try_from(payload_seq - seq).unwrap_or(usize::MAX).saturating_add(first);
+                    bytes.get_mut(at).into_iter().for_each(|bytes| *bytes += payload.descriptor.bytes);
                 }
                 next = from + bytes.len() as u64;
                 if next < end {
                     break;
                 }
             }
-            Ok(Loaded::Sizes { topic, from, bytes })
+            Ok(LoadResult::Sizes { topic, from, bytes })
         });
     }
 
-    fn push(&mut self, load: impl Future<Output = Result<Loaded, StorageError>> + Send + 'static) {
-        self.waiting.push_back(Box::pin(async move { load.await.unwrap_or_else(Loaded::Failed) }));
+    fn push(&mut self, load: impl Future<Output = Result<LoadResult, StorageError>> + Send + 'static) {
+        self.waiting.push_back(Box::pin(async move { load.await.unwrap_or_else(LoadResult::Failed) }));
     }
 }
 
 async fn payloads(
     storage: &dyn Storage,
-    places: impl Iterator<Item = (LogNo, Range<u64>)>,
-) -> Result<Payloads, StorageError> {
-    let mut payloads = Payloads::new();
-    for (log, places) in places {
-        let found = payloads::of_places(storage, log, places).await?;
+    ranges: impl Iterator<Item = (LogNo, Range<u64>)>,
+) -> Result<PayloadNumbers, StorageError> {
+    let mut payloads = PayloadNumbers::new();
+    for (log, ranges) in ranges {
+        let found = payloads::find_in_range(storage, log, ranges).await?;
         payloads.extend(found.into_iter().map(|(seq, payload)| ((log, seq), payload.number)));
     }
     Ok(payloads)
@@ -310,32 +323,39 @@ pub(crate) async fn orders(
     log: LogNo,
     from: u64,
     with_writes: bool,
-) -> Result<Orders, StorageError> {
-    let (begin, end) = (keys::place(log, 0), keys::place_end(log));
-    let behind = keys::place(log, from.saturating_add(1));
-    let mut rows = storage.scan_back(keys::ORDERS, begin.clone(), behind.clone(), ScanLimit::rows(1)).await?;
-    rows.extend(storage.scan(keys::ORDERS, behind, end.clone(), ScanLimit::rows(ROWS_MAX)).await?);
-    let run = |(key, value): &(Bytes, Bytes)| Some((keys::place_of(key)?.1, keys::order_run(value)?));
+) -> Result<OrderedRuns, StorageError> {
+    let (begin, end) = (keys::record_key(log, 0), keys::log_end_key(log));
+    let after = keys::record_key(log, from.saturating_add(1));
+    let mut rows =
+        storage.scan_reverse(keys::ORDERS, begin.clone(), after.clone(), ScanLimit::rows(1)).await?;
+    rows.extend(storage.scan(keys::ORDERS, after, end.clone(), ScanLimit::rows(ROWS_MAX)).await?);
+    let run = |(key, value): &(Bytes, Bytes)| {
+        Some((keys::decode_record_key(key)?.1, keys::decode_ordered_run(value)?))
+    };
     let runs: Option<Vec<(u64, OrderedRun)>> = rows.iter().map(run).collect();
     let runs = runs.ok_or_else(|| corrupt("orders"))?;
-    let Some(until) = runs.last().map(|(seq, run)| seq + run.count) else { return Ok(Orders::default()) };
-    let until = keys::place(log, until);
-    let first = keys::place(log, runs[0].0);
-    let rows = storage.scan(keys::VOIDS, first, until, ScanLimit::rows(usize::MAX)).await?;
-    let void = |(key, value): &(Bytes, Bytes)| Some((keys::place_of(key)?.1, keys::void(value)?));
-    let voids = rows.iter().map(void).collect::<Option<_>>().ok_or_else(|| corrupt("voids"))?;
+    let Some(until) = runs.last().map(|(seq, run)| seq + run.count) else {
+        return Ok(OrderedRuns::default());
+    };
+    let until = keys::record_key(log, until);
+    let first = keys::record_key(log, runs[0].0);
+    let rows = storage.scan(keys::DISCARDED, first, until, ScanLimit::rows(usize::MAX)).await?;
+    let discarded = |(key, value): &(Bytes, Bytes)| {
+        Some((keys::decode_record_key(key)?.1, keys::decode_discarded(value)?))
+    };
+    let discarded_runs = rows.iter().map(discarded).collect::<Option<_>>().ok_or_else(|| corrupt("voids"))?;
     let mut writes = Vec::new();
     if with_writes {
         let rows = storage.scan(keys::RUNS, begin, end, ScanLimit::rows(ROWS_MAX)).await?;
-        let places = rows.iter().map(|(key, _)| Some(keys::place_of(key)?.1));
-        writes = places.collect::<Option<_>>().ok_or_else(|| corrupt("runs"))?;
+        let ranges = rows.iter().map(|(key, _)| Some(keys::decode_record_key(key)?.1));
+        writes = ranges.collect::<Option<_>>().ok_or_else(|| corrupt("runs"))?;
     }
-    Ok(Orders { runs, voids, writes })
+    Ok(OrderedRuns { runs, discarded_runs, writes })
 }
 
 /// Returns the error for an undecodable row of the named column family.
-pub(crate) fn corrupt(space: &str) -> StorageError {
-    StorageError::Corrupt(format!("a row of {space}"))
+pub(crate) fn corrupt(family: &str) -> StorageError {
+    StorageError::Corrupt(format!("a row of {family}"))
 }
 
 /// Reads at most `max` index runs for the IDs `from..until`, starting with the run that contains `from`.
@@ -347,12 +367,13 @@ pub(crate) async fn index_runs(
     max: usize,
 ) -> Result<Vec<IndexRun>, StorageError> {
     let first = (keys::id_key(topic, 0), keys::id_key(topic, from.saturating_add(1)));
-    let mut rows = storage.scan_back(keys::INDEX, first.0, first.1.clone(), ScanLimit::rows(1)).await?;
+    let mut rows = storage.scan_reverse(keys::INDEX, first.0, first.1.clone(), ScanLimit::rows(1)).await?;
     if max > 1 {
         let end = keys::id_key(topic, until);
         rows.extend(storage.scan(keys::INDEX, first.1, end, ScanLimit::rows(max - 1)).await?);
     }
-    let run = |(key, value): &(Bytes, Bytes)| keys::index_run(key, value).ok_or_else(|| corrupt("index"));
+    let run =
+        |(key, value): &(Bytes, Bytes)| keys::decode_index_run(key, value).ok_or_else(|| corrupt("index"));
     rows.iter().map(run).collect()
 }
 
@@ -365,15 +386,17 @@ pub(crate) async fn records(
     until: u64,
     limit: ScanLimit,
 ) -> Result<(Vec<Record>, bool), StorageError> {
-    let rows = match storage.scan(keys::RECORDS, keys::place(log, from), keys::place(log, until), limit).await
+    let rows = match storage
+        .scan(keys::RECORDS, keys::record_key(log, from), keys::record_key(log, until), limit)
+        .await
     {
         // Part of the range is corrupt, so read as many records as possible individually.
-        Err(StorageError::Corrupt(_)) => return one_by_one(storage, log, from..until, limit).await,
+        Err(StorageError::Corrupt(_)) => return read_individually(storage, log, from..until, limit).await,
         rows => rows?,
     };
     let mut records = Vec::with_capacity(rows.len());
     for (seq, (key, value)) in (from..until).zip(rows) {
-        match sound(value).filter(|_| keys::place_of(&key) == Some((log, seq))) {
+        match decode_intact(value).filter(|_| keys::decode_record_key(&key) == Some((log, seq))) {
             Some(record) => records.push(record),
             None => return Ok((records, true)),
         }
@@ -390,26 +413,27 @@ pub(crate) async fn replay(
     runs: &[(LogNo, Range<u64>)],
     limit: ScanLimit,
 ) -> Result<Vec<Record>, StorageError> {
-    let part = |(log, seqs): &(LogNo, Range<u64>)| Part {
-        from: keys::place(*log, seqs.start),
-        to: keys::place(*log, seqs.end),
+    let part = |(log, seqs): &(LogNo, Range<u64>)| KeyRange {
+        from: keys::record_key(*log, seqs.start),
+        to: keys::record_key(*log, seqs.end),
         rows: usize::try_from(seqs.end - seqs.start).unwrap_or(usize::MAX),
     };
     let rows = match storage.replay(keys::RECORDS, runs.iter().map(part).collect(), limit).await {
         // Some range is corrupt, so read as much of the first one as possible.
         Err(StorageError::Corrupt(_)) => {
             let Some((log, seqs)) = runs.first() else { return Ok(Vec::new()) };
-            return Ok(one_by_one(storage, *log, seqs.clone(), limit).await?.0);
+            return Ok(read_individually(storage, *log, seqs.clone(), limit).await?.0);
         }
         rows => rows?,
     };
-    let places = runs.iter().flat_map(|(log, seqs)| seqs.clone().map(|seq| (*log, seq)));
-    let is_next = |(place, (key, _)): &((LogNo, u64), (Bytes, Bytes))| keys::place_of(key) == Some(*place);
-    let next = places.zip(rows).take_while(is_next);
-    Ok(next.map_while(|(_, (_, value))| sound(value)).collect())
+    let ranges = runs.iter().flat_map(|(log, seqs)| seqs.clone().map(|seq| (*log, seq)));
+    let is_next =
+        |(place, (key, _)): &((LogNo, u64), (Bytes, Bytes))| keys::decode_record_key(key) == Some(*place);
+    let next = ranges.zip(rows).take_while(is_next);
+    Ok(next.map_while(|(_, (_, value))| decode_intact(value)).collect())
 }
 
-async fn one_by_one(
+async fn read_individually(
     storage: &dyn Storage,
     log: LogNo,
     range: Range<u64>,
@@ -417,11 +441,11 @@ async fn one_by_one(
 ) -> Result<(Vec<Record>, bool), StorageError> {
     let (mut records, mut bytes) = (Vec::new(), 0);
     for seq in range.take(limit.rows) {
-        let value = match storage.get(keys::RECORDS, keys::place(log, seq)).await {
+        let value = match storage.get(keys::RECORDS, keys::record_key(log, seq)).await {
             Err(StorageError::Corrupt(_)) => None,
             value => value?,
         };
-        let Some(record) = value.and_then(sound) else { return Ok((records, true)) };
+        let Some(record) = value.and_then(decode_intact) else { return Ok((records, true)) };
         bytes += record.body.len();
         if bytes > limit.bytes && !records.is_empty() {
             break;
@@ -431,39 +455,39 @@ async fn one_by_one(
     Ok((records, false))
 }
 
-fn sound(value: Bytes) -> Option<Record> {
-    keys::record(value).filter(|record| checksum(&record.body) == record.checksum)
+fn decode_intact(value: Bytes) -> Option<Record> {
+    keys::decode_record(value).filter(|record| checksum(&record.body) == record.checksum)
 }
 
 impl Worker {
-    pub(super) fn on_loaded(&mut self, loaded: Loaded) {
+    pub(super) fn on_loaded(&mut self, loaded: LoadResult) {
         let mut effects = std::mem::take(&mut self.effects);
         match loaded {
-            Loaded::Index { topic, runs } => self.catalog.index_loaded(topic, runs, &mut effects),
-            Loaded::Runs { log, runs } => self.catalog.runs_loaded(log, &runs, &mut effects),
-            Loaded::Records { node, stream, log, from, records, damaged } => {
+            LoadResult::Index { topic, runs } => self.catalog.index_loaded(topic, runs, &mut effects),
+            LoadResult::Runs { log, runs } => self.catalog.runs_loaded(log, &runs, &mut effects),
+            LoadResult::Records { node, stream, log, from, records, damaged } => {
                 if damaged {
                     // The record may have been trimmed instead of damaged.
                     let from = from + records.len() as u64;
-                    self.loads.orders(log, from, OrdersFor::Serve { node, stream, from });
+                    self.loads.orders(log, from, LoadPurpose::Serve { node, stream, from });
                 }
-                self.records_loaded(node, stream, log, from, records);
+                self.on_records_loaded(node, stream, log, from, records);
             }
-            Loaded::Page(page) => self.purge_page(&page),
-            Loaded::Voids(page) => self.purge_voids(page),
-            Loaded::Orders { log, orders, why } => match why {
-                OrdersFor::Prefix { copies } => self.merge_prefix(log, &orders, copies),
-                OrdersFor::Skip { until } => self.skip(log, until, &orders),
-                OrdersFor::Payload { seq } => self.payload_failed(log, seq, &orders),
-                OrdersFor::Serve { node, stream, from } => {
-                    self.serve_what_is_gone(node, stream, log, from, &orders);
+            LoadResult::PurgePage(page) => self.purge_page(&page),
+            LoadResult::Discarded(page) => self.purge_discarded(page),
+            LoadResult::OrderedRuns { log, orders, purpose } => match purpose {
+                LoadPurpose::Prefix { copies } => self.merge_prefix(log, &orders, copies),
+                LoadPurpose::Skip { until } => self.apply_skip(log, until, &orders),
+                LoadPurpose::Payload { seq } => self.payload_failed(log, seq, &orders),
+                LoadPurpose::Serve { node, stream, from } => {
+                    self.on_record_missing(node, stream, log, from, &orders);
                 }
             },
-            Loaded::Chunks { topic, chunks } => self.chunks_loaded(topic, chunks),
-            Loaded::Sizes { topic, from, bytes } => self.sizes_loaded(topic, from, &bytes),
-            Loaded::Failed(error) => {
+            LoadResult::Chunks { topic, chunks } => self.on_chunks_loaded(topic, chunks),
+            LoadResult::Sizes { topic, from, bytes } => self.on_sizes_loaded(topic, from, &bytes),
+            LoadResult::Failed(error) => {
                 tracing::error!(%error, "a read failed");
-                self.host.process.fail(&format!("the store cannot read: {error}"));
+                self.ctx.process.fail(&format!("the store cannot read: {error}"));
             }
         }
         self.effects = effects;

@@ -10,24 +10,25 @@ impl Worker {
         let open = self.catalog.all_open_logs().count();
         self.metrics.logs_open.set(i64::try_from(open).unwrap_or(i64::MAX));
         self.metrics.recent_bytes.set(i64::try_from(self.recent.bytes()).unwrap_or(i64::MAX));
-        let recent = self.recent.since().map_or(Duration::ZERO, |since| self.now().saturating_sub(since));
+        let recent =
+            self.recent.oldest_added_at().map_or(Duration::ZERO, |since| self.now().saturating_sub(since));
         self.metrics.recent_seconds.set(i64::try_from(recent.as_secs()).unwrap_or(i64::MAX));
-        let replication = self.replication();
+        let replication = self.replication_status();
         let groups = || self.layout.plans.iter().flat_map(|plan| plan.groups.iter().copied());
         let lacks_index =
-            |group: &u16| self.copying.contains_key(group) || self.catalog.facts_index(*group) == 0;
-        let records_lacking: u64 = groups().map(|group| self.catalog.records_lacking(group)).sum();
-        let counted_since = groups().map(|group| self.catalog.counted_since(group)).min().unwrap_or(0);
+            |group: &u16| self.index_copies.contains_key(group) || self.catalog.event_index(*group) == 0;
+        let records_lacking: u64 = groups().map(|group| self.catalog.missing_record_count(group)).sum();
+        let counted_since = groups().map(|group| self.catalog.expansion_version(group)).min().unwrap_or(0);
         // All but the first two counts describe what a new store still has to copy.
         let counts = [
             ("logs_open", open),
             ("topics", topics),
-            ("logs_lacking", self.catalog.incomplete()),
-            ("indexes_copying", self.copying.len()),
+            ("logs_lacking", self.catalog.incomplete_log_count()),
+            ("indexes_copying", self.index_copies.len()),
             ("groups_lacking", groups().filter(lacks_index).count()),
             ("records_lacking", usize::try_from(records_lacking).unwrap_or(usize::MAX)),
             ("counted_since", usize::try_from(counted_since).unwrap_or(usize::MAX)),
         ];
-        self.figures.publish(replication, counts, &self.metrics);
+        self.stats.publish(replication, counts, &self.metrics);
     }
 }

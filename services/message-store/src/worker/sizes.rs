@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_ordering::store::{Chunk, Sizes, Topic};
+use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::{Lane, TopicId};
 use trunkline_wire::Message as _;
 use trunkline_wire::v1::TopicOptions;
@@ -17,11 +17,11 @@ use crate::keys;
 const COUNTED_MAX: u64 = 100_000;
 
 #[derive(Debug)]
-enum Counted {
+enum SizeState {
     /// The saved size chunks are being read.
     Loading,
-    Known {
-        sizes: Sizes,
+    Counting {
+        sizes: SizeTracker,
         /// Messages that are not in the cache are being read.
         reading: bool,
     },
@@ -29,15 +29,15 @@ enum Counted {
 
 /// The measured sizes of all topics that have a size limit.
 #[derive(Debug, Default)]
-pub(crate) struct CountedSizes(BTreeMap<TopicId, Counted>);
+pub(crate) struct TopicSizes(BTreeMap<TopicId, SizeState>);
 
-impl CountedSizes {
+impl TopicSizes {
     /// Returns the ID below which messages exceed the topic's size limit, and that limit in bytes. Returns
     /// `(1, 0)` if the topic is not measured.
-    pub(super) fn beyond(&self, topic: TopicId) -> (u64, u64) {
+    pub(super) fn excess_below(&self, topic: TopicId) -> (u64, u64) {
         match self.0.get(&topic) {
-            Some(Counted::Known { sizes, .. }) => (sizes.beyond(), sizes.limit()),
-            Some(Counted::Loading) | None => (1, 0),
+            Some(SizeState::Counting { sizes, .. }) => (sizes.excess_below(), sizes.limit()),
+            Some(SizeState::Loading) | None => (1, 0),
         }
     }
 
@@ -47,80 +47,80 @@ impl CountedSizes {
 }
 
 /// Returns a topic's retention size limit in bytes, or 0 if it has none.
-fn limit(topic: &Topic) -> u64 {
+fn limit(topic: &TopicIndex) -> u64 {
     if topic.deleted { 0 } else { TopicOptions::decode(&topic.options[..]).map_or(0, |o| o.retention_bytes) }
 }
 
 impl Worker {
     /// Tracks changed limits and counts newly readable messages. Called once a second.
     pub(super) fn count_sizes(&mut self) {
-        let limited = |(id, topic): (TopicId, &Topic)| {
+        let limited = |(id, topic): (TopicId, &TopicIndex)| {
             let limit = if topic.options.is_empty() { 0 } else { limit(topic) };
             (limit > 0).then_some((id, limit))
         };
         let limits: BTreeMap<TopicId, u64> = self.catalog.topics().filter_map(limited).collect();
-        let gone: Vec<TopicId> =
+        let unlimited: Vec<TopicId> =
             self.sizes.0.keys().copied().filter(|topic| !limits.contains_key(topic)).collect();
-        for topic in gone {
+        for topic in unlimited {
             self.sizes.forget(topic);
             let (from, to) = (keys::id_key(topic, 0), keys::id_key(topic, u64::MAX));
-            self.commit.purge(|batch| batch.delete_range(keys::SIZES, from, to));
+            self.batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
         }
         for (topic, limit) in limits {
             match self.sizes.0.get_mut(&topic) {
                 None => {
-                    self.sizes.0.insert(topic, Counted::Loading);
-                    self.loads.chunks(topic);
+                    self.sizes.0.insert(topic, SizeState::Loading);
+                    self.loads.size_chunks(topic);
                 }
-                Some(Counted::Loading) => {}
-                Some(Counted::Known { sizes, .. }) => {
+                Some(SizeState::Loading) => {}
+                Some(SizeState::Counting { sizes, .. }) => {
                     if sizes.limit() != limit {
                         sizes.set_limit(limit);
                         self.sessions.topic_changed(self.catalog.group_of(topic.bucket()), topic);
                     }
-                    self.count(topic);
+                    self.count_topic(topic);
                 }
             }
         }
     }
 
-    pub(super) fn chunks_loaded(&mut self, id: TopicId, chunks: Vec<Chunk>) {
+    pub(super) fn on_chunks_loaded(&mut self, id: TopicId, chunks: Vec<SizeChunk>) {
         let Some(topic) = self.catalog.topic(id) else { return self.sizes.forget(id) };
         let limit = limit(topic);
         if limit == 0 {
             return self.sizes.forget(id);
         }
-        let sizes = Sizes::recover(limit, topic.earliest(), chunks);
-        self.sizes.0.insert(id, Counted::Known { sizes, reading: false });
+        let sizes = SizeTracker::recover(limit, topic.earliest(), chunks);
+        self.sizes.0.insert(id, SizeState::Counting { sizes, reading: false });
         self.sessions.topic_changed(self.catalog.group_of(id.bucket()), id);
-        self.count(id);
+        self.count_topic(id);
     }
 
-    pub(super) fn sizes_loaded(&mut self, topic: TopicId, from: u64, bytes: &[u64]) {
-        let Some(Counted::Known { sizes, reading }) = self.sizes.0.get_mut(&topic) else { return };
+    pub(super) fn on_sizes_loaded(&mut self, topic: TopicId, from: u64, bytes: &[u64]) {
+        let Some(SizeState::Counting { sizes, reading }) = self.sizes.0.get_mut(&topic) else { return };
         *reading = false;
         if sizes.next() == from {
-            let full: Vec<Chunk> = bytes.iter().filter_map(|bytes| sizes.add(*bytes)).collect();
+            let full: Vec<SizeChunk> = bytes.iter().filter_map(|bytes| sizes.add(*bytes)).collect();
             self.write_chunks(topic, &full);
         }
         // If nothing was read, the index rows may not be durable yet. The next periodic count retries.
         if !bytes.is_empty() {
-            self.count(topic);
+            self.count_topic(topic);
         }
     }
 
     /// Counts newly readable messages from the cache, and starts a disk read at the first one that is not
     /// cached.
-    fn count(&mut self, id: TopicId) {
+    fn count_topic(&mut self, id: TopicId) {
         let Some(topic) = self.catalog.topic(id) else { return };
-        let Some(Counted::Known { sizes, reading }) = self.sizes.0.get_mut(&id) else { return };
-        let before = sizes.beyond();
+        let Some(SizeState::Counting { sizes, reading }) = self.sizes.0.get_mut(&id) else { return };
+        let before = sizes.excess_below();
         sizes.trim(topic.earliest());
         let (mut full, end) = (Vec::new(), topic.watermark() + 1);
         let stop = end.min(sizes.next() + COUNTED_MAX);
         while !*reading && sizes.next() < stop {
             // The size of a large message must be read from disk.
-            let is_small = |log| self.catalog.get(log).is_some_and(|log| log.name.lane != Lane::LARGE);
+            let is_small = |log| self.catalog.get(log).is_some_and(|log| log.log_id.lane != Lane::LARGE);
             let found = topic.find(sizes.next()).filter(|run| is_small(run.log));
             let record = found.and_then(|run| self.recent.get(run.log, run.seq_of(sizes.next())));
             match record {
@@ -131,7 +131,7 @@ impl Worker {
                 }
             }
         }
-        let (changed, first) = (sizes.beyond() != before, sizes.first());
+        let (changed, first) = (sizes.excess_below() != before, sizes.first());
         let group = self.catalog.group_of(id.bucket());
         if changed {
             self.sessions.topic_changed(group, id);
@@ -139,14 +139,14 @@ impl Worker {
         self.write_chunks(id, &full);
         if changed && let Some(first) = first {
             let (from, to) = (keys::id_key(id, 0), keys::id_key(id, first));
-            self.commit.purge(|batch| batch.delete_range(keys::SIZES, from, to));
+            self.batcher.edit_batch(|batch| batch.delete_range(keys::SIZES, from, to));
         }
     }
 
-    fn write_chunks(&mut self, topic: TopicId, full: &[Chunk]) {
+    fn write_chunks(&mut self, topic: TopicId, full: &[SizeChunk]) {
         for chunk in full {
             let value = keys::pair_value(chunk.end, chunk.bytes);
-            self.commit.purge(|batch| batch.put(keys::SIZES, keys::id_key(topic, chunk.first), value));
+            self.batcher.edit_batch(|batch| batch.put(keys::SIZES, keys::id_key(topic, chunk.first), value));
         }
     }
 }

@@ -5,7 +5,7 @@ use trunkline_message_store::Options;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::Ordinal;
 use trunkline_wire::internal::ReplicationStatus;
-use trunkline_wire::internal::appended::What;
+use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
@@ -14,11 +14,11 @@ const SEA: &str = "sea-message-store-1";
 const NYC: &str = "nyc-message-store-1";
 
 #[tokio::test(start_paused = true)]
-async fn who_is_cut_off_is_behind_since_the_contact_was_lost_however_little_was_announced() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn lag_counts_from_disconnection() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.pusher(NYC).await.push(topic, &bodies("a", 0..5)).await;
-    cluster.all(SEA, topic, 5).await;
+    cluster.read_all(SEA, topic, 5).await;
     let is_up = |streams: &[ReplicationStatus]| {
         !streams.is_empty() && streams.iter().all(|stream| stream.connected && stream.behind_ms == 0)
     };
@@ -33,8 +33,8 @@ async fn who_is_cut_off_is_behind_since_the_contact_was_lost_however_little_was_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_datacenter_that_was_cut_off_is_ordered_once_after_the_heal_with_one_overtaking_change() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn healed_partition_starts_one_overtaking_log() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut sea = cluster.pusher(SEA).await;
     let mut nyc = cluster.pusher(NYC).await;
@@ -52,13 +52,14 @@ async fn a_datacenter_that_was_cut_off_is_ordered_once_after_the_heal_with_one_o
         assert!(stored.iter().all(|stored| stored.log.ordinal == Ordinal(2)));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let all = cluster.all(NYC, topic, 200).await;
+    let all = cluster.read_all(NYC, topic, 200).await;
     for store in cluster.stores() {
-        assert_eq!(cluster.all(&store, topic, 200).await, all, "{store}");
+        assert_eq!(cluster.read_all(&store, topic, 200).await, all, "{store}");
     }
-    let of = |prefix: &str| all.iter().filter(|body| body.starts_with(prefix)).cloned().collect::<Vec<_>>();
-    assert_eq!(of("nyc-"), bodies("nyc", 10..90));
-    let mut sea: Vec<String> = of("sea-");
+    let with_prefix =
+        |prefix: &str| all.iter().filter(|body| body.starts_with(prefix)).cloned().collect::<Vec<_>>();
+    assert_eq!(with_prefix("nyc-"), bodies("nyc", 10..90));
+    let mut sea: Vec<String> = with_prefix("sea-");
     assert_eq!(sea.len(), 120, "nothing missing, nothing twice");
     let late = |body: &String| body.split_once('-').unwrap().1.parse::<u64>().unwrap() >= 90;
     sea.sort_by_key(late);
@@ -66,24 +67,25 @@ async fn a_datacenter_that_was_cut_off_is_ordered_once_after_the_heal_with_one_o
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_a_quorum_is_no_reason_to_overtake() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn ordering_stall_causes_no_overtaking() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut nyc = cluster.pusher(NYC).await;
-    cluster.orderer.stop(true);
+    cluster.orderer.set_paused(true);
     for n in 0..8 {
         nyc.push(topic, &bodies("nyc", n * 10..n * 10 + 10)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    cluster.orderer.stop(false);
+    cluster.orderer.set_paused(false);
     nyc.push(topic, &bodies("nyc", 80..90)).await;
-    assert_eq!(cluster.all(SEA, topic, 90).await, bodies("nyc", 0..90));
+    assert_eq!(cluster.read_all(SEA, topic, 90).await, bodies("nyc", 0..90));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_was_away_catches_up_from_disk_and_fresh_records_pass() {
+async fn restarted_store_catches_up_from_disk() {
     let options = Options { recent_records_bytes: 100_000, catch_up_bytes: 1 << 16, ..Options::default() };
-    let mut cluster = Cluster::with(MapBuilder::three_datacenters(), options, Duration::from_millis(1)).await;
+    let mut cluster =
+        Cluster::with_options(MapBuilder::three_datacenters(), options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");
     let mut nyc = cluster.pusher(NYC).await;
     for store in ["sea-message-store-1", "sea-message-store-2"] {
@@ -97,40 +99,40 @@ async fn a_store_that_was_away_catches_up_from_disk_and_fresh_records_pass() {
     for store in ["sea-message-store-1", "sea-message-store-2"] {
         cluster.start(store).await;
     }
-    let all = cluster.all("sea-message-store-2", topic, 1_000).await;
+    let all = cluster.read_all("sea-message-store-2", topic, 1_000).await;
     assert_eq!(all, (0..1_000).map(large).collect::<Vec<_>>());
     nyc.send(topic, &bodies("fresh", 0..1), AckLevel::Everywhere).await;
-    assert!(matches!(nyc.answers(3).await[2], (1_001, What::Everywhere(_))));
+    assert!(matches!(nyc.results(3).await[2], (1_001, Kind::Everywhere(_))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_was_away_longer_than_facts_are_kept_copies_the_index() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn store_behind_event_retention_copies_index() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push(topic, &bodies("a", 0..100)).await;
-    cluster.all(SEA, topic, 100).await;
+    cluster.read_all(SEA, topic, 100).await;
     cluster.crash(SEA);
     let later = cluster.orderer.create_topic("later");
     nyc.push(topic, &bodies("b", 0..100)).await;
     nyc.push(later, &bodies("c", 0..100)).await;
-    cluster.all("sea-message-store-2", later, 100).await;
-    cluster.all("sea-message-store-2", topic, 200).await;
-    cluster.orderer.forget_facts();
+    cluster.read_all("sea-message-store-2", later, 100).await;
+    cluster.read_all("sea-message-store-2", topic, 200).await;
+    cluster.orderer.drop_events();
     cluster.start(SEA).await;
-    assert_eq!(cluster.all(SEA, topic, 200).await[100..], bodies("b", 0..100));
-    assert_eq!(cluster.all(SEA, later, 100).await, bodies("c", 0..100));
+    assert_eq!(cluster.read_all(SEA, topic, 200).await[100..], bodies("b", 0..100));
+    assert_eq!(cluster.read_all(SEA, later, 100).await, bodies("c", 0..100));
     nyc.push(later, &bodies("d", 0..100)).await;
-    assert_eq!(cluster.all(SEA, later, 200).await[100..], bodies("d", 0..100));
+    assert_eq!(cluster.read_all(SEA, later, 200).await[100..], bodies("d", 0..100));
 }
 
 #[tokio::test(start_paused = true)]
-async fn closed_logs_stay_readable_and_a_restart_knows_them() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn closed_logs_survive_restart() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut nyc = cluster.pusher(NYC).await;
     nyc.push(topic, &bodies("a", 0..100)).await;
-    cluster.all("nyc-message-store-2", topic, 100).await;
+    cluster.read_all("nyc-message-store-2", topic, 100).await;
     cluster.crash(NYC);
     cluster.orderer.close_all();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -141,15 +143,15 @@ async fn closed_logs_stay_readable_and_a_restart_knows_them() {
             cluster.crash(NYC);
             cluster.start(NYC).await;
         }
-        assert_eq!(cluster.all(NYC, topic, 100).await, bodies("a", 0..100));
+        assert_eq!(cluster.read_all(NYC, topic, 100).await, bodies("a", 0..100));
     }
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(
         cluster
             .orderer
-            .held(cluster.id(NYC))
+            .progress_reports(cluster.id(NYC))
             .iter()
-            .all(|held| held.lacking.is_empty() && held.ended.is_empty())
+            .all(|progress| progress.incomplete.is_empty() && progress.ended.is_empty())
     );
     assert!(cluster.orderer.logs().is_empty() && cluster.envelope().node != 0);
 }

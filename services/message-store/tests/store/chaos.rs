@@ -14,34 +14,34 @@ use crate::cluster::{Cluster, bodies};
 const SEEDS: u64 = 20;
 const STEPS: u64 = 60;
 
-fn seed(number: u64) -> usize {
+fn run_seed(number: u64) -> usize {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(history(number))
+    runtime.block_on(run_scenario(number))
 }
 
 #[test]
-fn what_was_acknowledged_is_ordered_once_and_the_same_everywhere() {
+fn acknowledged_messages_survive_random_faults() {
     let mut closed = 0;
     for number in 0..SEEDS {
         eprintln!("seed {number}");
-        closed += seed(number);
+        closed += run_seed(number);
     }
     assert!(closed > 0, "no log was closed");
 }
 
 /// Runs one random scenario, and returns the number of logs that were closed.
-async fn history(seed: u64) -> usize {
+async fn run_scenario(seed: u64) -> usize {
     let random = Random::new(seed);
     let options = Options { recent_records_bytes: 30_000, catch_up_bytes: 1 << 16, ..Options::default() };
     let builder = MapBuilder::three_datacenters();
-    let mut cluster = Cluster::with(builder, options, Duration::from_millis(random.below(3))).await;
+    let mut cluster = Cluster::with_options(builder, options, Duration::from_millis(random.below(3))).await;
     cluster.orderer.close_ended();
     let topics: Vec<TopicId> = (0..5).map(|n| cluster.orderer.create_topic(&format!("t{n}"))).collect();
     let mut acked: BTreeMap<TopicId, BTreeSet<String>> = BTreeMap::new();
     for step in 0..STEPS {
-        cluster.assert_nobody_gave_up();
-        disturb(&mut cluster, &random).await;
+        cluster.assert_no_store_exited();
+        inject_fault(&mut cluster, &random).await;
         let alive: Vec<String> = cluster.stores().into_iter().filter(|name| cluster.is_alive(name)).collect();
         let store = random.pick(&alive).unwrap().clone();
         let topic = *random.pick(&topics).unwrap();
@@ -57,12 +57,12 @@ async fn history(seed: u64) -> usize {
             cluster.start(&store).await;
         }
     }
-    agree(&cluster, &topics, &acked).await;
-    cluster.assert_nobody_gave_up();
+    assert_convergence(&cluster, &topics, &acked).await;
+    cluster.assert_no_store_exited();
     cluster.orderer.closed()
 }
 
-async fn disturb(cluster: &mut Cluster, random: &Random) {
+async fn inject_fault(cluster: &mut Cluster, random: &Random) {
     let stores = cluster.stores();
     let names = ["nyc", "mci", "sea"];
     match random.below(8) {
@@ -81,28 +81,32 @@ async fn disturb(cluster: &mut Cluster, random: &Random) {
             cluster.network.cut(&Side::datacenter(a), &Side::node(b));
         }
         4 | 5 => cluster.network.heal_all(),
-        6 if random.one_in(3) => cluster.orderer.forget_settled_facts(),
+        6 if random.one_in(3) => cluster.orderer.drop_replicated_events(),
         _ => {}
     }
 }
 
 /// Asserts that all stores converge on the same order, which contains each acknowledged message once.
-async fn agree(cluster: &Cluster, topics: &[TopicId], acked: &BTreeMap<TopicId, BTreeSet<String>>) {
+async fn assert_convergence(
+    cluster: &Cluster,
+    topics: &[TopicId],
+    acked: &BTreeMap<TopicId, BTreeSet<String>>,
+) {
     for &topic in topics {
         let acked = acked.get(&topic).cloned().unwrap_or_default();
         let mut last = 0;
         let all = eventually(Duration::from_secs(60), "everything that was acknowledged", async || {
             let watermark = cluster.read("nyc-message-store-1", topic, 1, Duration::ZERO).await.watermark;
-            let all = cluster.all("nyc-message-store-1", topic, watermark).await;
+            let all = cluster.read_all("nyc-message-store-1", topic, watermark).await;
             let settled = watermark == std::mem::replace(&mut last, watermark);
-            let there: BTreeSet<&String> = all.iter().collect();
-            (settled && acked.iter().all(|body| there.contains(body))).then_some(all)
+            let actual: BTreeSet<&String> = all.iter().collect();
+            (settled && acked.iter().all(|body| actual.contains(body))).then_some(all)
         })
         .await;
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len(), "nothing twice");
         for store in cluster.stores() {
-            let there = cluster.all(&store, topic, all.len() as u64).await;
-            let differs = there.iter().zip(&all).position(|(there, here)| there != here);
+            let actual = cluster.read_all(&store, topic, all.len() as u64).await;
+            let differs = actual.iter().zip(&all).position(|(actual, expected)| actual != expected);
             assert_eq!(differs, None, "{store} has another order");
         }
     }

@@ -7,19 +7,19 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_message_store::{Options, start};
-use trunkline_ports::{CallOptions, Class, Host, Network, Peer, Receiver, Sender};
+use trunkline_ports::{CallOptions, Network, NodeContext, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     MapBuilder, MemoryStorage, Random, RecordedTraces, SimulatedNetwork, SimulatedNode, eventually,
 };
-use trunkline_types::{ClusterMap, LogName, Node, NodeId, Produced, Role, TopicId, checksum};
+use trunkline_types::{ClusterMap, LogId, Node, NodeId, ProducerSeq, Role, TopicId, checksum};
 use trunkline_wire::Status;
-use trunkline_wire::convert::from_produced;
+use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::store_service::{APPEND, FIND_TIME, READ, RESOLVE};
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, AppendResponse, Barrier, Envelope, ReadRequest, ReadResponse, Record,
-    ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest, appended,
+    ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest, append_result,
 };
 use trunkline_wire::v1::AckLevel;
 
@@ -52,15 +52,15 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn of(builder: MapBuilder) -> Self {
-        Self::with(builder, Options::default(), Duration::ZERO).await
+    pub(crate) async fn new(builder: MapBuilder) -> Self {
+        Self::with_options(builder, Options::default(), Duration::ZERO).await
     }
 
-    pub(crate) async fn with(builder: MapBuilder, options: Options, sync: Duration) -> Self {
+    pub(crate) async fn with_options(builder: MapBuilder, options: Options, sync: Duration) -> Self {
         let map = builder.build();
         let random = Random::new(7);
         let network = SimulatedNetwork::new(&random);
-        network.follow(&map);
+        network.apply_map(&map);
         let orderer = Orderer::new(&map);
         let voter = |node: &Node| {
             let voter = SimulatedNode::start(&network, &map, node, 1);
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     pub(crate) fn voter(&self, name: &str) -> &SimulatedNode {
-        self.voters.iter().find(|voter| voter.host.identity.name == name).unwrap()
+        self.voters.iter().find(|voter| voter.ctx.identity.name == name).unwrap()
     }
 
     pub(crate) fn disk(&self, name: &str) -> &MemoryStorage {
@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// Waits for a store to stop itself, and returns its reason.
-    pub(crate) async fn ended(&mut self, name: &str) -> String {
+    pub(crate) async fn wait_for_exit(&mut self, name: &str) -> String {
         let running = self.running.remove(name).unwrap();
         tokio::time::timeout(LONG, running.node.process.ended()).await.expect("the store should stop")
     }
@@ -134,12 +134,12 @@ impl Cluster {
         *starts += 1;
         let starts = *starts;
         let mut node = SimulatedNode::start(&self.network, &self.map, self.node(name), starts);
-        node.host.traces = self.traces.at(name);
-        disk.belongs_to(&node.process, self.random.fork(&format!("{name}-{starts}")));
+        node.ctx.traces = self.traces.for_node(name);
+        disk.crash_with(&node.process, self.random.fork(&format!("{name}-{starts}")));
         let shutdown = Shutdown::new();
         let mut registry = Registry::default();
         let options = self.options.clone();
-        let service = start(node.host.clone(), Arc::new(disk), options, shutdown.clone(), &mut registry);
+        let service = start(node.ctx.clone(), Arc::new(disk), options, shutdown.clone(), &mut registry);
         let service = service.await.unwrap();
         node.listen(service.internal.clone());
         self.running.insert(name.to_owned(), Running { node, service, _shutdown: shutdown });
@@ -147,13 +147,13 @@ impl Cluster {
 
     /// Replaces a store, which may be running, with a new node that has an empty disk.
     pub(crate) async fn replace(&mut self, name: &str) {
-        let place = self.node(name).clone();
-        let new = Node { id: NodeId(place.id.0.wrapping_add(1)), ..place.clone() };
-        let begun = self.map.replace(place.id, new).unwrap().unwrap();
-        self.map = begun.replacement_done().unwrap();
-        self.orderer.replaced(place.id, &self.map);
+        let old = self.node(name).clone();
+        let new = Node { id: NodeId(old.id.0.wrapping_add(1)), ..old.clone() };
+        let begun = self.map.replace(old.id, new).unwrap().unwrap();
+        self.map = begun.finish_replacement().unwrap();
+        self.orderer.replaced(old.id, &self.map);
         let stores = self.running.values().map(|running| &running.node);
-        stores.chain(&self.voters).chain([&self.client]).for_each(|node| node.learn(&self.map));
+        stores.chain(&self.voters).chain([&self.client]).for_each(|node| node.set_map(&self.map));
         self.replaced.extend(self.running.remove(name).map(|running| running.node));
         self.disks.insert(name.to_owned(), MemoryStorage::new());
         self.starts.insert(name.to_owned(), 0);
@@ -161,7 +161,7 @@ impl Cluster {
     }
 
     /// Waits for a replaced store to stop itself, and returns its reason.
-    pub(crate) async fn replaced_ended(&mut self) -> String {
+    pub(crate) async fn wait_for_replaced_exit(&mut self) -> String {
         let replaced = self.replaced.remove(0);
         tokio::time::timeout(LONG, replaced.process.ended()).await.expect("the store should stop")
     }
@@ -176,9 +176,9 @@ impl Cluster {
     }
 
     /// Asserts that no running store has stopped itself.
-    pub(crate) fn assert_nobody_gave_up(&self) {
+    pub(crate) fn assert_no_store_exited(&self) {
         for (name, running) in &self.running {
-            assert_eq!(running.node.process.why_ended(), None, "{name}");
+            assert_eq!(running.node.process.exit_reason(), None, "{name}");
         }
     }
 
@@ -186,8 +186,8 @@ impl Cluster {
         self.network.cut(&Side::datacenter(datacenter), &Side::Others);
     }
 
-    pub(crate) fn figure(&self, name: &str, figure: &str) -> f64 {
-        (self.running[name].service.status)().figures[figure]
+    pub(crate) fn stat(&self, name: &str, stat: &str) -> f64 {
+        (self.running[name].service.status)().figures[stat]
     }
 
     /// Returns a store's replication status for its sources in the datacenter `from`.
@@ -198,28 +198,28 @@ impl Cluster {
 
     /// Returns the total record bytes sent between datacenters.
     pub(crate) fn wan_bytes(&self) -> f64 {
-        self.stores().iter().map(|name| self.figure(name, "wan_bytes_sent")).sum()
+        self.stores().iter().map(|name| self.stat(name, "wan_bytes_sent")).sum()
     }
 
     /// Returns a client context in the datacenter of `store`, and the store's address.
-    pub(crate) fn host(&self, store: &str) -> (Host, String) {
+    pub(crate) fn client_context(&self, store: &str) -> (NodeContext, String) {
         let node = self.node(store);
-        let mut host = self.client.host.clone();
-        if node.datacenter != host.identity.datacenter {
+        let mut ctx = self.client.ctx.clone();
+        if node.datacenter != ctx.identity.datacenter {
             let client = trunkline_testkit::fixture::node(Role::Push, &node.datacenter, 1);
-            host.network = self.network.network(&self.network.process(&client.name, &node.datacenter));
+            ctx.network = self.network.network(&self.network.process(&client.name, &node.datacenter));
         }
-        (host, node.address.clone())
+        (ctx, node.address.clone())
     }
 
     pub(crate) async fn pusher(&self, store: &str) -> Pusher {
-        let (host, address) = self.host(store);
-        let peer = Peer::new(address, Class::Records);
-        let (sender, mut receiver) = host.network.open(&peer, APPEND, CallOptions::default()).await.unwrap();
-        let hello = AppendRequest { hello: Some(host.envelope()), records: Vec::new() };
+        let (ctx, address) = self.client_context(store);
+        let peer = Peer::new(address, TrafficClass::Records);
+        let (sender, mut receiver) = ctx.network.open(&peer, APPEND, CallOptions::default()).await.unwrap();
+        let hello = AppendRequest { hello: Some(ctx.envelope()), records: Vec::new() };
         sender.send(&hello).await.unwrap();
         assert!(receiver.next().await.unwrap().unwrap().hello.is_some());
-        Pusher { sender, receiver, next: 1 }
+        Pusher { sender, receiver, next_tag: 1 }
     }
 
     /// Pushes at LOCAL, and returns the indexes of the bodies that were stored within `timeout`.
@@ -228,20 +228,20 @@ impl Cluster {
         store: &str,
         topic: TopicId,
         bodies: &[String],
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<usize> {
         let mut stored = Vec::new();
         let pushing = async {
             let mut pusher = self.pusher(store).await;
             pusher.send(topic, bodies, AckLevel::Local).await;
             while stored.len() < bodies.len() {
-                for (tag, what) in pusher.answers(1).await {
-                    assert!(matches!(what, appended::What::Stored(_)), "{what:?}");
+                for (tag, kind) in pusher.results(1).await {
+                    assert!(matches!(kind, append_result::Kind::Stored(_)), "{kind:?}");
                     stored.push(usize::try_from(tag).unwrap() - 1);
                 }
             }
         };
-        let _ = tokio::time::timeout(patience, pushing).await;
+        let _ = tokio::time::timeout(timeout, pushing).await;
         stored
     }
 
@@ -258,31 +258,31 @@ impl Cluster {
     ) -> Result<ReadResponse, Status> {
         if !wait.is_zero() {
             let mut reader = self.reader(store).await;
-            reader.ask(1, topic, from, true).await;
-            if let Ok((_, found)) = tokio::time::timeout(wait, reader.answer()).await {
+            reader.request(1, topic, from, true).await;
+            if let Ok((_, found)) = tokio::time::timeout(wait, reader.next_result()).await {
                 return found;
             }
         }
-        let (host, address) = self.host(store);
+        let (ctx, address) = self.client_context(store);
         let request = ReadRequest {
-            envelope: Some(host.envelope()),
+            envelope: Some(ctx.envelope()),
             topic_id: topic.0,
             from,
             max_messages: 1_000,
             max_bytes: 0,
         };
-        call(&host.network, &address, READ, &request).await
+        call(&ctx.network, &address, READ, &request).await
     }
 
     pub(crate) async fn reader(&self, store: &str) -> Reader {
-        let (host, address) = self.host(store);
-        Reader::open(&host, &address).await
+        let (ctx, address) = self.client_context(store);
+        Reader::open(&ctx, &address).await
     }
 
     /// Waits until `count` messages of a topic are readable at `store`, and returns their bodies.
-    pub(crate) async fn all(&self, store: &str, topic: TopicId, count: u64) -> Vec<String> {
-        let what = format!("message {count} at {store}");
-        eventually(LONG, &what, async || {
+    pub(crate) async fn read_all(&self, store: &str, topic: TopicId, count: u64) -> Vec<String> {
+        let description = format!("message {count} at {store}");
+        eventually(LONG, &description, async || {
             let read = self.read(store, topic, count.max(1), Duration::ZERO).await;
             (read.watermark >= count).then_some(())
         })
@@ -299,12 +299,12 @@ impl Cluster {
 
     /// Returns the first ID committed at or after `at_ms`, and the commit time of `id`.
     pub(crate) async fn find_time(&self, store: &str, topic: TopicId, at_ms: u64, id: u64) -> (u64, u64) {
-        let (host, address) = self.host(store);
-        let envelope = Some(host.envelope());
+        let (ctx, address) = self.client_context(store);
+        let envelope = Some(ctx.envelope());
         let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms, id };
-        let answer = call(&host.network, &address, FIND_TIME, &request).await.unwrap();
-        assert!(!answer.unknown_topic && !answer.topic_deleted);
-        (answer.first_id, answer.order_time_ms)
+        let response = call(&ctx.network, &address, FIND_TIME, &request).await.unwrap();
+        assert!(!response.unknown_topic && !response.topic_deleted);
+        (response.first_id, response.commit_time_ms)
     }
 
     pub(crate) async fn resolve(
@@ -314,19 +314,19 @@ impl Cluster {
         stored: &Stored,
         body: &str,
     ) -> ResolveResponse {
-        let (host, address) = self.host(store);
+        let (ctx, address) = self.client_context(store);
         let request = ResolveRequest {
-            envelope: Some(host.envelope()),
+            envelope: Some(ctx.envelope()),
             log: Some(stored.log.into()),
             sequence: stored.sequence,
             topic_id: topic.0,
             checksum: checksum(body.as_bytes()),
         };
-        call(&host.network, &address, RESOLVE, &request).await.unwrap()
+        call(&ctx.network, &address, RESOLVE, &request).await.unwrap()
     }
 
     pub(crate) fn envelope(&self) -> Envelope {
-        self.client.host.envelope()
+        self.client.ctx.envelope()
     }
 
     pub(crate) fn id(&self, store: &str) -> NodeId {
@@ -341,12 +341,12 @@ async fn call<Q: trunkline_wire::Message, A: trunkline_wire::Message + Default>(
     request: &Q,
 ) -> Result<A, Status> {
     let options = CallOptions::until(Instant::now() + LONG);
-    network.call(&Peer::new(address, Class::Records), method, request, options).await
+    network.call(&Peer::new(address, TrafficClass::Records), method, request, options).await
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
-    pub(crate) log: LogName,
+    pub(crate) log: LogId,
     pub(crate) sequence: u64,
 }
 
@@ -354,7 +354,7 @@ pub(crate) struct Stored {
 pub(crate) struct Pusher {
     sender: Sender<AppendRequest>,
     receiver: Receiver<AppendResponse>,
-    next: u64,
+    next_tag: u64,
 }
 
 impl Pusher {
@@ -377,8 +377,14 @@ impl Pusher {
     }
 
     /// Sends one message with a deduplication key.
-    pub(crate) async fn send_produced(&mut self, topic: TopicId, of: Produced, body: &str, level: AckLevel) {
-        let records = vec![self.record(topic, body, Some(of), level, "")];
+    pub(crate) async fn send_with_key(
+        &mut self,
+        topic: TopicId,
+        key: ProducerSeq,
+        body: &str,
+        level: AckLevel,
+    ) {
+        let records = vec![self.record(topic, body, Some(key), level, "")];
         self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
     }
 
@@ -386,11 +392,11 @@ impl Pusher {
         &mut self,
         topic: TopicId,
         body: &str,
-        produced: Option<Produced>,
+        producer_seq: Option<ProducerSeq>,
         level: AckLevel,
         traceparent: &str,
     ) -> AppendRecord {
-        let (producer_id, producer_sequence) = from_produced(produced);
+        let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
         let record = Record {
             topic_id: topic.0,
             checksum: checksum(body.as_bytes()),
@@ -398,21 +404,21 @@ impl Pusher {
             producer_id,
             producer_sequence,
         };
-        let tag = self.next;
-        self.next += 1;
+        let tag = self.next_tag;
+        self.next_tag += 1;
         AppendRecord {
             tag,
             record: Some(record),
             level: level as i32,
-            patience_ms: 60_000,
+            timeout_ms: 60_000,
             traceparent: traceparent.to_owned(),
             ..AppendRecord::default()
         }
     }
 
     /// Returns the tag of the next record.
-    pub(crate) fn next(&self) -> u64 {
-        self.next
+    pub(crate) fn next_tag(&self) -> u64 {
+        self.next_tag
     }
 
     /// Sends a record that refers to an upload.
@@ -425,43 +431,43 @@ impl Pusher {
     ) {
         let (topic_id, checksum) = (topic.0, checksum(&body));
         let record = Some(Record { topic_id, checksum, body: body.into(), ..Record::default() });
-        let (level, patience_ms) = (level as i32, 60_000);
-        let append = AppendRecord { record, level, patience_ms, upload, ..AppendRecord::default() };
+        let (level, timeout_ms) = (level as i32, 60_000);
+        let append = AppendRecord { record, level, timeout_ms, upload, ..AppendRecord::default() };
         self.append(append).await;
     }
 
     pub(crate) async fn send_barrier(&mut self, barrier: Barrier) {
         let (barrier, level) = (Some(barrier), AckLevel::Ordered as i32);
-        self.append(AppendRecord { barrier, level, patience_ms: 60_000, ..AppendRecord::default() }).await;
+        self.append(AppendRecord { barrier, level, timeout_ms: 60_000, ..AppendRecord::default() }).await;
     }
 
     async fn append(&mut self, append: AppendRecord) {
-        let records = vec![AppendRecord { tag: self.next, ..append }];
-        self.next += 1;
+        let records = vec![AppendRecord { tag: self.next_tag, ..append }];
+        self.next_tag += 1;
         self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
     }
 
     /// Waits for at least `count` results, and returns them with their tags.
-    pub(crate) async fn answers(&mut self, count: usize) -> Vec<(u64, appended::What)> {
-        let mut answers = Vec::new();
-        while answers.len() < count {
+    pub(crate) async fn results(&mut self, count: usize) -> Vec<(u64, append_result::Kind)> {
+        let mut results = Vec::new();
+        while results.len() < count {
             let next =
                 tokio::time::timeout(LONG, self.receiver.next()).await.expect("a result").unwrap().unwrap();
-            answers.extend(next.results.into_iter().map(|result| (result.tag, result.what.unwrap())));
+            results.extend(next.results.into_iter().map(|result| (result.tag, result.kind.unwrap())));
         }
-        answers
+        results
     }
 
     /// Pushes at LOCAL and waits for all results.
     pub(crate) async fn push(&mut self, topic: TopicId, bodies: &[String]) -> Vec<Stored> {
         self.send(topic, bodies, AckLevel::Local).await;
-        let stored = |(_, what)| match what {
-            appended::What::Stored(stored) => {
-                Stored { log: LogName::try_from(stored.log.unwrap()).unwrap(), sequence: stored.sequence }
+        let stored = |(_, kind)| match kind {
+            append_result::Kind::Stored(stored) => {
+                Stored { log: LogId::try_from(stored.log.unwrap()).unwrap(), sequence: stored.sequence }
             }
             other => panic!("not stored: {other:?}"),
         };
-        self.answers(bodies.len()).await.into_iter().map(stored).collect()
+        self.results(bodies.len()).await.into_iter().map(stored).collect()
     }
 }
 

@@ -3,12 +3,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use trunkline_ports::{Receiver, Responder, Router, Space, Storage as _};
+use trunkline_ports::{ColumnFamily, Receiver, Responder, Router, Storage as _};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, SimulatedNode, eventually};
 use trunkline_types::{Bucket, Role, TopicId};
-use trunkline_wire::internal::appended::What;
-use trunkline_wire::internal::follow_service::COPY_INDEX;
+use trunkline_wire::internal::append_result::Kind;
+use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{
     CopiedLog, CopiedTopic, CopyIndexRequest, CopyIndexResponse, OrderedRun, RecordsOrdered,
 };
@@ -22,52 +22,54 @@ const MCI: &str = "mci-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
 /// Returns the names of a topic's replicas.
-fn holders(cluster: &Cluster, topic: TopicId) -> Vec<String> {
+fn replicas(cluster: &Cluster, topic: TopicId) -> Vec<String> {
     let nodes = trunkline_placement::replicas(&cluster.map, topic.bucket());
     nodes.into_iter().map(|node| node.name.clone()).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_no_store_holds_all_buckets_the_index_is_copied_from_several() {
+async fn index_is_copied_from_several_sources() {
     let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 4).buckets(64).groups(2, 1);
-    let mut cluster = Cluster::of(builder).await;
+    let mut cluster = Cluster::new(builder).await;
     let topics: Vec<TopicId> = (0..40).map(|n| cluster.orderer.create_topic(&format!("t{n}"))).collect();
-    let mine: Vec<TopicId> =
-        topics.into_iter().filter(|topic| holders(&cluster, *topic).iter().any(|name| name == SEA)).collect();
+    let mine: Vec<TopicId> = topics
+        .into_iter()
+        .filter(|topic| replicas(&cluster, *topic).iter().any(|name| name == SEA))
+        .collect();
     let others: Vec<String> = cluster.stores().into_iter().filter(|name| name != SEA).collect();
-    let holds_all = |name: &String| mine.iter().all(|topic| holders(&cluster, *topic).contains(name));
+    let holds_all = |name: &String| mine.iter().all(|topic| replicas(&cluster, *topic).contains(name));
     assert!(mine.len() > 10 && !others.iter().any(holds_all), "one source would be enough");
     cluster.crash(SEA);
     for &topic in &mine {
-        let mut pusher = cluster.pusher(&holders(&cluster, topic)[0]).await;
+        let mut pusher = cluster.pusher(&replicas(&cluster, topic)[0]).await;
         pusher.send(topic, &bodies("a", 0..20), AckLevel::Ordered).await;
-        pusher.answers(40).await;
+        pusher.results(40).await;
     }
     for name in &others {
-        for &topic in mine.iter().filter(|topic| holders(&cluster, **topic).contains(name)) {
-            cluster.all(name, topic, 20).await;
+        for &topic in mine.iter().filter(|topic| replicas(&cluster, **topic).contains(name)) {
+            cluster.read_all(name, topic, 20).await;
         }
     }
-    cluster.orderer.forget_facts();
+    cluster.orderer.drop_events();
     cluster.start(SEA).await;
     for &topic in &mine {
-        assert_eq!(cluster.all(SEA, topic, 20).await, bodies("a", 0..20), "topic {topic}");
+        assert_eq!(cluster.read_all(SEA, topic, 20).await, bodies("a", 0..20), "topic {topic}");
     }
     for &topic in &mine {
-        let mut pusher = cluster.pusher(&holders(&cluster, topic)[0]).await;
+        let mut pusher = cluster.pusher(&replicas(&cluster, topic)[0]).await;
         pusher.push(topic, &bodies("b", 0..5)).await;
-        assert_eq!(cluster.all(SEA, topic, 25).await[20..], bodies("b", 0..5), "topic {topic}");
+        assert_eq!(cluster.read_all(SEA, topic, 25).await[20..], bodies("b", 0..5), "topic {topic}");
     }
 }
 
 /// Returns the number of ordered runs on a store's disk.
 fn indexed(cluster: &Cluster, store: &str) -> usize {
-    cluster.disk(store).reopen().len(Space::new("orders"))
+    cluster.disk(store).reopen().len(ColumnFamily::new("orders"))
 }
 
 /// Returns whether the disk has the marker of an incomplete index copy for group 0.
 async fn is_copying(cluster: &Cluster, store: &str) -> bool {
-    let row = cluster.disk(store).reopen().get(Space::new("meta"), b"c\0\0"[..].into()).await;
+    let row = cluster.disk(store).reopen().get(ColumnFamily::new("meta"), b"c\0\0"[..].into()).await;
     row.unwrap().is_some()
 }
 
@@ -82,26 +84,26 @@ async fn interleave(cluster: &Cluster, topics: [TopicId; 2], count: u64) {
         }
     }
     for pusher in &mut pushers {
-        pusher.answers(2 * usize::try_from(count).unwrap()).await;
+        pusher.results(2 * usize::try_from(count).unwrap()).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn half_a_copy_and_a_crash_leave_nothing_that_is_trusted() {
+async fn interrupted_copy_is_repeated() {
     let mut halves = 0;
     for pause in (2..).step_by(5) {
         // Vary the count so that each attempt gets a different random schedule.
         let count = 2_200 + pause;
         let builder = MapBuilder::three_datacenters().buckets(1).groups(1, 1);
-        let mut cluster = Cluster::with(builder, Default::default(), Duration::from_millis(3)).await;
+        let mut cluster = Cluster::with_options(builder, Default::default(), Duration::from_millis(3)).await;
         let topics = ["one", "two"].map(|name| cluster.orderer.create_topic(name));
-        cluster.all(SEA, topics[0], 0).await;
+        cluster.read_all(SEA, topics[0], 0).await;
         cluster.crash(SEA);
         interleave(&cluster, topics, count).await;
         for topic in topics {
-            cluster.all(NYC, topic, 2 * count).await;
+            cluster.read_all(NYC, topic, 2 * count).await;
         }
-        cluster.orderer.forget_facts();
+        cluster.orderer.drop_events();
         cluster.network.set_jitter(Duration::from_millis(800));
         cluster.start(SEA).await;
         let begun = async {
@@ -116,13 +118,13 @@ async fn half_a_copy_and_a_crash_leave_nothing_that_is_trusted() {
         halves += u32::from(half > 0 && half < 4 * usize::try_from(count).unwrap());
         assert!(halves > 0 || pause < 200, "no copy was interrupted midway");
         // The voter now has the events again, so only the marker row shows that the copy is incomplete.
-        cluster.orderer.remember_facts();
+        cluster.orderer.restore_events();
         cluster.network.set_jitter(Duration::ZERO);
         cluster.start(SEA).await;
         interleave(&cluster, topics, 10).await;
         for topic in topics {
-            let all = cluster.all(NYC, topic, 2 * (count + 10)).await;
-            assert_eq!(cluster.all(SEA, topic, 2 * (count + 10)).await, all, "a pause of {pause} ms");
+            let all = cluster.read_all(NYC, topic, 2 * (count + 10)).await;
+            assert_eq!(cluster.read_all(SEA, topic, 2 * (count + 10)).await, all, "a pause of {pause} ms");
         }
         assert!(!is_copying(&cluster, SEA).await, "the copy is complete");
         if halves > 1 {
@@ -132,72 +134,77 @@ async fn half_a_copy_and_a_crash_leave_nothing_that_is_trusted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pushes_that_wait_are_answered_by_a_copy_too() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn copy_completes_waiting_pushes() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
-    cluster.all(NYC, topic, 3).await;
+    cluster.read_all(NYC, topic, 3).await;
     for datacenter in ["nyc", "mci", "sea"] {
         cluster.network.cut(&Side::node(NYC), &Side::node(format!("{datacenter}-message-id-1")));
     }
     pusher.send(topic, &bodies("b", 0..1), AckLevel::Ordered).await;
     pusher.send(topic, &bodies("c", 0..1), AckLevel::Everywhere).await;
-    cluster.all("nyc-message-store-2", topic, 5).await;
-    cluster.all(SEA, topic, 5).await;
+    cluster.read_all("nyc-message-store-2", topic, 5).await;
+    cluster.read_all(SEA, topic, 5).await;
     tokio::time::sleep(Duration::from_secs(5)).await; // Its session has ended.
-    cluster.orderer.forget_facts();
+    cluster.orderer.drop_events();
     cluster.network.heal_all();
-    let mut answers = tokio::time::timeout(LONG, pusher.answers(5)).await.expect("all pushes get results");
-    answers.sort_by_key(|(tag, _)| *tag);
-    let ids: Vec<u64> = answers
+    let mut results = tokio::time::timeout(LONG, pusher.results(5)).await.expect("all pushes get results");
+    results.sort_by_key(|(tag, _)| *tag);
+    let ids: Vec<u64> = results
         .iter()
         .filter_map(
-            |(_, what)| if let What::Ordered(ordered) = what { Some(ordered.message_id) } else { None },
+            |(_, kind)| if let Kind::Ordered(ordered) = kind { Some(ordered.message_id) } else { None },
         )
         .collect();
     assert_eq!(ids, [4, 5]);
-    assert!(matches!(answers.last(), Some((5, What::Everywhere(_)))), "{answers:?}");
+    assert!(matches!(results.last(), Some((5, Kind::Everywhere(_)))), "{results:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn pushes_are_answered_by_a_copy_only_once_it_is_whole() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn partial_copy_completes_no_pushes() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(NYC).await;
     let log = Some(pusher.push(topic, &bodies("a", 0..3)).await[0].log.into());
-    cluster.all(NYC, topic, 3).await;
+    cluster.read_all(NYC, topic, 3).await;
     for datacenter in ["nyc", "mci", "sea"] {
         cluster.network.cut(&Side::node(NYC), &Side::node(format!("{datacenter}-message-id-1")));
     }
     pusher.send(topic, &bodies("b", 0..2), AckLevel::Ordered).await;
-    cluster.all(SEA, topic, 5).await;
+    cluster.read_all(SEA, topic, 5).await;
     tokio::time::sleep(Duration::from_secs(5)).await; // Its session has ended.
-    cluster.orderer.forget_facts();
+    cluster.orderer.drop_events();
     // The nearest source sends a wrong order and then disconnects.
     cluster.crash("nyc-message-store-2");
     let group = cluster.map.ordering_group(topic.bucket()).to_u32();
-    let held = cluster.orderer.held(cluster.id(SEA)).into_iter().find(|held| held.group == group);
+    let progress = cluster
+        .orderer
+        .progress_reports(cluster.id(SEA))
+        .into_iter()
+        .find(|progress| progress.group == group);
     let named = Topic { name: "t".to_owned(), topic_id: topic.0, options: None };
     let run = OrderedRun { topic_id: topic.0, first_id: 5, count: 1, ..OrderedRun::default() };
     let (from_1, from_4) = (OrderedRun { first_id: 1, count: 3, ..run.clone() }, run);
     let half = CopyIndexResponse {
-        facts_index: held.unwrap().facts_index,
+        event_index: progress.unwrap().event_index,
         topics: vec![CopiedTopic { topic: Some(named), next_id: 6, ..CopiedTopic::default() }],
         logs: vec![CopiedLog { number: 1, log, ordered: 6, group_number: 1, ..CopiedLog::default() }],
         ordered: vec![RecordsOrdered { number: 1, from: 1, runs: vec![from_1, from_4] }],
         ..CopyIndexResponse::default()
     };
-    let wrong = SimulatedNode::start(&cluster.network, &cluster.map, cluster.node("nyc-message-store-2"), 2);
-    let asked = Arc::new(AtomicUsize::new(0));
-    let times = asked.clone();
-    wrong.listen(Router::new().streaming(
+    let faulty_source =
+        SimulatedNode::start(&cluster.network, &cluster.map, cluster.node("nyc-message-store-2"), 2);
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = calls.clone();
+    faulty_source.listen(Router::new().streaming(
         COPY_INDEX,
         move |_, mut requests: Receiver<_>, responses: Responder<_>| {
-            let (half, times) = (half.clone(), times.clone());
+            let (half, counter) = (half.clone(), counter.clone());
             async move {
                 let _: Option<CopyIndexRequest> = requests.next().await?;
-                times.fetch_add(1, Ordering::SeqCst);
+                counter.fetch_add(1, Ordering::SeqCst);
                 let _ = responses.send(&half).await;
                 tokio::time::sleep(Duration::from_secs(1)).await; // It arrives before the end does.
                 Err::<(), Status>(Status::unavailable("no more"))
@@ -205,68 +212,68 @@ async fn pushes_are_answered_by_a_copy_only_once_it_is_whole() {
         },
     ));
     cluster.network.heal_all();
-    let mut answers = tokio::time::timeout(LONG, pusher.answers(4)).await.expect("all pushes get results");
-    answers.sort_by_key(|(tag, _)| *tag);
-    let id = |(_, what)| if let What::Ordered(ordered) = what { Some(ordered.message_id) } else { None };
-    assert_eq!(answers.into_iter().filter_map(id).collect::<Vec<_>>(), [4, 5]);
-    assert!(asked.load(Ordering::SeqCst) > 0, "the faulty source was tried");
-    assert_eq!(cluster.all(NYC, topic, 5).await[3..], bodies("b", 0..2));
+    let mut results = tokio::time::timeout(LONG, pusher.results(4)).await.expect("all pushes get results");
+    results.sort_by_key(|(tag, _)| *tag);
+    let id = |(_, kind)| if let Kind::Ordered(ordered) = kind { Some(ordered.message_id) } else { None };
+    assert_eq!(results.into_iter().filter_map(id).collect::<Vec<_>>(), [4, 5]);
+    assert!(calls.load(Ordering::SeqCst) > 0, "the faulty source was tried");
+    assert_eq!(cluster.read_all(NYC, topic, 5).await[3..], bodies("b", 0..2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_copies_the_index_sends_readers_elsewhere_for_what_it_lacks() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn copying_store_rejects_unindexed_reads() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
-    cluster.all(SEA, topic, 3).await;
+    cluster.read_all(SEA, topic, 3).await;
     cluster.crash(SEA);
     pusher.push(topic, &bodies("a", 3..5)).await;
-    cluster.all(NYC, topic, 5).await;
-    cluster.orderer.forget_facts();
-    for other in holders(&cluster, topic).iter().filter(|store| *store != SEA) {
+    cluster.read_all(NYC, topic, 5).await;
+    cluster.orderer.drop_events();
+    for other in replicas(&cluster, topic).iter().filter(|store| *store != SEA) {
         cluster.network.cut(&Side::node(SEA), &Side::node(other));
     }
     cluster.start(SEA).await;
     let tick = Duration::from_millis(10);
-    let refused = async || cluster.try_read(SEA, topic, 4, tick).await.err();
-    let refused = eventually(LONG, "a read to be rejected", refused).await;
-    assert_eq!(refused.code(), Code::Unavailable);
+    let rejected = async || cluster.try_read(SEA, topic, 4, tick).await.err();
+    let rejected = eventually(LONG, "a read to be rejected", rejected).await;
+    assert_eq!(rejected.code(), Code::Unavailable);
     assert_eq!(
         cluster.try_read(SEA, topic, 1, tick).await.unwrap().records.len(),
         3,
         "it still serves the messages that it has"
     );
     cluster.network.heal_all();
-    assert_eq!(cluster.all(SEA, topic, 5).await, bodies("a", 0..5));
+    assert_eq!(cluster.read_all(SEA, topic, 5).await, bodies("a", 0..5));
 }
 
 #[tokio::test(start_paused = true)]
-async fn logs_that_were_closed_meanwhile_are_copied_too() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn copy_includes_closed_logs() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &bodies("a", 0..10)).await;
-    cluster.all(SEA, topic, 10).await;
-    cluster.orderer.stop(true);
+    cluster.read_all(SEA, topic, 10).await;
+    cluster.orderer.set_paused(true);
     pusher.send(topic, &bodies("b", 0..10), AckLevel::Everywhere).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.crash(SEA);
-    cluster.orderer.stop(false);
-    let answers = pusher.answers(30).await;
-    let Some((_, What::Stored(stored))) = answers.into_iter().find(|(tag, _)| *tag == 11) else {
+    cluster.orderer.set_paused(false);
+    let results = pusher.results(30).await;
+    let Some((_, Kind::Stored(stored))) = results.into_iter().find(|(tag, _)| *tag == 11) else {
         panic!("not stored")
     };
     cluster.orderer.close_all();
     tokio::time::sleep(Duration::from_secs(2)).await;
     for store in [NYC, MCI] {
-        assert!(cluster.figure(store, "logs_open") < 1.0, "a closed log has left the memory of {store}");
+        assert!(cluster.stat(store, "logs_open") < 1.0, "a closed log has left the memory of {store}");
     }
-    cluster.orderer.forget_facts();
+    cluster.orderer.drop_events();
     cluster.start(SEA).await;
-    assert_eq!(cluster.all(SEA, topic, 20).await[10..], bodies("b", 0..10));
+    assert_eq!(cluster.read_all(SEA, topic, 20).await[10..], bodies("b", 0..10));
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(cluster.figure(SEA, "logs_open") < 1.0, "it is closed here, too");
+    assert!(cluster.stat(SEA, "logs_open") < 1.0, "it is closed here, too");
     for round in 0..2 {
         for store in [NYC, SEA] {
             let at = crate::cluster::Stored {
@@ -280,20 +287,20 @@ async fn logs_that_were_closed_meanwhile_are_copied_too() {
         }
         cluster.crash(SEA);
         cluster.start(SEA).await;
-        assert_eq!(cluster.all(SEA, topic, 20).await[10..], bodies("b", 0..10));
+        assert_eq!(cluster.read_all(SEA, topic, 20).await[10..], bodies("b", 0..10));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_of_a_topic_that_was_never_created_show_in_the_figures() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
-    cluster.orderer.stop(true);
+async fn stats_count_records_of_unknown_topics() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    cluster.orderer.set_paused(true);
     let never = TopicId::new(99, Bucket(3));
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(never, &bodies("a", 0..7)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     for store in [NYC, SEA] {
-        let shown = cluster.figure(store, "records_of_unknown_topics");
+        let shown = cluster.stat(store, "records_of_unknown_topics");
         assert!((shown - 7.0).abs() < 0.5, "{store} shows {shown}");
     }
 }

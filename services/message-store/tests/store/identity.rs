@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trunkline_testkit::MapBuilder;
 use trunkline_types::TopicId;
-use trunkline_wire::internal::appended;
+use trunkline_wire::internal::append_result;
 
 use crate::cluster::{Cluster, LONG, bodies};
 
@@ -15,37 +15,37 @@ async fn push(cluster: &Cluster, topic: TopicId, range: std::ops::Range<u64>) {
     let count = range.end;
     cluster.pusher(ONE).await.push(topic, &bodies("a", range)).await;
     for store in cluster.stores() {
-        cluster.all(&store, topic, count).await;
+        cluster.read_all(&store, topic, count).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_whose_disk_is_behind_what_it_told_does_not_go_on() {
-    for known_before in [5, 0] {
-        let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn rolled_back_store_exits() {
+    for backed_up in [5, 0] {
+        let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
         let topic = cluster.orderer.create_topic("t");
-        push(&cluster, topic, 0..known_before).await;
+        push(&cluster, topic, 0..backed_up).await;
         let backup = cluster.disk(TWO).duplicate();
-        push(&cluster, topic, known_before..20).await;
+        push(&cluster, topic, backed_up..20).await;
         cluster.crash(TWO);
         cluster.replace_disk(TWO, backup);
         for start in 0..2 {
             cluster.start(TWO).await;
-            let why = cluster.ended(TWO).await;
+            let reason = cluster.wait_for_exit(TWO).await;
             assert!(
-                why.contains("rolled back") && why.contains("on disk up to 21, now"),
-                "{known_before}, {start}: {why}"
+                reason.contains("rolled back") && reason.contains("on disk up to 21, now"),
+                "{backed_up}, {start}: {reason}"
             );
         }
         assert!(cluster.is_alive(ONE));
-        assert_eq!(cluster.all(ONE, topic, 20).await, bodies("a", 0..20));
+        assert_eq!(cluster.read_all(ONE, topic, 20).await, bodies("a", 0..20));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_crashed_and_whoever_lost_what_peers_had_before_its_fsync_goes_on() {
+async fn losing_unsynced_records_is_no_rollback() {
     // Followers can have records that the origin sent before its own fsync.
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     push(&cluster, topic, 0..20).await;
     let slow = cluster.disk(ONE).duplicate().with_sync_latency(Duration::from_secs(9));
@@ -66,13 +66,13 @@ async fn whoever_crashed_and_whoever_lost_what_peers_had_before_its_fsync_goes_o
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
     assert!(cluster.is_alive(ONE) && cluster.is_alive(TWO));
-    assert_eq!(cluster.all(ONE, topic, 25).await[20..], bodies("b", 0..5));
+    assert_eq!(cluster.read_all(ONE, topic, 25).await[20..], bodies("b", 0..5));
 }
 
 /// Starts a copy of a directory with incarnation counter 2, after the original has run with that counter
 /// without writing a log. With `restart_peer`, the other store restarts in between.
-async fn a_second_directory_is_refused(anew: bool) {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn assert_copied_directory_rejected(restart_peer: bool) {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     push(&cluster, topic, 0..5).await;
     cluster.crash(TWO);
@@ -83,30 +83,33 @@ async fn a_second_directory_is_refused(anew: bool) {
     cluster.replace_disk(TWO, copy);
     // The copy gets the same incarnation counter as the original.
     cluster.set_starts(TWO, 1);
-    if anew {
+    if restart_peer {
         cluster.crash(ONE);
         cluster.start(ONE).await;
     }
     cluster.start(TWO).await;
-    let why = cluster.ended(TWO).await;
-    assert!(why.contains("rolled back or copied") && why.contains("has seen incarnation 2-"), "{why}");
+    let reason = cluster.wait_for_exit(TWO).await;
+    assert!(
+        reason.contains("rolled back or copied") && reason.contains("has seen incarnation 2-"),
+        "{reason}"
+    );
     assert!(cluster.is_alive(ONE));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_directory_of_the_same_boot_does_not_go_on() {
-    a_second_directory_is_refused(false).await;
+async fn copied_directory_exits() {
+    assert_copied_directory_rejected(false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn logs_of_a_later_boot_expose_a_counter_that_was_rolled_back() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn later_logs_expose_rolled_back_counter() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let old = cluster.disk(TWO).duplicate();
     cluster.crash(TWO);
     cluster.start(TWO).await;
     cluster.pusher(TWO).await.push(topic, &bodies("a", 0..5)).await;
-    cluster.all(ONE, topic, 5).await;
+    cluster.read_all(ONE, topic, 5).await;
     // Restart both stores, so that only their disks hold evidence.
     for store in [ONE, TWO] {
         cluster.crash(store);
@@ -115,19 +118,19 @@ async fn logs_of_a_later_boot_expose_a_counter_that_was_rolled_back() {
     cluster.set_starts(TWO, 0);
     cluster.start(ONE).await;
     cluster.start(TWO).await;
-    let why = cluster.ended(TWO).await;
-    assert!(why.contains("rolled back or copied"), "{why}");
+    let reason = cluster.wait_for_exit(TWO).await;
+    assert!(reason.contains("rolled back or copied"), "{reason}");
     assert!(cluster.is_alive(ONE));
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_saw_a_boot_knows_it_after_a_start_of_its_own() {
-    a_second_directory_is_refused(true).await;
+async fn seen_incarnations_survive_restart() {
+    assert_copied_directory_rejected(true).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn restarted_peer_exposes_a_rolled_back_store() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     push(&cluster, topic, 0..5).await;
     let backup = cluster.disk(TWO).duplicate();
@@ -139,13 +142,13 @@ async fn restarted_peer_exposes_a_rolled_back_store() {
     cluster.replace_disk(TWO, backup);
     cluster.start(ONE).await;
     cluster.start(TWO).await;
-    let why = cluster.ended(TWO).await;
-    assert!(why.contains("rolled back") && why.contains("on disk up to 21, now"), "{why}");
+    let reason = cluster.wait_for_exit(TWO).await;
+    assert!(reason.contains("rolled back") && reason.contains("on disk up to 21, now"), "{reason}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn diverged_store_rejects_the_group_until_a_voter_confirms_its_order() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn diverged_store_rejects_until_confirmed() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     push(&cluster, topic, 0..5).await;
     // Another history first, then a voter that cannot compare, then the original history.
@@ -165,8 +168,12 @@ async fn diverged_store_rejects_the_group_until_a_voter_confirms_its_order() {
         }
         let mut pusher = cluster.pusher(TWO).await;
         pusher.send(topic, &bodies("b", 0..1), trunkline_wire::v1::AckLevel::Local).await;
-        assert_eq!(matches!(pusher.answers(1).await[0].1, appended::What::Stored(_)), is_served, "{hash}");
+        assert_eq!(
+            matches!(pusher.results(1).await[0].1, append_result::Kind::Stored(_)),
+            is_served,
+            "{hash}"
+        );
     }
-    assert_eq!(cluster.all(TWO, topic, 6).await[5], "b-0");
-    cluster.assert_nobody_gave_up();
+    assert_eq!(cluster.read_all(TWO, topic, 6).await[5], "b-0");
+    cluster.assert_no_store_exited();
 }

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use trunkline_message_store::{Options, SPACES};
-use trunkline_ports::{CallOptions, Class, Peer, Receiver, Sender, Space};
+use trunkline_message_store::{COLUMN_FAMILIES, Options};
+use trunkline_ports::{CallOptions, ColumnFamily, Peer, Receiver, Sender, TrafficClass};
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, eventually};
-use trunkline_types::{Lane, LogName, Produced, ProducerId, TopicId, checksum};
-use trunkline_wire::internal::appended::What;
+use trunkline_types::{Lane, LogId, ProducerId, ProducerSeq, TopicId, checksum};
+use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::store_service::{READ_PAYLOAD, UPLOAD};
 use trunkline_wire::internal::{
-    Barrier, ChunkedPayload, MessagePlace, ReadPayloadRequest, RecordBody, UploadRequest, UploadResponse,
+    Barrier, ChunkedPayload, MessageAddress, ReadPayloadRequest, RecordBody, UploadRequest, UploadResponse,
     read_payload_request,
 };
 use trunkline_wire::v1::AckLevel;
@@ -23,8 +23,8 @@ const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 const CHUNK: usize = 100;
 
-fn space(name: &str) -> Space {
-    *SPACES.iter().find(|space| space.name == name).unwrap()
+fn column_family(name: &str) -> ColumnFamily {
+    *COLUMN_FAMILIES.iter().find(|column_family| column_family.name == name).unwrap()
 }
 
 /// Returns bytes that depend on the payload's `name` and on their offset.
@@ -32,14 +32,15 @@ fn payload(name: u8, bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| name.wrapping_mul(31).wrapping_add((at % 251) as u8)).collect()
 }
 
-fn what(payload: &[u8]) -> ChunkedPayload {
+fn describe(payload: &[u8]) -> ChunkedPayload {
     let chunks = payload.chunks(CHUNK).map(checksum).collect();
     let (bytes, chunk_bytes) = (payload.len() as u64, CHUNK as u32);
     ChunkedPayload { bytes, chunk_bytes, checksum: checksum(payload), chunks }
 }
 
 fn body(payload: &[u8]) -> Vec<u8> {
-    RecordBody { key: "k".to_owned(), large: Some(what(payload)), ..RecordBody::default() }.encode_to_vec()
+    RecordBody { key: "k".to_owned(), large: Some(describe(payload)), ..RecordBody::default() }
+        .encode_to_vec()
 }
 
 /// The client side of an Upload stream.
@@ -51,10 +52,10 @@ struct Upload {
 
 impl Upload {
     async fn begin(cluster: &Cluster, store: &str, topic: TopicId, bytes: usize) -> Result<Self, Status> {
-        let (host, address) = cluster.host(store);
-        let peer = Peer::new(address, Class::Payloads);
-        let (sender, mut receiver) = host.network.open(&peer, UPLOAD, CallOptions::default()).await?;
-        let (hello, bytes, chunk_bytes) = (Some(host.envelope()), bytes as u64, CHUNK as u32);
+        let (ctx, address) = cluster.client_context(store);
+        let peer = Peer::new(address, TrafficClass::Payloads);
+        let (sender, mut receiver) = ctx.network.open(&peer, UPLOAD, CallOptions::default()).await?;
+        let (hello, bytes, chunk_bytes) = (Some(ctx.envelope()), bytes as u64, CHUNK as u32);
         let first =
             UploadRequest { hello, topic_id: topic.0, bytes, chunk_bytes, ..UploadRequest::default() };
         sender.send(&first).await.unwrap();
@@ -71,11 +72,12 @@ impl Upload {
     }
 
     async fn written(&mut self, chunks: usize) {
-        let heard = async { while self.receiver.next().await.unwrap().unwrap().written < chunks as u32 {} };
-        tokio::time::timeout(LONG, heard).await.expect("chunks are written");
+        let received =
+            async { while self.receiver.next().await.unwrap().unwrap().written < chunks as u32 {} };
+        tokio::time::timeout(LONG, received).await.expect("chunks are written");
     }
 
-    async fn all(cluster: &Cluster, store: &str, topic: TopicId, payload: &[u8]) -> Self {
+    async fn complete(cluster: &Cluster, store: &str, topic: TopicId, payload: &[u8]) -> Self {
         let mut upload = Self::begin(cluster, store, topic, payload.len()).await.unwrap();
         upload.send(payload).await;
         upload.written(payload.len().div_ceil(CHUNK)).await;
@@ -92,18 +94,19 @@ async fn push(
     payload: &[u8],
     level: AckLevel,
 ) -> Upload {
-    let upload = Upload::all(cluster, store, topic, payload).await;
+    let upload = Upload::complete(cluster, store, topic, payload).await;
     pusher.send_uploaded(topic, body(payload), upload.number, level).await;
     upload
 }
 
 /// Reads a message's payload as a pop server does.
 async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Result<Vec<u8>, Status> {
-    let (host, address) = cluster.host(store);
-    let peer = Peer::new(address, Class::Payloads);
-    let (sender, mut receiver) = host.network.open(&peer, READ_PAYLOAD, CallOptions::default()).await?;
-    let of = Some(read_payload_request::Of::Message(MessagePlace { topic_id: topic.0, message_id: id }));
-    let first = ReadPayloadRequest { hello: Some(host.envelope()), of, first_chunk: 0, credit: 1 };
+    let (ctx, address) = cluster.client_context(store);
+    let peer = Peer::new(address, TrafficClass::Payloads);
+    let (sender, mut receiver) = ctx.network.open(&peer, READ_PAYLOAD, CallOptions::default()).await?;
+    let target =
+        Some(read_payload_request::Target::Message(MessageAddress { topic_id: topic.0, message_id: id }));
+    let first = ReadPayloadRequest { hello: Some(ctx.envelope()), target, first_chunk: 0, credit: 1 };
     sender.send(&first).await.unwrap();
     let (mut payload, mut expected) = (Vec::new(), None);
     while let Some(response) = receiver.next().await? {
@@ -113,23 +116,23 @@ async fn read(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Result
             let _ = sender.send(&ReadPayloadRequest { credit: 1, ..ReadPayloadRequest::default() }).await;
         }
     }
-    assert_eq!(expected.unwrap(), what(&payload), "the payload matches its description");
+    assert_eq!(expected.unwrap(), describe(&payload), "the payload matches its description");
     Ok(payload)
 }
 
-async fn readable(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Vec<u8> {
-    let what = format!("payload {id} at {store}");
-    eventually(LONG, &what, async || read(cluster, store, topic, id).await.ok()).await
+async fn wait_for_payload(cluster: &Cluster, store: &str, topic: TopicId, id: u64) -> Vec<u8> {
+    let description = format!("payload {id} at {store}");
+    eventually(LONG, &description, async || read(cluster, store, topic, id).await.ok()).await
 }
 
 /// Returns the number of chunks on a store's disk.
 fn chunks(cluster: &Cluster, store: &str) -> usize {
     cluster.disk(store).settle();
-    cluster.disk(store).len(space("chunks"))
+    cluster.disk(store).len(column_family("chunks"))
 }
 
-async fn nothing_left(cluster: &Cluster, store: &str) {
-    let begun = |store| cluster.disk(store).len(space("payloads"));
+async fn wait_until_deleted(cluster: &Cluster, store: &str) {
+    let begun = |store| cluster.disk(store).len(column_family("payloads"));
     eventually(LONG, "the payload to be deleted", async || {
         (chunks(cluster, store) == 0 && begun(store) == 0).then_some(())
     })
@@ -137,8 +140,8 @@ async fn nothing_left(cluster: &Cluster, store: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_payload_is_the_same_everywhere_and_crosses_each_link_once() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn payload_replicates_once_per_link() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     let mut open = Vec::new();
@@ -146,51 +149,54 @@ async fn a_large_payload_is_the_same_everywhere_and_crosses_each_link_once() {
         let payload = payload(name, bytes);
         open.push(push(&cluster, ONE, &mut pusher, topic, &payload, AckLevel::Everywhere).await);
     }
-    let answers = pusher.answers(12).await;
-    let everywhere = answers.iter().filter(|(_, what)| matches!(what, What::Everywhere(_))).count();
-    assert_eq!(everywhere, 4, "{answers:?}");
+    let results = pusher.results(12).await;
+    let everywhere = results.iter().filter(|(_, kind)| matches!(kind, Kind::Everywhere(_))).count();
+    assert_eq!(everywhere, 4, "{results:?}");
     for store in cluster.stores() {
         for (id, (name, bytes)) in (1..).zip([(1, 1), (2, CHUNK), (3, 7 * CHUNK + 3), (4, 40 * CHUNK)]) {
-            assert_eq!(readable(&cluster, &store, topic, id).await, payload(name, bytes), "{id} at {store}");
+            assert_eq!(
+                wait_for_payload(&cluster, &store, topic, id).await,
+                payload(name, bytes),
+                "{id} at {store}"
+            );
         }
         assert_eq!(chunks(&cluster, &store), 1 + 1 + 8 + 40, "{store}");
     }
     let total = (1 + CHUNK + 7 * CHUNK + 3 + 40 * CHUNK) as f64;
     // Each payload is sent five times for replication and six times for the reads above.
-    let sent =
-        || cluster.stores().iter().map(|store| cluster.figure(store, "payload_bytes_sent")).sum::<f64>();
+    let sent = || cluster.stores().iter().map(|store| cluster.stat(store, "payload_bytes_sent")).sum::<f64>();
     eventually(LONG, "11 times the bytes", async || ((sent() / total - 11.0).abs() < 0.01).then_some(()))
         .await;
-    let (_, logs): (Vec<_>, Vec<LogName>) =
+    let (_, logs): (Vec<_>, Vec<LogId>) =
         cluster.orderer.logs().into_iter().map(|(log, end)| (end, log)).unzip();
     assert!(logs.iter().all(|log| log.lane == Lane::LARGE), "{logs:?}");
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_counts_as_stored_only_with_its_payload_and_delays_nobody() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn missing_payload_blocks_only_its_record() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     let large = payload(1, 9 * CHUNK);
-    let upload = Upload::all(&cluster, ONE, topic, &large).await;
+    let upload = Upload::complete(&cluster, ONE, topic, &large).await;
     // Damage the last chunk of the only copy.
-    assert_eq!(cluster.disk(ONE).damage(space("chunks"), &large[8 * CHUNK..], Damage::Unreadable), 1);
+    assert_eq!(cluster.disk(ONE).damage(column_family("chunks"), &large[8 * CHUNK..], Damage::Unreadable), 1);
     pusher.send_uploaded(topic, body(&large), upload.number, AckLevel::Local).await;
     pusher.send(topic, &bodies("a", 0..3), AckLevel::Local).await;
-    let mut stored: Vec<u64> = pusher.answers(3).await.into_iter().map(|(tag, _)| tag).collect();
+    let mut stored: Vec<u64> = pusher.results(3).await.into_iter().map(|(tag, _)| tag).collect();
     stored.sort_unstable();
     assert_eq!(stored, [2, 3, 4], "small records do not wait");
-    let more = tokio::time::timeout(Duration::from_secs(10), pusher.answers(1)).await;
+    let more = tokio::time::timeout(Duration::from_secs(10), pusher.results(1)).await;
     assert!(more.is_err(), "acknowledged without its payload: {more:?}");
-    let held = cluster.orderer.logs();
-    let has_none = |(log, end): &(LogName, u64)| log.lane == Lane::SMALL || *end == 1;
-    assert!(held.iter().all(has_none), "ordered without its payload: {held:?}");
+    let logs = cluster.orderer.logs();
+    let has_none = |(log, end): &(LogId, u64)| log.lane == Lane::SMALL || *end == 1;
+    assert!(logs.iter().all(has_none), "ordered without its payload: {logs:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_no_record_names_is_gone_with_its_stream() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn unclaimed_upload_is_deleted() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let half = payload(1, 5 * CHUNK);
     let mut upload = Upload::begin(&cluster, ONE, topic, 10 * CHUNK).await.unwrap();
@@ -198,19 +204,19 @@ async fn what_no_record_names_is_gone_with_its_stream() {
     upload.written(5).await;
     assert_eq!(chunks(&cluster, ONE), 5);
     drop(upload);
-    nothing_left(&cluster, ONE).await;
-    drop(Upload::all(&cluster, ONE, topic, &half).await);
-    nothing_left(&cluster, ONE).await;
+    wait_until_deleted(&cluster, ONE).await;
+    drop(Upload::complete(&cluster, ONE, topic, &half).await);
+    wait_until_deleted(&cluster, ONE).await;
     // A record that arrives after its upload was closed is rejected.
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send_uploaded(topic, body(&half), 1 << 32 | 2, AckLevel::Local).await;
-    let answers = pusher.answers(1).await;
-    assert!(matches!(&answers[..], [(1, What::Refused(_))]), "{answers:?}");
+    let results = pusher.results(1).await;
+    assert!(matches!(&results[..], [(1, Kind::Rejected(_))]), "{results:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chunk_or_a_record_that_does_not_fit_is_refused() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn invalid_uploads_are_rejected() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     for (bytes, chunk) in [(10 * CHUNK, &payload(1, CHUNK - 1)[..]), (CHUNK, &payload(1, CHUNK + 1)[..])] {
         let mut upload = Upload::begin(&cluster, ONE, topic, bytes).await.unwrap();
@@ -228,18 +234,19 @@ async fn a_chunk_or_a_record_that_does_not_fit_is_refused() {
     let full = Upload::begin(&cluster, ONE, topic, CHUNK).await.err().unwrap();
     assert_eq!(full.code(), Code::ResourceExhausted);
     cluster.disk(ONE).set_has_room(true);
-    let upload = Upload::all(&cluster, ONE, topic, &payload(1, 3 * CHUNK)).await;
+    let upload = Upload::complete(&cluster, ONE, topic, &payload(1, 3 * CHUNK)).await;
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send_uploaded(topic, body(&payload(2, 3 * CHUNK)), upload.number, AckLevel::Local).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(1, What::Refused(_))]), "another payload");
+    assert!(matches!(&pusher.results(1).await[..], [(1, Kind::Rejected(_))]), "another payload");
     drop(upload);
-    nothing_left(&cluster, ONE).await;
+    wait_until_deleted(&cluster, ONE).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_crash_leaves_of_a_payload_goes_at_the_next_start_and_comes_again_where_there_is_a_record() {
+async fn restart_deletes_and_refetches_partial_payloads() {
     let sync = Duration::from_millis(20);
-    let mut cluster = Cluster::with(MapBuilder::of(&["nyc"]), Options::default(), sync).await;
+    let mut cluster =
+        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), Options::default(), sync).await;
     let topic = cluster.orderer.create_topic("t");
     let mut half = Upload::begin(&cluster, ONE, topic, 10 * CHUNK).await.unwrap();
     half.send(&payload(1, 5 * CHUNK)).await;
@@ -256,46 +263,50 @@ async fn what_a_crash_leaves_of_a_payload_goes_at_the_next_start_and_comes_again
     cluster.start(ONE).await;
     assert_eq!(chunks(&cluster, ONE), 60, "the incomplete upload is deleted");
     cluster.start(TWO).await;
-    assert_eq!(readable(&cluster, TWO, topic, 1).await, large);
+    assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
     assert_eq!((chunks(&cluster, ONE), chunks(&cluster, TWO)), (60, 60));
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_payload_whose_source_dies_half_way_comes_from_another_that_has_it() {
+async fn fetch_resumes_from_another_source() {
     let sync = Duration::from_millis(5);
-    let builder = MapBuilder::of(&["nyc", "mci"]);
-    let mut cluster = Cluster::with(builder, Options::default(), sync).await;
+    let builder = MapBuilder::with_datacenters(&["nyc", "mci"]);
+    let mut cluster = Cluster::with_options(builder, Options::default(), sync).await;
     let topic = cluster.orderer.create_topic("t");
     let others: Vec<String> = cluster.stores().into_iter().filter(|name| name.starts_with("mci")).collect();
     others.iter().for_each(|store| cluster.crash(store));
     let large = payload(3, 300 * CHUNK);
     let mut pusher = cluster.pusher(ONE).await;
     let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Local).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(1, What::Stored(_))]));
+    assert!(matches!(&pusher.results(1).await[..], [(1, Kind::Stored(_))]));
     cluster.start(&others[0]).await;
     eventually(LONG, "half of it", async || (chunks(&cluster, &others[0]) > 20).then_some(())).await;
     cluster.crash(ONE);
     assert!(chunks(&cluster, &others[0]) < 300, "the fetch finished too early");
-    assert_eq!(readable(&cluster, &others[0], topic, 1).await, large);
+    assert_eq!(wait_for_payload(&cluster, &others[0], topic, 1).await, large);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_chunk_that_cannot_be_read_is_fetched_anew_and_only_one_that_nobody_has_is_lost() {
+async fn damaged_chunk_is_repaired_if_possible() {
     for damage in [Damage::Flipped, Damage::Unreadable, Damage::Lost] {
-        let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+        let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
         let topic = cluster.orderer.create_topic("t");
         let mut large = payload(1, 9 * CHUNK);
         large[4 * CHUNK..5 * CHUNK].fill(b'!');
         let mut pusher = cluster.pusher(ONE).await;
         let _upload = push(&cluster, ONE, &mut pusher, topic, &large, AckLevel::Ordered).await;
-        pusher.answers(2).await;
-        assert_eq!(readable(&cluster, TWO, topic, 1).await, large);
-        assert_eq!(cluster.disk(TWO).damage(space("chunks"), b"!!!!", damage), 1);
-        assert_eq!(readable(&cluster, TWO, topic, 1).await, large, "{damage:?}");
+        pusher.results(2).await;
+        assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large);
+        assert_eq!(cluster.disk(TWO).damage(column_family("chunks"), b"!!!!", damage), 1);
+        assert_eq!(wait_for_payload(&cluster, TWO, topic, 1).await, large, "{damage:?}");
         assert_eq!(chunks(&cluster, TWO), 9);
         for store in [ONE, TWO] {
-            assert_eq!(cluster.disk(store).damage(space("chunks"), b"!!!!", damage), 1, "the chunk was repaired");
+            assert_eq!(
+                cluster.disk(store).damage(column_family("chunks"), b"!!!!", damage),
+                1,
+                "the chunk was repaired"
+            );
         }
         let lost = read(&cluster, TWO, topic, 1).await.unwrap_err();
         assert_eq!(lost.code(), Code::DataLoss, "{lost}");
@@ -310,33 +321,36 @@ async fn a_chunk_that_cannot_be_read_is_fetched_anew_and_only_one_that_nobody_ha
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_lies_beyond_a_logs_end_takes_its_chunks_with_it() {
+async fn dropped_records_lose_their_chunks() {
     for restarted in [false, true] {
-        let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+        let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
         let topic = cluster.orderer.create_topic("t");
         let mut pusher = cluster.pusher(ONE).await;
         let _first = push(&cluster, ONE, &mut pusher, topic, &payload(1, 3 * CHUNK), AckLevel::Ordered).await;
-        pusher.answers(2).await;
-        cluster.orderer.stop(true);
+        pusher.results(2).await;
+        cluster.orderer.set_paused(true);
         let _second = push(&cluster, ONE, &mut pusher, topic, &payload(2, 5 * CHUNK), AckLevel::Local).await;
-        pusher.answers(1).await;
+        pusher.results(1).await;
         if restarted {
             cluster.crash(TWO);
             cluster.start(TWO).await;
         }
         assert_eq!((chunks(&cluster, ONE), chunks(&cluster, TWO)), (8, 8));
         cluster.orderer.close_all();
-        cluster.orderer.stop(false);
+        cluster.orderer.set_paused(false);
         for store in [ONE, TWO] {
-            eventually(LONG, "the chunks to be deleted", async || (chunks(&cluster, store) == 3).then_some(())).await;
-            assert_eq!(readable(&cluster, store, topic, 1).await, payload(1, 3 * CHUNK));
+            eventually(LONG, "the chunks to be deleted", async || {
+                (chunks(&cluster, store) == 3).then_some(())
+            })
+            .await;
+            assert_eq!(wait_for_payload(&cluster, store, topic, 1).await, payload(1, 3 * CHUNK));
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_barrier_is_answered_once_all_that_was_taken_before_it_is_ordered() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn barrier_waits_for_earlier_records() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     let barrier = |lane: Lane| {
@@ -344,65 +358,69 @@ async fn a_barrier_is_answered_once_all_that_was_taken_before_it_is_ordered() {
         Barrier { bucket, lane, ..Barrier::default() }
     };
     pusher.send_barrier(barrier(Lane::SMALL)).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(1, What::Ordered(_))]), "the log is empty");
+    assert!(matches!(&pusher.results(1).await[..], [(1, Kind::Ordered(_))]), "the log is empty");
     for lane in [Lane::SMALL, Lane::LARGE] {
-        cluster.orderer.stop(true);
-        let before = pusher.next();
+        cluster.orderer.set_paused(true);
+        let before = pusher.next_tag();
         let _upload = if lane == Lane::SMALL {
             pusher.send(topic, &bodies("a", 0..1), AckLevel::Local).await;
             None
         } else {
             Some(push(&cluster, ONE, &mut pusher, topic, &payload(1, CHUNK), AckLevel::Local).await)
         };
-        pusher.answers(1).await;
+        pusher.results(1).await;
         pusher.send_barrier(barrier(lane)).await;
-        let early = tokio::time::timeout(Duration::from_secs(5), ordered(&mut pusher, before + 1)).await;
+        let early =
+            tokio::time::timeout(Duration::from_secs(5), wait_for_ordered(&mut pusher, before + 1)).await;
         assert!(early.is_err(), "{lane:?}");
-        cluster.orderer.stop(false);
-        ordered(&mut pusher, before + 1).await;
+        cluster.orderer.set_paused(false);
+        wait_for_ordered(&mut pusher, before + 1).await;
         // The other lane has no unsequenced records.
         let other = if lane == Lane::SMALL { Lane::LARGE } else { Lane::SMALL };
         pusher.send_barrier(barrier(other)).await;
-        assert!(matches!(&pusher.answers(1).await[..], [(_, What::Ordered(_))]));
+        assert!(matches!(&pusher.results(1).await[..], [(_, Kind::Ordered(_))]));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_barrier_of_a_producer_waits_for_what_that_one_pushed_and_for_nobody_else() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn producer_barrier_ignores_other_producers() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
-    let of = |producer: u8| {
+    let barrier_for = |producer: u8| {
         let (bucket, producer_id) = (topic.bucket().0.into(), vec![producer; 16].into());
         Barrier { bucket, lane: 0, topic_id: topic.0, producer_id }
     };
-    cluster.orderer.stop(true);
-    let produced = Produced { producer: ProducerId([1; 16]), sequence: 1 };
-    pusher.send_produced(topic, produced, "a", AckLevel::Local).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(1, What::Stored(_))]));
-    pusher.send_barrier(of(2)).await;
-    assert!(matches!(&pusher.answers(1).await[..], [(2, What::Ordered(_))]), "another producer does not wait");
-    pusher.send_barrier(of(1)).await;
-    let early = tokio::time::timeout(Duration::from_secs(5), ordered(&mut pusher, 3)).await;
+    cluster.orderer.set_paused(true);
+    let producer_seq = ProducerSeq { producer: ProducerId([1; 16]), sequence: 1 };
+    pusher.send_with_key(topic, producer_seq, "a", AckLevel::Local).await;
+    assert!(matches!(&pusher.results(1).await[..], [(1, Kind::Stored(_))]));
+    pusher.send_barrier(barrier_for(2)).await;
+    assert!(
+        matches!(&pusher.results(1).await[..], [(2, Kind::Ordered(_))]),
+        "another producer does not wait"
+    );
+    pusher.send_barrier(barrier_for(1)).await;
+    let early = tokio::time::timeout(Duration::from_secs(5), wait_for_ordered(&mut pusher, 3)).await;
     assert!(early.is_err(), "the first producer's message has no ID yet");
-    cluster.orderer.stop(false);
-    ordered(&mut pusher, 3).await;
+    cluster.orderer.set_paused(false);
+    wait_for_ordered(&mut pusher, 3).await;
 }
 
 /// Waits for the `Ordered` result of a push.
-async fn ordered(pusher: &mut Pusher, tag: u64) {
-    let is_it = |(of, what): &(u64, What)| *of == tag && matches!(what, What::Ordered(_));
-    while !pusher.answers(1).await.iter().any(is_it) {}
+async fn wait_for_ordered(pusher: &mut Pusher, tag: u64) {
+    let is_match = |(result_tag, kind): &(u64, Kind)| *result_tag == tag && matches!(kind, Kind::Ordered(_));
+    while !pusher.results(1).await.iter().any(is_match) {}
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_is_small_or_not_there_is_not_fetched() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn read_payload_rejects_small_or_missing() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Ordered).await;
-    pusher.answers(2).await;
-    cluster.all(ONE, topic, 1).await;
+    pusher.results(2).await;
+    cluster.read_all(ONE, topic, 1).await;
     for (id, code) in [(1, Code::FailedPrecondition), (2, Code::NotFound), (0, Code::NotFound)] {
         assert_eq!(read(&cluster, ONE, topic, id).await.unwrap_err().code(), code, "{id}");
     }
@@ -414,20 +432,20 @@ async fn a_message_that_is_small_or_not_there_is_not_fetched() {
 
 /// Pushes a payload of three chunks to the first store, and waits until it is ordered.
 async fn push_ordered(cluster: &Cluster, pusher: &mut Pusher, topic: TopicId, name: u8) {
-    let tag = pusher.next();
+    let tag = pusher.next_tag();
     let _upload = push(cluster, ONE, pusher, topic, &payload(name, 3 * CHUNK), AckLevel::Ordered).await;
-    ordered(pusher, tag).await;
+    wait_for_ordered(pusher, tag).await;
 }
 
-async fn has_chunks(cluster: &Cluster, store: &str, count: usize) {
-    let what = format!("{count} chunks at {store}");
-    eventually(LONG, &what, async || (chunks(cluster, store) == count).then_some(())).await;
+async fn wait_for_chunks(cluster: &Cluster, store: &str, count: usize) {
+    let description = format!("{count} chunks at {store}");
+    eventually(LONG, &description, async || (chunks(cluster, store) == count).then_some(())).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_store_copies_a_closed_log_of_large_payloads_without_a_pause_at_each_hole() {
+async fn log_copy_skips_holes_without_pausing() {
     const HOLES: u8 = 40;
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let kept = cluster.orderer.create_topic("t");
     let create = |n: u32| cluster.orderer.create_topic(&format!("u{n}"));
     let trimmed = (0..1_000).map(create).find(|topic| topic.bucket() == kept.bucket()).unwrap();
@@ -438,41 +456,41 @@ async fn a_new_store_copies_a_closed_log_of_large_payloads_without_a_pause_at_ea
     }
     cluster.orderer.close_all();
     cluster.orderer.trim(trimmed, u64::from(HOLES) + 1);
-    has_chunks(&cluster, ONE, 3 * usize::from(HOLES)).await;
+    wait_for_chunks(&cluster, ONE, 3 * usize::from(HOLES)).await;
     cluster.crash(TWO);
     cluster.replace(TWO).await;
     let begun = tokio::time::Instant::now();
-    readable(&cluster, TWO, kept, HOLES.into()).await;
+    wait_for_payload(&cluster, TWO, kept, HOLES.into()).await;
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?} for {HOLES} holes", begun.elapsed());
-    let skipped = async || (cluster.figure(TWO, "records_skipped") >= f64::from(HOLES)).then_some(());
+    let skipped = async || (cluster.stat(TWO, "records_skipped") >= f64::from(HOLES)).then_some(());
     eventually(LONG, "every hole to be skipped", skipped).await;
     assert_eq!(chunks(&cluster, TWO), 3 * usize::from(HOLES));
     for id in 1..=HOLES {
-        assert_eq!(readable(&cluster, TWO, kept, id.into()).await, payload(id, 3 * CHUNK), "{id}");
+        assert_eq!(wait_for_payload(&cluster, TWO, kept, id.into()).await, payload(id, 3 * CHUNK), "{id}");
     }
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn payloads_leave_the_disks_when_they_are_trimmed_and_when_their_topic_is_deleted() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn trim_and_delete_purge_payloads() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     for id in 1..=3 {
         push_ordered(&cluster, &mut pusher, topic, id).await;
     }
     for store in [ONE, TWO] {
-        has_chunks(&cluster, store, 9).await;
+        wait_for_chunks(&cluster, store, 9).await;
     }
     cluster.orderer.trim(topic, 3);
     for store in [ONE, TWO] {
-        has_chunks(&cluster, store, 3).await;
-        assert_eq!(readable(&cluster, store, topic, 3).await, payload(3, 3 * CHUNK), "{store}");
+        wait_for_chunks(&cluster, store, 3).await;
+        assert_eq!(wait_for_payload(&cluster, store, topic, 3).await, payload(3, 3 * CHUNK), "{store}");
     }
     let deleted = cluster.orderer.delete_topic(topic);
     cluster.orderer.everywhere(topic, deleted);
     for store in [ONE, TWO] {
-        nothing_left(&cluster, store).await;
+        wait_until_deleted(&cluster, store).await;
     }
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }

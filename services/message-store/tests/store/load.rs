@@ -9,9 +9,9 @@ use crate::cluster::Cluster;
 /// Runs six stores in simulated time. The elapsed time shows that pushes do not queue behind timers under
 /// load.
 #[tokio::test(start_paused = true)]
-async fn many_topics_at_once_wait_for_nothing_but_disks_and_links() {
+async fn many_topics_add_no_latency() {
     let builder = MapBuilder::three_datacenters().buckets(256).groups(4, 4);
-    let cluster = Cluster::with(builder, Options::default(), Duration::from_millis(1)).await;
+    let cluster = Cluster::with_options(builder, Options::default(), Duration::from_millis(1)).await;
     let topics: Vec<_> = (0..200).map(|n| cluster.orderer.create_topic(&format!("t{n}"))).collect();
     let mut pushers = Vec::new();
     for store in cluster.stores() {
@@ -30,7 +30,7 @@ async fn many_topics_at_once_wait_for_nothing_but_disks_and_links() {
             }
         }
         for pusher in &mut pushers {
-            pusher.answers(20).await;
+            pusher.results(20).await;
         }
     }
     let each = began.elapsed() / u32::try_from(ROUNDS).unwrap();

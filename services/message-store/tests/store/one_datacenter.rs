@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_message_store::Options;
 use trunkline_testkit::MapBuilder;
-use trunkline_wire::internal::appended::What;
+use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::status;
 use trunkline_wire::v1::AckLevel;
 
@@ -15,9 +15,10 @@ const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 
 #[tokio::test(start_paused = true)]
-async fn a_push_is_stored_once_two_stores_have_it_on_disk() {
+async fn stored_requires_two_disks() {
     let sync = Duration::from_millis(40);
-    let cluster = Cluster::with(MapBuilder::of(&["nyc"]), Options::default(), sync).await;
+    let cluster =
+        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), Options::default(), sync).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("warm", 0..1)).await;
@@ -31,49 +32,49 @@ async fn a_push_is_stored_once_two_stores_have_it_on_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_its_sibling_a_store_answers_accepted_and_no_more() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn stored_waits_for_the_sibling() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.crash(TWO);
     let mut pusher = cluster.pusher(ONE).await;
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Local).await;
     pusher.send(topic, &bodies("b", 0..1), AckLevel::None).await;
-    assert!(matches!(pusher.answers(1).await[..], [(2, What::Accepted(_))]));
+    assert!(matches!(pusher.results(1).await[..], [(2, Kind::Accepted(_))]));
     cluster.start(TWO).await;
-    assert!(matches!(pusher.answers(1).await[..], [(1, What::Stored(_))]), "its sibling is back");
+    assert!(matches!(pusher.results(1).await[..], [(1, Kind::Stored(_))]), "its sibling is back");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_store_needs_nobody() {
-    let builder = MapBuilder::of(&["nyc"]).nodes(trunkline_types::Role::MessageStore, 1);
-    let cluster = Cluster::of(builder).await;
+async fn single_store_acknowledges_alone() {
+    let builder = MapBuilder::with_datacenters(&["nyc"]).nodes(trunkline_types::Role::MessageStore, 1);
+    let cluster = Cluster::new(builder).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..3)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_and_a_broken_record_are_refused_as_not_stored() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn rejected_pushes_are_marked_not_stored() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     cluster.disk(ONE).set_has_room(false);
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Local).await;
-    let refused = pusher.answers(1).await;
+    let rejected = pusher.results(1).await;
     cluster.disk(ONE).set_has_room(true);
     let foreign = trunkline_types::TopicId(0);
     pusher.send(foreign, &bodies("a", 0..1), AckLevel::Local).await;
-    for (_, what) in refused.into_iter().chain(pusher.answers(1).await) {
-        let What::Refused(refused) = what else { panic!("not rejected: {what:?}") };
-        assert!(status::is_not_stored(&status::from_message(&refused)));
+    for (_, kind) in rejected.into_iter().chain(pusher.results(1).await) {
+        let Kind::Rejected(rejected) = kind else { panic!("not rejected: {kind:?}") };
+        assert!(status::is_not_stored(&status::from_message(&rejected)));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn under_load_every_group_gets_its_turn_and_so_does_what_is_said_each_second() {
+async fn load_starves_no_group() {
     const GROUPS: u16 = 16;
-    let builder = MapBuilder::of(&["nyc"]).buckets(64).groups(GROUPS, 1);
-    let cluster = Cluster::of(builder).await;
+    let builder = MapBuilder::with_datacenters(&["nyc"]).buckets(64).groups(GROUPS, 1);
+    let cluster = Cluster::new(builder).await;
     let mut topics = BTreeMap::new();
     for name in (0..).map(|n| format!("t-{n}")) {
         let topic = cluster.orderer.create_topic(&name);
@@ -92,10 +93,10 @@ async fn under_load_every_group_gets_its_turn_and_so_does_what_is_said_each_seco
         sent += 1;
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    let heard = cluster.orderer.held(cluster.id(TWO));
-    assert_eq!(heard.len(), usize::from(GROUPS), "every group has received a progress report");
+    let received = cluster.orderer.progress_reports(cluster.id(TWO));
+    assert_eq!(received.len(), usize::from(GROUPS), "every group has received a progress report");
     for (group, topic) in topics {
-        let there = cluster.read(TWO, topic, 1, Duration::ZERO).await.watermark;
-        assert!(there + 100 > sent, "group {group} is ordered up to {there} of {sent}");
+        let watermark = cluster.read(TWO, topic, 1, Duration::ZERO).await.watermark;
+        assert!(watermark + 100 > sent, "group {group} is ordered up to {watermark} of {sent}");
     }
 }

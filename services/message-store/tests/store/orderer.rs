@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 use trunkline_ports::Router;
-use trunkline_types::{ClusterMap, LogName, NodeId, Produced, ProducerId, TopicId, TopicName};
+use trunkline_types::{ClusterMap, LogId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{
-    FactsAt, Held, KnownEverywhere, LogClosed, Predecessor, ProducersForgotten, TopicConfigured,
-    TopicCreated, TopicDeleted, TopicHeld, Trimmed, fact, order_service,
+    DurableEverywhere, EntryEvents, LogClosed, Predecessor, ProducersForgotten, StoreProgress,
+    TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event, order_service,
 };
 use trunkline_wire::v1::{Topic, TopicOptions};
 
@@ -20,24 +20,24 @@ struct Log {
     number: u32,
     ordered: u64,
     predecessor: Option<Predecessor>,
-    held: BTreeMap<NodeId, u64>,
+    durable_ends: BTreeMap<NodeId, u64>,
     /// The topic and deduplication key of each record, by sequence.
-    kinds: BTreeMap<u64, (u64, Option<Produced>)>,
+    records: BTreeMap<u64, (u64, Option<ProducerSeq>)>,
 }
 
 #[derive(Debug, Default)]
 struct Group {
-    facts: Vec<FactsAt>,
+    events: Vec<EntryEvents>,
     /// Events below this index are no longer retained.
     kept_from: u64,
-    logs: BTreeMap<LogName, Log>,
+    logs: BTreeMap<LogId, Log>,
     next_id: BTreeMap<u64, u64>,
     /// The topics and deduplication keys that have IDs.
-    produced: BTreeSet<(u64, Produced)>,
+    producer_seq: BTreeSet<(u64, ProducerSeq)>,
     counter: u64,
     numbers: u32,
-    closed: BTreeSet<LogName>,
-    helds: BTreeMap<NodeId, Held>,
+    closed: BTreeSet<LogId>,
+    progress: BTreeMap<NodeId, StoreProgress>,
     /// For each node, the counter below which its incarnations have ended, and the index of that event.
     ended: BTreeMap<NodeId, (u32, u64)>,
     deleted: BTreeSet<u64>,
@@ -48,11 +48,11 @@ struct State {
     map: ClusterMap,
     groups: BTreeMap<u16, Group>,
     sessions: u64,
-    stopped: bool,
+    paused: bool,
     closing: bool,
     /// Sent as the running hash at every index.
     hash: u64,
-    topics_held: BTreeMap<(NodeId, u64), TopicHeld>,
+    topic_progress: BTreeMap<(NodeId, u64), TopicProgress>,
 }
 
 /// The fake ordering service. Clones share the state.
@@ -68,18 +68,18 @@ impl Orderer {
             map: map.clone(),
             groups: BTreeMap::new(),
             sessions: 0,
-            stopped: false,
+            paused: false,
             closing: false,
             hash: 1,
-            topics_held: BTreeMap::new(),
+            topic_progress: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)), changed: watch::channel(0).0 }
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        let answer = act(&mut self.state.lock().unwrap());
+        let result = act(&mut self.state.lock().unwrap());
         self.changed.send_modify(|version| *version += 1);
-        answer
+        result
     }
 
     /// Sets the running hash, which starts as 1. With 0, it behaves like a voter that no longer has the hashes.
@@ -95,23 +95,23 @@ impl Orderer {
             group.counter += 1;
             let id = TopicId::new(group.counter, bucket);
             let topic = Topic { name: name.to_string(), topic_id: id.0, options: None };
-            group.tell(vec![fact::What::TopicCreated(TopicCreated { topic: Some(topic) })]);
+            group.emit(vec![order_event::Kind::TopicCreated(TopicCreated { topic: Some(topic) })]);
             id
         })
     }
 
-    fn group_tells(&self, topic: TopicId, what: fact::What) -> u64 {
+    fn emit_for_topic(&self, topic: TopicId, kind: order_event::Kind) -> u64 {
         self.with(|state| {
             let group = state.map.ordering_group(topic.bucket()).number;
             let group = state.groups.entry(group).or_default();
-            group.tell(vec![what]);
-            group.facts.len() as u64
+            group.emit(vec![kind]);
+            group.events.len() as u64
         })
     }
 
     /// Trims the topic's messages below the ID `below`.
     pub(crate) fn trim(&self, topic: TopicId, below: u64) {
-        self.group_tells(topic, fact::What::Trimmed(Trimmed { topic_id: topic.0, below }));
+        self.emit_for_topic(topic, order_event::Kind::Trimmed(Trimmed { topic_id: topic.0, below }));
     }
 
     /// Deletes the topic and returns the index of that event. Its records get no IDs from then on.
@@ -120,12 +120,12 @@ impl Orderer {
             let group = state.map.ordering_group(topic.bucket()).number;
             state.groups.entry(group).or_default().deleted.insert(topic.0);
         });
-        self.group_tells(topic, fact::What::TopicDeleted(TopicDeleted { topic_id: topic.0 }))
+        self.emit_for_topic(topic, order_event::Kind::TopicDeleted(TopicDeleted { topic_id: topic.0 }))
     }
 
     /// Announces that every datacenter has the events of the topic's group up to `index` on disk.
     pub(crate) fn everywhere(&self, topic: TopicId, index: u64) {
-        self.group_tells(topic, fact::What::Everywhere(KnownEverywhere { index }));
+        self.emit_for_topic(topic, order_event::Kind::DurableEverywhere(DurableEverywhere { index }));
     }
 
     /// Sets the topic's retention size limit.
@@ -135,38 +135,38 @@ impl Orderer {
 
     pub(crate) fn configure(&self, topic: TopicId, options: TopicOptions) {
         let configured = TopicConfigured { topic_id: topic.0, options: Some(options) };
-        self.group_tells(topic, fact::What::TopicConfigured(configured));
+        self.emit_for_topic(topic, order_event::Kind::TopicConfigured(configured));
     }
 
     /// Returns a store's last reported progress for a topic.
-    pub(crate) fn topic_held(&self, store: NodeId, topic: TopicId) -> Option<TopicHeld> {
-        self.with(|state| state.topics_held.get(&(store, topic.0)).copied())
+    pub(crate) fn topic_progress(&self, store: NodeId, topic: TopicId) -> Option<TopicProgress> {
+        self.with(|state| state.topic_progress.get(&(store, topic.0)).copied())
     }
 
     /// Pauses or resumes ordering.
-    pub(crate) fn stop(&self, stopped: bool) {
+    pub(crate) fn set_paused(&self, paused: bool) {
         self.with(|state| {
-            state.stopped = stopped;
+            state.paused = paused;
             state.order_all();
         });
     }
 
     /// Drops all events, so that a store that lacks them must copy the index.
-    pub(crate) fn forget_facts(&self) {
+    pub(crate) fn drop_events(&self) {
         self.with(|state| {
             for group in state.groups.values_mut() {
-                group.kept_from = group.facts.len() as u64 + 1;
+                group.kept_from = group.events.len() as u64 + 1;
             }
         });
     }
 
     /// Restores all events, like a lagging voter that has not dropped them yet.
-    pub(crate) fn remember_facts(&self) {
+    pub(crate) fn restore_events(&self) {
         self.with(|state| state.groups.values_mut().for_each(|group| group.kept_from = 0));
     }
 
     /// Drops the events that stores in two datacenters have on disk.
-    pub(crate) fn forget_settled_facts(&self) {
+    pub(crate) fn drop_replicated_events(&self) {
         self.with(|state| {
             for group in state.groups.values_mut() {
                 let mut ends: Vec<u64> = state
@@ -174,11 +174,11 @@ impl Orderer {
                     .datacenters
                     .iter()
                     .map(|datacenter| {
-                        let here = |node: &NodeId| {
+                        let is_in_datacenter = |node: &NodeId| {
                             state.map.node(*node).is_some_and(|node| node.datacenter == datacenter.name)
                         };
-                        let said = group.helds.iter().filter(|(node, _)| here(node));
-                        said.map(|(_, held)| held.facts_index).max().unwrap_or(0)
+                        let reported = group.progress.iter().filter(|(node, _)| is_in_datacenter(node));
+                        reported.map(|(_, report)| report.event_index).max().unwrap_or(0)
                     })
                     .collect();
                 ends.sort_unstable_by_key(|end| std::cmp::Reverse(*end));
@@ -191,10 +191,10 @@ impl Orderer {
     pub(crate) fn forget_producer(&self, topic: TopicId, producer: ProducerId) {
         self.with(|state| {
             let group = state.groups.get_mut(&state.map.ordering_group(topic.bucket()).number).unwrap();
-            group.produced.retain(|(id, of)| *id != topic.0 || of.producer != producer);
+            group.producer_seq.retain(|(id, key)| *id != topic.0 || key.producer != producer);
             let producer_ids = vec![producer.0.to_vec().into()];
             let forgotten = ProducersForgotten { topic_id: topic.0, producer_ids };
-            group.tell(vec![fact::What::ProducersForgotten(forgotten)]);
+            group.emit(vec![order_event::Kind::ProducersForgotten(forgotten)]);
         });
     }
 
@@ -205,7 +205,7 @@ impl Orderer {
                 let closed: Vec<_> = group.logs.values().map(|log| (log.number, log.ordered)).collect();
                 group.closed.extend(std::mem::take(&mut group.logs).into_keys());
                 for (number, end) in closed {
-                    group.tell(vec![fact::What::LogClosed(LogClosed { number, end })]);
+                    group.emit(vec![order_event::Kind::LogClosed(LogClosed { number, end })]);
                 }
             }
         });
@@ -217,10 +217,10 @@ impl Orderer {
             state.map = map.clone();
             for group in state.groups.values_mut() {
                 for log in group.logs.values_mut() {
-                    log.held.remove(&store);
+                    log.durable_ends.remove(&store);
                 }
-                group.helds.remove(&store);
-                group.end_boots(store, u32::MAX);
+                group.progress.remove(&store);
+                group.end_incarnations(store, u32::MAX);
             }
         });
     }
@@ -236,7 +236,7 @@ impl Orderer {
     }
 
     /// Returns the IDs and ordered ends of the open logs.
-    pub(crate) fn logs(&self) -> Vec<(LogName, u64)> {
+    pub(crate) fn logs(&self) -> Vec<(LogId, u64)> {
         self.with(|state| {
             let logs = state.groups.values().flat_map(|group| group.logs.iter());
             logs.map(|(name, log)| (*name, log.ordered)).collect()
@@ -244,9 +244,9 @@ impl Orderer {
     }
 
     /// Returns a store's last progress report for each group.
-    pub(crate) fn held(&self, store: NodeId) -> Vec<Held> {
+    pub(crate) fn progress_reports(&self, store: NodeId) -> Vec<StoreProgress> {
         self.with(|state| {
-            state.groups.values().filter_map(|group| group.helds.get(&store).cloned()).collect()
+            state.groups.values().filter_map(|group| group.progress.get(&store).cloned()).collect()
         })
     }
 

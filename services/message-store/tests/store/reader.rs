@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use trunkline_ports::{CallOptions, Class, Host, Peer, Receiver, Sender, Task};
+use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, Task, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READS;
 use trunkline_wire::internal::{
-    ReadAnswered, ReadAsked, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse, read_answered,
+    ReadRequest, ReadResponse, ReadResult, ReadsRequest, ReadsResponse, TaggedRead, read_result,
 };
 use trunkline_wire::status;
 
@@ -17,7 +17,7 @@ use crate::cluster::LONG;
 pub(crate) struct Reader {
     sender: Sender<ReadsRequest>,
     receiver: Receiver<ReadsResponse>,
-    answers: VecDeque<ReadAnswered>,
+    results: VecDeque<ReadResult>,
     /// The total counted bytes of the results received.
     pub(crate) counted_bytes: u64,
     heartbeats: Task,
@@ -30,71 +30,71 @@ impl Drop for Reader {
 }
 
 impl Reader {
-    pub(crate) async fn open(host: &Host, address: &str) -> Self {
-        let peer = Peer::new(address, Class::Records);
-        let (sender, mut receiver) = host.network.open(&peer, READS, CallOptions::default()).await.unwrap();
-        sender.send(&ReadsRequest { hello: Some(host.envelope()), ..ReadsRequest::default() }).await.unwrap();
-        let welcome: ReadsResponse = receiver.next().await.unwrap().unwrap();
-        assert!(welcome.hello.is_some());
+    pub(crate) async fn open(ctx: &NodeContext, address: &str) -> Self {
+        let peer = Peer::new(address, TrafficClass::Records);
+        let (sender, mut receiver) = ctx.network.open(&peer, READS, CallOptions::default()).await.unwrap();
+        sender.send(&ReadsRequest { hello: Some(ctx.envelope()), ..ReadsRequest::default() }).await.unwrap();
+        let hello_response: ReadsResponse = receiver.next().await.unwrap().unwrap();
+        assert!(hello_response.hello.is_some());
         let beating = sender.clone();
-        let heartbeats = host.process.spawn("heartbeat", async move {
+        let heartbeats = ctx.process.spawn("heartbeat", async move {
             while beating.send(&ReadsRequest::default()).await.is_ok() {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             }
         });
-        Self { sender, receiver, answers: VecDeque::new(), counted_bytes: 0, heartbeats }
+        Self { sender, receiver, results: VecDeque::new(), counted_bytes: 0, heartbeats }
     }
 
-    pub(crate) async fn ask(&self, tag: u64, topic: TopicId, from: u64, wait: bool) {
-        self.ask_all(vec![asked(tag, topic, from, wait)]).await;
+    pub(crate) async fn request(&self, tag: u64, topic: TopicId, from: u64, wait: bool) {
+        self.request_all(vec![tagged_read(tag, topic, from, wait)]).await;
     }
 
-    pub(crate) async fn ask_all(&self, asked: Vec<ReadAsked>) {
-        self.sender.send(&ReadsRequest { asked, ..ReadsRequest::default() }).await.unwrap();
+    pub(crate) async fn request_all(&self, reads: Vec<TaggedRead>) {
+        self.sender.send(&ReadsRequest { reads, ..ReadsRequest::default() }).await.unwrap();
     }
 
-    pub(crate) async fn abandon(&self, tag: u64) {
-        self.sender.send(&ReadsRequest { abandoned: vec![tag], ..ReadsRequest::default() }).await.unwrap();
+    pub(crate) async fn cancel(&self, tag: u64) {
+        self.sender.send(&ReadsRequest { cancelled: vec![tag], ..ReadsRequest::default() }).await.unwrap();
     }
 
-    pub(crate) fn fall_silent(&self) {
+    pub(crate) fn stop_heartbeats(&self) {
         self.heartbeats.abort();
     }
 
     /// Confirms all results received so far, which opens the window.
-    pub(crate) async fn take(&self) {
-        let taken_bytes = self.counted_bytes;
-        self.sender.send(&ReadsRequest { taken_bytes, ..ReadsRequest::default() }).await.unwrap();
+    pub(crate) async fn confirm_received(&self) {
+        let received_bytes = self.counted_bytes;
+        self.sender.send(&ReadsRequest { received_bytes, ..ReadsRequest::default() }).await.unwrap();
     }
 
     /// Returns the results of the next message that is not a heartbeat, or the status that ended the stream.
-    pub(crate) async fn message(&mut self) -> Result<Vec<ReadAnswered>, Status> {
+    pub(crate) async fn message(&mut self) -> Result<Vec<ReadResult>, Status> {
         loop {
             let next = tokio::time::timeout(LONG, self.receiver.next()).await.expect("a message")?;
             let Some(next) = next else { return Err(Status::ok("the stream has ended")) };
-            if !next.answers.is_empty() {
-                self.counted_bytes += next.answers.iter().map(|answer| answer.counted_bytes).sum::<u64>();
-                return Ok(next.answers);
+            if !next.results.is_empty() {
+                self.counted_bytes += next.results.iter().map(|result| result.counted_bytes).sum::<u64>();
+                return Ok(next.results);
             }
         }
     }
 
     /// Returns the next result and its tag. Cancel safe.
-    pub(crate) async fn answer(&mut self) -> (u64, Result<ReadResponse, Status>) {
-        while self.answers.is_empty() {
+    pub(crate) async fn next_result(&mut self) -> (u64, Result<ReadResponse, Status>) {
+        while self.results.is_empty() {
             let next = self.message().await.unwrap();
-            self.answers.extend(next);
+            self.results.extend(next);
         }
-        let answer = self.answers.pop_front().unwrap();
-        match answer.what.unwrap() {
-            read_answered::What::Read(found) => (answer.tag, Ok(found)),
-            read_answered::What::Failed(failed) => (answer.tag, Err(status::from_message(&failed))),
+        let result = self.results.pop_front().unwrap();
+        match result.kind.unwrap() {
+            read_result::Kind::Read(found) => (result.tag, Ok(found)),
+            read_result::Kind::Failed(failed) => (result.tag, Err(status::from_message(&failed))),
         }
     }
 }
 
-pub(crate) fn asked(tag: u64, topic: TopicId, from: u64, wait: bool) -> ReadAsked {
+pub(crate) fn tagged_read(tag: u64, topic: TopicId, from: u64, wait: bool) -> TaggedRead {
     let read =
         ReadRequest { topic_id: topic.0, from, max_messages: 1_000, max_bytes: 0, ..ReadRequest::default() };
-    ReadAsked { tag, read: Some(read), wait, traceparent: String::new() }
+    TaggedRead { tag, read: Some(read), wait, traceparent: String::new() }
 }

@@ -12,12 +12,12 @@ const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_read_is_woken_by_the_next_message_and_ends_by_itself() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn waiting_read_wakes_on_next_message() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     pusher.push(topic, &bodies("a", 0..1)).await;
-    cluster.all(TWO, topic, 1).await;
+    cluster.read_all(TWO, topic, 1).await;
     let before = Instant::now();
     let read = cluster.read(TWO, topic, 2, Duration::from_secs(1)).await;
     assert_eq!((read.records.len(), read.watermark, read.earliest), (0, 1, 1));
@@ -31,19 +31,21 @@ async fn a_waiting_read_is_woken_by_the_next_message_and_ends_by_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_topics_are_told_apart() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn read_reports_unknown_topic() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let read = cluster.read(ONE, trunkline_types::TopicId(99 << 16), 1, Duration::ZERO).await;
     assert!(read.unknown_topic && !read.topic_deleted);
-    let refused = cluster.try_read(ONE, trunkline_types::TopicId(99 << 16), 0, Duration::ZERO).await;
-    assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
+    let rejected = cluster.try_read(ONE, trunkline_types::TopicId(99 << 16), 0, Duration::ZERO).await;
+    assert_eq!(rejected.unwrap_err().code(), Code::InvalidArgument);
 }
 
 /// Interleaves two topics in one log, so that each message is its own run. Reads them all, and returns the
 /// number of disk reads.
-async fn cold_reads_of_topics_that_take_turns(recent_records_bytes: usize) -> f64 {
+async fn cold_reads_of_interleaved_topics(recent_records_bytes: usize) -> f64 {
     let options = Options { recent_records_bytes, ..Options::default() };
-    let cluster = Cluster::with(MapBuilder::of(&["nyc"]), options, Duration::from_millis(1)).await;
+    let cluster =
+        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
+            .await;
     let first = cluster.orderer.create_topic("t");
     let mut others = (0..).map(|n| cluster.orderer.create_topic(&format!("u{n}")));
     let topics = [first, others.find(|other| other.bucket() == first.bucket()).unwrap()];
@@ -52,32 +54,34 @@ async fn cold_reads_of_topics_that_take_turns(recent_records_bytes: usize) -> f6
         pusher.push(topics[n as usize % 2], &bodies("a", n..n + 1)).await;
     }
     for store in [ONE, TWO] {
-        let all = cluster.all(store, topics[0], 300).await;
+        let all = cluster.read_all(store, topics[0], 300).await;
         let expected: Vec<String> = (0..300).map(|n| format!("a-{}", n * 2)).collect();
         assert_eq!(all, expected);
-        assert_eq!(cluster.all(store, topics[1], 300).await.len(), 300);
+        assert_eq!(cluster.read_all(store, topics[1], 300).await.len(), 300);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.figure(TWO, "cold_reads")
+    cluster.stat(TWO, "cold_reads")
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_messages_come_from_disk_in_the_same_order() {
+async fn disk_reads_preserve_order() {
     assert!(
-        cold_reads_of_topics_that_take_turns(20_000).await > 0.0,
+        cold_reads_of_interleaved_topics(20_000).await > 0.0,
         "the cache is too small to serve every read"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_in_memory_is_read_from_there_however_many_runs_it_is() {
-    assert_eq!(cold_reads_of_topics_that_take_turns(1 << 20).await, 0.0);
+async fn cache_serves_many_short_runs() {
+    assert_eq!(cold_reads_of_interleaved_topics(1 << 20).await, 0.0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn fresh_messages_cost_no_disk() {
+async fn small_cache_serves_fresh_messages() {
     let options = Options { recent_records_bytes: 300_000, ..Options::default() };
-    let cluster = Cluster::with(MapBuilder::of(&["nyc"]), options, Duration::from_millis(1)).await;
+    let cluster =
+        Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
+            .await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     // The total far exceeds the cache, but each message is read right after its push.
@@ -88,20 +92,20 @@ async fn fresh_messages_cost_no_disk() {
         assert_eq!((read.records.len(), read.watermark), (1, n + 1));
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!((cluster.figure(TWO, "cold_reads"), cluster.figure(TWO, "reads")), (0.0, 100.0));
+    assert_eq!((cluster.stat(TWO, "cold_reads"), cluster.stat(TWO, "reads")), (0.0, 100.0));
     cluster.read(TWO, topic, 1, Duration::ZERO).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(cluster.figure(TWO, "cold_reads"), 1.0, "the first has left memory");
+    assert_eq!(cluster.stat(TWO, "cold_reads"), 1.0, "the first has left memory");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_recovers_everything_that_was_acknowledged() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn restart_recovers_acknowledged_records() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     let stored = pusher.push(topic, &bodies("a", 0..50)).await;
-    cluster.all(TWO, topic, 50).await;
-    cluster.orderer.stop(true);
+    cluster.read_all(TWO, topic, 50).await;
+    cluster.orderer.set_paused(true);
     pusher.push(topic, &bodies("b", 0..50)).await;
     for name in [ONE, TWO] {
         cluster.crash(name);
@@ -109,18 +113,18 @@ async fn a_restart_recovers_everything_that_was_acknowledged() {
     for name in [ONE, TWO] {
         cluster.start(name).await;
     }
-    assert_eq!(cluster.all(ONE, topic, 50).await, bodies("a", 0..50), "ordered messages are readable");
-    cluster.orderer.stop(false);
+    assert_eq!(cluster.read_all(ONE, topic, 50).await, bodies("a", 0..50), "ordered messages are readable");
+    cluster.orderer.set_paused(false);
     let mut pusher = cluster.pusher(TWO).await;
     pusher.push(topic, &bodies("c", 0..1)).await;
     for store in [ONE, TWO] {
-        let all = cluster.all(store, topic, 101).await;
+        let all = cluster.read_all(store, topic, 101).await;
         let own =
             |prefix: &str| all.iter().filter(|body| body.starts_with(prefix)).cloned().collect::<Vec<_>>();
         assert_eq!(all[..50], bodies("a", 0..50));
         assert_eq!(own("b-"), bodies("b", 0..50));
         let resolved = cluster.resolve(store, topic, &stored[7], "a-7").await;
-        assert_eq!((resolved.on_disk, resolved.decided, resolved.message_id), (true, true, 8));
+        assert_eq!((resolved.on_disk, resolved.sequenced, resolved.message_id), (true, true, 8));
     }
     assert!(cluster.is_alive(ONE) && cluster.is_alive(TWO));
 }

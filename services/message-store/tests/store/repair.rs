@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use trunkline_message_store::SPACES;
-use trunkline_ports::Space;
+use trunkline_message_store::COLUMN_FAMILIES;
+use trunkline_ports::ColumnFamily;
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, Random, eventually};
 use trunkline_types::TopicId;
@@ -18,12 +18,12 @@ const TWO: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
 const DAMAGES: [Damage; 3] = [Damage::Flipped, Damage::Unreadable, Damage::Lost];
 
-fn records() -> Space {
-    *SPACES.iter().find(|space| space.name == "records").unwrap()
+fn records() -> ColumnFamily {
+    *COLUMN_FAMILIES.iter().find(|family| family.name == "records").unwrap()
 }
 
-async fn with_ten(builder: MapBuilder, stores: &[&str]) -> (Cluster, TopicId) {
-    let mut cluster = Cluster::of(builder).await;
+async fn cluster_with_ten_messages(builder: MapBuilder, stores: &[&str]) -> (Cluster, TopicId) {
+    let mut cluster = Cluster::new(builder).await;
     for store in cluster.stores() {
         if !stores.contains(&store.as_str()) {
             cluster.crash(&store);
@@ -32,13 +32,13 @@ async fn with_ten(builder: MapBuilder, stores: &[&str]) -> (Cluster, TopicId) {
     let topic = cluster.orderer.create_topic("t");
     cluster.pusher(ONE).await.push(topic, &bodies("a", 0..10)).await;
     for store in stores {
-        cluster.all(store, topic, 10).await;
+        cluster.read_all(store, topic, 10).await;
     }
     (cluster, topic)
 }
 
 /// Damages the records with these bodies, and restarts the store to empty its cache.
-async fn spoil(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damage) {
+async fn damage_records(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damage) {
     cluster.crash(store);
     for which in which {
         assert_eq!(cluster.disk(store).damage(records(), which.as_bytes(), damage), 1);
@@ -46,45 +46,47 @@ async fn spoil(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damag
     cluster.start(store).await;
 }
 
-fn told(read: &ReadResponse) -> Vec<&str> {
+fn bodies_of(read: &ReadResponse) -> Vec<&str> {
     read.records.iter().map(|record| std::str::from_utf8(&record.body).unwrap()).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_that_cannot_be_read_is_fetched_anew_and_what_comes_before_it_does_not_wait() {
+async fn read_repairs_damaged_record() {
     for damage in DAMAGES {
-        let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
-        spoil(&mut cluster, TWO, &["a-4", "a-7"], damage).await;
+        let (mut cluster, topic) =
+            cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+        damage_records(&mut cluster, TWO, &["a-4", "a-7"], damage).await;
         let read = eventually(LONG, "a read", async || {
             let read = cluster.read(TWO, topic, 1, Duration::ZERO).await;
             (!read.records.is_empty()).then_some(read)
         })
         .await;
-        assert_eq!(told(&read), ["a-0", "a-1", "a-2", "a-3"], "{damage:?}");
-        assert_eq!(told(&cluster.read(TWO, topic, 5, Duration::ZERO).await), ["a-4"]);
-        assert_eq!(told(&cluster.read(TWO, topic, 5, Duration::ZERO).await), ["a-4", "a-5", "a-6"]);
-        assert_eq!(cluster.all(TWO, topic, 10).await, bodies("a", 0..10));
+        assert_eq!(bodies_of(&read), ["a-0", "a-1", "a-2", "a-3"], "{damage:?}");
+        assert_eq!(bodies_of(&cluster.read(TWO, topic, 5, Duration::ZERO).await), ["a-4"]);
+        assert_eq!(bodies_of(&cluster.read(TWO, topic, 5, Duration::ZERO).await), ["a-4", "a-5", "a-6"]);
+        assert_eq!(cluster.read_all(TWO, topic, 10).await, bodies("a", 0..10));
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(cluster.figure(TWO, "records_repaired"), 2.0);
+        assert_eq!(cluster.stat(TWO, "records_repaired"), 2.0);
         // The repair is durable, so it needs no other replica after a restart.
         cluster.crash(ONE);
         cluster.crash(TWO);
         cluster.start(TWO).await;
-        assert_eq!(cluster.all(TWO, topic, 10).await, bodies("a", 0..10), "{damage:?}");
+        assert_eq!(cluster.read_all(TWO, topic, 10).await, bodies("a", 0..10), "{damage:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_what_is_corrupt_on_every_replica_is_lost() {
+async fn loss_requires_all_replicas_corrupt() {
     for damage in DAMAGES {
-        let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
-        spoil(&mut cluster, TWO, &["a-4"], damage).await;
+        let (mut cluster, topic) =
+            cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+        damage_records(&mut cluster, TWO, &["a-4"], damage).await;
         cluster.crash(ONE);
         tokio::time::sleep(Duration::from_secs(1)).await;
         let unknown = cluster.try_read(TWO, topic, 5, Duration::ZERO).await.unwrap_err();
         assert_eq!(unknown.code(), Code::Unavailable, "{unknown}");
         cluster.start(ONE).await;
-        spoil(&mut cluster, ONE, &["a-4"], damage).await;
+        damage_records(&mut cluster, ONE, &["a-4"], damage).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         for store in [ONE, TWO] {
             let lost = cluster.try_read(store, topic, 5, Duration::ZERO).await.unwrap_err();
@@ -97,24 +99,26 @@ async fn only_what_is_corrupt_on_every_replica_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_declared_lost_is_told_so_unless_some_replica_has_it() {
-    let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
-    spoil(&mut cluster, ONE, &["a-4", "a-5"], Damage::Unreadable).await;
-    spoil(&mut cluster, TWO, &["a-3", "a-4", "a-5"], Damage::Unreadable).await;
+async fn repair_precedes_declared_loss() {
+    let (mut cluster, topic) =
+        cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+    damage_records(&mut cluster, ONE, &["a-4", "a-5"], Damage::Unreadable).await;
+    damage_records(&mut cluster, TWO, &["a-3", "a-4", "a-5"], Damage::Unreadable).await;
     cluster.orderer.configure(topic, TopicOptions { declared_lost_below: 6, ..TopicOptions::default() });
     let read = async |from| cluster.try_read(TWO, topic, from, Duration::ZERO).await;
     let lost =
         eventually(LONG, "the declaration", async || read(5).await.ok().filter(|read| read.lost)).await;
     assert_eq!((lost.first_id, lost.records.len()), (5, 0));
-    let mended = read(4).await.unwrap();
-    assert_eq!((told(&mended), mended.lost), (vec!["a-3"], false));
+    let repaired = read(4).await.unwrap();
+    assert_eq!((bodies_of(&repaired), repaired.lost), (vec!["a-3"], false));
     assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "message 6 is not declared lost");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_whose_reads_fail_has_not_said_that_its_record_is_corrupt() {
-    let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
-    spoil(&mut cluster, TWO, &["a-4"], Damage::Flipped).await;
+async fn replica_read_error_is_not_loss() {
+    let (mut cluster, topic) =
+        cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+    damage_records(&mut cluster, TWO, &["a-4"], Damage::Flipped).await;
     // Wait until the store has finished writing, because a failed write would stop it.
     tokio::time::sleep(Duration::from_secs(10)).await;
     cluster.disk(ONE).crash(&Random::new(1));
@@ -123,32 +127,34 @@ async fn a_replica_whose_reads_fail_has_not_said_that_its_record_is_corrupt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_whose_last_record_is_spoiled_starts_and_lacks_nothing() {
+async fn store_starts_with_damaged_last_record() {
     for damage in DAMAGES {
         for store in [ONE, TWO] {
-            let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc"]), &[ONE, TWO]).await;
-            spoil(&mut cluster, store, &["a-9"], damage).await;
+            let (mut cluster, topic) =
+                cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc"]), &[ONE, TWO]).await;
+            damage_records(&mut cluster, store, &["a-9"], damage).await;
             cluster.pusher(ONE).await.push(topic, &bodies("b", 0..5)).await;
             let expected = [bodies("a", 0..10), bodies("b", 0..5)].concat();
-            assert_eq!(cluster.all(store, topic, 15).await, expected, "{damage:?} at {store}");
+            assert_eq!(cluster.read_all(store, topic, 15).await, expected, "{damage:?} at {store}");
             eventually(LONG, "a repair", async || {
-                (cluster.figure(store, "records_repaired") > 0.0).then_some(())
+                (cluster.stat(store, "records_repaired") > 0.0).then_some(())
             })
             .await;
-            cluster.assert_nobody_gave_up();
+            cluster.assert_no_store_exited();
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_mends_what_it_cannot_send() {
+async fn source_repairs_unreadable_record() {
     for damage in DAMAGES {
-        let (mut cluster, topic) = with_ten(MapBuilder::of(&["nyc", "mci"]), &[ONE, MCI]).await;
-        spoil(&mut cluster, ONE, &["a-4"], damage).await;
+        let (mut cluster, topic) =
+            cluster_with_ten_messages(MapBuilder::with_datacenters(&["nyc", "mci"]), &[ONE, MCI]).await;
+        damage_records(&mut cluster, ONE, &["a-4"], damage).await;
         cluster.start(TWO).await;
-        assert_eq!(cluster.all(TWO, topic, 10).await, bodies("a", 0..10));
-        eventually(LONG, "a repair", async || (cluster.figure(ONE, "records_repaired") > 0.0).then_some(()))
+        assert_eq!(cluster.read_all(TWO, topic, 10).await, bodies("a", 0..10));
+        eventually(LONG, "a repair", async || (cluster.stat(ONE, "records_repaired") > 0.0).then_some(()))
             .await;
-        assert_eq!(cluster.all(ONE, topic, 10).await, bodies("a", 0..10));
+        assert_eq!(cluster.read_all(ONE, topic, 10).await, bodies("a", 0..10));
     }
 }

@@ -15,12 +15,12 @@ const SEA: &str = "sea-message-store-1";
 
 /// Returns a cluster with closed logs from earlier incarnations, open logs from the current ones, and no
 /// retained events.
-async fn with_a_past(builder: MapBuilder) -> (Cluster, trunkline_types::TopicId) {
-    let mut cluster = Cluster::of(builder).await;
+async fn cluster_with_history(builder: MapBuilder) -> (Cluster, trunkline_types::TopicId) {
+    let mut cluster = Cluster::new(builder).await;
     let topic = cluster.orderer.create_topic("t");
     for (round, store) in (0..).zip([NYC, MCI, SEA]) {
         cluster.pusher(store).await.push(topic, &bodies("a", round * 10..round * 10 + 10)).await;
-        cluster.all(SEA, topic, (round + 1) * 10).await;
+        cluster.read_all(SEA, topic, (round + 1) * 10).await;
     }
     cluster.orderer.close_ended();
     for store in [NYC, MCI, SEA] {
@@ -31,53 +31,53 @@ async fn with_a_past(builder: MapBuilder) -> (Cluster, trunkline_types::TopicId)
     eventually(LONG, "the logs of the first incarnations to be closed", closed).await;
     cluster.pusher(MCI).await.push(topic, &bodies("a", 30..40)).await;
     for store in cluster.stores() {
-        cluster.all(&store, topic, 40).await;
+        cluster.read_all(&store, topic, 40).await;
     }
-    cluster.orderer.forget_facts();
+    cluster.orderer.drop_events();
     (cluster, topic)
 }
 
-async fn lacks_nothing(cluster: &Cluster, store: &str) {
+async fn wait_until_copied(cluster: &Cluster, store: &str) {
     let done = async || {
-        let left = ["logs_lacking", "indexes_copying"].map(|figure| cluster.figure(store, figure));
+        let left = ["logs_lacking", "indexes_copying"].map(|stat| cluster.stat(store, stat));
         (left == [0.0, 0.0]).then_some(())
     };
     eventually(LONG, "the new store to lack nothing", done).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_store_gets_all_ordered_records_closed_logs_among_them_and_its_sibling_may_die() {
-    let (mut cluster, topic) = with_a_past(MapBuilder::three_datacenters()).await;
+async fn replacement_copies_all_ordered_records() {
+    let (mut cluster, topic) = cluster_with_history(MapBuilder::three_datacenters()).await;
     cluster.crash(NYC);
     cluster.replace(NYC).await;
-    assert_eq!(cluster.all(NYC, topic, 40).await, bodies("a", 0..40));
-    lacks_nothing(&cluster, NYC).await;
+    assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
+    wait_until_copied(&cluster, NYC).await;
     cluster.crash(SIBLING);
     cluster.cut_off("nyc");
-    assert_eq!(cluster.all(NYC, topic, 40).await, bodies("a", 0..40));
+    assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
     cluster.network.heal_all();
     cluster.start(SIBLING).await;
     cluster.pusher(NYC).await.push(topic, &bodies("a", 40..50)).await;
     for store in cluster.stores() {
-        assert_eq!(cluster.all(&store, topic, 50).await, bodies("a", 0..50), "{store}");
+        assert_eq!(cluster.read_all(&store, topic, 50).await, bodies("a", 0..50), "{store}");
     }
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_store_that_has_no_sibling_copies_from_another_datacenter() {
+async fn replacement_without_sibling_copies_remotely() {
     let builder = MapBuilder::three_datacenters().nodes(trunkline_types::Role::MessageStore, 1);
-    let (mut cluster, topic) = with_a_past(builder).await;
+    let (mut cluster, topic) = cluster_with_history(builder).await;
     cluster.crash(NYC);
     cluster.replace(NYC).await;
-    assert_eq!(cluster.all(NYC, topic, 40).await, bodies("a", 0..40));
-    lacks_nothing(&cluster, NYC).await;
-    cluster.assert_nobody_gave_up();
+    assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
+    wait_until_copied(&cluster, NYC).await;
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn copying_goes_on_where_it_was_interrupted() {
-    let (mut cluster, topic) = with_a_past(MapBuilder::three_datacenters()).await;
+async fn copy_resumes_after_crash() {
+    let (mut cluster, topic) = cluster_with_history(MapBuilder::three_datacenters()).await;
     cluster.crash(NYC);
     cluster.cut_off("nyc");
     cluster.crash(SIBLING);
@@ -89,39 +89,39 @@ async fn copying_goes_on_where_it_was_interrupted() {
     tokio::time::sleep(Duration::from_millis(400)).await;
     cluster.crash(NYC);
     cluster.start(NYC).await;
-    assert_eq!(cluster.all(NYC, topic, 40).await, bodies("a", 0..40));
-    lacks_nothing(&cluster, NYC).await;
+    assert_eq!(cluster.read_all(NYC, topic, 40).await, bodies("a", 0..40));
+    wait_until_copied(&cluster, NYC).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_was_replaced_stops_and_says_why() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn replaced_store_exits_with_reason() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.pusher(NYC).await.push(topic, &bodies("a", 0..5)).await;
     let old = cluster.id(NYC);
     cluster.replace(NYC).await;
-    let why = cluster.replaced_ended().await;
-    assert!(why.contains(&format!("node {old} was replaced by")), "{why}");
-    assert_eq!(cluster.all(NYC, topic, 5).await, bodies("a", 0..5));
+    let reason = cluster.wait_for_replaced_exit().await;
+    assert!(reason.contains(&format!("node {old} was replaced by")), "{reason}");
+    assert_eq!(cluster.read_all(NYC, topic, 5).await, bodies("a", 0..5));
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_only_a_replaced_store_had_on_disk_elsewhere_acknowledges_nothing_more() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn pending_pushes_complete_after_replacement() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.pusher(MCI).await.push(topic, &bodies("a", 0..5)).await;
-    cluster.all(NYC, topic, 5).await;
-    cluster.orderer.stop(true);
+    cluster.read_all(NYC, topic, 5).await;
+    cluster.orderer.set_paused(true);
     let mut pusher = cluster.pusher(MCI).await;
     pusher.send(topic, &bodies("b", 0..5), AckLevel::Everywhere).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.crash(NYC);
     cluster.replace(NYC).await;
-    cluster.orderer.stop(false);
+    cluster.orderer.set_paused(false);
     // The replaced store may have had these records. Its replacement must get them too.
     let all = [bodies("a", 0..5), bodies("b", 0..5)].concat();
     for store in cluster.stores() {
-        assert_eq!(cluster.all(&store, topic, 10).await, all, "{store}");
+        assert_eq!(cluster.read_all(&store, topic, 10).await, all, "{store}");
     }
-    pusher.answers(15).await;
+    pusher.results(15).await;
 }

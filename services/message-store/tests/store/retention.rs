@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use trunkline_message_store::{Options, SPACES};
+use trunkline_message_store::{COLUMN_FAMILIES, Options};
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{Role, TopicId};
-use trunkline_wire::internal::appended::What;
+use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
@@ -15,19 +15,20 @@ const NYC: &str = "nyc-message-store-1";
 const MCI: &str = "mci-message-store-1";
 const SEA: &str = "sea-message-store-1";
 
-fn rows(cluster: &Cluster, store: &str, space: &'static str) -> usize {
-    let space = SPACES.iter().find(|known| known.name == space).expect("a store column family");
-    cluster.disk(store).reopen().len(*space)
+fn rows(cluster: &Cluster, store: &str, family: &'static str) -> usize {
+    let family =
+        COLUMN_FAMILIES.iter().find(|candidate| candidate.name == family).expect("a store column family");
+    cluster.disk(store).reopen().len(*family)
 }
 
 /// Waits until a store's disk has exactly `count` records.
-async fn has_records(cluster: &Cluster, store: &str, count: usize) {
-    let what = format!("{count} records on the disk of {store}");
-    eventually(LONG, &what, async || (rows(cluster, store, "records") == count).then_some(())).await;
+async fn wait_for_records(cluster: &Cluster, store: &str, count: usize) {
+    let description = format!("{count} records on the disk of {store}");
+    eventually(LONG, &description, async || (rows(cluster, store, "records") == count).then_some(())).await;
 }
 
 async fn three_stores() -> Cluster {
-    Cluster::of(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1)).await
+    Cluster::new(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1)).await
 }
 
 /// Restarts stores to empty their caches.
@@ -42,26 +43,26 @@ async fn restart(cluster: &mut Cluster, stores: &[&str]) {
 async fn fill(cluster: &Cluster, topic: TopicId, name: &str, range: std::ops::Range<u64>, upto: u64) {
     cluster.pusher(NYC).await.push(topic, &bodies(name, range)).await;
     for store in cluster.stores().iter().filter(|store| cluster.is_alive(store)) {
-        cluster.all(store, topic, upto).await;
+        cluster.read_all(store, topic, upto).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_trimmed_is_expired_for_readers_and_leaves_every_disk() {
+async fn trim_expires_and_purges_messages() {
     let mut cluster = three_stores().await;
     let (topic, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
     let stored = cluster.pusher(NYC).await.push(topic, &bodies("a", 0..100)).await;
     fill(&cluster, other, "b", 0..100, 100).await;
-    cluster.all(SEA, topic, 100).await;
+    cluster.read_all(SEA, topic, 100).await;
     let waiting = cluster.read(SEA, topic, 61, Duration::ZERO).await;
     assert_eq!((waiting.earliest, waiting.first_id, waiting.records.len()), (1, 61, 40));
     cluster.orderer.trim(topic, 61);
     for store in cluster.stores() {
-        has_records(&cluster, &store, 140).await;
+        wait_for_records(&cluster, &store, 140).await;
         let read = cluster.read(&store, topic, 5, Duration::ZERO).await;
         assert_eq!((read.earliest, read.first_id, read.records.len()), (61, 61, 40), "{store}");
         assert_eq!(read.records[0].body, "a-60", "{store}");
-        assert_eq!(cluster.all(&store, other, 100).await, bodies("b", 0..100), "{store}");
+        assert_eq!(cluster.read_all(&store, other, 100).await, bodies("b", 0..100), "{store}");
     }
     cluster.crash(SEA);
     cluster.start(SEA).await;
@@ -77,15 +78,15 @@ async fn what_is_trimmed_is_expired_for_readers_and_leaves_every_disk() {
     cluster.orderer.trim(topic, 101);
     let read = cluster.read(MCI, topic, 100, Duration::from_secs(5)).await;
     assert!(read.earliest >= 100, "reads do not wait for trimmed messages");
-    has_records(&cluster, SEA, 100).await;
+    wait_for_records(&cluster, SEA, 100).await;
     fill(&cluster, topic, "c", 0..1, 0).await;
     let read = cluster.read(SEA, topic, 101, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.first_id, read.watermark), (101, 101, 101));
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_records_are_still_missing_a_reader_hears_of_a_trim_too() {
+async fn trim_applies_to_unreplicated_records() {
     let cluster = three_stores().await;
     let topic = cluster.orderer.create_topic("t");
     fill(&cluster, topic, "a", 0..10, 10).await;
@@ -109,7 +110,7 @@ async fn where_records_are_still_missing_a_reader_hears_of_a_trim_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_was_away_passes_over_what_is_gone_and_nothing_else() {
+async fn follower_skips_only_trimmed_records() {
     let mut cluster = three_stores().await;
     let (topic, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
     fill(&cluster, topic, "a", 0..20, 20).await;
@@ -119,72 +120,72 @@ async fn a_store_that_was_away_passes_over_what_is_gone_and_nothing_else() {
         fill(&cluster, other, "c", n..n + 1, 1 + n).await;
     }
     cluster.orderer.trim(topic, 41);
-    has_records(&cluster, NYC, 40).await;
-    has_records(&cluster, MCI, 40).await;
+    wait_for_records(&cluster, NYC, 40).await;
+    wait_for_records(&cluster, MCI, 40).await;
     restart(&mut cluster, &[NYC, MCI]).await;
     cluster.start(SEA).await;
-    has_records(&cluster, SEA, 40).await;
-    assert_eq!(cluster.all(SEA, other, 30).await, bodies("c", 0..30));
+    wait_for_records(&cluster, SEA, 40).await;
+    assert_eq!(cluster.read_all(SEA, other, 30).await, bodies("c", 0..30));
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.first_id, read.watermark, read.records.len()), (41, 41, 50, 10));
-    let skipped = async || (cluster.figure(SEA, "records_skipped") == 20.0).then_some(());
+    let skipped = async || (cluster.stat(SEA, "records_skipped") == 20.0).then_some(());
     eventually(LONG, "20 records to be skipped", skipped).await;
-    assert_eq!(cluster.figure(SEA, "records_repaired") + cluster.figure(NYC, "records_repaired"), 0.0);
+    assert_eq!(cluster.stat(SEA, "records_repaired") + cluster.stat(NYC, "records_repaired"), 0.0);
     // After a restart, the store continues from its true position.
     cluster.crash(SEA);
     cluster.start(SEA).await;
     fill(&cluster, topic, "d", 0..5, 0).await;
     let read = cluster.read(SEA, topic, 55, Duration::from_secs(5)).await;
     assert_eq!(read.records.len(), 1);
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_copies_the_index_learns_what_is_gone_from_it() {
-    copies_what_is_gone(false).await;
+async fn index_copy_carries_trims() {
+    assert_copy_applies_trims(false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_copied_index_says_to_be_gone_goes_again_where_others_still_had_it_in_memory() {
-    copies_what_is_gone(true).await;
+async fn trimmed_records_from_cache_are_purged() {
+    assert_copy_applies_trims(true).await;
 }
 
-async fn copies_what_is_gone(is_in_memory: bool) {
+async fn assert_copy_applies_trims(is_in_memory: bool) {
     let mut cluster = three_stores().await;
     let (topic, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
-    let gone = cluster.orderer.create_topic("v");
+    let doomed = cluster.orderer.create_topic("v");
     // Each message gets its own row on sea. The copy merges these rows into one.
     for n in 0..10 {
         fill(&cluster, topic, "a", n..n + 1, n + 1).await;
     }
     cluster.crash(SEA);
-    fill(&cluster, gone, "g", 0..10, 10).await;
+    fill(&cluster, doomed, "g", 0..10, 10).await;
     for n in 0..20 {
         fill(&cluster, topic, "b", n..n + 1, 11 + n).await;
         fill(&cluster, other, "c", n..n + 1, 1 + n).await;
     }
     cluster.orderer.trim(topic, 25);
-    let deleted = cluster.orderer.delete_topic(gone);
-    cluster.orderer.everywhere(gone, deleted);
-    has_records(&cluster, NYC, 26).await;
-    has_records(&cluster, MCI, 26).await;
-    cluster.orderer.forget_facts();
+    let deleted = cluster.orderer.delete_topic(doomed);
+    cluster.orderer.everywhere(doomed, deleted);
+    wait_for_records(&cluster, NYC, 26).await;
+    wait_for_records(&cluster, MCI, 26).await;
+    cluster.orderer.drop_events();
     if !is_in_memory {
         restart(&mut cluster, &[NYC, MCI]).await;
     }
     cluster.start(SEA).await;
-    has_records(&cluster, SEA, 26).await;
-    assert_eq!(cluster.all(SEA, other, 20).await, bodies("c", 0..20));
+    wait_for_records(&cluster, SEA, 26).await;
+    assert_eq!(cluster.read_all(SEA, other, 20).await, bodies("c", 0..20));
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
     assert_eq!((read.earliest, read.watermark, read.records.len()), (25, 30, 6));
-    assert!(cluster.read(SEA, gone, 1, Duration::ZERO).await.topic_deleted);
+    assert!(cluster.read(SEA, doomed, 1, Duration::ZERO).await.topic_deleted);
     fill(&cluster, topic, "d", 0..3, 0).await;
     assert_eq!(cluster.read(SEA, topic, 33, Duration::from_secs(5)).await.records.len(), 1);
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_deleted_topic_nothing_is_left_once_every_datacenter_knows_and_its_stragglers_go_too() {
+async fn deleted_topic_is_purged_everywhere() {
     let mut cluster = three_stores().await;
     let (first, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
     fill(&cluster, first, "a", 0..50, 50).await;
@@ -196,10 +197,10 @@ async fn of_a_deleted_topic_nothing_is_left_once_every_datacenter_knows_and_its_
     assert_eq!(rows(&cluster, NYC, "records"), 60, "not every datacenter knows");
     cluster.orderer.everywhere(first, deleted);
     for store in cluster.stores() {
-        has_records(&cluster, &store, 10).await;
+        wait_for_records(&cluster, &store, 10).await;
         let read = cluster.read(&store, first, 1, Duration::ZERO).await;
         assert!(read.topic_deleted && !read.unknown_topic, "{store}");
-        assert_eq!(cluster.all(&store, second, 5).await, bodies("c", 0..5), "{store}");
+        assert_eq!(cluster.read_all(&store, second, 5).await, bodies("c", 0..5), "{store}");
         assert_eq!(rows(&cluster, &store, "marks"), 2, "{store}");
     }
     // Push to the deleted topic, as a push server with a stale cache would.
@@ -207,40 +208,44 @@ async fn of_a_deleted_topic_nothing_is_left_once_every_datacenter_knows_and_its_
     cluster.start(MCI).await;
     let mut pusher = cluster.pusher(MCI).await;
     pusher.send(first, &bodies("late", 0..1), AckLevel::Ordered).await;
-    assert!(matches!(pusher.answers(1).await[0].1, What::Refused(_)), "the coordinator rejects a deleted topic");
-    cluster.assert_nobody_gave_up();
+    assert!(
+        matches!(pusher.results(1).await[0].1, Kind::Rejected(_)),
+        "the coordinator rejects a deleted topic"
+    );
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_that_are_no_message_go_once_every_datacenter_knows_that() {
+async fn discarded_records_are_purged() {
     let cluster = three_stores().await;
     let (topic, other) = (cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u"));
     fill(&cluster, other, "b", 0..5, 5).await;
     // These records are durable before the deletion and are sequenced after it.
-    cluster.orderer.stop(true);
+    cluster.orderer.set_paused(true);
     let mut pusher = cluster.pusher(NYC).await;
     pusher.send(topic, &bodies("late", 0..3), AckLevel::Ordered).await;
     for store in cluster.stores() {
-        has_records(&cluster, &store, 8).await;
+        wait_for_records(&cluster, &store, 8).await;
     }
     let deleted = cluster.orderer.delete_topic(topic);
-    cluster.orderer.stop(false);
-    let answers = pusher.answers(6).await;
-    let without = answers.iter().filter(|(_, what)| matches!(what, What::Ordered(o) if o.message_id == 0));
+    cluster.orderer.set_paused(false);
+    let results = pusher.results(6).await;
+    let without = results.iter().filter(|(_, kind)| matches!(kind, Kind::Ordered(o) if o.message_id == 0));
     assert_eq!(without.count(), 3);
     cluster.orderer.everywhere(topic, deleted);
     cluster.orderer.everywhere(topic, deleted + 1);
     for store in cluster.stores() {
-        has_records(&cluster, &store, 5).await;
-        eventually(LONG, "no discarded runs", async || (rows(&cluster, &store, "voids") == 0).then_some(())).await;
+        wait_for_records(&cluster, &store, 5).await;
+        eventually(LONG, "no discarded runs", async || (rows(&cluster, &store, "voids") == 0).then_some(()))
+            .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_says_how_much_of_a_topic_is_beyond_its_bytes_also_after_a_restart() {
+async fn size_excess_is_reported_across_restarts() {
     let options = Options { recent_records_bytes: 300_000, ..Options::default() };
     let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1);
-    let mut cluster = Cluster::with(builder, options, Duration::from_millis(1)).await;
+    let mut cluster = Cluster::with_options(builder, options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.orderer.limit_bytes(topic, 1 << 20);
     let body = |n: u64| format!("{n:01024}");
@@ -249,10 +254,11 @@ async fn a_store_says_how_much_of_a_topic_is_beyond_its_bytes_also_after_a_resta
         pusher.push(topic, &(n * 50..n * 50 + 50).map(body).collect::<Vec<_>>()).await;
     }
     let beyond = async |cluster: &Cluster, store: &str, least: u64| {
-        let (id, what) = (cluster.id(store), format!("the progress report of {store}"));
-        eventually(LONG, &what, async || {
-            let held = cluster.orderer.topic_held(id, topic)?;
-            (held.readable == 2_001 && held.beyond >= least).then_some(held.beyond)
+        let (id, description) = (cluster.id(store), format!("the progress report of {store}"));
+        eventually(LONG, &description, async || {
+            let progress = cluster.orderer.topic_progress(id, topic)?;
+            (progress.readable_end == 2_001 && progress.excess_below >= least)
+                .then_some(progress.excess_below)
         })
         .await
     };
@@ -270,11 +276,11 @@ async fn a_store_says_how_much_of_a_topic_is_beyond_its_bytes_also_after_a_resta
     })
     .await;
     beyond(&cluster, SEA, 900).await;
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_decided_of_records_that_are_gone_is_merged_into_one_row() {
+async fn trimmed_runs_merge_into_one_row() {
     let mut cluster = three_stores().await;
     let topic = cluster.orderer.create_topic("t");
     for n in 0..60 {
@@ -283,7 +289,7 @@ async fn what_was_decided_of_records_that_are_gone_is_merged_into_one_row() {
     assert_eq!(rows(&cluster, NYC, "orders"), 60);
     cluster.orderer.trim(topic, 51);
     for store in cluster.stores() {
-        has_records(&cluster, &store, 10).await;
+        wait_for_records(&cluster, &store, 10).await;
         eventually(LONG, "few rows", async || (rows(&cluster, &store, "orders") == 11).then_some(())).await;
         assert!(rows(&cluster, &store, "runs") <= 12, "{store}: {}", rows(&cluster, &store, "runs"));
         assert_eq!(rows(&cluster, &store, "index"), 10, "{store}");
@@ -299,5 +305,5 @@ async fn what_was_decided_of_records_that_are_gone_is_merged_into_one_row() {
         let read = cluster.read(&store, topic, 65, Duration::from_secs(5)).await;
         assert_eq!((read.records.len(), read.earliest), (1, 51), "{store}");
     }
-    cluster.assert_nobody_gave_up();
+    cluster.assert_no_store_exited();
 }

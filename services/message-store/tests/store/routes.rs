@@ -3,41 +3,41 @@ use std::time::Duration;
 
 use trunkline_testkit::MapBuilder;
 use trunkline_testkit::network::Side;
-use trunkline_wire::internal::appended::What;
+use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, bodies};
 
 #[tokio::test(start_paused = true)]
-async fn records_and_acknowledgements_go_round_a_cut_between_two_datacenters() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn third_datacenter_bridges_a_partition() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher("nyc-message-store-1").await;
     pusher.push(topic, &bodies("a", 0..10)).await;
     cluster.network.cut(&Side::datacenter("nyc"), &Side::datacenter("sea"));
     pusher.send(topic, &bodies("b", 0..1), AckLevel::Everywhere).await;
-    let answers = pusher.answers(3).await;
-    assert!(matches!(answers[2], (11, What::Everywhere(_))), "{answers:?}");
+    let results = pusher.results(3).await;
+    assert!(matches!(results[2], (11, Kind::Everywhere(_))), "{results:?}");
     tokio::time::sleep(Duration::from_secs(3)).await;
     pusher.send(topic, &bodies("c", 0..9), AckLevel::Everywhere).await;
-    pusher.answers(27).await;
+    pusher.results(27).await;
     for store in ["sea-message-store-1", "sea-message-store-2"] {
-        cluster.all(store, topic, 20).await;
+        cluster.read_all(store, topic, 20).await;
     }
     cluster.network.heal_all();
     tokio::time::sleep(Duration::from_secs(5)).await;
     let before = cluster.wan_bytes();
     let payload: Vec<String> = (0..50).map(|n| format!("{n}{}", "x".repeat(5_000))).collect();
     pusher.push(topic, &payload).await;
-    cluster.all("sea-message-store-2", topic, 70).await;
+    cluster.read_all("sea-message-store-2", topic, 70).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     let crossed = (cluster.wan_bytes() - before) / (50.0 * 5_000.0);
     assert!((2.0..2.1).contains(&crossed), "after the heal the direct routes are back: {crossed}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_log_of_a_dead_origin_is_finished_from_its_sibling() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn sibling_serves_crashed_origins_log() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     for other in ["mci", "sea"] {
         cluster.network.cut(&Side::node("nyc-message-store-1"), &Side::datacenter(other));
@@ -47,13 +47,13 @@ async fn the_log_of_a_dead_origin_is_finished_from_its_sibling() {
     cluster.crash("nyc-message-store-1");
     for store in ["nyc-message-store-2", "mci-message-store-1", "sea-message-store-1", "sea-message-store-2"]
     {
-        assert_eq!(cluster.all(store, topic, 20).await, bodies("a", 0..20), "{store}");
+        assert_eq!(cluster.read_all(store, topic, 20).await, bodies("a", 0..20), "{store}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sibling_takes_over_from_a_relay_that_stops_and_gives_back_to_one_that_returns() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn relay_fails_over_and_back() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topics: Vec<_> = (0..6).map(|n| cluster.orderer.create_topic(&format!("t{n}"))).collect();
     let mut pusher = cluster.pusher("nyc-message-store-2").await;
     for (round, stopped) in ["mci-message-store-1", "mci-message-store-2"].into_iter().enumerate() {
@@ -67,11 +67,11 @@ async fn a_sibling_takes_over_from_a_relay_that_stops_and_gives_back_to_one_that
             pusher.push(topic, &bodies("b", 0..10)).await;
         }
         for &topic in &topics {
-            cluster.all(other, topic, count).await;
+            cluster.read_all(other, topic, count).await;
         }
         cluster.start(stopped).await;
         for &topic in &topics {
-            cluster.all(stopped, topic, count).await;
+            cluster.read_all(stopped, topic, count).await;
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
@@ -80,7 +80,7 @@ async fn a_sibling_takes_over_from_a_relay_that_stops_and_gives_back_to_one_that
     for &topic in &topics {
         pusher.push(topic, &payload).await;
         for store in cluster.stores() {
-            cluster.all(&store, topic, 90).await;
+            cluster.read_all(&store, topic, 90).await;
         }
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -90,14 +90,14 @@ async fn a_sibling_takes_over_from_a_relay_that_stops_and_gives_back_to_one_that
 
 #[tokio::test(start_paused = true)]
 async fn paused_voter_costs_one_timeout() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher("nyc-message-store-1").await;
     pusher.push(topic, &bodies("a", 0..1)).await;
-    cluster.all("nyc-message-store-1", topic, 1).await;
+    cluster.read_all("nyc-message-store-1", topic, 1).await;
     cluster.voter("nyc-message-id-1").process.pause();
     let began = tokio::time::Instant::now();
     pusher.push(topic, &bodies("a", 1..2)).await;
-    cluster.all("nyc-message-store-1", topic, 2).await;
+    cluster.read_all("nyc-message-store-1", topic, 2).await;
     assert!(began.elapsed() < Duration::from_millis(2_500), "{:?}", began.elapsed());
 }

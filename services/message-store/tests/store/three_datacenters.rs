@@ -1,32 +1,32 @@
 //! Pushes in a cluster with three datacenters.
 use trunkline_testkit::MapBuilder;
-use trunkline_wire::internal::appended::What;
+use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, bodies};
 
 #[tokio::test(start_paused = true)]
-async fn all_levels_are_answered_and_every_store_reads_the_same() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn push_reaches_every_ack_level() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher("mci-message-store-2").await;
     pusher.send(topic, &bodies("a", 0..1), AckLevel::Everywhere).await;
-    let answers = pusher.answers(3).await;
-    let [(1, What::Stored(_)), (1, What::Ordered(ordered)), (1, What::Everywhere(everywhere))] = &answers[..]
+    let results = pusher.results(3).await;
+    let [(1, Kind::Stored(_)), (1, Kind::Ordered(ordered)), (1, Kind::Everywhere(everywhere))] = &results[..]
     else {
-        panic!("{answers:?}");
+        panic!("{results:?}");
     };
     assert_eq!((ordered.message_id, everywhere.datacenters.len()), (1, 3));
     pusher.send(topic, &bodies("b", 0..1), AckLevel::Ordered).await;
-    assert!(matches!(&pusher.answers(2).await[..], [(2, What::Stored(_)), (2, What::Ordered(_))]));
+    assert!(matches!(&pusher.results(2).await[..], [(2, Kind::Stored(_)), (2, Kind::Ordered(_))]));
     for store in cluster.stores() {
-        assert_eq!(cluster.all(&store, topic, 2).await, ["a-0", "b-0"], "{store}");
+        assert_eq!(cluster.read_all(&store, topic, 2).await, ["a-0", "b-0"], "{store}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_payload_crosses_each_wan_link_once() {
-    let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn payload_crosses_each_wan_link_once() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topics: Vec<_> = (0..8).map(|n| cluster.orderer.create_topic(&format!("t{n}"))).collect();
     let mut payload = 0;
     for store in cluster.stores() {
@@ -40,7 +40,7 @@ async fn a_payload_crosses_each_wan_link_once() {
     }
     for store in cluster.stores() {
         for &topic in &topics {
-            cluster.all(&store, topic, 120).await;
+            cluster.read_all(&store, topic, 120).await;
         }
     }
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
@@ -49,8 +49,8 @@ async fn a_payload_crosses_each_wan_link_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_its_sibling_a_store_waits_for_the_first_other_store_wherever() {
-    let mut cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+async fn remote_store_substitutes_for_sibling() {
+    let mut cluster = Cluster::new(MapBuilder::three_datacenters()).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.crash("nyc-message-store-2");
     let mut pusher = cluster.pusher("nyc-message-store-1").await;

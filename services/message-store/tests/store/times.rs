@@ -31,37 +31,37 @@ async fn push(cluster: &Cluster, store: &str, topics: [TopicId; 2], from: u64, u
     let mut pusher = cluster.pusher(store).await;
     for n in from..upto {
         pusher.push(topics[0], &bodies("a", n..n + 1)).await;
-        cluster.all(store, topics[0], n + 1).await;
+        cluster.read_all(store, topics[0], n + 1).await;
     }
     pusher.push(topics[1], &bodies("b", from..upto)).await;
-    cluster.all(store, topics[1], upto).await;
+    cluster.read_all(store, topics[1], upto).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_replica_says_the_same_of_every_time_also_after_a_restart_and_a_copy() {
+async fn commit_times_survive_restart_and_copy() {
     let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
-    let mut cluster = Cluster::of(builder).await;
+    let mut cluster = Cluster::new(builder).await;
     let topics = [cluster.orderer.create_topic("one"), cluster.orderer.create_topic("some")];
     push(&cluster, NYC, topics, 0, 12).await;
-    cluster.all(SEA, topics[1], 12).await;
-    let said = times(&cluster, NYC, topics[0], 12).await;
-    assert!(said.windows(2).all(|pair| pair[0] < pair[1]), "{said:?}");
-    assert_eq!(times(&cluster, SEA, topics[0], 12).await, said);
+    cluster.read_all(SEA, topics[1], 12).await;
+    let expected = times(&cluster, NYC, topics[0], 12).await;
+    assert!(expected.windows(2).all(|pair| pair[0] < pair[1]), "{expected:?}");
+    assert_eq!(times(&cluster, SEA, topics[0], 12).await, expected);
     cluster.crash(SEA);
     push(&cluster, NYC, topics, 12, 20).await;
-    let said = [times(&cluster, NYC, topics[0], 20).await, times(&cluster, NYC, topics[1], 20).await];
-    cluster.orderer.forget_facts();
+    let expected = [times(&cluster, NYC, topics[0], 20).await, times(&cluster, NYC, topics[1], 20).await];
+    cluster.orderer.drop_events();
     cluster.start(SEA).await;
     cluster.crash(NYC);
     cluster.start(NYC).await;
-    for (topic, said) in topics.into_iter().zip(&said) {
+    for (topic, expected) in topics.into_iter().zip(&expected) {
         for store in [NYC, SEA] {
-            cluster.all(store, topic, 20).await;
-            assert_eq!(&times(&cluster, store, topic, 20).await, said, "{store}");
+            cluster.read_all(store, topic, 20).await;
+            assert_eq!(&times(&cluster, store, topic, 20).await, expected, "{store}");
         }
     }
     push(&cluster, NYC, topics, 20, 24).await;
-    cluster.all(SEA, topics[0], 24).await;
+    cluster.read_all(SEA, topics[0], 24).await;
     let later = times(&cluster, SEA, topics[0], 24).await;
-    assert_eq!((&later[..20], times(&cluster, NYC, topics[0], 24).await), (&said[0][..], later.clone()));
+    assert_eq!((&later[..20], times(&cluster, NYC, topics[0], 24).await), (&expected[0][..], later.clone()));
 }

@@ -18,26 +18,26 @@ fn only(spans: Vec<RecordedSpan>) -> RecordedSpan {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_that_is_recorded_has_a_span_up_to_its_level() {
+async fn traced_push_records_each_level() {
     for (level, events) in [
         (AckLevel::None, &["accepted"][..]),
         (AckLevel::Local, &["stored"]),
         (AckLevel::Ordered, &["stored", "ordered"]),
         (AckLevel::Everywhere, &["stored", "ordered", "everywhere"]),
     ] {
-        let cluster = Cluster::of(MapBuilder::three_datacenters()).await;
+        let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
         let topic = cluster.orderer.create_topic("t");
         let mut pusher = cluster.pusher(ONE).await;
         pusher.send_traced(topic, &bodies("a", 0..1), level, RECORDED).await;
-        pusher.answers(events.len()).await;
+        pusher.results(events.len()).await;
         let span = only(cluster.traces.spans());
         assert_eq!((&span.events[..], span.ended), (events, true), "{level:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_span_lasts_until_the_answer_or_until_nobody_waits_for_it() {
-    let mut cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn span_ends_when_caller_disconnects() {
+    let mut cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     cluster.crash(TWO);
     let mut pusher = cluster.pusher(ONE).await;
@@ -52,13 +52,13 @@ async fn a_span_lasts_until_the_answer_or_until_nobody_waits_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_that_nobody_records_has_no_span() {
-    let cluster = Cluster::of(MapBuilder::of(&["nyc"])).await;
+async fn untraced_push_has_no_span() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     let mut pusher = cluster.pusher(ONE).await;
     for traceparent in ["", NOT_RECORDED] {
         pusher.send_traced(topic, &bodies("a", 0..1), AckLevel::Local, traceparent).await;
-        pusher.answers(1).await;
+        pusher.results(1).await;
     }
     assert!(cluster.traces.spans().is_empty());
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Class, Network, Peer};
+use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_transport::WanBytes;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{DatacenterName, Node, NodeId, Role};
@@ -12,16 +12,16 @@ use trunkline_wire::internal::{
     GetStatusRequest, GetStatusResponse, NodeStatus, StatusResponse, WanWay, node_service,
 };
 
-use super::{Subject, pages};
-use crate::follow_map::encode;
-use crate::node::Plan;
+use super::{AdminState, pages};
+use crate::map_poller::encode;
+use crate::node::NodeSpec;
 
 /// Timeout of the status request to one node.
-const ANSWER: Duration = Duration::from_secs(1);
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The name, address and role of a node, which are available without contacting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct NodeInfo {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) role: Role,
@@ -30,8 +30,8 @@ pub(crate) struct Known {
     pub(crate) id: NodeId,
 }
 
-impl From<&Plan> for Known {
-    fn from(plan: &Plan) -> Self {
+impl From<&NodeSpec> for NodeInfo {
+    fn from(plan: &NodeSpec) -> Self {
         Self {
             name: plan.name.clone(),
             address: plan.advertise.clone(),
@@ -42,7 +42,7 @@ impl From<&Plan> for Known {
     }
 }
 
-impl From<&crate::node::Node> for Known {
+impl From<&crate::node::Node> for NodeInfo {
     fn from(node: &crate::node::Node) -> Self {
         let identity = node.identity();
         Self {
@@ -55,7 +55,7 @@ impl From<&crate::node::Node> for Known {
     }
 }
 
-impl From<&Node> for Known {
+impl From<&Node> for NodeInfo {
     fn from(node: &Node) -> Self {
         Self {
             name: node.name.clone(),
@@ -68,25 +68,25 @@ impl From<&Node> for Known {
 }
 
 /// Returns the status of every node, sorted by name.
-pub(super) async fn status(subject: &Subject, deadline: Instant) -> StatusResponse {
-    let map = subject.map.borrow().clone();
-    let mut nodes: Vec<Known> = map.nodes.iter().map(Known::from).collect();
-    for node in subject.nodes.iter() {
-        if nodes.iter().all(|known| known.address != node.address) {
+pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
+    let map = state.map.borrow().clone();
+    let mut nodes: Vec<NodeInfo> = map.nodes.iter().map(NodeInfo::from).collect();
+    for node in state.nodes.iter() {
+        if nodes.iter().all(|listed| listed.address != node.address) {
             nodes.push(node.clone());
         }
     }
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let latest = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
-    let deadline = latest.min(Instant::now() + ANSWER);
-    let mut nodes = join_all(nodes.into_iter().map(|node| ask(&subject.network, node, deadline))).await;
-    if let Some(wan) = &subject.wan
+    let deadline = latest.min(Instant::now() + NODE_TIMEOUT);
+    let mut nodes = join_all(nodes.into_iter().map(|node| query_node(&state.network, node, deadline))).await;
+    if let Some(wan) = &state.wan
         && let Some(status) = nodes.first_mut().and_then(|first| first.status.as_mut())
     {
-        status.figures.extend(pages::used(wan));
+        status.figures.extend(pages::usage_stats(wan));
     }
-    let cut_off = subject.wan.iter().flat_map(|wan| wan.cut_off()).map(|datacenter| datacenter.0).collect();
-    let wan = subject.wan.iter().flat_map(|wan| wan.bytes()).map(way).collect();
+    let cut_off = state.wan.iter().flat_map(|wan| wan.cut_off()).map(|datacenter| datacenter.0).collect();
+    let wan = state.wan.iter().flat_map(|wan| wan.bytes()).map(wan_link).collect();
     StatusResponse {
         nodes,
         map_version: map.version,
@@ -97,28 +97,34 @@ pub(super) async fn status(subject: &Subject, deadline: Instant) -> StatusRespon
     }
 }
 
-fn way(way: WanBytes) -> WanWay {
-    let delay_us = u64::try_from(way.delay.as_micros()).unwrap_or(u64::MAX);
-    WanWay { from: way.from.0, to: way.to.0, delay_us, bytes: way.bytes }
+fn wan_link(wan_link: WanBytes) -> WanWay {
+    let delay_us = u64::try_from(wan_link.delay.as_micros()).unwrap_or(u64::MAX);
+    WanWay { from: wan_link.from.0, to: wan_link.to.0, delay_us, bytes: wan_link.bytes }
 }
 
 /// Queries one node. An unreachable node, or a different node at its address, is reported in the `error`
 /// field.
-async fn ask(network: &Network, node: Known, deadline: Instant) -> NodeStatus {
-    let peer = Peer::new(node.address.as_str(), Class::Calls);
+async fn query_node(network: &Network, node: NodeInfo, deadline: Instant) -> NodeStatus {
+    let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
     let options = CallOptions::until(deadline);
-    let answer = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await;
-    let other =
-        answer.as_ref().ok().map(|status| status.node).filter(|other| ![0, *other].contains(&node.id.0));
-    let error = match (&answer, other) {
+    let response = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await;
+    let other_id = response
+        .as_ref()
+        .ok()
+        .map(|status| status.node)
+        .filter(|other_id| ![0, *other_id].contains(&node.id.0));
+    let error = match (&response, other_id) {
         (Err(error), _) => error.message().to_owned(),
-        (Ok(_), Some(other)) => {
+        (Ok(_), Some(other_id)) => {
             let name = &node.name;
-            format!("a new node, {}, responds at this address; run: trunkline nodes replace {name} {name}", NodeId(other))
+            format!(
+                "a new node, {}, responds at this address; run: trunkline nodes replace {name} {name}",
+                NodeId(other_id)
+            )
         }
         (Ok(_), None) => String::new(),
     };
-    let status = answer.unwrap_or_else(|_| GetStatusResponse {
+    let status = response.unwrap_or_else(|_| GetStatusResponse {
         name: node.name.clone(),
         role: node.role.as_str().to_owned(),
         datacenter: node.datacenter.0,

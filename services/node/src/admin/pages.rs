@@ -11,18 +11,18 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use trunkline_transport::{Page, Pages, Wan};
 
-use super::Subject;
+use super::AdminState;
 
 const METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
 
-pub(super) fn pages(subject: &Subject) -> Pages {
-    let (metrics, wan, healthy) = (subject.metrics.clone(), subject.wan.clone(), subject.healthy.clone());
-    let datacenter = subject.datacenter.clone();
+pub(super) fn pages(state: &AdminState) -> Pages {
+    let (metrics, wan, healthy) = (state.metrics.clone(), state.wan.clone(), state.healthy.clone());
+    let datacenter = state.datacenter.clone();
     Pages::new(move |path| match path {
-        "/" => metrics.boards.page(&datacenter).map(|board| page(200, HTML, board)),
-        "/metrics" => Some(page(200, METRICS, metrics.text(process(wan.as_deref())))),
+        "/" => metrics.status_pages.page(&datacenter).map(|html| page(200, HTML, html)),
+        "/metrics" => Some(page(200, METRICS, metrics.text(process_metrics(wan.as_deref())))),
         "/health" if healthy() => Some(page(200, TEXT, "serving\n")),
         "/health" => Some(page(503, TEXT, "not serving\n")),
         _ => None,
@@ -34,13 +34,13 @@ fn page(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Page
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Way {
+struct LinkLabels {
     from: String,
     to: String,
 }
 
 /// Returns the process-wide metrics: CPU time, memory and simulated WAN traffic.
-fn process(wan: Option<&Wan>) -> Registry {
+fn process_metrics(wan: Option<&Wan>) -> Registry {
     let mut registry = Registry::default();
     let usage = usage().unwrap_or_default();
     let cpu = ConstCounter::new(usage.cpu_seconds);
@@ -48,9 +48,9 @@ fn process(wan: Option<&Wan>) -> Registry {
     let memory = ConstGauge::new(usage.resident_bytes);
     registry.register("process_resident_memory_bytes", "Memory of this process", memory);
     if let Some(wan) = wan {
-        let bytes: Family<Way, Counter<u64, AtomicU64>> = Family::default();
-        for way in wan.bytes() {
-            bytes.get_or_create(&Way { from: way.from.0, to: way.to.0 }).inc_by(way.bytes);
+        let bytes: Family<LinkLabels, Counter<u64, AtomicU64>> = Family::default();
+        for link in wan.bytes() {
+            bytes.get_or_create(&LinkLabels { from: link.from.0, to: link.to.0 }).inc_by(link.bytes);
         }
         registry.register("trunkline_wan_bytes", "Bytes that arrived from one datacenter in another", bytes);
     }
@@ -60,8 +60,8 @@ fn process(wan: Option<&Wan>) -> Registry {
 /// Returns the resource usage of this process as named stats. In `trunkline dev` the process runs every node,
 /// so this is the usage of the whole cluster, which `trunkline bench` reports.
 #[allow(clippy::cast_precision_loss, reason = "informational value")]
-pub(super) fn used(wan: &Wan) -> [(String, f64); 3] {
-    let bytes: u64 = wan.bytes().into_iter().map(|way| way.bytes).sum();
+pub(super) fn usage_stats(wan: &Wan) -> [(String, f64); 3] {
+    let bytes: u64 = wan.bytes().into_iter().map(|link| link.bytes).sum();
     let usage = usage().unwrap_or_default();
     [
         ("cpu_seconds".to_owned(), usage.cpu_seconds),
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_is_found_whatever_its_name() {
+    fn parse_handles_parentheses_in_name() {
         let stat = "42 (a) b) S 1 42 42 0 -1 0 9 0 0 0 150 50 0 0 20 0 4 0 100 99999 25 0 0 0";
         assert_eq!(parse(stat), Some(Usage { cpu_seconds: 2.0, resident_bytes: 102_400 }));
         assert_eq!(parse("nonsense"), None);

@@ -3,9 +3,9 @@
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_placement::voters;
-use trunkline_ports::{CallOptions, Class, Peer};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{ClusterMap, GroupId, NodeId, Standing};
+use trunkline_types::{ClusterMap, GroupId, NodeId, NodeStatus};
 use trunkline_wire::internal::map_service::REPLACE_NODE;
 use trunkline_wire::internal::node_service::IDENTIFY;
 use trunkline_wire::internal::{
@@ -15,30 +15,30 @@ use trunkline_wire::internal::{
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
-use super::{Subject, refused};
+use super::{AdminState, rejected};
 use crate::map_voters;
 
 /// Replaces a node. If the deadline passes first, the response has `done` unset and the replacement
 /// continues.
 pub(super) async fn replace(
-    subject: &Subject,
+    state: &AdminState,
     request: &ReplaceRequest,
     deadline: Instant,
 ) -> Result<ReplaceResponse, Status> {
     let deadline = deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(deadline);
-    let map = subject.map.borrow().clone();
-    let address = address(&map, &request.new)?;
-    let new = identify(subject, &map, &address, deadline).await?;
-    let old = old(&map, &request.old, NodeId(new.node))?;
+    let map = state.map.borrow().clone();
+    let address = resolve_address(&map, &request.new)?;
+    let new = identify(state, &map, &address, deadline).await?;
+    let old = resolve_old_node(&map, &request.old, NodeId(new.node))?;
     if old == NodeId(new.node) {
         if !map.replaced.iter().any(|replaced| replaced.by == old) {
             let remedy = "start the new node with an empty data directory";
-            return Err(refused(format!("node {old} is in the map already: {remedy}")));
+            return Err(rejected(format!("node {old} is in the map already: {remedy}")));
         }
         // The command was repeated, and the name already refers to the new node.
         return Ok(ReplaceResponse { old: 0, new: new.node, map_version: map.version, done: true });
     }
-    let asked = ReplaceNodeRequest {
+    let replace_request = ReplaceNodeRequest {
         cluster: map.cluster.0,
         old: old.0,
         new: new.node,
@@ -47,30 +47,32 @@ pub(super) async fn replace(
         name: new.name,
         address,
     };
-    let begun = ask(subject, &map, &asked, deadline).await?;
-    let mut newer = subject.map.clone();
-    let has_place = |map: &std::sync::Arc<ClusterMap>| map.standing(NodeId(new.node)) == Standing::Member;
-    let placed = timeout_at(deadline, newer.wait_for(has_place)).await;
-    let (map_version, done) = match placed {
+    let response = submit(state, &map, &replace_request, deadline).await?;
+    let mut map_rx = state.map.clone();
+    let is_member =
+        |map: &std::sync::Arc<ClusterMap>| map.node_status(NodeId(new.node)) == NodeStatus::Member;
+    let completed = timeout_at(deadline, map_rx.wait_for(is_member)).await;
+    let (map_version, done) = match completed {
         Ok(Ok(map)) => (map.version, true),
-        Ok(Err(_)) | Err(_) => (begun.map_version, begun.done),
+        Ok(Err(_)) | Err(_) => (response.map_version, response.done),
     };
     Ok(ReplaceResponse { old: old.0, new: new.node, map_version, done })
 }
 
 /// Resolves the old node by ID or name. After a completed replacement, the name can resolve to the new node.
-fn old(map: &ClusterMap, named: &str, new: NodeId) -> Result<NodeId, Status> {
-    let by_id = NodeId::try_from(named.to_owned()).ok().filter(|id| map.standing(*id) != Standing::Unknown);
+fn resolve_old_node(map: &ClusterMap, named: &str, new: NodeId) -> Result<NodeId, Status> {
+    let by_id =
+        NodeId::try_from(named.to_owned()).ok().filter(|id| map.node_status(*id) != NodeStatus::Unknown);
     let by_name = || map.nodes.iter().find(|node| node.name == named).map(|node| node.id);
     by_id.or_else(by_name).ok_or_else(|| {
-        let known: Vec<&str> = map.nodes.iter().map(|node| node.name.as_str()).collect();
-        let what = format!("{named:?} is not a node of the map (and {new} is to replace it)");
-        status::invalid("old", format!("{what}; there are {}", known.join(", ")))
+        let names: Vec<&str> = map.nodes.iter().map(|node| node.name.as_str()).collect();
+        let problem = format!("{named:?} is not a node of the map (and {new} is to replace it)");
+        status::invalid("old", format!("{problem}; there are {}", names.join(", ")))
     })
 }
 
 /// Resolves `named`, which is a node name or `HOST:PORT`, to an address.
-fn address(map: &ClusterMap, named: &str) -> Result<String, Status> {
+fn resolve_address(map: &ClusterMap, named: &str) -> Result<String, Status> {
     if let Some(node) = map.nodes.iter().find(|node| node.name == named) {
         return Ok(node.address.clone());
     }
@@ -81,43 +83,44 @@ fn address(map: &ClusterMap, named: &str) -> Result<String, Status> {
 }
 
 async fn identify(
-    subject: &Subject,
+    state: &AdminState,
     map: &ClusterMap,
     address: &str,
     deadline: Instant,
 ) -> Result<IdentifyResponse, Status> {
-    let peer = Peer::new(address, Class::Calls);
+    let peer = Peer::new(address, TrafficClass::Calls);
     let options = CallOptions::until(deadline);
-    let said =
-        subject.network.call(&peer, IDENTIFY, &IdentifyRequest {}, options).await.map_err(|error| {
+    let identity =
+        state.network.call(&peer, IDENTIFY, &IdentifyRequest {}, options).await.map_err(|error| {
             status::unavailable(
                 reason::UNREACHABLE,
                 format!("the new node at {address}: {}", error.message()),
             )
         })?;
-    if said.cluster_name != map.name {
-        let (wanted, found) = (&map.name, &said.cluster_name);
-        return Err(refused(format!("the node at {address} is to join cluster {found:?}, not {wanted:?}")));
+    if identity.cluster_name != map.name {
+        let (wanted, found) = (&map.name, &identity.cluster_name);
+        return Err(rejected(format!("the node at {address} is to join cluster {found:?}, not {wanted:?}")));
     }
-    Ok(said)
+    Ok(identity)
 }
 
 /// Sends the request to the voters of group 0 in turn, skipping those that are unreachable or have a stale
 /// map.
-async fn ask(
-    subject: &Subject,
+async fn submit(
+    state: &AdminState,
     map: &ClusterMap,
     request: &ReplaceNodeRequest,
     deadline: Instant,
 ) -> Result<ReplaceNodeResponse, Status> {
     let voters = voters(map, GroupId::MAP).len();
-    let share = deadline.saturating_duration_since(Instant::now()) / u32::try_from(voters + 1).unwrap_or(1);
-    let options = || CallOptions::until(Instant::now() + share);
-    let is_final = |error: &Status| !is_of_the_way(error);
-    map_voters::ask(&subject.network, map, REPLACE_NODE, request, options, is_final).await
+    let per_voter_timeout =
+        deadline.saturating_duration_since(Instant::now()) / u32::try_from(voters + 1).unwrap_or(1);
+    let options = || CallOptions::until(Instant::now() + per_voter_timeout);
+    let is_final = |error: &Status| !is_retryable_elsewhere(error);
+    map_voters::call_any(&state.network, map, REPLACE_NODE, request, options, is_final).await
 }
 
-fn is_of_the_way(error: &Status) -> bool {
+fn is_retryable_elsewhere(error: &Status) -> bool {
     match error.code() {
         Code::Unavailable
         | Code::DeadlineExceeded

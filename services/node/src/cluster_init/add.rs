@@ -8,39 +8,43 @@ use trunkline_wire::internal::map_service::ADD_DATACENTERS;
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Code, Status};
 
-use super::{Founder, differences};
-use crate::follow_map::encode;
+use super::{Bootstrapper, differences};
 use crate::map_file::MapFile;
+use crate::map_poller::encode;
 use crate::map_voters;
-use crate::refusal::Refusal;
+use crate::startup_error::StartupError;
 
-impl Founder {
+impl Bootstrapper {
     /// Adds the datacenters in `file` that the cluster lacks. Returns the map version in which all of them
     /// are active.
     ///
     /// # Errors
     /// Fails if no cluster exists, `file` conflicts with it, a node is unreachable, or the deadline passes.
-    pub async fn add(&self, file: &MapFile) -> Result<u64, Refusal> {
-        let none = || Refusal::new("these nodes do not form a cluster yet; run `trunkline cluster init` first");
-        let map = self.known_map(file).await?.ok_or_else(none)?;
+    pub async fn add(&self, file: &MapFile) -> Result<u64, StartupError> {
+        let no_cluster =
+            || StartupError::new("these nodes do not form a cluster yet; run `trunkline cluster init` first");
+        let map = self.existing_map(file).await?.ok_or_else(no_cluster)?;
         differences::check(file, &map)?;
         let wanted = self.first_map(file, map.cluster).await?;
         differences::check_identities(&wanted, &map)?;
         let request = AddDatacentersRequest { cluster: map.cluster.0, map: encode(&wanted).into() };
         let mut backoff = self.backoff();
         loop {
-            let options = || self.question();
-            let asked = map_voters::ask(&self.network, &map, ADD_DATACENTERS, &request, options, is_final);
-            let why = match asked.await {
-                Ok(answer) if answer.done => return Ok(answer.map_version),
+            let options = || self.call_options();
+            let call =
+                map_voters::call_any(&self.network, &map, ADD_DATACENTERS, &request, options, is_final);
+            let why = match call.await {
+                Ok(response) if response.done => return Ok(response.map_version),
                 Ok(_) => "they are still copying data in the background".to_owned(),
-                Err(error) if is_final(&error) => return Err(Refusal::new(error.message())),
+                Err(error) if is_final(&error) => return Err(StartupError::new(error.message())),
                 Err(error) => error.message().to_owned(),
             };
-            let late = |()| {
-                Refusal::new(format!("not all datacenters are active yet: {why}. Repeat this command to keep waiting"))
+            let timed_out = |()| {
+                StartupError::new(format!(
+                    "not all datacenters are active yet: {why}. Repeat this command to keep waiting"
+                ))
             };
-            self.pause(&mut backoff).await.map_err(late)?;
+            self.pause(&mut backoff).await.map_err(timed_out)?;
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Rejects a map file that differs from the existing cluster in a way that `cluster init` and `cluster add` would ignore.
 
-use trunkline_types::{Arrival, ClusterMap, Datacenter, DatacenterName, Node, Role};
+use trunkline_types::{ClusterMap, Datacenter, DatacenterName, JoinStage, Node, Role};
 
 use crate::map_file::MapFile;
-use crate::refusal::Refusal;
+use crate::startup_error::StartupError;
 
 /// Compares the settings, and the datacenters that the cluster has already. A file may predate a `cluster add` or a
 /// `nodes replace`, so it may lack added datacenters and name replaced nodes.
-pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), Refusal> {
+pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), StartupError> {
     let settings = [
         ("replicas-per-datacenter", file.replicas_per_datacenter.into(), map.replicas_per_datacenter.into()),
         ("voters-per-datacenter", file.voters_per_datacenter.into(), map.voters_per_datacenter.into()),
@@ -16,7 +16,7 @@ pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), Refusal> {
         ("position-groups", file.position_groups.into(), map.position_groups.into()),
     ];
     if let Some((name, listed, actual)) = settings.into_iter().find(|(_, listed, actual)| listed != actual) {
-        return Err(Refusal::new(format!(
+        return Err(StartupError::new(format!(
             "{name} is {actual} in this cluster and cannot change to {listed}"
         )));
     }
@@ -26,7 +26,9 @@ pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), Refusal> {
             Some(listed) => check_round_trips(listed, map).and_then(|()| check_nodes(file, map, name))?,
             None if datacenter.arrival.is_some() => {}
             None => {
-                return Err(Refusal::new(format!("the file lacks {name}; datacenters cannot be removed")));
+                return Err(StartupError::new(format!(
+                    "the file lacks {name}; datacenters cannot be removed"
+                )));
             }
         }
     }
@@ -34,13 +36,13 @@ pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), Refusal> {
 }
 
 /// Checks that the nodes that responded at the file's addresses are the members that the cluster has at those addresses.
-pub(super) fn check_identities(wanted: &ClusterMap, map: &ClusterMap) -> Result<(), Refusal> {
+pub(super) fn check_identities(wanted: &ClusterMap, map: &ClusterMap) -> Result<(), StartupError> {
     for node in wanted.nodes.iter().filter(|node| map.datacenter(&node.datacenter).is_some()) {
         match map.member(node.id) {
             Some(member) if member.address != node.address => return Err(changed(member)),
             None if !is_copying(map, &node.datacenter) => {
                 let Node { name, address, .. } = node;
-                return Err(Refusal::new(format!(
+                return Err(StartupError::new(format!(
                     "{name} ({address}) is not a member of the cluster; use `trunkline nodes replace`"
                 )));
             }
@@ -50,13 +52,13 @@ pub(super) fn check_identities(wanted: &ClusterMap, map: &ClusterMap) -> Result<
     Ok(())
 }
 
-fn check_round_trips(listed: &Datacenter, map: &ClusterMap) -> Result<(), Refusal> {
+fn check_round_trips(listed: &Datacenter, map: &ClusterMap) -> Result<(), StartupError> {
     let name = &listed.name;
     for (other, &ms) in listed.round_trip_ms.iter().filter(|(other, _)| map.datacenter(other).is_some()) {
-        let stored = map.datacenter(name).and_then(|known| known.round_trip_ms.get(other));
+        let stored = map.datacenter(name).and_then(|existing| existing.round_trip_ms.get(other));
         let actual = stored.map_or_else(|| map.round_trip(name, other).as_millis(), |&ms| ms.into());
         if actual != ms.into() {
-            return Err(Refusal::new(format!(
+            return Err(StartupError::new(format!(
                 "round-trip-ms between {name} and {other} is {actual} in this cluster and cannot change to {ms}"
             )));
         }
@@ -64,13 +66,13 @@ fn check_round_trips(listed: &Datacenter, map: &ClusterMap) -> Result<(), Refusa
     Ok(())
 }
 
-fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) -> Result<(), Refusal> {
+fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) -> Result<(), StartupError> {
     for role in [Role::MessageId, Role::SubscriptionPosition, Role::MessageStore] {
         let listed = || file.nodes.iter().filter(|node| node.role == role && node.datacenter == *datacenter);
         let members = || map.nodes_of(role).filter(|node| node.datacenter == *datacenter);
         let (count, actual) = (listed().count(), members().count());
         if count != actual {
-            return Err(Refusal::new(format!(
+            return Err(StartupError::new(format!(
                 "the file lists {count} {role} nodes in {datacenter}, but the existing cluster has {actual}; nodes \
                  cannot be added to or removed from a datacenter"
             )));
@@ -80,7 +82,7 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
             node.place.is_none() && !is_leaving && !is_copying(map, datacenter)
         };
         let is_listed =
-            |node: &Node| listed().any(|one| one.name == node.name && one.address == node.address);
+            |node: &Node| listed().any(|entry| entry.name == node.name && entry.address == node.address);
         if let Some(member) = members().filter(is_original).find(|member| !is_listed(member)) {
             return Err(changed(member));
         }
@@ -90,12 +92,12 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
 
 /// While a new datacenter copies, `cluster add` accepts new nodes in place of its lost ones.
 fn is_copying(map: &ClusterMap, datacenter: &DatacenterName) -> bool {
-    map.datacenter(datacenter).is_some_and(|known| known.arrival == Some(Arrival::Copying))
+    map.datacenter(datacenter).is_some_and(|existing| existing.arrival == Some(JoinStage::Copying))
 }
 
-fn changed(member: &Node) -> Refusal {
+fn changed(member: &Node) -> StartupError {
     let Node { name, address, .. } = member;
-    Refusal::new(format!(
+    StartupError::new(format!(
         "the cluster has {name} at {address}, but the file does not; only `trunkline nodes replace` changes a \
          node's name or address"
     ))

@@ -1,28 +1,28 @@
 use std::sync::Arc;
 
-use trunkline_ports::{Host, Identity, Traces};
+use trunkline_ports::{Identity, NodeContext, Traces};
 use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedProcess};
-use trunkline_types::Boot;
+use trunkline_types::Incarnation;
 use trunkline_wire::internal::GetStatusResponse;
 
 use super::*;
-use crate::known_map::KnownMap;
+use crate::map_cache::MapCache;
 use crate::node_service;
 
 /// Nodes that run only NodeService and report their cached map as committed.
-struct World {
+struct Fixture {
     network: SimulatedNetwork,
     file: MapFile,
-    nodes: Vec<(SimulatedProcess, Arc<KnownMap>)>,
+    nodes: Vec<(SimulatedProcess, Arc<MapCache>)>,
     operator: SimulatedProcess,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let network = SimulatedNetwork::new(&Random::new(7));
         let map = MapBuilder::three_datacenters().build();
-        network.follow(&map);
-        let nodes = map.nodes.iter().map(|node| FirstNode {
+        network.apply_map(&map);
+        let nodes = map.nodes.iter().map(|node| NodeEntry {
             name: node.name.clone(),
             role: node.role,
             datacenter: node.datacenter.clone(),
@@ -39,81 +39,81 @@ impl World {
             nodes: nodes.collect(),
         };
         let operator = network.process("operator", &"nyc".into());
-        let mut world = Self { network, file, nodes: Vec::new(), operator };
-        for index in 0..world.file.nodes.len() {
-            world.begin(index, "test");
+        let mut fixture = Self { network, file, nodes: Vec::new(), operator };
+        for index in 0..fixture.file.nodes.len() {
+            fixture.start_node(index, "test");
         }
-        world
+        fixture
     }
 
     /// Starts or restarts the node at `index` in the map file, with node ID `index + 1`.
-    fn begin(&mut self, index: usize, cluster: &str) {
+    fn start_node(&mut self, index: usize, cluster: &str) {
         let node = self.file.nodes[index].clone();
         let process = self.network.process(&node.name, &node.datacenter);
-        let known = Arc::new(KnownMap::open(&node.name, None, cluster, None).expect("no map yet"));
+        let cache = Arc::new(MapCache::open(&node.name, None, cluster, None).expect("no map yet"));
         let identity = Identity {
             node: NodeId(index as u64 + 1),
-            boot: Boot { counter: 1, random: 1 },
+            incarnation: Incarnation { counter: 1, random: 1 },
             role: node.role,
             datacenter: node.datacenter.clone(),
             address: node.address.clone(),
             name: node.name.clone(),
         };
-        let host = Host {
+        let ctx = NodeContext {
             identity: Arc::new(identity),
             process: process.process(),
             network: self.network.network(&process),
             traces: Traces::default(),
-            map: known.watch(),
+            map: cache.watch(),
         };
-        let committed = known.clone();
+        let committed = cache.clone();
         let status =
             move || GetStatusResponse { map_committed: committed.get().version, ..Default::default() };
-        let router = node_service::router(&host, &known, cluster, Arc::new(status));
+        let router = node_service::router(&ctx, &cache, cluster, Arc::new(status));
         self.network.listen(&process, &node.address, router);
         if index < self.nodes.len() {
-            self.nodes[index] = (process, known);
+            self.nodes[index] = (process, cache);
         } else {
-            self.nodes.push((process, known));
+            self.nodes.push((process, cache));
         }
     }
 
-    fn founder(&self) -> Founder {
-        Founder {
+    fn bootstrapper(&self) -> Bootstrapper {
+        Bootstrapper {
             network: self.network.network(&self.operator),
             process: self.operator.process(),
             deadline: Instant::now() + Duration::from_secs(20),
         }
     }
 
-    async fn found(&self) -> Result<ClusterMap, String> {
-        self.founder().init(&self.file).await.map_err(|refusal| refusal.to_string())
+    async fn init(&self) -> Result<ClusterMap, String> {
+        self.bootstrapper().init(&self.file).await.map_err(|error| error.to_string())
     }
 
     async fn add(&self) -> String {
-        self.founder().add(&self.file).await.expect_err("refused").to_string()
+        self.bootstrapper().add(&self.file).await.expect_err("refused").to_string()
     }
 
-    fn founders(&self) -> impl Iterator<Item = usize> + '_ {
+    fn voters(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.file.nodes.len()).filter(|index| self.file.nodes[*index].role == Role::MessageId)
     }
 
     fn clusters(&self) -> Vec<ClusterId> {
-        self.founders().map(|index| self.nodes[index].1.get().cluster).collect()
+        self.voters().map(|index| self.nodes[index].1.get().cluster).collect()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_map_reaches_every_message_id_node_and_repeating_changes_nothing() {
-    let world = World::new();
-    let map = world.found().await.expect("a cluster");
+async fn init_is_idempotent() {
+    let fixture = Fixture::new();
+    let map = fixture.init().await.expect("a cluster");
     assert_eq!((map.version, map.nodes.len()), (1, 12));
-    assert_eq!(world.clusters(), [map.cluster; 3]);
-    assert_eq!(world.found().await, Ok(map));
+    assert_eq!(fixture.clusters(), [map.cluster; 3]);
+    assert_eq!(fixture.init().await, Ok(map));
 }
 
 #[tokio::test(start_paused = true)]
-async fn init_and_add_reject_changes_that_they_would_ignore() {
+async fn init_and_add_reject_changes() {
     type Change = fn(&mut MapFile, usize);
     let changes: [(Change, &str); 7] = [
         (|file, store| file.nodes.push(file.nodes[store].clone()), "lists 3 message-store nodes in nyc"),
@@ -125,102 +125,102 @@ async fn init_and_add_reject_changes_that_they_would_ignore() {
         (|file, _| file.datacenters[0].round_trip_ms.extend([("sea".into(), 999)]), "cannot change to 999"),
     ];
     for (change, expected) in changes {
-        let mut world = World::new();
-        world.found().await.expect("a cluster");
-        let store = world.file.nodes.iter().position(|node| node.role == Role::MessageStore);
-        change(&mut world.file, store.expect("a store"));
-        for refusal in [world.found().await.expect_err(expected), world.add().await] {
-            assert!(refusal.contains(expected), "{refusal}");
+        let mut fixture = Fixture::new();
+        fixture.init().await.expect("a cluster");
+        let store = fixture.file.nodes.iter().position(|node| node.role == Role::MessageStore);
+        change(&mut fixture.file, store.expect("a store"));
+        for error in [fixture.init().await.expect_err(expected), fixture.add().await] {
+            assert!(error.contains(expected), "{error}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_a_replacement_may_change_a_node() {
-    let world = World::new();
-    let map = world.found().await.expect("a cluster");
+    let fixture = Fixture::new();
+    let map = fixture.init().await.expect("a cluster");
     let old = map.nodes_of(Role::MessageStore).next().expect("a store");
     let new = Node { id: NodeId(77), name: "new".to_owned(), address: "new:1".to_owned(), ..old.clone() };
     let replacing = map.replace(old.id, new).expect("valid").expect("a new map");
-    let replaced = replacing.replacement_done().expect("a new map");
-    assert_eq!(differences::check(&world.file, &replaced), Ok(()), "the file predates the replacement");
+    let replaced = replacing.finish_replacement().expect("a new map");
+    assert_eq!(differences::check(&fixture.file, &replaced), Ok(()), "the file predates the replacement");
     assert_eq!(differences::check_identities(&replaced, &replacing), Ok(()));
-    let refusal = differences::check_identities(&replaced, &map).expect_err("nothing was replaced");
-    assert!(refusal.to_string().starts_with("new (new:1) is not a member"), "{refusal}");
+    let error = differences::check_identities(&replaced, &map).expect_err("nothing was replaced");
+    assert!(error.to_string().starts_with("new (new:1) is not a member"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_interrupted_init_is_finished_by_the_next_one() {
-    let world = World::new();
+async fn init_resumes_after_interruption() {
+    let fixture = Fixture::new();
     let ids: Vec<NodeId> = (1..=12).map(NodeId).collect();
-    let given = world.file.map(&ids);
-    let first = world.founders().next().expect("message-id nodes");
-    world.nodes[first].1.offer(given.clone()).await.expect("taken");
-    assert_eq!(world.found().await, Ok(given.clone()));
-    assert_eq!(world.clusters(), [given.cluster; 3]);
+    let given = fixture.file.map(&ids);
+    let first = fixture.voters().next().expect("message-id nodes");
+    fixture.nodes[first].1.offer(given.clone()).await.expect("taken");
+    assert_eq!(fixture.init().await, Ok(given.clone()));
+    assert_eq!(fixture.clusters(), [given.cluster; 3]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_does_not_answer_is_waited_for_and_named() {
-    let mut world = World::new();
-    world.nodes[5].0.crash();
-    let refusal = world.found().await.expect_err("one is missing");
-    assert!(refusal.starts_with(&world.file.nodes[5].name), "{refusal}");
-    assert_eq!(world.clusters(), [ClusterId(0); 3], "nothing was begun");
-    world.begin(5, "test");
-    world.found().await.expect("a cluster");
+async fn init_names_unreachable_node() {
+    let mut fixture = Fixture::new();
+    fixture.nodes[5].0.crash();
+    let error = fixture.init().await.expect_err("one is missing");
+    assert!(error.starts_with(&fixture.file.nodes[5].name), "{error}");
+    assert_eq!(fixture.clusters(), [ClusterId(0); 3], "nothing was begun");
+    fixture.start_node(5, "test");
+    fixture.init().await.expect("a cluster");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_not_what_the_file_says_is_refused() {
-    let mut world = World::new();
-    world.begin(4, "other");
-    let refusal = world.found().await.expect_err("another cluster");
-    assert!(refusal.contains("its cluster is \"other\", not \"test\""), "{refusal}");
-    let mut world = World::new();
-    world.file.nodes[4].datacenter = "sea".into();
-    let refusal = world.found().await.expect_err("another datacenter");
-    assert!(refusal.contains("its datacenter is"), "{refusal}");
+async fn init_rejects_mismatched_node() {
+    let mut fixture = Fixture::new();
+    fixture.start_node(4, "other");
+    let error = fixture.init().await.expect_err("another cluster");
+    assert!(error.contains("its cluster is \"other\", not \"test\""), "{error}");
+    let mut fixture = Fixture::new();
+    fixture.file.nodes[4].datacenter = "sea".into();
+    let error = fixture.init().await.expect_err("another datacenter");
+    assert!(error.contains("its datacenter is"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_of_another_cluster_is_never_taken_over() {
-    let world = World::new();
-    let strangers: Vec<NodeId> = (101..=112).map(NodeId).collect();
-    let theirs = world.file.map(&strangers);
-    let first = world.founders().next().expect("message-id nodes");
-    world.nodes[first].1.offer(theirs.clone()).await.expect("taken");
-    let refusal = world.found().await.expect_err("the others are not named in its map");
-    assert!(refusal.contains("does not name this node"), "{refusal}");
-    assert!(world.clusters().contains(&ClusterId(0)), "the others joined nothing");
+async fn init_rejects_foreign_node() {
+    let fixture = Fixture::new();
+    let foreign_ids: Vec<NodeId> = (101..=112).map(NodeId).collect();
+    let foreign_map = fixture.file.map(&foreign_ids);
+    let first = fixture.voters().next().expect("message-id nodes");
+    fixture.nodes[first].1.offer(foreign_map.clone()).await.expect("taken");
+    let error = fixture.init().await.expect_err("the others are not named in its map");
+    assert!(error.contains("does not name this node"), "{error}");
+    assert!(fixture.clusters().contains(&ClusterId(0)), "the others joined nothing");
 }
 
 #[tokio::test(start_paused = true)]
-async fn datacenters_are_added_to_a_cluster_that_is_there_and_none_that_belongs_to_another() {
-    let world = World::new();
-    assert!(world.add().await.contains("do not form a cluster yet"));
-    let founders: Vec<usize> = world.founders().collect();
-    for (founder, first_id) in [(founders[0], 1), (founders[2], 101)] {
+async fn add_rejects_missing_or_foreign_cluster() {
+    let fixture = Fixture::new();
+    assert!(fixture.add().await.contains("do not form a cluster yet"));
+    let voters: Vec<usize> = fixture.voters().collect();
+    for (voter, first_id) in [(voters[0], 1), (voters[2], 101)] {
         let ids: Vec<NodeId> = (first_id..).map(NodeId).take(12).collect();
-        world.nodes[founder].1.offer(world.file.map(&ids)).await.expect("taken");
+        fixture.nodes[voter].1.offer(fixture.file.map(&ids)).await.expect("taken");
     }
-    let refusal = world.add().await;
-    assert!(refusal.contains("it belongs to cluster"), "{refusal}");
+    let error = fixture.add().await;
+    assert!(error.contains("it belongs to cluster"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_map_is_taken_only_if_it_is_newer_and_of_the_same_cluster() {
-    let world = World::new();
+async fn cache_ignores_stale_and_foreign_maps() {
+    let fixture = Fixture::new();
     let ids: Vec<NodeId> = (1..=12).map(NodeId).collect();
-    let first = world.file.map(&ids);
-    let known = &world.nodes[0].1;
+    let first = fixture.file.map(&ids);
+    let cache = &fixture.nodes[0].1;
     let newer = ClusterMap { version: 3, ..first.clone() };
     let other = ClusterMap { version: 4, cluster: ClusterId(9), ..first.clone() };
     let renamed = ClusterMap { version: 4, name: "other".to_owned(), ..first.clone() };
-    for (map, taken, version) in
+    for (map, accepted, version) in
         [(&first, true, 1), (&newer, true, 3), (&first, true, 3), (&other, false, 3), (&renamed, false, 3)]
     {
-        assert_eq!(known.offer(map.clone()).await.is_ok(), taken);
-        assert_eq!(known.get().version, version);
+        assert_eq!(cache.offer(map.clone()).await.is_ok(), accepted);
+        assert_eq!(cache.get().version, version);
     }
 }

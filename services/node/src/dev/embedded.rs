@@ -10,52 +10,52 @@ use trunkline_runtime::OsProcess;
 use trunkline_types::{DatacenterName, Role};
 
 use super::layout::Layout;
-use crate::admin::Controls;
-use crate::front::{Front, Parts};
-use crate::node::{Node, Plan, Surroundings, stop_all};
-use crate::refusal::Refusal;
+use crate::admin::NodeControls;
+use crate::client_listener::{ClientListener, ClientRoutes};
+use crate::node::{Environment, Node, NodeSpec, stop_all};
+use crate::startup_error::StartupError;
 
 /// All nodes of the development cluster.
-pub(super) struct Embedded {
-    surroundings: Surroundings,
-    fronts: BTreeMap<DatacenterName, Arc<Parts>>,
-    plans: BTreeMap<String, Plan>,
+pub(super) struct EmbeddedNodes {
+    env: Environment,
+    client_routes: BTreeMap<DatacenterName, Arc<ClientRoutes>>,
+    plans: BTreeMap<String, NodeSpec>,
     /// The running nodes, by name. Stopped nodes are absent.
     nodes: Mutex<BTreeMap<String, Node>>,
 }
 
-impl Embedded {
+impl EmbeddedNodes {
     /// Opens the client listeners and starts all nodes concurrently.
     pub(super) async fn start(
         layout: &Layout,
-        surroundings: Surroundings,
-    ) -> Result<(Arc<Self>, Vec<Front>), Refusal> {
-        let (mut fronts, mut parts) = (Vec::new(), BTreeMap::new());
+        env: Environment,
+    ) -> Result<(Arc<Self>, Vec<ClientListener>), StartupError> {
+        let (mut listeners, mut client_routes) = (Vec::new(), BTreeMap::new());
         for datacenter in layout.datacenters() {
             let (address, roles) = (layout.clients(&datacenter), vec![Role::Push, Role::Pop]);
-            let front =
-                Front::open(&address, roles, &datacenter.0, &surroundings, OsProcess::new(|_| ())).await?;
-            parts.insert(datacenter, front.parts());
-            fronts.push(front);
+            let listener =
+                ClientListener::open(&address, roles, &datacenter.0, &env, OsProcess::new(|_| ())).await?;
+            client_routes.insert(datacenter, listener.client_routes());
+            listeners.push(listener);
         }
-        let plans: Vec<Plan> = layout.plans();
+        let plans: Vec<NodeSpec> = layout.plans();
         let starts = plans.iter().map(|plan| {
-            let front = front_of(&parts, plan);
-            Node::start(plan.clone(), &surroundings, front)
+            let routes = client_routes_for(&client_routes, plan);
+            Node::start(plan.clone(), &env, routes)
         });
-        let started: Result<Vec<Node>, Refusal> = join_all(starts).await.into_iter().collect();
+        let started: Result<Vec<Node>, StartupError> = join_all(starts).await.into_iter().collect();
         let started = started?;
         for node in &started {
             layout.check(&node.map())?;
         }
         let nodes = started.into_iter().map(|node| (node.identity().name.clone(), node)).collect();
         let plans = plans.into_iter().map(|plan| (plan.name.clone(), plan)).collect();
-        let embedded = Self { surroundings, fronts: parts, plans, nodes: Mutex::new(nodes) };
-        Ok((Arc::new(embedded), fronts))
+        let embedded = Self { env, client_routes, plans, nodes: Mutex::new(nodes) };
+        Ok((Arc::new(embedded), listeners))
     }
 
     /// Waits until every node has started its service or is waiting to join the cluster.
-    pub(super) async fn started(&self) -> Result<(), Refusal> {
+    pub(super) async fn started(&self) -> Result<(), StartupError> {
         let nodes = self.nodes.lock().await;
         join_all(nodes.values().map(Node::started)).await.into_iter().collect()
     }
@@ -87,55 +87,59 @@ impl Embedded {
         nodes.values().filter(|node| !node.is_ready()).map(|node| node.identity().name.clone()).collect()
     }
 
-    pub(super) async fn stop(&self, fronts: Vec<Front>, deadline: Instant) {
+    pub(super) async fn stop(&self, listeners: Vec<ClientListener>, deadline: Instant) {
         let nodes = std::mem::take(&mut *self.nodes.lock().await);
-        stop_all(fronts, nodes.into_values().collect(), deadline).await;
+        stop_all(listeners, nodes.into_values().collect(), deadline).await;
     }
 
-    fn plan(&self, name: &str) -> Result<Plan, Refusal> {
+    fn plan(&self, name: &str) -> Result<NodeSpec, StartupError> {
         self.plans.get(name).cloned().ok_or_else(|| {
-            let known: Vec<&str> = self.plans.keys().map(String::as_str).collect();
-            Refusal::new(format!("{name:?} is not a node; there are {}", known.join(", ")))
+            let names: Vec<&str> = self.plans.keys().map(String::as_str).collect();
+            StartupError::new(format!("{name:?} is not a node; there are {}", names.join(", ")))
         })
     }
 
-    async fn stop_node(&self, name: &str) -> Result<(), Refusal> {
+    async fn stop_node(&self, name: &str) -> Result<(), StartupError> {
         self.plan(name)?;
         let mut nodes = self.nodes.lock().await;
-        let node = nodes.remove(name).ok_or_else(|| Refusal::new(format!("{name} is stopped already")))?;
+        let node =
+            nodes.remove(name).ok_or_else(|| StartupError::new(format!("{name} is stopped already")))?;
         node.kill().await;
         Ok(())
     }
 
-    async fn start_node(&self, name: &str) -> Result<(), Refusal> {
+    async fn start_node(&self, name: &str) -> Result<(), StartupError> {
         let plan = self.plan(name)?;
         let mut nodes = self.nodes.lock().await;
         if nodes.contains_key(name) {
-            return Err(Refusal::new(format!("{name} is running")));
+            return Err(StartupError::new(format!("{name} is running")));
         }
-        let front = front_of(&self.fronts, &plan);
+        let routes = client_routes_for(&self.client_routes, &plan);
         let newest_map = nodes.values().map(Node::map).max_by_key(|map| map.version);
-        let surroundings = Surroundings { newest_map, ..self.surroundings.clone() };
-        let node = Node::start(plan, &surroundings, front).await?;
+        let env = Environment { newest_map, ..self.env.clone() };
+        let node = Node::start(plan, &env, routes).await?;
         nodes.insert(name.to_owned(), node);
         Ok(())
     }
 }
 
-fn front_of(fronts: &BTreeMap<DatacenterName, Arc<Parts>>, plan: &Plan) -> Option<Arc<Parts>> {
-    fronts.get(&plan.datacenter).filter(|_| plan.role.serves_clients()).cloned()
+fn client_routes_for(
+    client_routes: &BTreeMap<DatacenterName, Arc<ClientRoutes>>,
+    plan: &NodeSpec,
+) -> Option<Arc<ClientRoutes>> {
+    client_routes.get(&plan.datacenter).filter(|_| plan.role.serves_clients()).cloned()
 }
 
 /// Lets the admin listener stop and start the embedded nodes.
-pub(super) struct Handle(pub(super) Arc<Embedded>);
+pub(super) struct EmbeddedControls(pub(super) Arc<EmbeddedNodes>);
 
-impl Controls for Handle {
-    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), Refusal>> {
+impl NodeControls for EmbeddedControls {
+    fn stop(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>> {
         let embedded = self.0.clone();
         Box::pin(async move { embedded.stop_node(&node).await })
     }
 
-    fn start(&self, node: String) -> BoxFuture<'static, Result<(), Refusal>> {
+    fn start(&self, node: String) -> BoxFuture<'static, Result<(), StartupError>> {
         let embedded = self.0.clone();
         Box::pin(async move { embedded.start_node(&node).await })
     }

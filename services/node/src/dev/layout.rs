@@ -9,10 +9,10 @@ use std::time::Duration;
 use trunkline_transport::Wan;
 use trunkline_types::{ClusterMap, Datacenter, DatacenterName, Role};
 
-use crate::known_map::RoundTrips;
-use crate::map_file::{FirstNode, MapFile};
-use crate::node::Plan;
-use crate::refusal::Refusal;
+use crate::map_cache::RoundTrips;
+use crate::map_file::{MapFile, NodeEntry};
+use crate::node::NodeSpec;
+use crate::startup_error::StartupError;
 
 pub(super) const CLUSTER: &str = "dev";
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
@@ -20,8 +20,8 @@ const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 const ROUND_TRIPS_MS: [(&str, &str, u32); 3] = [("nyc", "mci", 33), ("nyc", "sea", 70), ("mci", "sea", 72)];
 /// Distance between the base ports of consecutive datacenters.
 const PORTS_PER_DATACENTER: u16 = 100;
-const CLIENTS: u16 = 1;
-const ADMIN: u16 = 20;
+const CLIENT_PORT_OFFSET: u16 = 1;
+const ADMIN_PORT_OFFSET: u16 = 20;
 /// The role, name suffix and port offset of each node in a datacenter.
 const NODES: [(Role, &str, u16); 6] = [
     (Role::Push, "push", 2),
@@ -35,24 +35,24 @@ const PROBE: (Role, &str, u16) = (Role::Probe, "probe", 8);
 
 /// The simulated latency between datacenters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Distance {
+pub(super) enum WanLatency {
     /// The measured round trips.
     Real,
     /// The same round trip between every pair.
-    Every(Duration),
+    Uniform(Duration),
 }
 
-impl FromStr for Distance {
+impl FromStr for WanLatency {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "real" => Ok(Self::Real),
-            "none" => Ok(Self::Every(Duration::ZERO)),
+            "none" => Ok(Self::Uniform(Duration::ZERO)),
             other => humantime::parse_duration(other)
                 .ok()
                 .filter(|round_trip| *round_trip <= Duration::from_secs(2))
-                .map(Self::Every)
+                .map(Self::Uniform)
                 .ok_or_else(|| {
                     format!("{other:?} is neither real, none, nor a round trip of at most 2s like 150ms")
                 }),
@@ -60,21 +60,21 @@ impl FromStr for Distance {
     }
 }
 
-impl fmt::Display for Distance {
+impl fmt::Display for WanLatency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Real => f.write_str("real"),
-            Self::Every(round_trip) if round_trip.is_zero() => f.write_str("none"),
-            Self::Every(round_trip) => write!(f, "{}", humantime::format_duration(*round_trip)),
+            Self::Uniform(round_trip) if round_trip.is_zero() => f.write_str("none"),
+            Self::Uniform(round_trip) => write!(f, "{}", humantime::format_duration(*round_trip)),
         }
     }
 }
 
-impl Distance {
+impl WanLatency {
     fn round_trip_ms(self, measured: u32) -> u32 {
         match self {
             Self::Real => measured,
-            Self::Every(round_trip) => u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX),
+            Self::Uniform(round_trip) => u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX),
         }
     }
 }
@@ -84,7 +84,7 @@ impl Distance {
 pub(super) struct Layout {
     pub(super) base_port: u16,
     pub(super) data: PathBuf,
-    pub(super) distance: Distance,
+    pub(super) latency: WanLatency,
     /// Whether each datacenter has a probe.
     pub(super) has_probes: bool,
 }
@@ -95,8 +95,8 @@ impl Layout {
     }
 
     /// Returns whether the highest port fits in 16 bits.
-    pub(super) fn fits(&self) -> bool {
-        self.base_port.checked_add(PORTS_PER_DATACENTER * 2 + ADMIN).is_some()
+    pub(super) fn ports_fit(&self) -> bool {
+        self.base_port.checked_add(PORTS_PER_DATACENTER * 2 + ADMIN_PORT_OFFSET).is_some()
     }
 
     fn address(&self, datacenter: &DatacenterName, offset: u16) -> String {
@@ -106,7 +106,7 @@ impl Layout {
     }
 
     pub(super) fn clients(&self, datacenter: &DatacenterName) -> String {
-        self.address(datacenter, CLIENTS)
+        self.address(datacenter, CLIENT_PORT_OFFSET)
     }
 
     /// Returns the client addresses of all datacenters in the format of `--endpoints`.
@@ -116,11 +116,11 @@ impl Layout {
     }
 
     pub(super) fn admin(&self, datacenter: &DatacenterName) -> String {
-        self.address(datacenter, ADMIN)
+        self.address(datacenter, ADMIN_PORT_OFFSET)
     }
 
     /// All nodes, datacenter by datacenter.
-    pub(super) fn plans(&self) -> Vec<Plan> {
+    pub(super) fn plans(&self) -> Vec<NodeSpec> {
         let nodes: Vec<_> = NODES.into_iter().chain(self.has_probes.then_some(PROBE)).collect();
         let mut plans = Vec::new();
         for datacenter in self.datacenters() {
@@ -129,11 +129,11 @@ impl Layout {
         plans
     }
 
-    fn plan(&self, datacenter: &DatacenterName, (role, name, offset): (Role, &str, u16)) -> Plan {
+    fn plan(&self, datacenter: &DatacenterName, (role, name, offset): (Role, &str, u16)) -> NodeSpec {
         let name = format!("{datacenter}-{name}");
         let address = self.address(datacenter, offset);
         let directory = |data: &Path| data.join(&datacenter.0).join(&name);
-        Plan {
+        NodeSpec {
             role,
             datacenter: datacenter.clone(),
             data: role.is_stateful().then(|| directory(&self.data)),
@@ -147,14 +147,14 @@ impl Layout {
     ///
     /// # Errors
     /// Fails if the data was created with another base port. The message names that port.
-    pub(super) fn check(&self, map: &ClusterMap) -> Result<(), Refusal> {
+    pub(super) fn check(&self, map: &ClusterMap) -> Result<(), StartupError> {
         let data = self.data.display();
         for plan in self.plans() {
-            let Some(known) = map.nodes.iter().find(|node| node.name == plan.name) else { continue };
-            if known.address != plan.advertise {
-                let was = port(&known.address) + i64::from(self.base_port) - port(&plan.advertise);
-                return Err(Refusal::new(format!(
-                    "the data in {data} was made with --base-port {was}: use that, or another --data"
+            let Some(listed) = map.nodes.iter().find(|node| node.name == plan.name) else { continue };
+            if listed.address != plan.advertise {
+                let original_port = port(&listed.address) + i64::from(self.base_port) - port(&plan.advertise);
+                return Err(StartupError::new(format!(
+                    "the data in {data} was made with --base-port {original_port}: use that, or another --data"
                 )));
             }
         }
@@ -183,7 +183,7 @@ impl Layout {
             position_groups: 1,
             datacenters: datacenters.collect(),
             nodes: stateful
-                .map(|plan| FirstNode {
+                .map(|plan| NodeEntry {
                     name: plan.name,
                     role: plan.role,
                     datacenter: plan.datacenter,
@@ -197,7 +197,7 @@ impl Layout {
         let mut round_trips = RoundTrips::new();
         for (a, b, measured) in ROUND_TRIPS_MS {
             let to: &mut BTreeMap<_, _> = round_trips.entry(a.into()).or_default();
-            to.insert(b.into(), self.distance.round_trip_ms(measured));
+            to.insert(b.into(), self.latency.round_trip_ms(measured));
         }
         round_trips
     }
@@ -205,20 +205,20 @@ impl Layout {
     /// Returns the simulated WAN. It exists even with zero latency, so that its links can be cut.
     pub(super) fn wan(&self) -> Wan {
         let pairs = ROUND_TRIPS_MS.map(|(a, b, measured)| {
-            let round_trip = Duration::from_millis(self.distance.round_trip_ms(measured).into());
+            let round_trip = Duration::from_millis(self.latency.round_trip_ms(measured).into());
             (a.into(), b.into(), round_trip)
         });
         let wan = Wan::new(pairs, None);
         for plan in self.plans() {
-            wan.place(plan.advertise, plan.datacenter);
+            wan.add_address(plan.advertise, plan.datacenter);
         }
         wan
     }
 
     /// Returns the addresses of the message-id nodes, which receive the cluster map first.
     pub(super) fn seeds(&self) -> Vec<String> {
-        let founders = self.plans().into_iter().filter(|plan| plan.role == Role::MessageId);
-        founders.map(|plan| plan.advertise).collect()
+        let voters = self.plans().into_iter().filter(|plan| plan.role == Role::MessageId);
+        voters.map(|plan| plan.advertise).collect()
     }
 }
 
@@ -230,13 +230,13 @@ fn port(address: &str) -> i64 {
 mod tests {
     use super::*;
 
-    fn layout(distance: &str) -> Layout {
-        let distance = distance.parse().expect("a distance");
-        Layout { base_port: 7100, data: "data".into(), distance, has_probes: false }
+    fn layout(latency: &str) -> Layout {
+        let latency = latency.parse().expect("a distance");
+        Layout { base_port: 7100, data: "data".into(), latency, has_probes: false }
     }
 
     #[test]
-    fn ports_and_directories_are_where_the_documents_say() {
+    fn layout_matches_documentation() {
         let layout = layout("real");
         let plans = layout.plans();
         assert_eq!(plans.len(), 18);
@@ -250,30 +250,30 @@ mod tests {
         assert_eq!(layout.endpoints(), "nyc=127.0.0.1:7101,mci=127.0.0.1:7201,sea=127.0.0.1:7301");
         let probed = Layout { has_probes: true, ..layout.clone() }.plans();
         assert_eq!((probed.len(), probed[6].listen.as_str()), (21, "127.0.0.1:7108"));
-        assert!(layout.fits() && !Layout { base_port: 65_400, ..layout }.fits());
+        assert!(layout.ports_fit() && !Layout { base_port: 65_400, ..layout }.ports_fit());
     }
 
     #[test]
-    fn data_of_another_base_port_is_refused_with_that_port() {
+    fn check_reports_original_base_port() {
         let ids: Vec<_> = (1..=12).map(trunkline_types::NodeId).collect();
         let made = layout("none");
         let map = made.map_file().map(&ids);
         assert_eq!(made.check(&map), Ok(()));
         assert_eq!(made.check(&ClusterMap::default()), Ok(()));
-        let refusal = Layout { base_port: 29_000, ..made }.check(&map).expect_err("refused").to_string();
-        assert_eq!(refusal, "the data in data was made with --base-port 7100: use that, or another --data");
+        let error = Layout { base_port: 29_000, ..made }.check(&map).expect_err("refused").to_string();
+        assert_eq!(error, "the data in data was made with --base-port 7100: use that, or another --data");
     }
 
     #[test]
-    fn the_map_is_valid_at_every_distance() {
-        for (distance, worst) in [("real", 72), ("150ms", 150), ("none", 0)] {
-            let layout = layout(distance);
+    fn map_is_valid_for_any_latency() {
+        for (latency, worst) in [("real", 72), ("150ms", 150), ("none", 0)] {
+            let layout = layout(latency);
             let ids: Vec<_> = (1..=12).map(trunkline_types::NodeId).collect();
             let map = layout.map_file().map(&ids);
             assert_eq!(map.validate(), Ok(()));
             assert_eq!(map.round_trip_worst(), Duration::from_millis(worst));
-            assert_eq!(layout.distance.to_string(), distance);
+            assert_eq!(layout.latency.to_string(), latency);
         }
-        assert!("far".parse::<Distance>().is_err() && "1h".parse::<Distance>().is_err());
+        assert!("far".parse::<WanLatency>().is_err() && "1h".parse::<WanLatency>().is_err());
     }
 }

@@ -22,20 +22,18 @@ pub(super) fn welcome(layout: &Layout, waiting: &[String]) -> String {
     let _ = writeln!(
         text,
         "Trunkline runs: three datacenters, wan {}, data in {}.",
-        layout.distance,
+        layout.latency,
         layout.data.display()
     );
     let _ = writeln!(text, "{table}\n");
     for node in waiting {
-        let _ =
-            writeln!(text, "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}");
-    }
-    for datacenter in layout.datacenters().filter(|_| layout.has_probes) {
         let _ = writeln!(
             text,
-            "SLO status as seen from {datacenter}: http://{}/",
-            layout.admin(&datacenter)
+            "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}"
         );
+    }
+    for datacenter in layout.datacenters().filter(|_| layout.has_probes) {
+        let _ = writeln!(text, "SLO status as seen from {datacenter}: http://{}/", layout.admin(&datacenter));
     }
     let endpoints = if layout.base_port == super::BASE_PORT { String::new() } else { export(layout) };
     let _ = write!(

@@ -5,118 +5,120 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use trunkline_ports::{Host, Identity, Network, Router, Traces};
+use trunkline_ports::{Identity, Network, NodeContext, Router, Traces};
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
-use trunkline_telemetry::Beginning;
-use trunkline_transport::{Bound, Door, GrpcTransport, Listener, Routes};
-use trunkline_types::{Boot, ClusterMap, NodeId, Standing};
+use trunkline_telemetry::MissingParent;
+use trunkline_transport::{BoundSocket, GrpcTransport, Listener, ListenerKind, Routes};
+use trunkline_types::{ClusterMap, Incarnation, NodeId, NodeStatus};
 use trunkline_wire::internal::GetStatusResponse;
 
-use super::services::{Given, MapCommitted, Started};
-use super::{Node, Plan, Running, Say, Stage, Surroundings, open};
-use crate::follow_map::Follower;
-use crate::front::{Parts, Ready};
-use crate::known_map::KnownMap;
+use super::services::{MapCommitted, ServiceDeps, StartedService};
+use super::{Environment, Getter, Node, NodeSpec, ServiceHooks, StartupStage, open};
+use crate::client_listener::{ClientRoutes, ReadyCheck};
+use crate::map_cache::MapCache;
+use crate::map_poller::MapPoller;
 use crate::node_service;
-use crate::refusal::{REFUSED, Refusal};
+use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
 use crate::traced::traced;
 
 /// How long peer streams have to close after the service has stopped.
-pub(super) const STREAMS_END: Duration = Duration::from_millis(500);
+pub(super) const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn start(
-    plan: Plan,
-    surroundings: &Surroundings,
-    front: Option<Arc<Parts>>,
-) -> Result<Node, Refusal> {
-    let bound = Bound::to(&plan.listen).await?;
-    let process = os_process(&plan, surroundings);
-    let opened = open::open(&plan, surroundings, process.process()).await?;
+    spec: NodeSpec,
+    env: &Environment,
+    client_routes: Option<Arc<ClientRoutes>>,
+) -> Result<Node, StartupError> {
+    let bound = BoundSocket::bind(&spec.listen).await?;
+    let process = os_process(&spec, env);
+    let opened = open::open(&spec, env, process.process()).await?;
     let (directory, storage) = opened.unzip();
-    let (cluster, round_trips) = (&surroundings.cluster_name, surroundings.round_trips.clone());
-    let known = KnownMap::open(&plan.name, directory.clone(), cluster, round_trips)?;
-    if let Some(newest) = &surroundings.newest_map {
-        known.offer((**newest).clone()).await?;
+    let (cluster, round_trips) = (&env.cluster_name, env.round_trips.clone());
+    let cache = MapCache::open(&spec.name, directory.clone(), cluster, round_trips)?;
+    if let Some(newest) = &env.newest_map {
+        cache.offer((**newest).clone()).await?;
     }
-    if let (Some(directory), map) = (&directory, known.get()) {
-        not_replaced(&plan.name, directory.node(), &map)?;
+    if let (Some(directory), map) = (&directory, cache.get()) {
+        ensure_not_replaced(&spec.name, directory.node(), &map)?;
     }
-    let known = Arc::new(known);
-    let host = host(&plan, surroundings, &process, directory.as_ref(), &known);
-    let (shutdown, running) = (Shutdown::new(), Arc::new(Running::default()));
+    let cache = Arc::new(cache);
+    let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
+    let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
 
-    let own =
-        node_service::router(&host, &known, &surroundings.cluster_name, say(&host, &running, &shutdown));
-    let routes = Routes::starting(own.clone());
+    let node_routes =
+        node_service::router(&ctx, &cache, &env.cluster_name, status_getter(&ctx, &hooks, &shutdown));
+    let routes = Routes::starting(node_routes.clone());
     let healthy = {
-        let (running, shutdown) = (running.clone(), shutdown.clone());
-        Arc::new(move || running.is_ready(&shutdown))
+        let (hooks, shutdown) = (hooks.clone(), shutdown.clone());
+        Arc::new(move || hooks.is_ready(&shutdown))
     };
-    let listener = Listener::serve(bound, Door::Internal, routes.clone(), healthy, &process.process());
-    let (datacenter, neighbors) = (plan.datacenter.clone(), &surroundings.neighbors);
-    let joined = neighbors.join(datacenter, &plan.advertise, routes.clone(), process.process());
-    let follower = Follower {
-        known: known.clone(),
-        network: host.network.clone(),
+    let listener =
+        Listener::serve(bound, ListenerKind::Internal, routes.clone(), healthy, &process.process());
+    let (datacenter, in_process) = (spec.datacenter.clone(), &env.in_process);
+    let joined = in_process.join(datacenter, &spec.advertise, routes.clone(), process.process());
+    let poller = MapPoller {
+        cache: cache.clone(),
+        network: ctx.network.clone(),
         process: process.process(),
-        datacenter: plan.datacenter.clone(),
-        own: Some(plan.advertise.clone()),
-        seeds: surroundings.seeds.clone(),
+        datacenter: spec.datacenter.clone(),
+        own_address: Some(spec.advertise.clone()),
+        seeds: env.seeds.clone(),
     };
-    process.process().spawn("follow map", follower.follow());
+    process.process().spawn("follow map", poller.run());
 
-    let (told, stage) = watch::channel(Stage::Starting);
-    let start = Start {
-        host: host.clone(),
-        known,
+    let (stage_tx, stage) = watch::channel(StartupStage::Starting);
+    let start = ServiceStarter {
+        ctx: ctx.clone(),
+        cache,
         storage: storage.clone(),
         directory: directory.clone(),
         shutdown: shutdown.clone(),
-        surroundings: surroundings.clone(),
-        running: running.clone(),
-        own,
+        env: env.clone(),
+        hooks: hooks.clone(),
+        node_routes,
         routes,
-        front,
+        client_routes,
     };
     process.process().spawn("start", async move {
-        let stage = match start.once_there_is_work(&told).await {
-            Ok(()) => Stage::Started,
-            Err(why) => Stage::Failed(why),
+        let stage = match start.run(&stage_tx).await {
+            Ok(()) => StartupStage::Started,
+            Err(why) => StartupStage::Failed(why),
         };
-        told.send_replace(stage);
+        stage_tx.send_replace(stage);
     });
-    let dropped = process.kill_on_drop();
+    let kill_on_drop = process.kill_on_drop();
     Ok(Node {
-        host,
+        ctx,
         process,
-        _dropped: dropped,
+        _kill_on_drop: kill_on_drop,
         shutdown,
         listener,
         joined,
         storage,
         directory,
-        running,
+        hooks,
         stage,
-        metrics: surroundings.metrics.clone(),
+        metrics: env.metrics.clone(),
     })
 }
 
-fn os_process(plan: &Plan, surroundings: &Surroundings) -> OsProcess {
-    let process = OsProcess::new(fail(plan.name.clone())).refusing(refuse(plan.name.clone()));
-    process.with_failure_timeout(surroundings.options.timeouts.failure)
+fn os_process(spec: &NodeSpec, env: &Environment) -> OsProcess {
+    let process = OsProcess::new(abort_handler(spec.name.clone()))
+        .with_refusal_handler(exit_handler(spec.name.clone()));
+    process.with_failure_timeout(env.options.timeouts.failure)
 }
 
 /// Fails if the map lists `node` as replaced. A replaced node can never rejoin.
-fn not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), Refusal> {
-    let Standing::Replaced(known) = map.standing(node) else { return Ok(()) };
-    let (by, version) = (known.by, map.version);
+fn ensure_not_replaced(name: &str, node: NodeId, map: &ClusterMap) -> Result<(), StartupError> {
+    let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
+    let (by, version) = (replacement.by, map.version);
     let why = format!("node {node} was replaced by {by}, as the cluster map of version {version} says");
-    Err(Refusal::new(format!("{name}: {why}: empty its data directory to reuse it as a new node")))
+    Err(StartupError::new(format!("{name}: {why}: empty its data directory to reuse it as a new node")))
 }
 
 /// Returns the handler for fatal errors, such as a failed fsync. It aborts the process.
-fn fail(name: String) -> impl Fn(&str) + Send + Sync + 'static {
+fn abort_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
         tracing::error!(node = name, why, "the process must not go on");
         std::process::abort();
@@ -125,97 +127,100 @@ fn fail(name: String) -> impl Fn(&str) + Send + Sync + 'static {
 
 /// Returns the handler for unusable state, such as a rolled-back data directory. It exits instead of
 /// aborting, because a core dump would not help.
-fn refuse(name: String) -> impl Fn(&str) + Send + Sync + 'static {
+fn exit_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
         tracing::error!(node = name, why, "the node is refused");
         // Skip the exit handlers: `std::process::exit` would destroy state that RocksDB's threads still use,
         // and they would abort.
-        signal_hook::low_level::exit(REFUSED.into());
+        signal_hook::low_level::exit(STARTUP_ERROR_EXIT_CODE.into());
     }
 }
 
-fn host(
-    plan: &Plan,
-    surroundings: &Surroundings,
+fn node_context(
+    spec: &NodeSpec,
+    env: &Environment,
     process: &OsProcess,
     directory: Option<&trunkline_storage::Directory>,
-    known: &KnownMap,
-) -> Host {
+    cache: &MapCache,
+) -> NodeContext {
     let process = process.process();
     // Stateless roles generate a new node ID on every start.
     let (node, boot) = match directory {
-        Some(directory) => (directory.node(), directory.boot()),
-        None => (NodeId(process.random().max(1)), Boot::default()),
+        Some(directory) => (directory.node(), directory.incarnation()),
+        None => (NodeId(process.random().max(1)), Incarnation::default()),
     };
     let identity = Identity {
         node,
-        boot,
-        role: plan.role,
-        datacenter: plan.datacenter.clone(),
-        address: plan.advertise.clone(),
-        name: plan.name.clone(),
+        incarnation: boot,
+        role: spec.role,
+        datacenter: spec.datacenter.clone(),
+        address: spec.advertise.clone(),
+        name: spec.name.clone(),
     };
-    let far = GrpcTransport::new(process.clone(), plan.datacenter.clone(), surroundings.wan.clone());
-    let transport = surroundings.neighbors.transport(plan.datacenter.clone(), far);
-    let traces =
-        if surroundings.traced { trunkline_telemetry::traces(&plan.name) } else { Traces::default() };
-    Host {
+    let remote = GrpcTransport::new(process.clone(), spec.datacenter.clone(), env.wan.clone());
+    let transport = env.in_process.transport(spec.datacenter.clone(), remote);
+    let traces = if env.traced { trunkline_telemetry::traces(&spec.name) } else { Traces::default() };
+    NodeContext {
         identity: Arc::new(identity),
         process,
         network: Network::new(transport),
         traces,
-        map: known.watch(),
+        map: cache.watch(),
     }
 }
 
-fn say(host: &Host, running: &Arc<Running>, shutdown: &Shutdown) -> Say<GetStatusResponse> {
-    let (host, running, shutdown) = (host.clone(), running.clone(), shutdown.clone());
-    Arc::new(move || running.status(&host.identity, host.map().version, &shutdown))
+fn status_getter(
+    ctx: &NodeContext,
+    hooks: &Arc<ServiceHooks>,
+    shutdown: &Shutdown,
+) -> Getter<GetStatusResponse> {
+    let (ctx, hooks, shutdown) = (ctx.clone(), hooks.clone(), shutdown.clone());
+    Arc::new(move || hooks.status(&ctx.identity, ctx.map().version, &shutdown))
 }
 
 /// The background task that starts a node's service once the cluster map assigns the node a role.
-struct Start {
-    host: Host,
-    known: Arc<KnownMap>,
+struct ServiceStarter {
+    ctx: NodeContext,
+    cache: Arc<MapCache>,
     storage: Option<Arc<RocksStorage>>,
     directory: Option<trunkline_storage::Directory>,
     shutdown: Shutdown,
-    surroundings: Surroundings,
-    running: Arc<Running>,
+    env: Environment,
+    hooks: Arc<ServiceHooks>,
     /// The NodeService routes, which are served even before the service starts.
-    own: Router,
+    node_routes: Router,
     routes: Routes,
-    front: Option<Arc<Parts>>,
+    client_routes: Option<Arc<ClientRoutes>>,
 }
 
-impl Start {
+impl ServiceStarter {
     /// Waits until the map assigns this node a role. Returns false if the node stops first, and fails if it
     /// was replaced.
-    async fn work(&self, told: &watch::Sender<Stage>) -> Result<bool, Refusal> {
-        let mut map = self.known.watch();
-        let identity = &self.host.identity;
+    async fn wait_for_role(&self, stage_tx: &watch::Sender<StartupStage>) -> Result<bool, StartupError> {
+        let mut map = self.cache.watch();
+        let identity = &self.ctx.identity;
         let (me, role) = (identity.node, identity.role);
         let Ok(first) = map.wait_for(|map| map.version > 0).await.map(|map| map.clone()) else {
             return Ok(false);
         };
-        if !first.has_work_for(me, role) {
-            told.send_replace(Stage::Waiting);
+        if !first.should_run(me, role) {
+            stage_tx.send_replace(StartupStage::Waiting);
             tracing::info!(node = identity.name, id = %me, "new node is waiting to be added to the cluster map");
         }
         let is_settled =
-            |map: &Arc<ClusterMap>| map.has_work_for(me, role) || not_replaced("", me, map).is_err();
+            |map: &Arc<ClusterMap>| map.should_run(me, role) || ensure_not_replaced("", me, map).is_err();
         let settled = map.wait_for(is_settled).await.map(|map| map.clone());
         let Ok(settled) = settled else { return Ok(false) };
-        not_replaced(&identity.name, me, &settled).map(|()| true)
+        ensure_not_replaced(&identity.name, me, &settled).map(|()| true)
     }
 
-    async fn once_there_is_work(self, told: &watch::Sender<Stage>) -> Result<(), Refusal> {
-        if !self.work(told).await? {
+    async fn run(self, stage_tx: &watch::Sender<StartupStage>) -> Result<(), StartupError> {
+        if !self.wait_for_role(stage_tx).await? {
             return Ok(());
         }
-        told.send_replace(Stage::Starting);
-        let name = self.host.identity.name.clone();
-        let identity = &self.host.identity;
+        stage_tx.send_replace(StartupStage::Starting);
+        let name = self.ctx.identity.name.clone();
+        let identity = &self.ctx.identity;
         let labels = [
             ("node".into(), name.clone().into()),
             ("role".into(), identity.role.as_str().into()),
@@ -225,43 +230,43 @@ impl Start {
         if let Some(storage) = &self.storage {
             storage.register(&mut registry);
         }
-        let given = Given {
-            host: &self.host,
+        let deps = ServiceDeps {
+            ctx: &self.ctx,
             storage: self.storage.clone(),
             directory: self.directory.clone(),
-            options: &self.surroundings.options,
+            options: &self.env.options,
             shutdown: &self.shutdown,
             registry: &mut registry,
         };
-        let started = given.start().await.map_err(|why| why.of_node(&name))?;
-        let Started { service, map_committed, board } = started;
-        if let Some(board) = board {
+        let started = deps.start().await.map_err(|why| why.with_prefix(&name))?;
+        let StartedService { service, map_committed, status_page } = started;
+        if let Some(status_page) = status_page {
             let datacenter = identity.datacenter.clone();
-            self.surroundings.metrics.boards.put(name.clone(), datacenter, board);
+            self.env.metrics.status_pages.put(name.clone(), datacenter, status_page);
         }
-        self.surroundings.metrics.put(name, registry);
+        self.env.metrics.put(name, registry);
         if let Some(map_committed) = map_committed {
-            let _ = self.running.map_committed.set(map_committed.clone());
-            let taking = take(self.known.clone(), map_committed);
-            self.host.process.spawn("committed map", taking);
+            let _ = self.hooks.map_committed.set(map_committed.clone());
+            let sync = sync_committed_map(self.cache.clone(), map_committed);
+            self.ctx.process.spawn("committed map", sync);
         }
-        let node = &self.host.identity.name;
-        let traced = |router: Router, beginning| match self.surroundings.traced {
+        let node = &self.ctx.identity.name;
+        let traced = |router: Router, beginning| match self.env.traced {
             true => traced(router, beginning, node),
             false => router,
         };
-        self.routes.replace(self.own.merge(traced(service.internal, Beginning::Nowhere)));
-        let _ = self.running.status.set(service.status);
-        let _ = self.running.ready.set(service.ready.clone());
-        *self.running.drained.lock().unwrap_or_else(PoisonError::into_inner) = Some(service.drained);
-        if let Some(front) = self.front {
-            let (running, shutdown) = (self.running.clone(), self.shutdown.clone());
-            let ready = Ready(Arc::new(move || running.is_ready(&shutdown)));
-            front.put(
-                self.host.identity.role,
-                traced(service.public, Beginning::Here),
+        self.routes.replace(self.node_routes.merge(traced(service.internal, MissingParent::Ignore)));
+        let _ = self.hooks.status.set(service.status);
+        let _ = self.hooks.ready.set(service.ready.clone());
+        *self.hooks.drained.lock().unwrap_or_else(PoisonError::into_inner) = Some(service.drained);
+        if let Some(client_routes) = self.client_routes {
+            let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
+            let ready = ReadyCheck(Arc::new(move || hooks.is_ready(&shutdown)));
+            client_routes.register(
+                self.ctx.identity.role,
+                traced(service.public, MissingParent::StartTrace),
                 ready,
-                &self.host.process,
+                &self.ctx.process,
             );
         }
         Ok(())
@@ -269,11 +274,11 @@ impl Start {
 }
 
 /// Copies each map that group 0 commits into this node's cache.
-async fn take(known: Arc<KnownMap>, mut committed: MapCommitted) {
+async fn sync_committed_map(cache: Arc<MapCache>, mut committed: MapCommitted) {
     loop {
         let map = committed.borrow_and_update().clone();
         if let Some(map) = map
-            && let Err(refusal) = known.offer((*map).clone()).await
+            && let Err(refusal) = cache.offer((*map).clone()).await
         {
             tracing::error!(%refusal, "rejected the committed cluster map");
         }

@@ -9,9 +9,9 @@ use figment::providers::{Env, Format as _, Toml};
 use serde::Deserialize;
 use trunkline_types::{DatacenterName, Role};
 
-use crate::node::Plan;
+use crate::node::NodeSpec;
 use crate::options::{Clients, Options};
-use crate::refusal::Refusal;
+use crate::startup_error::StartupError;
 
 const ENVIRONMENT: &str = "TRUNKLINE_";
 
@@ -184,39 +184,39 @@ impl Config {
     ///
     /// # Errors
     /// Fails if the file is missing, an override is malformed, or a key is unknown or has the wrong type.
-    pub fn read(file: &Path, set: &[String]) -> Result<Self, Refusal> {
+    pub fn read(file: &Path, set: &[String]) -> Result<Self, StartupError> {
         if !file.is_file() {
-            return Err(Refusal::new(format!("{}: there is no such file", file.display())));
+            return Err(StartupError::new(format!("{}: there is no such file", file.display())));
         }
         let environment = Env::prefixed(ENVIRONMENT)
             .filter(|key| key.as_str().contains("__"))
             .map(|key| key.as_str().replace("__", ".").replace('_', "-").to_lowercase().into());
         let figment = Figment::new().merge(Toml::file_exact(file)).merge(environment);
-        let flags: Result<Vec<_>, Refusal> = set.iter().map(|flag| flagged(flag)).collect();
-        flags?.into_iter().fold(figment, Figment::merge).extract().map_err(Refusal::new)
+        let flags: Result<Vec<_>, StartupError> = set.iter().map(|flag| parse_override(flag)).collect();
+        flags?.into_iter().fold(figment, Figment::merge).extract().map_err(StartupError::new)
     }
 
     /// Validates the configuration for a process that runs `roles`.
     ///
     /// # Errors
     /// Fails if a setting is missing or invalid, or if `roles` is empty or has duplicates.
-    pub fn validate(&self, roles: &[Role]) -> Result<(), Refusal> {
+    pub fn validate(&self, roles: &[Role]) -> Result<(), StartupError> {
         if self.node.datacenter.is_empty() {
-            return Err(Refusal::new("node.datacenter: must be set"));
+            return Err(StartupError::new("node.datacenter: must be set"));
         }
         if self.cluster.seeds.is_empty() {
-            return Err(Refusal::new("cluster.seeds: at least one is needed"));
+            return Err(StartupError::new("cluster.seeds: at least one is needed"));
         }
         if roles.is_empty() {
-            return Err(Refusal::new("no role is named"));
+            return Err(StartupError::new("no role is named"));
         }
         for (index, role) in roles.iter().enumerate() {
             if roles[..index].contains(role) {
-                return Err(Refusal::new(format!("{role} is named twice")));
+                return Err(StartupError::new(format!("{role} is named twice")));
             }
         }
-        self.options().validate().map_err(Refusal::new)?;
-        self.telemetry.validate().map_err(Refusal::new)?;
+        self.options().validate().map_err(StartupError::new)?;
+        self.telemetry.validate().map_err(StartupError::new)?;
         self.validate_listeners(roles)
     }
 
@@ -227,14 +227,16 @@ impl Config {
         internal.chain(clients).chain([("admin", self.listen.admin.as_str())])
     }
 
-    fn validate_listeners(&self, roles: &[Role]) -> Result<(), Refusal> {
+    fn validate_listeners(&self, roles: &[Role]) -> Result<(), StartupError> {
         for (name, address) in self.listeners(roles) {
             let bound: Vec<SocketAddr> = match address.to_socket_addrs() {
                 Ok(bound) => bound.collect(),
-                Err(error) => return Err(Refusal::from(error).of_node(&format!("listen.{name}: {address}"))),
+                Err(error) => {
+                    return Err(StartupError::from(error).with_prefix(&format!("listen.{name}: {address}")));
+                }
             };
             if !self.node.insecure && bound.iter().any(|address| !address.ip().is_loopback()) {
-                return Err(Refusal::new(format!(
+                return Err(StartupError::new(format!(
                     "listen.{name}: {address} is not loopback, and traffic is neither encrypted nor \
                      authenticated; set node.insecure = true to allow it"
                 )));
@@ -243,7 +245,7 @@ impl Config {
         for role in roles {
             let address = self.advertised(*role);
             if address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
-                return Err(Refusal::new(format!(
+                return Err(StartupError::new(format!(
                     "advertise.{role}: must be set, because other nodes cannot connect to {address}"
                 )));
             }
@@ -256,7 +258,7 @@ impl Config {
     }
 
     /// Returns the settings of the node for `role`. `alone` is true if it is the only role in the process.
-    pub(crate) fn plan(&self, role: Role, alone: bool) -> Plan {
+    pub(crate) fn node_spec(&self, role: Role, alone: bool) -> NodeSpec {
         let name = match &self.node.name {
             Some(name) if alone => name.clone(),
             Some(name) => format!("{name}-{role}"),
@@ -264,7 +266,7 @@ impl Config {
         };
         let directory =
             || self.data.of(role).cloned().unwrap_or_else(|| self.node.data_dir.join(role.as_str()));
-        Plan {
+        NodeSpec {
             role,
             datacenter: DatacenterName(self.node.datacenter.clone()),
             name,
@@ -290,11 +292,11 @@ impl Config {
 }
 
 /// Parses one `--set` flag. A value that is not valid TOML is treated as a string.
-fn flagged(flag: &str) -> Result<figment::providers::Data<Toml>, Refusal> {
-    let refused = || Refusal::new(format!("--set {flag}: is not SECTION.KEY=VALUE"));
-    let (key, value) = flag.split_once('=').ok_or_else(refused)?;
+fn parse_override(flag: &str) -> Result<figment::providers::Data<Toml>, StartupError> {
+    let malformed = || StartupError::new(format!("--set {flag}: is not SECTION.KEY=VALUE"));
+    let (key, value) = flag.split_once('=').ok_or_else(malformed)?;
     if !key.contains('.') || !key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-')) {
-        return Err(refused());
+        return Err(malformed());
     }
     let value = match toml::from_str::<toml::Table>(&format!("value = {value}")) {
         Ok(_) => value.to_owned(),

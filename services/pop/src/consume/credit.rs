@@ -4,7 +4,7 @@ use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
 use trunkline_wire::status::invalid;
 use trunkline_wire::{Status, v1};
 
-use crate::memory::size;
+use crate::memory::content_bytes;
 
 /// The number of messages and bytes that the client is ready to receive.
 #[derive(Debug, Default)]
@@ -20,13 +20,15 @@ impl Credit {
     pub(super) fn add(&mut self, messages: u32, bytes: u64) -> Result<(), Status> {
         self.messages += u64::from(messages);
         if self.messages > CREDIT_MESSAGES_MAX {
-            let problem =
-                format!("raises the credit to {}, at most {CREDIT_MESSAGES_MAX} messages are allowed", self.messages);
+            let problem = format!(
+                "raises the credit to {}, at most {CREDIT_MESSAGES_MAX} messages are allowed",
+                self.messages
+            );
             return Err(invalid("credit_messages", problem));
         }
-        let all = i64::try_from(bytes).ok().and_then(|bytes| self.bytes.checked_add(bytes));
-        match all.filter(|&all| all <= CREDIT_BYTES_MAX.cast_signed()) {
-            Some(all) => self.bytes = all,
+        let total = i64::try_from(bytes).ok().and_then(|bytes| self.bytes.checked_add(bytes));
+        match total.filter(|&total| total <= CREDIT_BYTES_MAX.cast_signed()) {
+            Some(total) => self.bytes = total,
             None => {
                 let problem = format!("raises the credit above the limit of {CREDIT_BYTES_MAX} bytes");
                 return Err(invalid("credit_bytes", problem));
@@ -36,14 +38,14 @@ impl Credit {
     }
 
     /// Returns the remaining `(messages, bytes)`, or `None` unless both are positive.
-    pub(super) fn left(&self) -> Option<(u64, u64)> {
+    pub(super) fn remaining(&self) -> Option<(u64, u64)> {
         let bytes = u64::try_from(self.bytes).ok().filter(|&bytes| bytes > 0)?;
         (self.messages > 0).then_some((self.messages, bytes))
     }
 
     pub(super) fn spend(&mut self, deliveries: &[v1::Delivery]) {
-        let contents = deliveries.iter().filter_map(|one| one.message.as_ref()?.message.as_ref());
-        let bytes: u64 = contents.map(size).sum();
+        let contents = deliveries.iter().filter_map(|delivery| delivery.message.as_ref()?.message.as_ref());
+        let bytes: u64 = contents.map(content_bytes).sum();
         self.messages = self.messages.saturating_sub(deliveries.len() as u64);
         self.bytes -= i64::try_from(bytes).unwrap_or(i64::MAX);
     }
@@ -60,20 +62,24 @@ mod tests {
     }
 
     #[test]
-    fn there_is_credit_only_while_there_is_some_of_both_and_a_large_message_is_paid_off() {
+    fn credit_requires_both_messages_and_bytes() {
         let mut credit = Credit::default();
         credit.add(3, 0).unwrap();
-        assert_eq!(credit.left(), None);
+        assert_eq!(credit.remaining(), None);
         credit.add(0, 100).unwrap();
-        assert_eq!(credit.left(), Some((3, 100)));
+        assert_eq!(credit.remaining(), Some((3, 100)));
         credit.spend(&[delivery(250)]);
-        assert_eq!(credit.left(), None);
+        assert_eq!(credit.remaining(), None);
         credit.add(0, 150).unwrap();
-        assert_eq!(credit.left(), None, "the overdraft is only just paid off");
+        assert_eq!(credit.remaining(), None, "the overdraft is only just paid off");
         credit.add(0, 1).unwrap();
-        assert_eq!(credit.left(), Some((2, 1)));
-        let refused = |credit: &mut Credit, messages, bytes| credit.add(messages, bytes).unwrap_err();
-        assert!(refused(&mut credit, 100_000, 0).message().starts_with("credit_messages raises the credit to 100002"));
-        assert!(refused(&mut Credit::default(), 0, u64::MAX).message().starts_with("credit_bytes raises"));
+        assert_eq!(credit.remaining(), Some((2, 1)));
+        let rejected = |credit: &mut Credit, messages, bytes| credit.add(messages, bytes).unwrap_err();
+        assert!(
+            rejected(&mut credit, 100_000, 0)
+                .message()
+                .starts_with("credit_messages raises the credit to 100002")
+        );
+        assert!(rejected(&mut Credit::default(), 0, u64::MAX).message().starts_with("credit_bytes raises"));
     }
 }

@@ -10,32 +10,32 @@ use trunkline_types::{ConsumerName, TopicName};
 use trunkline_wire::status::invalid;
 use trunkline_wire::{Status, v1};
 
-use crate::errand::{AckErrand, PopErrand};
-use crate::grpc::Calls;
-use crate::handle::{AckCall, What};
+use crate::dispatcher_call::{RoutedAck, RoutedPop};
+use crate::grpc::PopService;
+use crate::handle::{AckCall, AckOp};
 use crate::validate;
 
 /// How long one pop or read waits for a message.
 const WAIT: Duration = Duration::from_secs(20);
 /// Deadline of one pop or read, including the wait.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for notifying the dispatcher that the stream has ended. If that fails, the ack deadlines cause
 /// redelivery later.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The topic and consumer that name a subscription.
-pub(super) type Names = Arc<(TopicName, ConsumerName)>;
+pub(super) type SubscriptionNames = Arc<(TopicName, ConsumerName)>;
 
 /// The source of a Consume stream's messages.
-pub(super) enum Source {
+pub(super) enum MessageSource {
     /// Pops from a subscription.
     Subscription {
-        names: Names,
+        names: SubscriptionNames,
         share: Option<v1::Share>,
         /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
         /// can detect a lost response.
         round: u64,
-        leaving: Leaving,
+        close_guard: CloseGuard,
     },
     /// Reads a topic without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
     /// message ID, or 0 for the earliest retained message.
@@ -43,16 +43,16 @@ pub(super) enum Source {
 }
 
 /// The result of one pop or read.
-pub(super) struct Brought {
+pub(super) struct SourceBatch {
     pub(super) response: v1::PopResponse,
     /// For a read, the topic ID and the next message ID. `None` for a pop.
     pub(super) next: Option<(u64, u64)>,
 }
 
-impl Source {
+impl MessageSource {
     /// Validates the stream's `start` message and creates the source that it describes.
-    pub(super) fn new(calls: &Arc<Calls>, start: v1::ConsumeStart) -> Result<Self, Status> {
-        let topic = validate::topic(&start.topic).map_err(|error| within_start(&error))?;
+    pub(super) fn new(service: &Arc<PopService>, start: v1::ConsumeStart) -> Result<Self, Status> {
+        let topic = validate::topic(&start.topic).map_err(|error| prefix_with_start(&error))?;
         validate::at_most("start.client_id", start.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
         if start.consumer.is_empty() {
             if start.share.is_some() {
@@ -65,18 +65,23 @@ impl Source {
             let field = if start.from > 0 { "start.from" } else { "start.topic_id" };
             return Err(invalid(field, "has no meaning with a consumer, which has a position"));
         }
-        let consumer = validate::consumer(&start.consumer).map_err(|error| within_start(&error))?;
+        let consumer = validate::consumer(&start.consumer).map_err(|error| prefix_with_start(&error))?;
         validate::share("start.share", start.share)?;
-        let random = || calls.host.process.random();
+        let random = || service.ctx.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
         let names = Arc::new((topic, consumer));
-        let leaving =
-            Leaving { calls: calls.clone(), names: names.clone(), name, stays: false, releases: false };
-        Ok(Self::Subscription { names, share: start.share, round: 1, leaving })
+        let close_guard = CloseGuard {
+            service: service.clone(),
+            names: names.clone(),
+            name,
+            keep_deliveries: false,
+            release_deliveries: false,
+        };
+        Ok(Self::Subscription { names, share: start.share, round: 1, close_guard })
     }
 
     /// Returns the subscription's names, or `None` if the stream reads without a subscription.
-    pub(super) fn subscription(&self) -> Option<&Names> {
+    pub(super) fn subscription(&self) -> Option<&SubscriptionNames> {
         match self {
             Self::Subscription { names, .. } => Some(names),
             Self::Topic { .. } => None,
@@ -84,21 +89,21 @@ impl Source {
     }
 
     /// Keeps the deliveries outstanding when the stream ends, because the client is expected to reconnect.
-    pub(super) fn stays(&mut self) {
-        if let Self::Subscription { leaving, .. } = self {
-            leaving.stays = true;
+    pub(super) fn keep_deliveries(&mut self) {
+        if let Self::Subscription { close_guard, .. } = self {
+            close_guard.keep_deliveries = true;
         }
     }
 
     /// Releases the stream's deliveries when it ends, instead of counting them as failed.
     pub(super) fn release_at_end(&mut self) {
-        if let Self::Subscription { leaving, .. } = self {
-            leaving.releases = true;
+        if let Self::Subscription { close_guard, .. } = self {
+            close_guard.release_deliveries = true;
         }
     }
 
     /// Advances to the next round or read position after a response has arrived.
-    pub(super) fn goes_on(&mut self, next: Option<(u64, u64)>) {
+    pub(super) fn advance(&mut self, next: Option<(u64, u64)>) {
         match self {
             Self::Subscription { round, .. } => *round += 1,
             Self::Topic { id, from, .. } => (*id, *from) = next.unwrap_or((*id, *from)),
@@ -109,16 +114,16 @@ impl Source {
     /// the first message.
     pub(super) fn pop(
         &self,
-        calls: Arc<Calls>,
+        service: Arc<PopService>,
         messages: u64,
         bytes: u64,
-    ) -> BoxFuture<'static, Result<Brought, Status>> {
+    ) -> BoxFuture<'static, Result<SourceBatch, Status>> {
         let max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
         let (max_bytes, wait) = (bytes.min(POP_BYTES_MAX as u64), prost_types::Duration::try_from(WAIT).ok());
         match self {
-            Self::Subscription { names, share, round, leaving } => {
+            Self::Subscription { names, share, round, close_guard } => {
                 let request = v1::PopRequest {
-                    client_id: leaving.name.to_string(),
+                    client_id: close_guard.name.to_string(),
                     max_messages,
                     max_bytes,
                     wait,
@@ -126,7 +131,7 @@ impl Source {
                     ..v1::PopRequest::default()
                 };
                 let (names, round) = (names.clone(), *round);
-                Box::pin(async move { pop(&calls, &names, &request, round).await })
+                Box::pin(async move { pop(&service, &names, &request, round).await })
             }
             Self::Topic { name, id, from } => {
                 let request = v1::ReadRequest {
@@ -138,58 +143,63 @@ impl Source {
                     wait,
                     from_time: None,
                 };
-                Box::pin(async move { read(&calls, &request).await })
+                Box::pin(async move { read(&service, &request).await })
             }
         }
     }
 }
 
-async fn pop(calls: &Calls, names: &Names, request: &v1::PopRequest, round: u64) -> Result<Brought, Status> {
-    let deadline = Instant::now() + PATIENCE;
-    let errand =
-        |key: &_| Ok(PopErrand { call: validate::pop_call(request, round, key, deadline)?, request });
-    let response = calls.dispatched(&names.0, &names.1, deadline, errand).await?;
-    Ok(Brought { response, next: None })
+async fn pop(
+    service: &PopService,
+    names: &SubscriptionNames,
+    request: &v1::PopRequest,
+    round: u64,
+) -> Result<SourceBatch, Status> {
+    let deadline = Instant::now() + CALL_TIMEOUT;
+    let make_call =
+        |key: &_| Ok(RoutedPop { call: validate::pop_call(request, round, key, deadline)?, request });
+    let response = service.call_dispatcher(&names.0, &names.1, deadline, make_call).await?;
+    Ok(SourceBatch { response, next: None })
 }
 
-async fn read(calls: &Calls, request: &v1::ReadRequest) -> Result<Brought, Status> {
-    let read = calls.reading.read(request, Instant::now() + PATIENCE).await?;
+async fn read(service: &PopService, request: &v1::ReadRequest) -> Result<SourceBatch, Status> {
+    let read = service.reader.read(request, Instant::now() + CALL_TIMEOUT).await?;
     let delivery = |message| v1::Delivery { message: Some(message), ..v1::Delivery::default() };
     let deliveries = read.messages.into_iter().map(delivery).collect();
     let response = v1::PopResponse { deliveries, expired: read.expired, ack_deadline: None };
-    Ok(Brought { response, next: Some((read.topic_id, read.next)) })
+    Ok(SourceBatch { response, next: Some((read.topic_id, read.next)) })
 }
 
 /// Prefixes the field name in a validation error with `start.`.
-fn within_start(error: &Status) -> Status {
+fn prefix_with_start(error: &Status) -> Status {
     let (field, problem) = error.message().split_once(' ').unwrap_or(("", error.message()));
     invalid(format!("start.{field}"), problem)
 }
 
 /// Notifies the dispatcher on drop that the stream has ended. This also covers a handler that is cancelled
 /// because its client disconnected.
-pub(super) struct Leaving {
-    calls: Arc<Calls>,
-    names: Names,
+pub(super) struct CloseGuard {
+    service: Arc<PopService>,
+    names: SubscriptionNames,
     /// The stream's unique name, which is its client ID at the dispatcher.
     name: Arc<str>,
     /// If set, the dispatcher is not notified, because the client is expected to reconnect.
-    stays: bool,
+    keep_deliveries: bool,
     /// If set, the deliveries are released without penalty, because the client has shut down cleanly.
-    releases: bool,
+    release_deliveries: bool,
 }
 
-impl Drop for Leaving {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        if self.stays || self.calls.shutdown.is_draining() {
+        if self.keep_deliveries || self.service.shutdown.is_draining() {
             return;
         }
-        let (calls, names, name) = (self.calls.clone(), self.names.clone(), self.name.clone());
-        let what = if self.releases { What::Stopped(name) } else { What::Left(name) };
-        self.calls.host.process.spawn("consume-left", async move {
-            let deadline = Instant::now() + LEAVE_TIMEOUT;
-            let errand = |_: &_| Ok(AckErrand { call: AckCall { what: what.clone(), deadline } });
-            if let Err(error) = calls.dispatched(&names.0, &names.1, deadline, errand).await {
+        let (service, names, name) = (self.service.clone(), self.names.clone(), self.name.clone());
+        let op = if self.release_deliveries { AckOp::StreamStopped(name) } else { AckOp::StreamClosed(name) };
+        self.service.ctx.process.spawn("consume-left", async move {
+            let deadline = Instant::now() + CLOSE_TIMEOUT;
+            let make_call = |_: &_| Ok(RoutedAck { call: AckCall { op: op.clone(), deadline } });
+            if let Err(error) = service.call_dispatcher(&names.0, &names.1, deadline, make_call).await {
                 tracing::debug!(%error, "failed to report the end of a stream; its messages are redelivered at their ack deadline");
             }
         });

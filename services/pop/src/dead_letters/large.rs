@@ -1,19 +1,19 @@
 //! Copies the large payload of a dead letter, chunk by chunk, to the store that will append its record.
 
 use tokio::time::timeout;
-use trunkline_ports::{CallOptions, Class, Peer, Receiver, Sender};
+use trunkline_ports::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
 use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::UPLOAD;
-use trunkline_wire::internal::{ChunkedPayload, MessagePlace, UploadRequest, UploadResponse};
+use trunkline_wire::internal::{ChunkedPayload, MessageAddress, UploadRequest, UploadResponse};
 
 use crate::error;
-use crate::fetching::Source;
-use crate::nearest::{Candidate, Nearest};
+use crate::fetching::PayloadReader;
+use crate::peer_selector::{Candidate, PeerSelector};
 
 /// A payload upload to a store. The store keeps the payload for its record until this value is dropped.
-pub(super) struct Copied {
+pub(super) struct PayloadUpload {
     pub(super) payload: ChunkedPayload,
     /// The store's ID for this upload.
     pub(super) upload: u64,
@@ -25,76 +25,77 @@ pub(super) struct Copied {
 
 /// Copies the payload of message `from` to store `to`. Reads from the nearest store that can serve it.
 pub(super) async fn copy(
-    nearest: &Nearest,
-    from: MessagePlace,
+    peers: &PeerSelector,
+    from: MessageAddress,
     to: &Candidate,
     topic: TopicId,
-) -> Result<Copied, Status> {
-    let mut failed = error::no_answer();
-    for store in nearest.stores(TopicId(from.topic_id).bucket()).iter() {
-        let peer = Peer::new(store.peer.address.clone(), Class::Payloads);
+) -> Result<PayloadUpload, Status> {
+    let mut last_error = error::no_replica_reachable();
+    for store in peers.stores(TopicId(from.topic_id).bucket()).iter() {
+        let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
         let copying = async {
-            let source = Source::open(nearest.host(), &peer, from, 0).await?;
-            let mut copied = Copied::begin(nearest, to, topic, source.payload.clone()).await?;
-            copied.take(source).await.map(|()| copied)
+            let source = PayloadReader::open(peers.ctx(), &peer, from, 0).await?;
+            let mut upload = PayloadUpload::open(peers, to, topic, source.payload.clone()).await?;
+            upload.copy_from(source).await.map(|()| upload)
         };
         match copying.await {
-            Ok(copied) => return Ok(copied),
-            Err(error) => failed = error,
+            Ok(upload) => return Ok(upload),
+            Err(error) => last_error = error,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
-impl Copied {
+impl PayloadUpload {
     /// Opens the upload stream and waits for the upload ID.
-    async fn begin(
-        nearest: &Nearest,
+    async fn open(
+        peers: &PeerSelector,
         to: &Candidate,
         topic: TopicId,
         payload: ChunkedPayload,
     ) -> Result<Self, Status> {
-        let (host, peer) = (nearest.host(), Peer::new(to.peer.address.clone(), Class::Payloads));
-        let beginning = async {
+        let (host, peer) = (peers.ctx(), Peer::new(to.peer.address.clone(), TrafficClass::Payloads));
+        let opening = async {
             let (sender, mut receiver) = host.network.open(&peer, UPLOAD, CallOptions::default()).await?;
             let (hello, topic_id) = (Some(host.envelope()), topic.0);
             let (bytes, chunk_bytes) = (payload.bytes, payload.chunk_bytes);
             let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
             // Ignore a send error, because the store's response has the more specific status.
             let _ = sender.send(&first).await;
-            let upload = receiver.next().await?.ok_or_else(error::no_answer)?.upload;
+            let upload = receiver.next().await?.ok_or_else(error::no_replica_reachable)?.upload;
             Ok(Self { payload, upload, sender, receiver, written: 0 })
         };
-        timeout(CONNECT_TIMEOUT, beginning).await.unwrap_or_else(|_| Err(error::no_answer()))
+        timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err(error::no_replica_reachable()))
     }
 
     /// Copies all chunks from `source` and waits until the store has confirmed them.
-    async fn take(&mut self, mut source: Source) -> Result<(), Status> {
-        let all = self.payload.count();
-        for (next, checksum) in (0..all).zip(self.payload.chunks.clone()) {
+    async fn copy_from(&mut self, mut source: PayloadReader) -> Result<(), Status> {
+        let chunk_count = self.payload.count();
+        for (next, checksum) in (0..chunk_count).zip(self.payload.chunks.clone()) {
             let chunk = source.chunk().await?;
             while next - self.written >= UPLOAD_CHUNKS_AHEAD {
-                self.hear().await?;
+                self.receive_progress().await?;
             }
             // The store verifies the checksum.
             let request = UploadRequest { chunk, checksum, ..UploadRequest::default() };
             let sent = timeout(PAYLOAD_IDLE_MAX, self.sender.send(&request)).await;
             if !matches!(sent, Ok(Ok(()))) {
-                return Err(error::no_answer());
+                return Err(error::no_replica_reachable());
             }
-            source.ask_for(1).await;
+            source.request_chunks(1).await;
         }
-        while self.written < all {
-            self.hear().await?;
+        while self.written < chunk_count {
+            self.receive_progress().await?;
         }
         Ok(())
     }
 
     /// Waits for the store's next progress response.
-    async fn hear(&mut self) -> Result<(), Status> {
-        let heard =
-            timeout(PAYLOAD_IDLE_MAX, self.receiver.next()).await.map_err(|_| error::no_answer())??;
-        self.written = heard.ok_or_else(error::no_answer)?.written;
+    async fn receive_progress(&mut self) -> Result<(), Status> {
+        let response = timeout(PAYLOAD_IDLE_MAX, self.receiver.next())
+            .await
+            .map_err(|_| error::no_replica_reachable())??;
+        self.written = response.ok_or_else(error::no_replica_reachable)?.written;
         Ok(())
     }
 }

@@ -10,48 +10,48 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::{Code, Status, v1};
 
-use super::{Key, Positions, malformed};
+use super::{PositionClient, SubscriptionKey, malformed};
 
 /// The outcome of a conditional change.
 #[derive(Debug)]
-pub(crate) enum Attempt<D> {
+pub(crate) enum ChangeOutcome<D> {
     Done(D),
     /// The subscription has changed since the caller saw it. Holds its current state.
-    Changed(Box<StoredSubscription>),
+    Conflict(Box<StoredSubscription>),
     NotFound,
 }
 
-impl Positions {
+impl PositionClient {
     /// Starts a new generation at `start_id`. On success, returns the new state and the previous dispatcher.
     pub(crate) async fn seek(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         seen: &StoredSubscription,
-        number: u64,
+        seek_id: u64,
         start_id: u64,
         deadline: Instant,
-    ) -> Result<Attempt<(StoredSubscription, Option<Dispatcher>)>, Status> {
+    ) -> Result<ChangeOutcome<(StoredSubscription, Option<Dispatcher>)>, Status> {
         let request = SeekSubscriptionRequest {
-            envelope: Some(self.nearest.host().envelope()),
+            envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             instance: seen.instance,
             generation_seen: seen.generation,
-            number,
+            seek_id,
             start_id,
         };
-        match self.nearest.ask(&self.voters(key), SEEK_SUBSCRIPTION, &request, deadline).await {
-            Ok(answer) => {
-                let present = answer.subscription.ok_or_else(malformed)?;
-                self.await_visible(key, answer.index, deadline).await?;
-                let done = answer.sought;
+        match self.peers.call(&self.voters(key), SEEK_SUBSCRIPTION, &request, deadline).await {
+            Ok(response) => {
+                let current = response.subscription.ok_or_else(malformed)?;
+                self.await_visible(key, response.index, deadline).await?;
+                let done = response.applied;
                 Ok(if done {
-                    Attempt::Done((present, answer.deposed))
+                    ChangeOutcome::Done((current, response.previous_dispatcher))
                 } else {
-                    Attempt::Changed(Box::new(present))
+                    ChangeOutcome::Conflict(Box::new(current))
                 })
             }
-            Err(error) if error.code() == Code::NotFound => Ok(Attempt::NotFound),
+            Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
             Err(error) => Err(error),
         }
     }
@@ -59,26 +59,30 @@ impl Positions {
     /// Replaces the options, if they still equal those in `seen`.
     pub(crate) async fn update(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         seen: &StoredSubscription,
         options: v1::SubscriptionOptions,
         deadline: Instant,
-    ) -> Result<Attempt<StoredSubscription>, Status> {
+    ) -> Result<ChangeOutcome<StoredSubscription>, Status> {
         let request = UpdateSubscriptionRequest {
-            envelope: Some(self.nearest.host().envelope()),
+            envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             instance: seen.instance,
             seen: seen.options.clone(),
             options: Some(options),
         };
-        match self.nearest.ask(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
-            Ok(answer) => {
-                let present = answer.subscription.ok_or_else(malformed)?;
-                self.await_visible(key, answer.index, deadline).await?;
-                Ok(if answer.updated { Attempt::Done(present) } else { Attempt::Changed(Box::new(present)) })
+        match self.peers.call(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
+            Ok(response) => {
+                let current = response.subscription.ok_or_else(malformed)?;
+                self.await_visible(key, response.index, deadline).await?;
+                Ok(if response.updated {
+                    ChangeOutcome::Done(current)
+                } else {
+                    ChangeOutcome::Conflict(Box::new(current))
+                })
             }
-            Err(error) if error.code() == Code::NotFound => Ok(Attempt::NotFound),
+            Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
             Err(error) => Err(error),
         }
     }
@@ -86,22 +90,22 @@ impl Positions {
     /// Deletes a subscription instance. On success, returns its dispatcher.
     pub(crate) async fn delete(
         &self,
-        key: &Key,
+        key: &SubscriptionKey,
         instance: u64,
         deadline: Instant,
-    ) -> Result<Attempt<Option<Dispatcher>>, Status> {
+    ) -> Result<ChangeOutcome<Option<Dispatcher>>, Status> {
         let request = DeleteSubscriptionRequest {
-            envelope: Some(self.nearest.host().envelope()),
+            envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
             instance,
         };
-        match self.nearest.ask(&self.voters(key), DELETE_SUBSCRIPTION, &request, deadline).await {
-            Ok(answer) => {
-                self.await_visible(key, answer.index, deadline).await?;
-                Ok(Attempt::Done(answer.deposed))
+        match self.peers.call(&self.voters(key), DELETE_SUBSCRIPTION, &request, deadline).await {
+            Ok(response) => {
+                self.await_visible(key, response.index, deadline).await?;
+                Ok(ChangeOutcome::Done(response.previous_dispatcher))
             }
-            Err(error) if error.code() == Code::NotFound => Ok(Attempt::NotFound),
+            Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
             Err(error) => Err(error),
         }
     }

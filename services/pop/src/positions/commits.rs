@@ -22,10 +22,10 @@ use trunkline_wire::internal::{CommitAllRequest, CommitOutcome, CommitRequest, C
 use trunkline_wire::{Code, Message as _, Status, status};
 
 use crate::error;
-use crate::nearest::Nearest;
+use crate::peer_selector::PeerSelector;
 
 /// The batch interval.
-const TICK: Duration = Duration::from_millis(16);
+const BATCH_INTERVAL: Duration = Duration::from_millis(16);
 /// A batch is full when it reaches this encoded size.
 const CALL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of calls in flight to one group. Exceeds the number of batch intervals in the longest round
@@ -33,63 +33,62 @@ const CALL_BYTES_MAX: usize = 1 << 20;
 const CALLS_MAX: usize = 16;
 /// Timeout of one call. After it, the outcome of the commits is unknown and the dispatchers retry them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const REST_FIRST: Duration = Duration::from_millis(50);
-const REST_MAX: Duration = Duration::from_secs(1);
+const RETRY_FIRST: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
 
-type Answer = Result<CommitResponse, Status>;
+type CommitReply = Result<CommitResponse, Status>;
 
-struct Waiting {
+struct PendingCommit {
     commit: CommitRequest,
-    caller: oneshot::Sender<Answer>,
+    caller: oneshot::Sender<CommitReply>,
 }
 
 /// The queue and batching task of one group. Dropping it aborts the task.
-struct Lane {
-    queue: mpsc::Sender<Waiting>,
+struct GroupQueue {
+    queue: mpsc::Sender<PendingCommit>,
     _task: TaskGuard,
 }
 
 /// Batches commits per position group.
-pub(super) struct Commits {
-    nearest: Nearest,
-    lanes: Mutex<FxHashMap<GroupId, Lane>>,
+pub(super) struct CommitBatcher {
+    peers: PeerSelector,
+    queues: Mutex<FxHashMap<GroupId, GroupQueue>>,
 }
 
-impl Commits {
-    pub(super) fn new(nearest: Nearest) -> Self {
-        Self { nearest, lanes: Mutex::default() }
+impl CommitBatcher {
+    pub(super) fn new(peers: PeerSelector) -> Self {
+        Self { peers, queues: Mutex::default() }
     }
 
     /// Queues a commit and waits for its result. After a timeout or transport error, the commit may still
     /// have been applied.
-    pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest) -> Answer {
-        let (caller, answer) = oneshot::channel();
-        let queue = self.lane(group);
-        queue.send(Waiting { commit, caller }).await.map_err(|_| error::no_answer())?;
-        answer.await.map_err(|_| error::no_answer())?
+    pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest) -> CommitReply {
+        let (caller, result) = oneshot::channel();
+        let queue = self.queue_for(group);
+        queue.send(PendingCommit { commit, caller }).await.map_err(|_| error::no_replica_reachable())?;
+        result.await.map_err(|_| error::no_replica_reachable())?
     }
 
     /// Returns the queue of `group`. Starts its task on first use.
-    fn lane(&self, group: GroupId) -> mpsc::Sender<Waiting> {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
-        let lane = lanes.entry(group).or_insert_with(|| {
+    fn queue_for(&self, group: GroupId) -> mpsc::Sender<PendingCommit> {
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let entry = queues.entry(group).or_insert_with(|| {
             let (queue, waiting) = mpsc::channel(COMMITS_PER_CALL_MAX);
-            let task =
-                self.nearest.host().process.spawn("commits", run(self.nearest.clone(), group, waiting));
-            Lane { queue, _task: task.abort_on_drop() }
+            let task = self.peers.ctx().process.spawn("commits", run(self.peers.clone(), group, waiting));
+            GroupQueue { queue, _task: task.abort_on_drop() }
         });
-        lane.queue.clone()
+        entry.queue.clone()
     }
 }
 
 #[derive(Default)]
 struct Batch {
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingCommit>,
     bytes: usize,
 }
 
 impl Batch {
-    fn push(&mut self, waiting: Waiting) {
+    fn push(&mut self, waiting: PendingCommit) {
         self.bytes += waiting.commit.encoded_len();
         self.waiting.push(waiting);
     }
@@ -100,33 +99,33 @@ impl Batch {
 }
 
 /// Sends the commits from `queue` to `group` in batches, until the queue is closed.
-async fn run(nearest: Nearest, group: GroupId, mut queue: mpsc::Receiver<Waiting>) {
-    let ticks = Ticks::every(TICK);
-    let mut backoff = Backoff::new(REST_FIRST, REST_MAX);
+async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<PendingCommit>) {
+    let ticks = Ticks::every(BATCH_INTERVAL);
+    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     let mut calls = FuturesUnordered::new();
     let mut batch = Batch::default();
-    let (mut leaves_at, mut rests_until) = (Instant::now(), Instant::now());
+    let (mut send_at, mut backoff_until) = (Instant::now(), Instant::now());
     let mut calls_max = CALLS_MAX;
     loop {
-        let may_leave = !batch.waiting.is_empty() && calls.len() < calls_max;
+        let may_send = !batch.waiting.is_empty() && calls.len() < calls_max;
         tokio::select! {
             biased;
-            Some(came_to_something) = calls.next() => {
-                if came_to_something {
+            Some(processed) = calls.next() => {
+                if processed {
                     calls_max = CALLS_MAX;
                     backoff.reset();
-                } else if rests_until <= Instant::now() {
+                } else if backoff_until <= Instant::now() {
                     calls_max = 1;
-                    rests_until = Instant::now() + backoff.next(&nearest.host().process);
+                    backoff_until = Instant::now() + backoff.next(&peers.ctx().process);
                 }
             }
-            () = sleep_until(leaves_at.max(rests_until)), if may_leave => {
-                calls.push(call(&nearest, group, std::mem::take(&mut batch).waiting));
+            () = sleep_until(send_at.max(backoff_until)), if may_send => {
+                calls.push(send_batch(&peers, group, std::mem::take(&mut batch).waiting));
             }
             next = queue.recv(), if !batch.is_full() => {
                 let Some(next) = next else { return };
                 if batch.waiting.is_empty() {
-                    leaves_at = ticks.after(Instant::now());
+                    send_at = ticks.after(Instant::now());
                 }
                 batch.push(next);
             }
@@ -136,50 +135,50 @@ async fn run(nearest: Nearest, group: GroupId, mut queue: mpsc::Receiver<Waiting
 
 /// Sends one batch and passes each result to its caller. Returns whether the group processed any of the
 /// commits.
-async fn call(nearest: &Nearest, group: GroupId, waiting: Vec<Waiting>) -> bool {
+async fn send_batch(peers: &PeerSelector, group: GroupId, waiting: Vec<PendingCommit>) -> bool {
     let (commits, callers): (Vec<_>, Vec<_>) =
-        waiting.into_iter().map(|Waiting { commit, caller }| (commit, caller)).unzip();
-    let answers = ask(nearest, group, commits).await;
-    let came_to_something = answers.iter().any(is_of_the_group);
-    for (caller, answer) in callers.into_iter().zip(answers) {
+        waiting.into_iter().map(|PendingCommit { commit, caller }| (commit, caller)).unzip();
+    let results = call_group(peers, group, commits).await;
+    let processed = results.iter().any(was_processed);
+    for (caller, result) in callers.into_iter().zip(results) {
         // The worker may have ended.
-        let _ = caller.send(answer);
+        let _ = caller.send(result);
     }
-    came_to_something
+    processed
 }
 
 /// Returns whether the group processed the commit, even if it rejected it.
-fn is_of_the_group(answer: &Answer) -> bool {
-    let refused =
+fn was_processed(result: &CommitReply) -> bool {
+    let is_rejection =
         |error: &Status| matches!(error.code(), Code::NotFound | Code::InvalidArgument | Code::OutOfRange);
-    answer.as_ref().map_or_else(refused, |_| true)
+    result.as_ref().map_or_else(is_rejection, |_| true)
 }
 
 /// Sends the commits to the group. Returns one result per commit, in order.
-async fn ask(nearest: &Nearest, group: GroupId, commits: Vec<CommitRequest>) -> Vec<Answer> {
-    let (voters, until) = (nearest.voters(group), Instant::now() + CALL_TIMEOUT);
-    let (count, envelope) = (commits.len(), Some(nearest.host().envelope()));
+async fn call_group(peers: &PeerSelector, group: GroupId, commits: Vec<CommitRequest>) -> Vec<CommitReply> {
+    let (voters, until) = (peers.voters(group), Instant::now() + CALL_TIMEOUT);
+    let (count, envelope) = (commits.len(), Some(peers.ctx().envelope()));
     let request = CommitAllRequest { envelope, commits };
-    match nearest.ask(&voters, COMMIT_ALL, &request, until).await {
-        Ok(answer) if answer.outcomes.len() == count => answer.outcomes.into_iter().map(outcome).collect(),
+    match peers.call(&voters, COMMIT_ALL, &request, until).await {
+        Ok(result) if result.outcomes.len() == count => result.outcomes.into_iter().map(outcome).collect(),
         Ok(_) => vec![Err(Status::internal("malformed message: outcomes")); count],
         // Voters of version 0.1 accept only one commit per call.
         Err(error) if error.code() == Code::Unimplemented => {
             let until = Instant::now() + CALL_TIMEOUT;
-            let alone = request.commits.into_iter().map(async |commit| {
+            let single_calls = request.commits.into_iter().map(async |commit| {
                 let commit = CommitRequest { envelope, ..commit };
-                nearest.ask(&voters, COMMIT, &commit, until).await
+                peers.call(&voters, COMMIT, &commit, until).await
             });
-            join_all(alone).await
+            join_all(single_calls).await
         }
         Err(error) => vec![Err(error); count],
     }
 }
 
-fn outcome(CommitOutcome { outcome }: CommitOutcome) -> Answer {
+fn outcome(CommitOutcome { outcome }: CommitOutcome) -> CommitReply {
     match outcome {
-        Some(Outcome::Answered(answer)) => Ok(answer),
-        Some(Outcome::Refused(refusal)) => Err(status::from_message(&refusal)),
+        Some(Outcome::Response(result)) => Ok(result),
+        Some(Outcome::Rejected(rejection)) => Err(status::from_message(&rejection)),
         None => Err(Status::internal("malformed message: outcome")),
     }
 }

@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_types::TopicId;
-use trunkline_types::limits::{ORDER_TIME_STEP, SILENCE_MAX};
+use trunkline_types::limits::{COMMIT_TIME_STEP, DEFAULT_FAILURE_TIMEOUT};
 use trunkline_wire::Status;
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::store_service::FIND_TIME;
 use trunkline_wire::internal::{StoreFindTimeRequest, StoreFindTimeResponse};
 
-use super::{ReadError, Span, Stores};
+use super::{ReadError, ReadRange, StoreClient};
 use crate::error;
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
 /// for this much difference, which is the freshness objective.
-const OVERTAKING_MS: u64 = 1_000;
+const PUSH_TIME_SKEW_MS: u64 = 1_000;
 /// Maximum wait for a message that is ordered but not readable yet.
 const PROBE_WAIT: Duration = Duration::from_millis(500);
 
-impl Stores {
+impl StoreClient {
     /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader
     /// may also get messages that were ordered up to one step of the commit clock (100 ms) earlier.
     ///
@@ -32,7 +32,7 @@ impl Stores {
         deadline: Instant,
     ) -> Result<u64, Status> {
         // All messages of one step have the commit time of its start.
-        let step_ms = u64::try_from(ORDER_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
+        let step_ms = u64::try_from(COMMIT_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
         // `at_ms` = 0 means "not set" in the request, and no message has that commit time.
         let step_at_ms = at_ms.saturating_sub(step_ms - 1).max(1);
         let first = self.find_time(topic, step_at_ms, 0, deadline).await?.first_id.max(1);
@@ -40,7 +40,7 @@ impl Stores {
             return Ok(first);
         }
         // Steps backward double in size until a message is older, and then halve. `older` is 0 until one is found.
-        let since_ms = at_ms.saturating_sub(OVERTAKING_MS);
+        let since_ms = at_ms.saturating_sub(PUSH_TIME_SKEW_MS);
         let (mut older, mut newer, mut step) = (0, first - 1, 1_u64);
         while newer - older > 1 {
             let id = newer - step.min((newer - older) / 2);
@@ -61,11 +61,11 @@ impl Stores {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<bool, Status> {
-        let read = self.read(Span { topic, from: id, messages_max: 1, bytes_max: 1, wait: PROBE_WAIT });
+        let read = self.read(ReadRange { topic, from: id, messages_max: 1, bytes_max: 1, wait: PROBE_WAIT });
         let batch = match timeout_at(deadline, read).await {
-            Ok(Err(ReadError::Damaged(_))) => return Ok(false),
+            Ok(Err(ReadError::Corrupt(_))) => return Ok(false),
             Ok(batch) => batch?,
-            Err(_) => return Err(error::out_of_time("no store could be read")),
+            Err(_) => return Err(error::timed_out("no store could be read")),
         };
         let message = batch.messages.first().filter(|message| message.message_id == id);
         Ok(message.and_then(|message| timestamp::to_ms(message.push_time.as_ref()?)) >= Some(at_ms))
@@ -73,9 +73,9 @@ impl Stores {
 
     /// Returns the commit time of message `id` in Unix milliseconds, or `None` if no reachable store knows
     /// it.
-    pub(crate) async fn order_time(&self, topic: TopicId, id: u64, deadline: Instant) -> Option<u64> {
+    pub(crate) async fn commit_time(&self, topic: TopicId, id: u64, deadline: Instant) -> Option<u64> {
         let found = self.find_time(topic, 0, id, deadline).await.ok()?;
-        (found.order_time_ms > 0).then_some(found.order_time_ms)
+        (found.commit_time_ms > 0).then_some(found.commit_time_ms)
     }
 
     /// Looks up the first ID at time `at_ms`, or the commit time of `id`; the unused argument is 0. Tries the
@@ -87,23 +87,24 @@ impl Stores {
         id: u64,
         deadline: Instant,
     ) -> Result<StoreFindTimeResponse, Status> {
-        let candidates = self.nearest.stores(topic.bucket());
-        let envelope = Some(self.nearest.host().envelope());
+        let candidates = self.peers.stores(topic.bucket());
+        let envelope = Some(self.peers.ctx().envelope());
         let request = StoreFindTimeRequest { envelope, topic_id: topic.0, at_ms, id };
-        let mut young = None;
+        let mut fallback = None;
         for (index, candidate) in candidates.iter().enumerate() {
-            let one = std::slice::from_ref(candidate);
+            let only_candidate = std::slice::from_ref(candidate);
             let is_last = index + 1 == candidates.len();
-            let until = if is_last { deadline } else { deadline.min(Instant::now() + SILENCE_MAX) };
-            match self.nearest.ask(one, FIND_TIME, &request, until).await {
+            let until =
+                if is_last { deadline } else { deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT) };
+            match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
                 Ok(found) if found.topic_deleted => return Err(ReadError::Deleted.into()),
-                Ok(found) if found.unknown_topic => young = Some(found),
-                Ok(found) if id > 0 && found.order_time_ms == 0 => young = Some(found),
+                Ok(found) if found.unknown_topic => fallback = Some(found),
+                Ok(found) if id > 0 && found.commit_time_ms == 0 => fallback = Some(found),
                 Ok(found) => return Ok(found),
-                Err(error) if error::is_of_the_way(&error) && !is_last => {}
-                Err(error) => return young.ok_or(error),
+                Err(error) if error::is_retryable_elsewhere(&error) && !is_last => {}
+                Err(error) => return fallback.ok_or(error),
             }
         }
-        young.ok_or_else(|| error::out_of_time("no store of the topic could be reached"))
+        fallback.ok_or_else(|| error::timed_out("no store of the topic could be reached"))
     }
 }

@@ -1,7 +1,7 @@
 //! Consume streams with local, remote, moving and failed dispatchers.
 
+use super::cluster::ConsumeClient;
 use super::modes::{ack, options};
-use super::world::Consumer;
 use super::*;
 
 fn start() -> v1::ConsumeStart {
@@ -9,7 +9,7 @@ fn start() -> v1::ConsumeStart {
     v1::ConsumeStart { topic, consumer, client_id, ..v1::ConsumeStart::default() }
 }
 
-impl Consumer {
+impl ConsumeClient {
     /// Returns the next deliveries, skipping responses that have none.
     async fn deliveries(&mut self) -> Vec<v1::Delivery> {
         loop {
@@ -33,105 +33,109 @@ impl Consumer {
         }
     }
 
-    async fn is_silent(&mut self) -> bool {
+    async fn is_idle(&mut self) -> bool {
         tokio::time::timeout(Duration::from_secs(1), self.receiver.next()).await.is_err()
     }
 
-    async fn say(&self, request: v1::ConsumeRequest) {
+    async fn send(&self, request: v1::ConsumeRequest) {
         self.sender.send(&request).await.unwrap();
     }
 
     async fn credit(&self, messages: u32) {
-        self.say(v1::ConsumeRequest { credit_messages: messages, ..Default::default() }).await;
+        self.send(v1::ConsumeRequest { credit_messages: messages, ..Default::default() }).await;
     }
 
     async fn ack(&self, acks: Vec<bytes::Bytes>) {
-        self.say(v1::ConsumeRequest { acks, ..Default::default() }).await;
+        self.send(v1::ConsumeRequest { acks, ..Default::default() }).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn deliveries_come_as_far_as_there_is_credit_and_acks_are_told_when_they_are_committed() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    let mut consumer = world.consume("nyc", start(), 3).await;
-    assert!(consumer.is_silent().await);
-    world.push("t", 10);
+async fn consume_honors_credit_and_confirms_acks() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let mut consumer = cluster.consume("nyc", start(), 3).await;
+    assert!(consumer.is_idle().await);
+    cluster.push("t", 10);
     let first = consumer.deliveries().await;
     assert_eq!(ids(&first), [1, 2, 3]);
-    assert!(consumer.is_silent().await, "no credit is left");
+    assert!(consumer.is_idle().await, "no credit is left");
     consumer.ack(tokens(&first)).await;
     assert_eq!(consumer.response().await.acked, tokens(&first));
     consumer.credit(100).await;
     assert_eq!(ids(&consumer.deliveries().await), (4..=10).collect::<Vec<_>>());
-    world.push("t", 1);
+    cluster.push("t", 1);
     assert_eq!(ids(&consumer.deliveries().await), [11]);
-    assert_eq!(world.describe("sea").await.unwrap().0.position, 3);
+    assert_eq!(cluster.describe("sea").await.unwrap().0.position, 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn deliveries_stop_where_the_credit_of_bytes_ends_and_what_was_overdrawn_is_paid_first() {
-    let world = World::new().await;
-    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    world.push_keys("t", &["key"; 9]);
-    let mut consumer = world.consume("nyc", start(), 1).await;
+async fn consume_honors_byte_credit() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.push_keys("t", &["key"; 9]);
+    let mut consumer = cluster.consume("nyc", start(), 1).await;
     let first = consumer.deliveries().await.remove(0);
-    let each = crate::memory::size(&first.message.unwrap().message.unwrap());
+    let message_bytes = crate::memory::content_bytes(&first.message.unwrap().message.unwrap());
     // Cancel the byte credit that the stream was opened with.
-    consumer.say(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
+    consumer.send(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
     consumer.credit(100).await;
-    for (credit_bytes, expected) in
-        [(0, vec![]), (3 * each, vec![2_u64, 3, 4]), (1, vec![5]), (each - 1, vec![]), (each, vec![6])]
-    {
-        consumer.say(v1::ConsumeRequest { credit_bytes, ..Default::default() }).await;
+    for (credit_bytes, expected) in [
+        (0, vec![]),
+        (3 * message_bytes, vec![2_u64, 3, 4]),
+        (1, vec![5]),
+        (message_bytes - 1, vec![]),
+        (message_bytes, vec![6]),
+    ] {
+        consumer.send(v1::ConsumeRequest { credit_bytes, ..Default::default() }).await;
         let mut got: Vec<u64> = Vec::new();
         while got.len() < expected.len() {
             got.extend(ids(&consumer.deliveries().await));
         }
         assert_eq!(got, expected, "for {credit_bytes} bytes");
-        assert!(consumer.is_silent().await, "{credit_bytes} bytes are spent");
+        assert!(consumer.is_idle().await, "{credit_bytes} bytes are spent");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_clients_share_the_keys_and_one_that_vanishes_leaves_its_own_to_the_other() {
-    let world = World::new().await;
-    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    world.push_keys("t", &["a", "b", "a", "b", "a", ""]);
-    let mut one = world.consume("nyc", start(), 1).await;
-    assert_eq!(ids(&one.deliveries().await), [1]);
-    let mut other = world.consume("sea", start(), 100).await;
+async fn keys_move_when_client_disconnects() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.push_keys("t", &["a", "b", "a", "b", "a", ""]);
+    let mut first_client = cluster.consume("nyc", start(), 1).await;
+    assert_eq!(ids(&first_client.deliveries().await), [1]);
+    let mut other = cluster.consume("sea", start(), 100).await;
     let got = other.deliveries().await;
     assert_eq!(ids(&got), [2, 4, 6], "the first client owns key a");
     other.ack(tokens(&got)).await;
     assert!(other.response().await.errors.is_empty());
-    one.credit(1).await;
-    let third = one.deliveries().await;
+    first_client.credit(1).await;
+    let third = first_client.deliveries().await;
     assert_eq!(ids(&third), [3], "key a stays in order with its client");
-    assert!(other.is_silent().await);
-    drop(one);
+    assert!(other.is_idle().await);
+    drop(first_client);
     let rest = other.deliveries().await;
     assert_eq!(ids(&rest), [1, 3, 5], "redelivered before the ack deadline");
-    let late = ack(&world, "nyc", &tokens(&third)).await.unwrap_err();
+    let late = ack(&cluster, "nyc", &tokens(&third)).await.unwrap_err();
     assert_eq!(reason_of(&late).1, reason::DELIVERY_EXPIRED, "only one client can acknowledge a message");
     other.ack(tokens(&rest)).await;
     assert_eq!(other.response().await.acked, tokens(&rest));
-    assert_eq!(world.describe("sea").await.unwrap().0.position, 6);
+    assert_eq!(cluster.describe("sea").await.unwrap().0.position, 6);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_said_of_a_delivery_counts_for_itself_and_wrong_words_are_answered_one_by_one() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 4);
-    let mut consumer = world.consume("nyc", start(), 4).await;
+async fn consume_rejects_invalid_acks_individually() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 4);
+    let mut consumer = cluster.consume("nyc", start(), 4).await;
     let got = tokens(&consumer.deliveries().await);
     let delay = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let nack =
         |token: &bytes::Bytes, seconds| v1::ConsumeNack { token: token.clone(), delay: delay(seconds) };
     let longer = v1::ConsumeExtension { token: got[2].clone(), deadline: delay(100) };
     consumer
-        .say(v1::ConsumeRequest {
+        .send(v1::ConsumeRequest {
             acks: vec![got[0].clone(), b"nonsense".as_slice().into()],
             nacks: vec![nack(&got[1], 5), nack(&got[0], 7_200)],
             extensions: vec![longer],
@@ -139,56 +143,60 @@ async fn what_is_said_of_a_delivery_counts_for_itself_and_wrong_words_are_answer
             ..Default::default()
         })
         .await;
-    let mut said = v1::ConsumeResponse::default();
-    while said.acked.is_empty() || said.errors.len() < 2 {
+    let mut received = v1::ConsumeResponse::default();
+    while received.acked.is_empty() || received.errors.len() < 2 {
         let response = consumer.response().await;
-        said.acked.extend(response.acked);
-        said.errors.extend(response.errors);
+        received.acked.extend(response.acked);
+        received.errors.extend(response.errors);
     }
-    assert_eq!(said.acked, got[..1]);
+    assert_eq!(received.acked, got[..1]);
     let errors: Vec<_> =
-        said.errors.iter().map(|error| error.status.as_ref().unwrap().message.as_str()).collect();
+        received.errors.iter().map(|error| error.status.as_ref().unwrap().message.as_str()).collect();
     assert!(errors.contains(&"acks[1] is not a delivery token"), "{errors:?}");
     assert!(errors.contains(&"nacks.delay must be 0 s to 3600 s"), "{errors:?}");
     let again = consumer.deliveries().await;
-    assert_eq!((ids(&again), again[0].attempt, again[0].nacks), (vec![2], 2, 1), "redelivered after the 5 s delay");
+    assert_eq!(
+        (ids(&again), again[0].attempt, again[0].nacks),
+        (vec![2], 2, 1),
+        "redelivered after the 5 s delay"
+    );
     tokio::time::sleep(Duration::from_secs(30)).await;
     let overdue = consumer.deliveries().await;
     assert_eq!(ids(&overdue), [4], "the deadline of 3 was extended");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_goes_on_when_the_dispatch_moves_or_its_dispatcher_dies() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 1);
-    let with_n = tokens(&world.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap());
-    let mut consumer = world.consume("sea", start(), 1_000).await;
+async fn stream_survives_dispatcher_changes() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 1);
+    let with_n = tokens(&cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap());
+    let mut consumer = cluster.consume("sea", start(), 1_000).await;
     let mut got = Vec::new();
     for round in 0..24 {
         if round == 12 {
-            let there = world.describe("mci").await.unwrap().1.dispatching_datacenter;
-            assert_eq!(there, "nyc", "client n has an outstanding delivery");
-            ack(&world, "sea", &with_n).await.unwrap();
+            let datacenter = cluster.describe("mci").await.unwrap().1.dispatching_datacenter;
+            assert_eq!(datacenter, "nyc", "client n has an outstanding delivery");
+            ack(&cluster, "sea", &with_n).await.unwrap();
         }
-        world.push("t", 1);
+        cluster.push("t", 1);
         let deliveries = consumer.deliveries().await;
         got.extend(ids(&deliveries));
         consumer.ack(tokens(&deliveries)).await;
         assert_eq!(consumer.response().await.acked, tokens(&deliveries));
     }
     assert_eq!(
-        world.describe("mci").await.unwrap().1.dispatching_datacenter,
+        cluster.describe("mci").await.unwrap().1.dispatching_datacenter,
         "sea",
         "the dispatcher moves to the consumer"
     );
     let far = Side::node("sea-pop-1");
-    world.network.cut(&far, &Side::node("nyc-pop-1"));
-    world.network.cut(&far, &Side::node("mci-pop-1"));
+    cluster.network.cut(&far, &Side::node("nyc-pop-1"));
+    cluster.network.cut(&far, &Side::node("mci-pop-1"));
     // A server that cannot reach the dispatcher takes over, and the stream follows.
-    world.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
-    world.network.heal_all();
-    world.push("t", 3);
+    cluster.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
+    cluster.network.heal_all();
+    cluster.push("t", 3);
     while !got.contains(&28) {
         let deliveries = consumer.deliveries().await;
         got.extend(ids(&deliveries));
@@ -199,72 +207,79 @@ async fn a_stream_goes_on_when_the_dispatch_moves_or_its_dispatcher_dies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_wants_no_more_takes_its_credit_back_and_keeps_what_it_has() {
-    let world = World::new().await;
-    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    world.push("t", 1);
-    let mut consumer = world.consume("nyc", start(), 100).await;
-    let has = tokens(&consumer.deliveries().await);
-    consumer.say(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
-    assert!(consumer.is_silent().await);
-    world.push("t", 1);
-    assert!(consumer.is_silent().await);
-    assert_eq!(ids(&world.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap()), [2], "other clients get new messages");
-    consumer.ack(has.clone()).await;
-    assert_eq!(consumer.response().await.acked, has);
-    world.push("t", 1);
+async fn stop_clears_credit_and_keeps_deliveries() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.push("t", 1);
+    let mut consumer = cluster.consume("nyc", start(), 100).await;
+    let outstanding = tokens(&consumer.deliveries().await);
+    consumer.send(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
+    assert!(consumer.is_idle().await);
+    cluster.push("t", 1);
+    assert!(consumer.is_idle().await);
+    assert_eq!(
+        ids(&cluster.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap()),
+        [2],
+        "other clients get new messages"
+    );
+    consumer.ack(outstanding.clone()).await;
+    assert_eq!(consumer.response().await.acked, outstanding);
+    cluster.push("t", 1);
     consumer
-        .say(v1::ConsumeRequest { credit_messages: 1, credit_bytes: 1 << 10, ..Default::default() })
+        .send(v1::ConsumeRequest { credit_messages: 1, credit_bytes: 1 << 10, ..Default::default() })
         .await;
     assert_eq!(ids(&consumer.deliveries().await), [3], "new credit resumes the stream");
 }
 
 #[tokio::test(start_paused = true)]
-async fn on_drain_a_stream_ends_cleanly_and_the_next_one_acknowledges_what_the_client_still_has() {
-    let mut world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 6);
-    world.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
-    let mut consumer = world.consume("nyc", start(), 3).await;
-    let has = consumer.deliveries().await;
-    assert_eq!(ids(&has), [2, 3, 4]);
-    let nyc = world.pops.remove("nyc").unwrap();
+async fn deliveries_survive_server_drain() {
+    let mut cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 6);
+    cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
+    let mut consumer = cluster.consume("nyc", start(), 3).await;
+    let outstanding = consumer.deliveries().await;
+    assert_eq!(ids(&outstanding), [2, 3, 4]);
+    let nyc = cluster.pops.remove("nyc").unwrap();
     nyc.shutdown.drain();
     assert_eq!(reason_of(&consumer.end().await), (Code::Unavailable, reason::DRAINING.to_owned()));
     nyc.service.drained.await;
-    let mut next = world.consume("mci", start(), 100).await;
+    let mut next = cluster.consume("mci", start(), 100).await;
     assert_eq!(ids(&next.deliveries().await), [5, 6], "outstanding messages are not redelivered");
-    next.ack(tokens(&has)).await;
-    let answered = next.response().await;
-    assert_eq!((answered.acked.len(), answered.errors.len()), (3, 0));
+    next.ack(tokens(&outstanding)).await;
+    let response = next.response().await;
+    assert_eq!((response.acked.len(), response.errors.len()), (3, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_that_cannot_be_says_why() {
-    let world = World::new().await;
-    let mut nobody = world.consume("nyc", start(), 1).await;
-    assert_eq!(reason_of(&nobody.end().await), (Code::FailedPrecondition, reason::NOT_SUBSCRIBED.to_owned()));
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+async fn invalid_start_ends_stream() {
+    let cluster = TestCluster::new().await;
+    let mut unsubscribed = cluster.consume("nyc", start(), 1).await;
+    assert_eq!(
+        reason_of(&unsubscribed.end().await),
+        (Code::FailedPrecondition, reason::NOT_SUBSCRIBED.to_owned())
+    );
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     let share = Some(v1::Share { member: 2, members: 2 });
-    let mut wrong = world.consume("nyc", v1::ConsumeStart { share, ..start() }, 1).await;
-    assert_eq!(wrong.end().await.message(), "start.share.member is 2, must be below members, 2");
+    let mut invalid_shard = cluster.consume("nyc", v1::ConsumeStart { share, ..start() }, 1).await;
+    assert_eq!(invalid_shard.end().await.message(), "start.share.member is 2, must be below members, 2");
     let nameless = v1::ConsumeStart { topic: String::new(), ..start() };
-    let mut nameless = world.consume("nyc", nameless, 1).await;
+    let mut nameless = cluster.consume("nyc", nameless, 1).await;
     assert_eq!(nameless.end().await.message(), "start.topic must not be empty");
-    let mut greedy = world.consume("nyc", start(), 100_001).await;
+    let mut greedy = cluster.consume("nyc", start(), 100_001).await;
     assert!(greedy.end().await.message().starts_with("credit_messages raises the credit to 100001"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_with_a_share_gets_its_keys_only() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+async fn sharded_stream_gets_only_its_keys() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     let keys: Vec<String> = (0..40).map(|key| key.to_string()).collect();
-    world.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
     let mut got = Vec::new();
     for member in 0..2 {
         let share = Some(v1::Share { member, members: 2 });
-        let mut consumer = world.consume("nyc", v1::ConsumeStart { share, ..start() }, 100).await;
+        let mut consumer = cluster.consume("nyc", v1::ConsumeStart { share, ..start() }, 100).await;
         let deliveries = consumer.deliveries().await;
         let hash = |delivery: &v1::Delivery| {
             let received = delivery.message.as_ref().unwrap().message.as_ref().unwrap();
@@ -280,65 +295,69 @@ async fn a_stream_with_a_share_gets_its_keys_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_that_keeps_its_own_position_consumes_from_it() {
-    let world = World::new().await;
-    world.push("t", 10);
+async fn consume_reads_without_subscription() {
+    let cluster = TestCluster::new().await;
+    cluster.push("t", 10);
     let from = |from| v1::ConsumeStart { consumer: String::new(), from, ..start() };
-    let mut reader = world.consume("sea", from(4), 3).await;
+    let mut reader = cluster.consume("sea", from(4), 3).await;
     let first = reader.deliveries().await;
     assert_eq!((ids(&first), first[0].token.len()), (vec![4, 5, 6], 0));
     reader.credit(100).await;
     assert_eq!(ids(&reader.deliveries().await), [7, 8, 9, 10]);
-    world.push("t", 1);
+    cluster.push("t", 1);
     assert_eq!(ids(&reader.deliveries().await), [11]);
     reader.ack(vec![bytes::Bytes::from_static(b"x")]).await;
     assert_eq!(reader.end().await.message(), "acks have no meaning without a consumer");
-    world.trim("t", 8);
-    let mut late = world.consume("sea", from(2), 1).await;
+    cluster.trim("t", 8);
+    let mut late = cluster.consume("sea", from(2), 1).await;
     let response = late.response().await;
     assert_eq!((response.expired[0].from, response.expired[0].to), (2, 8));
     assert_eq!(ids(&response.deliveries), [8]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_seek_shows_in_an_open_stream_which_goes_on() {
-    let world = World::new().await;
-    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    world.push_keys("t", &["a", "a", "b"]);
+async fn open_stream_follows_seek() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.push_keys("t", &["a", "a", "b"]);
     for at in ["nyc", "mci"] {
-        let mut consumer = world.consume(at, start(), 100).await;
-        let held = consumer.deliveries().await;
-        assert_eq!(ids(&held), [1, 2, 3]);
-        let sought = Instant::now();
-        world.seek("sea", EARLIEST, "").await.unwrap();
+        let mut consumer = cluster.consume(at, start(), 100).await;
+        let outstanding = consumer.deliveries().await;
+        assert_eq!(ids(&outstanding), [1, 2, 3]);
+        let seek_time = Instant::now();
+        cluster.seek("sea", EARLIEST, "").await.unwrap();
         let again = consumer.deliveries().await;
         assert_eq!(ids(&again), [1, 2, 3], "{at}");
-        assert!(sought.elapsed() < Duration::from_secs(1), "{at}: {:?}", sought.elapsed());
-        consumer.ack(tokens(&held)).await;
-        let refused = consumer.response().await;
-        let reasons = refused
+        assert!(seek_time.elapsed() < Duration::from_secs(1), "{at}: {:?}", seek_time.elapsed());
+        consumer.ack(tokens(&outstanding)).await;
+        let response = consumer.response().await;
+        let reasons = response
             .errors
             .iter()
             .map(|error| status::reason_of(&status::from_message(error.status.as_ref().unwrap())).unwrap());
         assert_eq!(reasons.collect::<Vec<_>>(), [reason::DELIVERY_EXPIRED; 3]);
         consumer.ack(tokens(&again)).await;
         assert_eq!(consumer.response().await.acked, tokens(&again));
-        world.seek("sea", EARLIEST, "").await.unwrap();
+        cluster.seek("sea", EARLIEST, "").await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_is_told_when_its_topic_is_another_one() {
-    let world = World::new().await;
-    world.push("t", 10);
+async fn reader_detects_recreated_topic() {
+    let cluster = TestCluster::new().await;
+    cluster.push("t", 10);
     let from = |from, topic_id| v1::ConsumeStart { consumer: String::new(), from, topic_id, ..start() };
-    let mut reader = world.consume("sea", from(4, 0), 100).await;
+    let mut reader = cluster.consume("sea", from(4, 0), 100).await;
     let topic_id = reader.response().await.topic_id;
     assert_ne!(topic_id, 0);
-    world.delete("t");
-    world.push("t", 3);
-    assert_eq!(reader.end().await.code(), Code::NotFound, "the reader does not wait for ID 11 of the new topic");
-    let mut late = world.consume("sea", from(2, topic_id), 100).await;
+    cluster.delete("t");
+    cluster.push("t", 3);
+    assert_eq!(
+        reader.end().await.code(),
+        Code::NotFound,
+        "the reader does not wait for ID 11 of the new topic"
+    );
+    let mut late = cluster.consume("sea", from(2, topic_id), 100).await;
     let error = late.end().await;
     assert!(error.message().ends_with("the topic was re-created"), "{error}");
 }
@@ -346,20 +365,24 @@ async fn a_reader_is_told_when_its_topic_is_another_one() {
 #[tokio::test(start_paused = true)]
 async fn only_a_clean_stop_releases_deliveries() {
     for (stops, closes, attempt) in [(true, true, 1), (false, true, 2), (true, false, 2)] {
-        let world = World::new().await;
-        world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-        world.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
-        world.push("t", 3);
-        let mut consumer = world.consume("sea", start(), 3).await;
-        let held = tokens(&consumer.deliveries().await);
+        let cluster = TestCluster::new().await;
+        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
+        cluster.push("t", 3);
+        let mut consumer = cluster.consume("sea", start(), 3).await;
+        let outstanding = tokens(&consumer.deliveries().await);
         let (topic, name) = ("t".to_owned(), "c".to_owned());
-        let release = v1::ReleaseRequest { topic, consumer: name, tokens: held[..1].to_vec() };
-        world.call("mci", pop_service::RELEASE, &release, Duration::from_secs(5)).await.unwrap();
+        let release = v1::ReleaseRequest { topic, consumer: name, tokens: outstanding[..1].to_vec() };
+        cluster.call("mci", pop_service::RELEASE, &release, Duration::from_secs(5)).await.unwrap();
         consumer
-            .say(v1::ConsumeRequest { stop: stops, releases: held[1..2].to_vec(), ..Default::default() })
+            .send(v1::ConsumeRequest {
+                stop: stops,
+                releases: outstanding[1..2].to_vec(),
+                ..Default::default()
+            })
             .await;
         assert_eq!(consumer.response().await.errors, []);
-        let Consumer { sender, mut receiver } = consumer;
+        let ConsumeClient { sender, mut receiver } = consumer;
         if closes {
             drop(sender);
             assert_eq!(receiver.next().await.unwrap(), None);
@@ -368,7 +391,7 @@ async fn only_a_clean_stop_releases_deliveries() {
             drop(sender);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let again = world.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap();
+        let again = cluster.pop("nyc", "n", Vec::new(), 9, 0).await.unwrap();
         assert_eq!(modes::attempts(&again), [(1, 0), (1, 0), (attempt, 0)], "{stops} {closes}");
     }
 }

@@ -5,7 +5,7 @@ use trunkline_types::limits::DELIVERY_WINDOW_MAX;
 use super::modes::{ack, nack, options};
 use super::*;
 
-async fn pop(world: &World, max_messages: u32, seconds: i64) -> v1::PopResponse {
+async fn pop(cluster: &TestCluster, max_messages: u32, seconds: i64) -> v1::PopResponse {
     let request = v1::PopRequest {
         topic: "t".to_owned(),
         consumer: "c".to_owned(),
@@ -14,7 +14,7 @@ async fn pop(world: &World, max_messages: u32, seconds: i64) -> v1::PopResponse 
         wait: Some(prost_types::Duration { seconds, nanos: 0 }),
         ..Default::default()
     };
-    world.call("nyc", pop_service::POP, &request, Duration::from_secs(10)).await.unwrap()
+    cluster.call("nyc", pop_service::POP, &request, Duration::from_secs(10)).await.unwrap()
 }
 
 fn expired(response: &v1::PopResponse) -> Vec<(u64, u64)> {
@@ -23,31 +23,31 @@ fn expired(response: &v1::PopResponse) -> Vec<(u64, u64)> {
 
 #[tokio::test(start_paused = true)]
 async fn expiry_opens_a_full_window() {
-    let world = World::new().await;
-    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    world.push("t", DELIVERY_WINDOW_MAX + 1);
-    nack(&world, "nyc", &tokens(&pop(&world, 1, 0).await.deliveries), 3_600).await.unwrap();
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.push("t", DELIVERY_WINDOW_MAX + 1);
+    nack(&cluster, "nyc", &tokens(&pop(&cluster, 1, 0).await.deliveries), 3_600).await.unwrap();
     let mut highest = 0;
     while highest < DELIVERY_WINDOW_MAX {
-        let deliveries = pop(&world, 1_000, 0).await.deliveries;
+        let deliveries = pop(&cluster, 1_000, 0).await.deliveries;
         highest = *ids(&deliveries).last().unwrap();
-        ack(&world, "nyc", &tokens(&deliveries)).await.unwrap();
+        ack(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
     }
-    assert_eq!(pop(&world, 1, 2).await.deliveries, []);
-    world.trim("t", 2);
+    assert_eq!(pop(&cluster, 1, 2).await.deliveries, []);
+    cluster.trim("t", 2);
     let trimmed = Instant::now();
-    assert_eq!(expired(&pop(&world, 1, 9).await), [(1, 2)]);
+    assert_eq!(expired(&pop(&cluster, 1, 9).await), [(1, 2)]);
     assert!(trimmed.elapsed() < Duration::from_secs(2), "{:?}", trimmed.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn prefetched_messages_expire() {
-    let world = World::new().await;
-    world.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
-    world.push("t", 10);
-    assert_eq!(ids(&pop(&world, 1, 0).await.deliveries), [1]);
-    world.trim("t", 10);
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.push("t", 10);
+    assert_eq!(ids(&pop(&cluster, 1, 0).await.deliveries), [1]);
+    cluster.trim("t", 10);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let response = pop(&world, 1, 0).await;
+    let response = pop(&cluster, 1, 0).await;
     assert_eq!((expired(&response), ids(&response.deliveries)), (vec![(2, 10)], vec![10]));
 }

@@ -3,141 +3,142 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_corrupt_record_comes_from_another_replica_and_only_if_all_are_bad_is_it_data_loss() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 3);
-    world.corrupt(&world.stores("nyc", "t")[0], 2);
-    let deliveries = world.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap();
+async fn data_loss_requires_all_replicas_corrupt() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 3);
+    cluster.corrupt(&cluster.stores("nyc", "t")[0], 2);
+    let deliveries = cluster.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap();
     assert_eq!(ids(&deliveries), [1], "the intact prefix is delivered");
-    let more = world.pop("nyc", "a", tokens(&deliveries), 3, 1_000).await.unwrap();
+    let more = cluster.pop("nyc", "a", tokens(&deliveries), 3, 1_000).await.unwrap();
     assert_eq!(ids(&more), [2, 3]);
-    world.push("t", 1);
+    cluster.push("t", 1);
     for datacenter in ["nyc", "mci", "sea"] {
-        world.stores(datacenter, "t").iter().for_each(|store| world.corrupt(store, 5));
+        cluster.stores(datacenter, "t").iter().for_each(|store| cluster.corrupt(store, 5));
     }
-    world.push("t", 1);
-    let fourth = world.pop("nyc", "a", tokens(&more), 9, 1_000).await.unwrap();
+    cluster.push("t", 1);
+    let fourth = cluster.pop("nyc", "a", tokens(&more), 9, 1_000).await.unwrap();
     assert_eq!(ids(&fourth), [4]);
-    let lost = world.pop("nyc", "a", tokens(&fourth), 9, 5_000).await.unwrap_err();
+    let lost = cluster.pop("nyc", "a", tokens(&fourth), 9, 5_000).await.unwrap_err();
     assert_eq!(lost.code(), Code::DataLoss);
     assert!(lost.message().contains("message 5"), "{lost}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_and_subscribers_are_told_of_a_message_that_is_declared_lost_and_go_on() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 3);
-    world.declare_lost(2);
-    let patience = Duration::from_secs(10);
-    let told = |expired: &[v1::ExpiredRange]| expired.iter().flat_map(|one| one.from..one.to).collect();
+async fn lost_message_is_reported_and_skipped() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 3);
+    cluster.declare_lost(2);
+    let timeout = Duration::from_secs(10);
+    let expired_ids =
+        |expired: &[v1::ExpiredRange]| expired.iter().flat_map(|range| range.from..range.to).collect();
     let pop = v1::PopRequest { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
     let mut read = v1::ReadRequest { topic: "t".to_owned(), from: 1, ..Default::default() };
     let (mut popped, mut lost): (Vec<u64>, Vec<u64>) = Default::default();
     for expected in [(vec![1], vec![]), (vec![], vec![2]), (vec![3], vec![]), (vec![], vec![])] {
-        let page = world.call("nyc", pop_service::READ, &read, patience).await.unwrap();
-        let messages: Vec<u64> = page.messages.iter().map(|one| one.message_id).collect();
-        assert_eq!((messages, told(&page.expired)), expected);
+        let page = cluster.call("nyc", pop_service::READ, &read, timeout).await.unwrap();
+        let messages: Vec<u64> = page.messages.iter().map(|message| message.message_id).collect();
+        assert_eq!((messages, expired_ids(&page.expired)), expected);
         read.from = page.next;
-        let answer = world.call("nyc", pop_service::POP, &pop, patience).await.unwrap();
-        popped.extend(ids(&answer.deliveries));
-        lost.append(&mut told(&answer.expired));
+        let response = cluster.call("nyc", pop_service::POP, &pop, timeout).await.unwrap();
+        popped.extend(ids(&response.deliveries));
+        lost.append(&mut expired_ids(&response.expired));
     }
     assert_eq!((popped, lost), (vec![1, 3], vec![2]));
-    assert_eq!(world.describe("nyc").await.unwrap().0.position, 3);
+    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 3);
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_tokens_of_a_full_response_with_an_expired_range_can_be_echoed() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 1_003);
-    world.trim("t", 3);
+async fn previous_fits_tokens_of_full_response() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 1_003);
+    cluster.trim("t", 3);
     let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "a".to_owned());
     let mut pop = v1::PopRequest { topic, consumer, client_id, max_messages: 1_000, ..Default::default() };
-    let full = world.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
+    let full = cluster.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
     pop.previous = tokens(&full.deliveries);
     pop.previous.extend(full.expired.into_iter().map(|range| range.token));
     assert_eq!(pop.previous.len(), 1_001);
-    let rest = world.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
+    let rest = cluster.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
     assert_eq!((ids(&rest.deliveries), rest.expired), (vec![1_003], vec![]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_local_stores_messages_come_from_another_datacenter() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    for store in world.stores("nyc", "t") {
-        world.nodes[&store].process.crash();
+async fn reads_fail_over_to_remote_stores() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    for store in cluster.stores("nyc", "t") {
+        cluster.nodes[&store].process.crash();
     }
-    world.push("t", 2);
-    assert_eq!(ids(&world.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap()), [1, 2]);
+    cluster.push("t", 2);
+    assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 5_000).await.unwrap()), [1, 2]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_committed_and_not_readable_here_is_read_through() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    for store in world.stores("nyc", "t") {
-        world.hold_back(&store, 1);
+async fn locally_missing_messages_are_read_remotely() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    for store in cluster.stores("nyc", "t") {
+        cluster.limit_watermark(&store, 1);
     }
-    world.push("t", 3);
-    let first = world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+    cluster.push("t", 3);
+    let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&first), [1]);
     let began = Instant::now();
-    assert_eq!(ids(&world.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
+    assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_on_its_way_here_is_not_fetched_from_elsewhere() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    let here = world.stores("nyc", "t");
-    here.iter().for_each(|store| world.hold_back(store, 1));
-    world.push("t", 3);
-    let first = world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
+async fn brief_lag_causes_no_remote_read() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let local_stores = cluster.stores("nyc", "t");
+    local_stores.iter().for_each(|store| cluster.limit_watermark(store, 1));
+    cluster.push("t", 3);
+    let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     assert_eq!(ids(&first), [1]);
     // Pops that do not wait return nothing yet, and cause no remote read.
     for _ in 0..5 {
-        assert_eq!(ids(&world.pop("nyc", "a", tokens(&first), 9, 0).await.unwrap()), [0; 0]);
+        assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 0).await.unwrap()), [0; 0]);
     }
-    here.iter().for_each(|store| world.hold_back(store, 3));
-    assert_eq!(ids(&world.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
-    assert_eq!(world.metric("nyc", "trunkline_pop_reads_elsewhere_total"), 0);
+    local_stores.iter().for_each(|store| cluster.limit_watermark(store, 3));
+    assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
+    assert_eq!(cluster.metric("nyc", "trunkline_pop_reads_elsewhere_total"), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_catches_up_delays_one_message_and_not_each() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.hold_back(&world.stores("nyc", "t")[0], 0);
+async fn lagging_store_delays_only_one_message() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.limit_watermark(&cluster.stores("nyc", "t")[0], 0);
     let (mut took, mut last) = (Vec::new(), Vec::new());
     for _ in 0..5 {
         let push = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
-            world.push("t", 1);
+            cluster.push("t", 1);
             Instant::now()
         };
-        let (popped, pushed) = tokio::join!(world.pop("nyc", "a", last, 1, 9_000), push);
+        let (popped, pushed) = tokio::join!(cluster.pop("nyc", "a", last, 1, 9_000), push);
         took.push(pushed.elapsed());
         last = tokens(&popped.unwrap());
     }
     assert!(took[0] >= READ_THROUGH_AFTER, "{took:?}");
     assert!(took[1..].iter().all(|took| *took < READ_THROUGH_AFTER / 4), "{took:?}");
-    assert_eq!(world.metric("nyc", "trunkline_pop_reads_elsewhere_total"), 0);
+    assert_eq!(cluster.metric("nyc", "trunkline_pop_reads_elsewhere_total"), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn pops_that_never_wait_get_what_stays_away_from_here() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.stores("nyc", "t").iter().for_each(|store| world.hold_back(store, 0));
-    world.push("t", 2);
+async fn nonblocking_pops_bypass_lagging_stores() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.stores("nyc", "t").iter().for_each(|store| cluster.limit_watermark(store, 0));
+    cluster.push("t", 2);
     let (began, mut got) = (Instant::now(), Vec::new());
     while got.is_empty() {
-        got = ids(&world.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap());
+        got = ids(&cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(got, [1, 2]);
@@ -147,8 +148,8 @@ async fn pops_that_never_wait_get_what_stays_away_from_here() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_needs_no_subscription() {
-    let world = World::new().await;
+async fn read_needs_no_subscription() {
+    let cluster = TestCluster::new().await;
     let read = |from, wait_ms| v1::ReadRequest {
         topic: "t".to_owned(),
         from,
@@ -158,18 +159,18 @@ async fn a_reader_needs_no_subscription() {
         ..v1::ReadRequest::default()
     };
     let call = |request| {
-        let world = &world;
-        async move { world.call("mci", pop_service::READ, &request, Duration::from_secs(10)).await }
+        let cluster = &cluster;
+        async move { cluster.call("mci", pop_service::READ, &request, Duration::from_secs(10)).await }
     };
     assert_eq!(call(read(0, 0)).await.unwrap_err().code(), Code::NotFound);
-    world.push("t", 3);
+    cluster.push("t", 3);
     let first = call(read(0, 0)).await.unwrap();
     assert_eq!((first.messages.len(), first.next, first.watermark), (2, 3, 3));
     let second = call(read(first.next, 0)).await.unwrap();
     assert_eq!((second.messages[0].message_id, second.next), (3, 4));
     let push = async {
         tokio::time::sleep(Duration::from_secs(4)).await;
-        world.push("t", 1);
+        cluster.push("t", 1);
     };
     let (third, ()) = futures::join!(call(read(second.next, 9_000)), push);
     assert_eq!(third.unwrap().messages[0].message_id, 4);
@@ -178,28 +179,28 @@ async fn a_reader_needs_no_subscription() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_voter_that_hangs_does_not_hide_what_local_replicas_know() {
-    let world = World::new().await;
-    world.push("t", 1);
-    world.nodes["nyc-message-id-1"].process.pause();
-    world.network.cut(&Side::datacenter("nyc"), &Side::Others);
+async fn topic_lookup_survives_hung_voter() {
+    let cluster = TestCluster::new().await;
+    cluster.push("t", 1);
+    cluster.nodes["nyc-message-id-1"].process.pause();
+    cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
     let request = v1::ReadRequest { topic: "t".to_owned(), ..v1::ReadRequest::default() };
     let began = Instant::now();
-    let read = world.call("nyc", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
+    let read = cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
     assert_eq!(read.messages.len(), 1);
     assert!(began.elapsed() < Duration::from_millis(100), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_hangs_beside_the_voter_does_not_hide_what_its_sibling_knows() {
-    let world = World::new().await;
-    world.push("t", 1);
-    let first = world.stores("nyc", "t").remove(0);
-    for hangs in ["nyc-message-id-1", &first] {
-        world.nodes[hangs].process.pause();
+async fn topic_lookup_survives_hung_replica() {
+    let cluster = TestCluster::new().await;
+    cluster.push("t", 1);
+    let first = cluster.stores("nyc", "t").remove(0);
+    for name in ["nyc-message-id-1", &first] {
+        cluster.nodes[name].process.pause();
     }
-    world.network.cut(&Side::datacenter("nyc"), &Side::Others);
+    cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
     let request = v1::ReadRequest { topic: "t".to_owned(), ..v1::ReadRequest::default() };
-    let read = world.call("nyc", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
+    let read = cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(5)).await.unwrap();
     assert_eq!(read.messages.len(), 1);
 }

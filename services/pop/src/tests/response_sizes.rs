@@ -11,7 +11,7 @@ use trunkline_wire::internal::RecordBody;
 use super::*;
 
 const GRPC_DEFAULT_BYTES_MAX: usize = 4 << 20;
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 fn framing_fits_beside_the_content() {
@@ -19,7 +19,7 @@ fn framing_fits_beside_the_content() {
     let attributes = (0..ATTRIBUTES_MAX + 5).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
     let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
     let message = v1::Message { payload, key, attributes, ..Default::default() };
-    let content = usize::try_from(crate::memory::size(&message)).unwrap();
+    let content = usize::try_from(crate::memory::content_bytes(&message)).unwrap();
     let received = v1::ReceivedMessage {
         message_id: u64::MAX,
         message: Some(message),
@@ -29,38 +29,38 @@ fn framing_fits_beside_the_content() {
     let token = Bytes::from(vec![0; token::BYTES_MAX]);
     let (attempt, nacks) = (u32::MAX, u32::MAX);
     let delivery = v1::Delivery { message: Some(received), attempt, token: token.clone(), nacks };
-    let one = v1::ConsumeResponse { deliveries: vec![delivery], ..Default::default() };
+    let single_delivery = v1::ConsumeResponse { deliveries: vec![delivery], ..Default::default() };
     let rest = v1::ConsumeResponse {
         expired: vec![v1::ExpiredRange { from: u64::MAX, to: u64::MAX, token }; EXPIRED_RANGES_MAX],
         topic_id: u64::MAX,
         ack_deadline: Some(prost_types::Duration { seconds: 600, nanos: 999_000_000 }),
         ..Default::default()
     };
-    let framing = (one.encoded_len() - content) * POP_MESSAGES_MAX + rest.encoded_len();
+    let framing = (single_delivery.encoded_len() - content) * POP_MESSAGES_MAX + rest.encoded_len();
     assert!(usize::try_from(RESPONSE_CONTENT_BYTES_MAX).unwrap() + framing <= GRPC_DEFAULT_BYTES_MAX);
 }
 
 #[tokio::test(start_paused = true)]
 async fn pop_and_read_limit_their_content() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push_bodies("t", &RecordBody { payload: vec![0; 5_000].into(), ..Default::default() }, 1_000);
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push_bodies("t", &RecordBody { payload: vec![0; 5_000].into(), ..Default::default() }, 1_000);
     let expected = usize::try_from(RESPONSE_CONTENT_BYTES_MAX / 5_000).unwrap();
-    assert_eq!(world.pop("nyc", "a", Vec::new(), 1_000, 0).await.unwrap().len(), expected);
+    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1_000, 0).await.unwrap().len(), expected);
     let read = v1::ReadRequest { topic: "t".to_owned(), max_bytes: 4 << 20, ..Default::default() };
-    let response = world.call("nyc", pop_service::READ, &read, PATIENCE).await.unwrap();
+    let response = cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap();
     assert!((expected - 2..=expected).contains(&response.messages.len()), "{}", response.messages.len());
 }
 
 #[tokio::test(start_paused = true)]
 async fn consume_errors_stay_small() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    world.push("t", 1);
-    let stale = tokens(&world.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()).remove(0);
-    world.seek("nyc", EARLIEST, "").await.unwrap();
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 1);
+    let stale = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap()).remove(0);
+    cluster.seek("nyc", EARLIEST, "").await.unwrap();
     let start = v1::ConsumeStart { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() };
-    let mut consumer = world.consume("nyc", start, 0).await;
+    let mut consumer = cluster.consume("nyc", start, 0).await;
     for (token, code) in [(stale, Code::FailedPrecondition), (vec![0; 4_190].into(), Code::InvalidArgument)] {
         let request = v1::ConsumeRequest { acks: vec![token; TOKENS_MAX], ..Default::default() };
         consumer.sender.send(&request).await.unwrap();

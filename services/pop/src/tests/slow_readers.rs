@@ -11,7 +11,7 @@ use trunkline_ports::{CallContext, Handler, ResponseMeter};
 use trunkline_wire::v1::pop_service;
 use trunkline_wire::{Message as _, v1};
 
-use super::world::{CHUNK, World};
+use super::cluster::{CHUNK, TestCluster};
 
 /// Records the size of each response, and reports a headroom that the test sets.
 #[derive(Debug, Default)]
@@ -37,28 +37,28 @@ impl Meter {
 }
 
 /// Calls the handler directly, with a transport queue of one response.
-fn open(world: &World, path: &str, request: Vec<u8>) -> (Arc<Meter>, mpsc::Receiver<Bytes>) {
-    let pop = &world.pops["nyc"];
+fn open(cluster: &TestCluster, path: &str, request: Vec<u8>) -> (Arc<Meter>, mpsc::Receiver<Bytes>) {
+    let pop = &cluster.pops["nyc"];
     let Some(Handler::Streaming(handler)) = pop.service.public.handler(path) else { panic!("{path}") };
     let (meter, (responder, responses)) = (Arc::new(Meter::default()), mpsc::channel(1));
     let deadline = Instant::now() + Duration::from_secs(600);
     let context = CallContext { deadline, trace: None, meter: Some(meter.clone()) };
     let requests = futures::stream::iter([Ok(request.into())]).chain(futures::stream::pending());
     let handled = handler(context, requests.boxed(), responder);
-    pop.node.host.process.spawn("stream", async { handled.await.unwrap() });
+    pop.node.ctx.process.spawn("stream", async { handled.await.unwrap() });
     (meter, responses)
 }
 
 #[tokio::test(start_paused = true)]
 async fn consume_waits_for_its_reader() {
-    let world = World::new().await;
-    world.subscribe("nyc", "t", "c", super::EARLIEST).await.unwrap();
-    world.push_keys("t", &vec!["k".repeat(1_000).as_str(); 2_000]);
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", super::EARLIEST).await.unwrap();
+    cluster.push_keys("t", &vec!["k".repeat(1_000).as_str(); 2_000]);
     let start =
         Some(v1::ConsumeStart { topic: "t".to_owned(), consumer: "c".to_owned(), ..Default::default() });
     let request =
         v1::ConsumeRequest { start, credit_messages: 100_000, credit_bytes: 1 << 30, ..Default::default() };
-    let (meter, mut responses) = open(&world, pop_service::CONSUME.path(), request.encode_to_vec());
+    let (meter, mut responses) = open(&cluster, pop_service::CONSUME.path(), request.encode_to_vec());
     assert_eq!(meter.responses().await, [0; 0], "the connection has no headroom");
     meter.0.lock().unwrap().1 = usize::MAX;
     let [first] = meter.responses().await[..] else { panic!("one response waits for the client") };
@@ -70,10 +70,10 @@ async fn consume_waits_for_its_reader() {
 
 #[tokio::test(start_paused = true)]
 async fn fetch_counts_its_read_ahead() {
-    let world = World::new().await;
-    world.push_large("t", &[7; 20 * CHUNK]);
+    let cluster = TestCluster::new().await;
+    cluster.push_large("t", &[7; 20 * CHUNK]);
     let request = v1::FetchRequest { topic: "t".to_owned(), message_id: 1, first_chunk: 0 };
-    let (meter, mut responses) = open(&world, pop_service::FETCH.path(), request.encode_to_vec());
+    let (meter, mut responses) = open(&cluster, pop_service::FETCH.path(), request.encode_to_vec());
     responses.recv().await.unwrap();
     assert_eq!(meter.responses().await.len(), 5, "the description and four chunks");
     responses.recv().await.unwrap();

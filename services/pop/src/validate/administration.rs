@@ -19,22 +19,22 @@ pub(crate) fn seek(request: &v1::SeekRequest) -> Result<(TopicName, ConsumerName
 
 /// The validated changes of an UpdateSubscription request.
 #[derive(Clone, Debug)]
-pub(crate) struct Changes {
+pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
     /// The options to change. Their new values are in `options`.
-    named: Vec<Changing>,
+    fields: Vec<OptionField>,
 }
 
 /// A subscription option that can be updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Changing {
+enum OptionField {
     AckDeadline,
     AckMode,
     Retry,
     DeadLetter,
 }
 
-impl Changing {
+impl OptionField {
     const ALL: [Self; 4] = [Self::AckDeadline, Self::AckMode, Self::Retry, Self::DeadLetter];
 
     fn name(self) -> &'static str {
@@ -55,7 +55,7 @@ impl Changing {
         }
     }
 
-    fn carry(self, from: &v1::SubscriptionOptions, to: &mut v1::SubscriptionOptions) {
+    fn copy(self, from: &v1::SubscriptionOptions, to: &mut v1::SubscriptionOptions) {
         match self {
             Self::AckDeadline => to.ack_deadline = from.ack_deadline,
             Self::AckMode => to.ack_mode = from.ack_mode,
@@ -65,39 +65,42 @@ impl Changing {
     }
 }
 
-impl Changes {
+impl OptionsUpdate {
     /// Validates the request. It changes the options in `update_mask`, or, without a mask, the options that
     /// are set.
-    pub(crate) fn of(request: &v1::UpdateSubscriptionRequest) -> Result<Self, Status> {
+    pub(crate) fn from_request(request: &v1::UpdateSubscriptionRequest) -> Result<Self, Status> {
         let options = request.options.clone().unwrap_or_default();
         let paths = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths);
-        let named = if paths.is_empty() {
+        let fields = if paths.is_empty() {
             if options.start.is_some() {
                 return Err(invalid("options.start", "cannot be updated; use Seek instead"));
             }
-            Changing::ALL.into_iter().filter(|one| one.is_set(&options)).collect()
+            OptionField::ALL.into_iter().filter(|field| field.is_set(&options)).collect()
         } else {
-            paths.iter().map(|path| changing(path)).collect::<Result<_, _>>()?
+            paths.iter().map(|path| parse_field(path)).collect::<Result<_, _>>()?
         };
         // Validate the new values now, before any lookup.
-        let changes = Self { options, named };
-        changes.to(&v1::SubscriptionOptions::default()).map(|_| changes)
+        let changes = Self { options, fields };
+        changes.apply_to(&v1::SubscriptionOptions::default()).map(|_| changes)
     }
 
     /// Returns `current` with the changes applied, validated as a whole.
-    pub(crate) fn to(&self, present: &v1::SubscriptionOptions) -> Result<v1::SubscriptionOptions, Status> {
-        let mut all = present.clone();
-        self.named.iter().for_each(|one| one.carry(&self.options, &mut all));
-        options(Some(all))
+    pub(crate) fn apply_to(
+        &self,
+        current: &v1::SubscriptionOptions,
+    ) -> Result<v1::SubscriptionOptions, Status> {
+        let mut updated = current.clone();
+        self.fields.iter().for_each(|field| field.copy(&self.options, &mut updated));
+        options(Some(updated))
     }
 }
 
 /// Parses a path of the update mask.
-fn changing(path: &str) -> Result<Changing, Status> {
+fn parse_field(path: &str) -> Result<OptionField, Status> {
     if path == "start" {
         return Err(invalid("update_mask", "names start, which cannot be updated; use Seek instead"));
     }
-    let known = Changing::ALL.into_iter().find(|one| one.name() == path);
+    let known = OptionField::ALL.into_iter().find(|field| field.name() == path);
     known.ok_or_else(|| invalid("update_mask", format!("names {path:?}, which is not a subscription option")))
 }
 
@@ -121,9 +124,9 @@ mod tests {
     }
 
     #[test]
-    fn what_the_mask_names_changes_and_without_one_what_is_set() {
+    fn update_applies_masked_or_set_options() {
         let dead_letter = Some(v1::DeadLetter { topic: "dead".to_owned(), attempts: 3 });
-        let present = v1::SubscriptionOptions {
+        let current = v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),
             ack_mode: v1::AckMode::Explicit.into(),
@@ -137,22 +140,28 @@ mod tests {
             (&[], None, 7),
         ];
         for (paths, ack_deadline, expected) in cases {
-            let changed = Changes::of(&update(paths, ack_deadline)).unwrap().to(&present).unwrap();
+            let changed = OptionsUpdate::from_request(&update(paths, ack_deadline))
+                .unwrap()
+                .apply_to(&current)
+                .unwrap();
             assert_eq!(changed.ack_deadline, seconds(expected), "{paths:?} {ack_deadline:?}");
-            assert_eq!((changed.start, changed.ack_mode()), (present.start, v1::AckMode::Explicit));
+            assert_eq!((changed.start, changed.ack_mode()), (current.start, v1::AckMode::Explicit));
             assert_eq!(changed.dead_letter, dead_letter);
         }
-        let without = Changes::of(&update(&["dead_letter"], seconds(9))).unwrap().to(&present).unwrap();
+        let without = OptionsUpdate::from_request(&update(&["dead_letter"], seconds(9)))
+            .unwrap()
+            .apply_to(&current)
+            .unwrap();
         assert_eq!((without.dead_letter, without.ack_deadline), (None, seconds(7)));
         let ack_mode = v1::AckMode::Immediate.into();
         let options = Some(v1::SubscriptionOptions { ack_mode, ..Default::default() });
         let immediate = v1::UpdateSubscriptionRequest { options, ..Default::default() };
-        let refused = Changes::of(&immediate).unwrap().to(&present).unwrap_err();
-        assert!(refused.message().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
+        let error = OptionsUpdate::from_request(&immediate).unwrap().apply_to(&current).unwrap_err();
+        assert!(error.message().starts_with("options.dead_letter has no meaning in IMMEDIATE"));
     }
 
     #[test]
-    fn what_cannot_change_is_refused_by_name() {
+    fn update_rejects_invalid_fields() {
         let mut start = update(&[], None);
         start.options = Some(v1::SubscriptionOptions { start: Some(latest()), ..Default::default() });
         for (request, expected) in [
@@ -161,12 +170,12 @@ mod tests {
             (update(&["hue"], None), "update_mask names \"hue\", which is not a subscription option"),
             (update(&[], seconds(601)), "options.ack_deadline must be 1 s to 600 s"),
         ] {
-            assert_eq!(Changes::of(&request).unwrap_err().message(), expected);
+            assert_eq!(OptionsUpdate::from_request(&request).unwrap_err().message(), expected);
         }
     }
 
     #[test]
-    fn a_seek_says_where() {
+    fn seek_requires_valid_target() {
         let request = |to, seek_id: &str| v1::SeekRequest {
             topic: "t".to_owned(),
             consumer: "c".to_owned(),

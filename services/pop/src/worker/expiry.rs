@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use trunkline_types::TopicId;
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 
-use crate::stores::Stores;
-use crate::under_way::{UnderWay, finished};
+use crate::in_flight::{InFlight, finished};
+use crate::stores::StoreClient;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for which a Pop waits for the request, so that delivery from memory continues while stores are down.
@@ -20,7 +20,7 @@ const POP_WAIT_MAX: Duration = Duration::from_millis(100);
 /// A rate-limited request for a topic's earliest ID.
 pub(super) struct ExpiryCheck {
     due: Instant,
-    request: Option<UnderWay<Option<u64>>>,
+    request: Option<InFlight<Option<u64>>>,
 }
 
 impl ExpiryCheck {
@@ -38,17 +38,17 @@ impl ExpiryCheck {
         self.due = Instant::now() + EXPIRY_CHECK_INTERVAL;
     }
 
-    pub(super) fn start_if_due(&mut self, stores: &Arc<Stores>, topic: TopicId) {
+    pub(super) fn start_if_due(&mut self, stores: &Arc<StoreClient>, topic: TopicId) {
         let now = Instant::now();
         if self.due().is_some_and(|due| due <= now) {
             let stores = stores.clone();
-            let request = async move { Some(stores.ends(topic, now + TIMEOUT).await.ok()?.earliest) };
-            self.request = Some(UnderWay::new(0, request));
+            let request = async move { Some(stores.bounds(topic, now + TIMEOUT).await.ok()?.earliest) };
+            self.request = Some(InFlight::new(0, request));
         }
     }
 
     /// Requests the earliest ID if that is due, and waits briefly for it. A slower request continues in the background.
-    pub(super) async fn refresh(&mut self, stores: &Arc<Stores>, topic: TopicId) -> Option<u64> {
+    pub(super) async fn refresh(&mut self, stores: &Arc<StoreClient>, topic: TopicId) -> Option<u64> {
         if self.request.is_some() {
             return None;
         }

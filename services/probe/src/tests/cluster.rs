@@ -36,26 +36,26 @@ pub(super) enum Fault {
     /// A LOCAL push at nyc takes 600 ms.
     SlowStore,
     /// nyc rejects all LOCAL pushes.
-    Refuses,
+    RejectsPushes,
     /// A message is acknowledged and not stored.
-    Loses,
+    LosesMessage,
     /// A message is stored twice.
-    Doubles,
+    DuplicatesMessage,
     /// Two messages are swapped in sea.
-    Swaps,
+    SwapsMessages,
     /// One payload byte is corrupted in sea.
-    Flips,
+    CorruptsByte,
     /// An acknowledgement is forgotten.
-    GoesBack,
+    ForgetsAck,
     /// The probe runs only a fifth of the time. The cluster itself is healthy.
-    Starves,
+    StarvesProbe,
     /// At most three topics can be created.
-    FewTopics,
+    TopicLimit,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    topics: BTreeMap<String, Vec<Stored>>,
+    topics: BTreeMap<String, Vec<StoredMessage>>,
     /// The last acknowledged ID, by topic and consumer.
     positions: BTreeMap<(String, String), u64>,
     fault: Fault,
@@ -63,7 +63,7 @@ struct State {
 }
 
 #[derive(Clone, Debug)]
-struct Stored {
+struct StoredMessage {
     message: Message,
     from: &'static str,
     at: Instant,
@@ -73,13 +73,13 @@ struct Stored {
 
 /// A handle to the fake cluster. Clones share its state.
 #[derive(Clone, Debug)]
-pub(super) struct Cluster {
+pub(super) struct FakeCluster {
     state: Arc<Mutex<State>>,
     changed: Arc<watch::Sender<()>>,
     _servers: Arc<Vec<SimulatedProcess>>,
 }
 
-impl Cluster {
+impl FakeCluster {
     pub(super) fn start(network: &SimulatedNetwork, fault: Fault) -> Self {
         let servers = DATACENTERS.map(|name| network.process(&format!("{name}-server"), &name.into()));
         let cluster = Self {
@@ -87,7 +87,7 @@ impl Cluster {
             changed: Arc::new(watch::Sender::new(())),
             _servers: Arc::new(servers.to_vec()),
         };
-        cluster.begin(fault);
+        cluster.inject(fault);
         for (name, server) in DATACENTERS.into_iter().zip(&servers) {
             network.listen(server, &Self::address(name), cluster.router(name));
         }
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// Enables a fault from now on.
-    pub(super) fn begin(&self, fault: Fault) {
+    pub(super) fn inject(&self, fault: Fault) {
         self.state().fault = fault;
     }
 
@@ -112,9 +112,9 @@ impl Cluster {
     }
 
     /// Returns true once: the first time that `fault` is enabled and `applies` is true.
-    fn fails(&self, fault: Fault, is_it: bool) -> bool {
+    fn trigger_once(&self, fault: Fault, applies: bool) -> bool {
         let mut state = self.state();
-        let fails = state.fault == fault && is_it && !state.has_failed;
+        let fails = state.fault == fault && applies && !state.has_failed;
         state.has_failed |= fails;
         fails
     }
@@ -128,13 +128,13 @@ impl Cluster {
         Router::new()
             .unary(topic_service::CREATE_TOPIC, move |_, request| {
                 let fault = create.state().fault;
-                let is_refused = fault == Fault::FewTopics && create.topics().len() >= 3;
-                if !is_refused {
+                let is_rejected = fault == Fault::TopicLimit && create.topics().len() >= 3;
+                if !is_rejected {
                     create.state().topics.entry(request.topic.clone()).or_default();
                 }
                 async move {
                     let created = CreateTopicResponse { topic: Some(topic(request.topic)) };
-                    if is_refused { Err(Status::resource_exhausted("there are enough")) } else { Ok(created) }
+                    if is_rejected { Err(Status::resource_exhausted("there are enough")) } else { Ok(created) }
                 }
             })
             .unary(topic_service::GET_TOPIC, move |_, request| {
@@ -191,17 +191,24 @@ impl Cluster {
         let level = request.ack_level();
         let fault = if at == "nyc" && level == AckLevel::Local { self.state().fault } else { Fault::None };
         sleep(Duration::from_millis(if fault == Fault::SlowStore { 600 } else { 1 })).await;
-        if fault == Fault::Refuses {
+        if fault == Fault::RejectsPushes {
             return Err(not_stored(&Status::resource_exhausted("nyc takes nothing")));
         }
         let mut results = Vec::new();
         for message in request.messages {
-            let loses = self.fails(Fault::Loses, level == AckLevel::Local);
-            let doubles = self.fails(Fault::Doubles, level == AckLevel::Local);
+            let loses = self.trigger_once(Fault::LosesMessage, level == AckLevel::Local);
+            let doubles = self.trigger_once(Fault::DuplicatesMessage, level == AckLevel::Local);
             let copies = if loses { 0 } else { 1 + usize::from(doubles) };
             // Choose the first push of a round, because another message follows it soon.
-            let has = [Fault::Swaps, Fault::Flips].into_iter().find(|fault| self.fails(*fault, at == "nyc"));
-            let stored = Stored { message, from: at, at: Instant::now(), fault: has.unwrap_or_default() };
+            let message_fault = [Fault::SwapsMessages, Fault::CorruptsByte]
+                .into_iter()
+                .find(|fault| self.trigger_once(*fault, at == "nyc"));
+            let stored = StoredMessage {
+                message,
+                from: at,
+                at: Instant::now(),
+                fault: message_fault.unwrap_or_default(),
+            };
             let mut state = self.state();
             let log = state.topics.entry(request.topic.clone()).or_default();
             log.extend(std::iter::repeat_n(stored, copies));
@@ -227,7 +234,7 @@ impl Cluster {
         let now = Instant::now();
         let everywhere = log.partition_point(|stored| stored.at + DELAY_MAX < now) as u64;
         for id in from.min(everywhere + 1)..=log.len() as u64 {
-            let Some(stored) = log.get(stands(log, at, id)) else {
+            let Some(stored) = log.get(log_index(log, at, id)) else {
                 return (messages, id - 1, None);
             };
             let delay = match state.fault {
@@ -241,7 +248,7 @@ impl Cluster {
             }
             if id >= from {
                 let mut message = stored.message.clone();
-                if stored.fault == Fault::Flips && at == "sea" {
+                if stored.fault == Fault::CorruptsByte && at == "sea" {
                     let mut payload = message.payload.to_vec();
                     payload[30] ^= 1;
                     message.payload = payload.into();
@@ -257,7 +264,7 @@ impl Cluster {
     }
 
     /// Like `readable`, but waits up to `wait` for a message.
-    async fn awaited(
+    async fn wait_for_messages(
         &self,
         at: &str,
         topic: &str,
@@ -281,7 +288,8 @@ impl Cluster {
     }
 
     async fn read(&self, at: &str, request: ReadRequest) -> ReadResponse {
-        let (messages, watermark) = self.awaited(at, &request.topic, request.from, request.wait).await;
+        let (messages, watermark) =
+            self.wait_for_messages(at, &request.topic, request.from, request.wait).await;
         let next = request.from + messages.len() as u64;
         ReadResponse { messages, next, watermark, ..ReadResponse::default() }
     }
@@ -290,7 +298,7 @@ impl Cluster {
         let key = (request.topic, request.consumer);
         let position = self.state().positions.get(&key).copied();
         let position = position.ok_or_else(|| not_found("there is no such subscription"))?;
-        let (messages, _) = self.awaited(at, &key.0, position + 1, request.wait).await;
+        let (messages, _) = self.wait_for_messages(at, &key.0, position + 1, request.wait).await;
         let delivery = |message: ReceivedMessage| Delivery {
             token: message.message_id.to_be_bytes().to_vec().into(),
             message: Some(message),
@@ -305,7 +313,7 @@ impl Cluster {
         let id = |token: &bytes::Bytes| u64::from_be_bytes(token[..].try_into().expect("one of ours"));
         let Some(last) = request.tokens.iter().map(id).max() else { return };
         // The fault applies only to a subscription that is popped again later.
-        let forgets = self.fails(Fault::GoesBack, !request.consumer.starts_with("moves-"));
+        let forgets = self.trigger_once(Fault::ForgetsAck, !request.consumer.starts_with("moves-"));
         let key = (request.topic.clone(), request.consumer.clone());
         self.state().positions.insert(key, if forgets { last - 1 } else { last });
     }
@@ -322,11 +330,12 @@ impl Cluster {
 }
 
 /// Returns the index in `log` of the message that datacenter `at` serves for `id`.
-fn stands(log: &[Stored], at: &str, id: u64) -> usize {
-    let place = usize::try_from(id - 1).expect("few");
-    let is_swapped =
-        |place: usize| at == "sea" && log.get(place).is_some_and(|stored| stored.fault == Fault::Swaps);
-    match place {
+fn log_index(log: &[StoredMessage], at: &str, id: u64) -> usize {
+    let index = usize::try_from(id - 1).expect("few");
+    let is_swapped = |index: usize| {
+        at == "sea" && log.get(index).is_some_and(|stored| stored.fault == Fault::SwapsMessages)
+    };
+    match index {
         first if is_swapped(first) => first + 1,
         second if second > 0 && is_swapped(second - 1) => second - 1,
         other => other,

@@ -5,14 +5,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use trunkline_placement::replicas_in;
-use trunkline_ports::{Class, Peer};
+use trunkline_ports::{Peer, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, StoreFindTopicRequest, store_service};
 use trunkline_wire::v1::{Topic, TopicOptions};
 
-use super::WATERMARK_ANSWER_MAX;
+use super::WATERMARK_TIMEOUT;
 use crate::handle::Server;
 use crate::trace;
 
@@ -36,7 +36,7 @@ impl Server {
         let (map, id) = (self.host.map(), TopicId(topic.topic_id));
         let stores = replicas_in(&map, id.bucket(), &self.host.identity.datacenter);
         let waits = stores.iter().map(|store| async {
-            let peer = Peer::new(store.address.as_str(), Class::Calls);
+            let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
             // A store that does not respond serves no reads either.
             while !self.voters.is_changed_after(id, index)
                 && self.has_applied(&peer, topic, expired_below).await == Some(false)
@@ -55,9 +55,9 @@ impl Server {
     /// Returns `None` if the store does not respond or does not have the topic.
     async fn has_applied(&self, store: &Peer, topic: &Topic, expired_below: u64) -> Option<bool> {
         let (network, envelope) = (&self.host.network, Some(self.host.envelope()));
-        let soon = || trace::until(Instant::now() + WATERMARK_ANSWER_MAX);
+        let call_options = || trace::call_options(Instant::now() + WATERMARK_TIMEOUT);
         let find = StoreFindTopicRequest { envelope, name: topic.name.clone() };
-        let found = network.call(store, store_service::FIND_TOPIC, &find, soon()).await.ok()?;
+        let found = network.call(store, store_service::FIND_TOPIC, &find, call_options()).await.ok()?;
         if found.topic_id != topic.topic_id {
             return None;
         }
@@ -67,6 +67,9 @@ impl Server {
         // The read starts beyond every message, so only the topic's range of IDs is returned.
         let read =
             ReadRequest { envelope, topic_id: topic.topic_id, from: 1 << 62, max_messages: 1, max_bytes: 1 };
-        Some(network.call(store, store_service::READ, &read, soon()).await.ok()?.earliest >= expired_below)
+        Some(
+            network.call(store, store_service::READ, &read, call_options()).await.ok()?.earliest
+                >= expired_below,
+        )
     }
 }

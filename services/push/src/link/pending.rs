@@ -5,50 +5,52 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use trunkline_types::{LogName, MessageId, Sequence};
-use trunkline_wire::convert::from_produced;
-use trunkline_wire::internal::{AppendRecord, Appended, Record, appended};
+use trunkline_types::{LogId, MessageId, Sequence};
+use trunkline_wire::convert::from_producer_seq;
+use trunkline_wire::internal::{AppendRecord, AppendResult, Record, append_result};
 use trunkline_wire::status::{self, reason};
 use trunkline_wire::v1::AckLevel;
 
-use super::{Batch, Outgoing, Told};
-use crate::admission::Room;
-use crate::progress::Outcome;
+use super::{AppendBatch, AppendUpdate, OutgoingRecord};
+use crate::admission::Permit;
+use crate::progress::AppendOutcome;
 
 #[derive(Debug)]
 struct Waiter {
     index: u64,
     level: AckLevel,
-    until: Instant,
-    reply: mpsc::Sender<Told>,
-    _room: Arc<Room>,
+    deadline: Instant,
+    reply: mpsc::Sender<AppendUpdate>,
+    _permit: Arc<Permit>,
 }
 
 /// The records that were sent and have not received their final response. Tags increase over the link's whole
 /// lifetime.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingAppends {
     waiters: BTreeMap<u64, Waiter>,
     last_tag: u64,
 }
 
-impl Pending {
+impl PendingAppends {
     /// Registers a batch's records and appends their wire form to `frame`.
-    pub(super) fn hand_over(&mut self, batch: Batch, now: Instant, frame: &mut Vec<AppendRecord>) {
+    pub(super) fn register(&mut self, batch: AppendBatch, now: Instant, frame: &mut Vec<AppendRecord>) {
         // At least 1 ms, because 0 means no timeout.
-        let patience = batch.until.saturating_duration_since(now).as_micros().div_ceil(1_000).max(1);
-        let patience_ms = u32::try_from(patience).unwrap_or(u32::MAX);
+        let timeout = batch.deadline.saturating_duration_since(now).as_micros().div_ceil(1_000).max(1);
+        let timeout_ms = u32::try_from(timeout).unwrap_or(u32::MAX);
         let traceparent = batch.span.as_ref().map(|span| span.traceparent());
         let mut add = |index, record, upload, barrier| {
             self.last_tag += 1;
-            let (level, until, reply) = (batch.level, batch.until, batch.reply.clone());
-            self.waiters
-                .insert(self.last_tag, Waiter { index, level, until, reply, _room: batch.room.clone() });
+            let (level, deadline, reply) = (batch.level, batch.deadline, batch.reply.clone());
+            self.waiters.insert(
+                self.last_tag,
+                Waiter { index, level, deadline, reply, _permit: batch.permit.clone() },
+            );
             let (tag, level, traceparent) = (self.last_tag, level.into(), String::new());
-            frame.push(AppendRecord { tag, record, level, patience_ms, traceparent, upload, barrier });
+            frame.push(AppendRecord { tag, record, level, timeout_ms, traceparent, upload, barrier });
         };
-        for Outgoing { index, topic, checksum, body, produced, upload } in batch.records {
-            let (producer_id, producer_sequence) = from_produced(produced);
+        for OutgoingRecord { index, topic, checksum, body, producer_seq, upload } in batch.records {
+            let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
             let record = Record { topic_id: topic.0, checksum, body, producer_id, producer_sequence };
             add(index, Some(record), upload, None);
         }
@@ -62,61 +64,63 @@ impl Pending {
     }
 
     /// Forwards a store's response to its caller. Returns whether the store reported that it is draining.
-    pub(super) fn answer(&mut self, answer: Appended) -> bool {
-        let Some(waiter) = self.waiters.get(&answer.tag) else {
+    pub(super) fn on_response(&mut self, response: AppendResult) -> bool {
+        let Some(waiter) = self.waiters.get(&response.tag) else {
             return false; // The caller no longer waits.
         };
-        let Some(outcome) = outcome(answer.what) else {
+        let Some(outcome) = decode_outcome(response.kind) else {
             return false; // A response that this version cannot decode.
         };
-        let refusing = matches!(&outcome, Outcome::Refused(why)
-            if status::reason_of(why).as_deref() == Some(reason::DRAINING));
-        let last = is_last(waiter.level, &outcome);
-        let _ = waiter.reply.try_send(Told { index: waiter.index, outcome });
+        let is_draining = matches!(&outcome, AppendOutcome::Rejected(status)
+            if status::reason_of(status).as_deref() == Some(reason::DRAINING));
+        let last = is_final(waiter.level, &outcome);
+        let _ = waiter.reply.try_send(AppendUpdate { index: waiter.index, outcome });
         if last {
-            self.waiters.remove(&answer.tag);
+            self.waiters.remove(&response.tag);
         }
-        refusing
+        is_draining
     }
 
     /// Reports `Lost` for every pending record, after the stream has broken.
-    pub(super) fn lose(&mut self) {
+    pub(super) fn mark_all_lost(&mut self) {
         for (_, waiter) in std::mem::take(&mut self.waiters) {
-            let _ = waiter.reply.try_send(Told { index: waiter.index, outcome: Outcome::Lost });
+            let _ = waiter.reply.try_send(AppendUpdate { index: waiter.index, outcome: AppendOutcome::Lost });
         }
     }
 
     /// Removes the records whose deadline has passed.
-    pub(super) fn forget_overdue(&mut self, now: Instant) {
-        self.waiters.retain(|_, waiter| waiter.until > now);
+    pub(super) fn remove_expired(&mut self, now: Instant) {
+        self.waiters.retain(|_, waiter| waiter.deadline > now);
     }
 }
 
 /// Returns whether `outcome` is the last one that a store sends for a record at `level`.
-fn is_last(level: AckLevel, outcome: &Outcome) -> bool {
+fn is_final(level: AckLevel, outcome: &AppendOutcome) -> bool {
     match outcome {
-        Outcome::Accepted => level <= AckLevel::None,
-        Outcome::Stored(..) => level <= AckLevel::Local,
-        Outcome::Ordered(MessageId(id)) => *id == 0 || level <= AckLevel::Ordered,
-        Outcome::Everywhere(_)
-        | Outcome::Duplicate(_)
-        | Outcome::Refused(_)
-        | Outcome::Failed(_)
-        | Outcome::Lost => true,
+        AppendOutcome::Accepted => level <= AckLevel::None,
+        AppendOutcome::Stored(..) => level <= AckLevel::Local,
+        AppendOutcome::Ordered(MessageId(id)) => *id == 0 || level <= AckLevel::Ordered,
+        AppendOutcome::Everywhere(_)
+        | AppendOutcome::Duplicate(_)
+        | AppendOutcome::Rejected(_)
+        | AppendOutcome::Failed(_)
+        | AppendOutcome::Lost => true,
     }
 }
 
-fn outcome(what: Option<appended::What>) -> Option<Outcome> {
-    Some(match what? {
-        appended::What::Accepted(_) => Outcome::Accepted,
-        appended::What::Stored(stored) => {
-            let log = LogName::try_from(stored.log?).ok()?;
-            Outcome::Stored(log, Sequence(stored.sequence), stored.duplicate)
+fn decode_outcome(kind: Option<append_result::Kind>) -> Option<AppendOutcome> {
+    Some(match kind? {
+        append_result::Kind::Accepted(_) => AppendOutcome::Accepted,
+        append_result::Kind::Stored(stored) => {
+            let log = LogId::try_from(stored.log?).ok()?;
+            AppendOutcome::Stored(log, Sequence(stored.sequence), stored.duplicate)
         }
-        appended::What::Ordered(ordered) => Outcome::Ordered(MessageId(ordered.message_id)),
-        appended::What::Duplicate(_) => Outcome::Duplicate(None),
-        appended::What::Everywhere(everywhere) => Outcome::Everywhere(everywhere.datacenters),
-        appended::What::Refused(why) => Outcome::Refused(status::not_stored(&status::from_message(&why))),
-        appended::What::Failed(why) => Outcome::Failed(status::from_message(&why)),
+        append_result::Kind::Ordered(ordered) => AppendOutcome::Ordered(MessageId(ordered.message_id)),
+        append_result::Kind::Duplicate(_) => AppendOutcome::Duplicate(None),
+        append_result::Kind::Everywhere(everywhere) => AppendOutcome::Everywhere(everywhere.datacenters),
+        append_result::Kind::Rejected(status) => {
+            AppendOutcome::Rejected(status::not_stored(&status::from_message(&status)))
+        }
+        append_result::Kind::Failed(status) => AppendOutcome::Failed(status::from_message(&status)),
     })
 }

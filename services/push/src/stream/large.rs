@@ -13,13 +13,13 @@ use trunkline_wire::Status;
 use trunkline_wire::status::invalid;
 use trunkline_wire::v1::{LargeMessage, Message, PayloadChunk};
 
-use super::reader::{Reader, Stop, Taken};
-use crate::admission::Room;
+use super::reader::{Reader, StreamBatch, StreamEnd};
+use crate::admission::Permit;
 use crate::coordinator::Coordinator;
 use crate::error;
-use crate::handle::{Encoded, bounded};
-use crate::lanes::all_of;
-use crate::push::{Refusal, refusal};
+use crate::handle::{EncodedRecord, cap_deadline};
+use crate::lanes::lane_barrier;
+use crate::push::{FailureKind, classify_failure};
 use crate::upload::Upload;
 use crate::validate;
 
@@ -27,34 +27,34 @@ use crate::validate;
 const ATTEMPTS_MAX: usize = 3;
 /// Time for a large message to reach its ack level, counted from its last chunk. It is long because
 /// replicating the payload is slow.
-pub(super) const LEVEL_WITHIN: Duration = DEADLINE_MAX;
+pub(super) const ACK_LEVEL_TIMEOUT: Duration = DEADLINE_MAX;
 
 /// The state of the large message to which arriving chunks belong.
 #[derive(Debug)]
-pub(super) enum Incoming {
+pub(super) enum IncomingPayload {
     /// The message has already been rejected, so its remaining chunks are dropped.
-    Answered,
-    Uploading(Box<Uploading>),
+    Rejected,
+    Uploading(Box<ActiveUpload>),
 }
 
 /// A large message whose chunks are being forwarded.
 #[derive(Debug)]
-pub(super) struct Uploading {
+pub(super) struct ActiveUpload {
     name: TopicName,
     message: Message,
     coordinator: Coordinator,
     upload: Upload,
     /// The batch that will carry the record after the last chunk.
-    run: Taken,
+    batch: StreamBatch,
     /// The upload is abandoned if no chunk arrives by this time.
-    idle_at: Instant,
+    idle_deadline: Instant,
 }
 
-impl Incoming {
-    pub(super) fn idle_at(&self) -> Option<Instant> {
+impl IncomingPayload {
+    pub(super) fn idle_deadline(&self) -> Option<Instant> {
         match self {
-            Self::Answered => None,
-            Self::Uploading(uploading) => Some(uploading.idle_at),
+            Self::Rejected => None,
+            Self::Uploading(uploading) => Some(uploading.idle_deadline),
         }
     }
 }
@@ -65,149 +65,154 @@ impl Reader<'_> {
         &mut self,
         name: TopicName,
         large: LargeMessage,
-        mut run: Taken,
-    ) -> Result<(), Stop> {
-        self.incoming = Some(Incoming::Answered);
+        mut batch: StreamBatch,
+    ) -> Result<(), StreamEnd> {
+        self.incoming = Some(IncomingPayload::Rejected);
         let checked = validate::large(&large, self.server.options.inline_bytes_max.bytes())
-            .and_then(|()| validate::large_of_topic(large.payload_bytes, run.topic.message_bytes_max));
+            .and_then(|()| validate::large_of_topic(large.payload_bytes, batch.topic.message_bytes_max));
         let message = match checked {
             Ok(()) => large.message.unwrap_or_default(),
-            Err(why) => return self.refuse_all(1, &why).await,
+            Err(status) => return self.reject_next(1, &status).await,
         };
         // Only a few chunks are in memory at a time, so only their size is reserved.
-        run.bytes = self.server.options.chunk_bytes.as_usize() * UPLOAD_CHUNKS_AHEAD as usize;
-        run.first = self.next;
-        run.places.push(self.places.take(run.bytes).await);
-        let begun = self.upload(&name, run.topic.id, large.payload_bytes, run.until).await;
-        let (coordinator, upload) = match begun {
-            Ok(begun) => begun,
-            Err(why) => return self.refuse_all(1, &why).await,
+        batch.bytes = self.server.options.chunk_bytes.as_usize() * UPLOAD_CHUNKS_AHEAD as usize;
+        batch.first = self.next;
+        batch.permits.push(self.window.acquire(batch.bytes).await);
+        let opened = self.open_upload(&name, batch.topic.id, large.payload_bytes, batch.deadline).await;
+        let (coordinator, upload) = match opened {
+            Ok(opened) => opened,
+            Err(status) => return self.reject_next(1, &status).await,
         };
         self.next += 1;
-        let idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
-        let uploading = Uploading { name, message, coordinator, upload, run, idle_at };
-        self.incoming = Some(Incoming::Uploading(Box::new(uploading)));
+        let idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
+        let uploading = ActiveUpload { name, message, coordinator, upload, batch, idle_deadline };
+        self.incoming = Some(IncomingPayload::Uploading(Box::new(uploading)));
         Ok(())
     }
 
     /// Opens an upload at the bucket's coordinator, failing over to another store if that cannot reorder the
     /// stream.
-    async fn upload(
+    async fn open_upload(
         &mut self,
         name: &TopicName,
         topic: TopicId,
         bytes: u64,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(Coordinator, Upload), Status> {
         let (server, chunk_bytes) = (self.server, self.server.options.chunk_bytes());
-        let mut coordinator = server.coordinators.of(topic.bucket(), until).await?;
+        let mut coordinator = server.coordinators.for_bucket(topic.bucket(), deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let address = &coordinator.link.address;
-            let why = match Upload::begin(&server.host, address, topic, bytes, chunk_bytes).await {
+            let status = match Upload::begin(&server.host, address, topic, bytes, chunk_bytes).await {
                 Ok(upload) => return Ok((coordinator, upload)),
-                Err(why) => why,
+                Err(status) => status,
             };
             // Fail over only if this stream has not sent anything to the bucket yet.
-            let instead = match refusal(&why) {
-                Refusal::StoreUnfit => server.coordinators.instead_of(coordinator.link.node, topic.bucket()),
-                Refusal::TopicEnded => {
+            let fallback = match classify_failure(&status) {
+                FailureKind::StoreRejected => {
+                    server.coordinators.fail_over(coordinator.link.node, topic.bucket())
+                }
+                FailureKind::TopicDeleted => {
                     server.topics.forget(name, topic);
                     None
                 }
-                Refusal::StoreGone | Refusal::Final => None,
+                FailureKind::StoreUnavailable | FailureKind::Permanent => None,
             };
-            match instead {
-                Some(other) if !self.writers.contains_key(&topic.bucket()) => coordinator = other,
+            match fallback {
+                Some(other) if !self.bucket_streams.contains_key(&topic.bucket()) => coordinator = other,
                 Some(_) => {
                     self.broken.cancel();
-                    return Err(why);
+                    return Err(status);
                 }
-                None => return Err(why),
+                None => return Err(status),
             }
         }
         Err(error::no_coordinator(topic.bucket()))
     }
 
     /// Forwards the next chunk of the current large message.
-    pub(super) async fn chunk(&mut self, chunk: PayloadChunk) -> Result<(), Stop> {
+    pub(super) async fn on_chunk(&mut self, chunk: PayloadChunk) -> Result<(), StreamEnd> {
         match self.incoming.take() {
             None => Err(Err(invalid("chunk", "belongs to no message"))),
-            Some(Incoming::Answered) => {
-                self.incoming = Some(Incoming::Answered);
+            Some(IncomingPayload::Rejected) => {
+                self.incoming = Some(IncomingPayload::Rejected);
                 Ok(())
             }
-            Some(Incoming::Uploading(mut uploading)) => {
-                if let Err(why) = uploading.upload.send(chunk).await {
-                    self.incoming = Some(Incoming::Answered);
-                    return self.refuse(uploading.run.first, 1, &why).await;
+            Some(IncomingPayload::Uploading(mut uploading)) => {
+                if let Err(status) = uploading.upload.send(chunk).await {
+                    self.incoming = Some(IncomingPayload::Rejected);
+                    return self.reject(uploading.batch.first, 1, &status).await;
                 }
                 if uploading.upload.is_sent() {
                     return self.finish(*uploading).await;
                 }
-                uploading.idle_at = Instant::now() + PAYLOAD_IDLE_MAX;
-                self.incoming = Some(Incoming::Uploading(uploading));
+                uploading.idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
+                self.incoming = Some(IncomingPayload::Uploading(uploading));
                 Ok(())
             }
         }
     }
 
     /// Rejects the current large message, if any, because its remaining chunks will not arrive.
-    pub(super) async fn abandon(&mut self, why: &Status) -> Result<(), Stop> {
+    pub(super) async fn abandon(&mut self, status: &Status) -> Result<(), StreamEnd> {
         match self.incoming.take() {
-            Some(Incoming::Uploading(uploading)) => {
-                self.incoming = Some(Incoming::Answered);
-                self.refuse(uploading.run.first, 1, why).await
+            Some(IncomingPayload::Uploading(uploading)) => {
+                self.incoming = Some(IncomingPayload::Rejected);
+                self.reject(uploading.batch.first, 1, status).await
             }
             _ => Ok(()),
         }
     }
 
     /// Completes the upload after the last chunk, and appends the record.
-    async fn finish(&mut self, uploading: Uploading) -> Result<(), Stop> {
-        let Uploading { name, message, coordinator, mut upload, mut run, .. } = uploading;
+    async fn finish(&mut self, uploading: ActiveUpload) -> Result<(), StreamEnd> {
+        let ActiveUpload { name, message, coordinator, mut upload, mut batch, .. } = uploading;
         let payload = match upload.finish().await {
             Ok(payload) => payload,
-            Err(why) => return self.refuse(run.first, 1, &why).await,
+            Err(status) => return self.reject(batch.first, 1, &status).await,
         };
-        run.since = Instant::now();
-        run.until = bounded(self.deadline).min(run.since + LEVEL_WITHIN);
+        batch.since = Instant::now();
+        batch.deadline = cap_deadline(self.deadline).min(batch.since + ACK_LEVEL_TIMEOUT);
         let now = self.server.host.process.wall_clock_ms();
-        run.records.push(self.server.encode_with(message, Some(payload), now));
-        run.upload = Some(Box::new(upload));
-        self.bring(&name, run, coordinator, Lane::LARGE).await
+        batch.records.push(self.server.encode_with(message, Some(payload), now));
+        batch.upload = Some(Box::new(upload));
+        self.send_batch(&name, batch, coordinator, Lane::LARGE).await
     }
 
     /// Waits until the messages that this stream, or a producer of `records`, sent to the bucket in the other
     /// lane have an ID.
-    pub(super) async fn in_lane(
+    pub(super) async fn await_lane_switch(
         &mut self,
         lane: Lane,
         coordinator: &Coordinator,
-        room: &Arc<Room>,
+        permit: &Arc<Permit>,
         topic: TopicId,
-        records: &[Encoded],
-        until: Instant,
+        records: &[EncodedRecord],
+        deadline: Instant,
     ) -> Result<(), Status> {
         let server = self.server;
-        let before = self.writers.get(&topic.bucket()).map(|(_, before)| *before);
+        let previous_lane = self.bucket_streams.get(&topic.bucket()).map(|(_, previous_lane)| *previous_lane);
         let waiting = async {
-            if let Some(before) = before.filter(|before| *before != lane) {
-                let all = all_of(topic.bucket(), before);
-                server.ordered(coordinator, all, room, until).await?;
+            if let Some(previous_lane) = previous_lane.filter(|previous_lane| *previous_lane != lane) {
+                let barrier = lane_barrier(topic.bucket(), previous_lane);
+                server.await_barrier(coordinator, barrier, permit, deadline).await?;
             }
-            server.in_lane(lane, coordinator, topic, records, room, until).await
+            server.await_lane_switch(lane, coordinator, topic, records, permit, deadline).await
         };
         tokio::select! {
             biased;
-            () = self.broken.cancelled() => Err(error::refused_in_order()),
+            () = self.broken.cancelled() => Err(error::rejected_to_keep_order()),
             ordered = waiting => ordered,
         }
     }
 
     /// Awaits `next`. Returns `None` if the idle deadline of an upload passes first.
-    pub(super) async fn in_time<T>(idle_at: Option<Instant>, next: impl Future<Output = T>) -> Option<T> {
-        match idle_at {
-            Some(idle_at) => timeout_at(idle_at, next).await.ok(),
+    pub(super) async fn with_idle_timeout<T>(
+        idle_deadline: Option<Instant>,
+        next: impl Future<Output = T>,
+    ) -> Option<T> {
+        match idle_deadline {
+            Some(idle_deadline) => timeout_at(idle_deadline, next).await.ok(),
             None => Some(next.await),
         }
     }

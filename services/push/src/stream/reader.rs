@@ -11,29 +11,29 @@ use trunkline_wire::Status;
 use trunkline_wire::status::invalid;
 use trunkline_wire::v1::{AckLevel, Message, PushStreamRequest};
 
-use super::large::Incoming;
-use super::{Note, Place, Places};
+use super::large::IncomingPayload;
+use super::{ReaderEvent, StreamWindow, WindowPermit};
 use crate::coordinator::Coordinator;
 use crate::error;
-use crate::handle::{Encoded, Server, bounded};
-use crate::link::{Batch, Told};
-use crate::progress::{self, Progress, Writer};
+use crate::handle::{EncodedRecord, Server, cap_deadline};
+use crate::link::{AppendBatch, AppendUpdate};
+use crate::progress::{self, AppendStreamId, MessageProgress};
 use crate::push::outgoing;
-use crate::topics::Topic;
+use crate::topics::TopicInfo;
 use crate::trace;
 use crate::upload::Upload;
 use crate::validate;
 
 /// The status with which the stream ends after the reader has stopped.
-pub(super) type Stop = Result<(), Status>;
+pub(super) type StreamEnd = Result<(), Status>;
 
 /// Reads the requests of one PushStream.
 pub(super) struct Reader<'a> {
     pub(super) server: &'a Server,
     pub(super) deadline: Instant,
-    pub(super) places: Places,
-    notes: mpsc::Sender<Note>,
-    reply: mpsc::Sender<Told>,
+    pub(super) window: StreamWindow,
+    events: mpsc::Sender<ReaderEvent>,
+    reply: mpsc::Sender<AppendUpdate>,
     /// Cancelled when the stream's order can no longer be guaranteed.
     pub(super) broken: CancellationToken,
     /// The index of the next message.
@@ -42,22 +42,22 @@ pub(super) struct Reader<'a> {
     topic: Option<TopicName>,
     level: AckLevel,
     /// For each bucket used so far, the Append stream and the lane of its last message.
-    pub(super) writers: BTreeMap<Bucket, (Writer, Lane)>,
+    pub(super) bucket_streams: BTreeMap<Bucket, (AppendStreamId, Lane)>,
     /// The large message to which arriving chunks belong.
-    pub(super) incoming: Option<Incoming>,
+    pub(super) incoming: Option<IncomingPayload>,
 }
 
 /// Consecutive valid messages of one request, which are sent to the coordinator together.
 #[derive(Debug)]
-pub(super) struct Taken {
-    pub(super) topic: Topic,
+pub(super) struct StreamBatch {
+    pub(super) topic: TopicInfo,
     level: AckLevel,
     /// The stream index of the first message.
     pub(super) first: u64,
     pub(super) since: Instant,
-    pub(super) until: Instant,
-    pub(super) records: Vec<Encoded>,
-    pub(super) places: Vec<Place>,
+    pub(super) deadline: Instant,
+    pub(super) records: Vec<EncodedRecord>,
+    pub(super) permits: Vec<WindowPermit>,
     pub(super) bytes: usize,
     /// The upload of a large payload. If it is set, the batch has a single record.
     pub(super) upload: Option<Box<Upload>>,
@@ -67,22 +67,22 @@ impl<'a> Reader<'a> {
     pub(super) fn new(
         server: &'a Server,
         deadline: Instant,
-        places: Places,
-        notes: mpsc::Sender<Note>,
-        reply: mpsc::Sender<Told>,
+        window: StreamWindow,
+        events: mpsc::Sender<ReaderEvent>,
+        reply: mpsc::Sender<AppendUpdate>,
         broken: CancellationToken,
     ) -> Self {
         Self {
             server,
             deadline,
-            places,
-            notes,
+            window,
+            events,
             reply,
             broken,
             next: 0,
             topic: None,
             level: AckLevel::Unspecified,
-            writers: BTreeMap::new(),
+            bucket_streams: BTreeMap::new(),
             incoming: None,
         }
     }
@@ -90,98 +90,98 @@ impl<'a> Reader<'a> {
     pub(super) async fn run(mut self, mut requests: Receiver<PushStreamRequest>) {
         let broken = self.broken.clone();
         let ended = loop {
-            let idle_at = self.incoming.as_ref().and_then(Incoming::idle_at);
+            let idle_deadline = self.incoming.as_ref().and_then(IncomingPayload::idle_deadline);
             let request = tokio::select! {
                 biased;
                 () = broken.cancelled() => break Err(error::order_not_kept(self.next)),
                 () = self.server.admission.draining() => break Err(error::stream_drained(self.next)),
-                request = Self::in_time(idle_at, requests.next()) => request,
+                request = Self::with_idle_timeout(idle_deadline, requests.next()) => request,
             };
-            let taken = match request {
-                Some(Ok(Some(request))) => self.take(request).await,
+            let handled = match request {
+                Some(Ok(Some(request))) => self.on_request(request).await,
                 Some(Ok(None)) => break Ok(()),
                 Some(Err(status)) => break Err(status),
                 None => self.abandon(&error::payload_not_sent()).await,
             };
-            if let Err(stop) = taken {
+            if let Err(stop) = handled {
                 break stop;
             }
         };
         // An unfinished large message also needs a result.
         let _ = self.abandon(&error::payload_not_sent()).await;
-        let _ = self.notes.send(Note::Ended(ended)).await;
+        let _ = self.events.send(ReaderEvent::Ended(ended)).await;
     }
 
     /// Handles one request. An `Err` ends the stream.
-    async fn take(&mut self, request: PushStreamRequest) -> Result<(), Stop> {
+    async fn on_request(&mut self, request: PushStreamRequest) -> Result<(), StreamEnd> {
         if let Some(chunk) = request.chunk {
             if !request.messages.is_empty() || request.large.is_some() {
                 return Err(Err(invalid("chunk", "cannot be in the same request as messages or large")));
             }
-            return self.chunk(chunk).await;
+            return self.on_chunk(chunk).await;
         }
-        let name = self.settle(&request).map_err(Err)?;
+        let name = self.apply_settings(&request).map_err(Err)?;
         if !request.messages.is_empty() || request.large.is_some() {
             self.abandon(&error::payload_not_sent()).await?;
             self.incoming = None;
         }
         validate::batch(&request.messages).map_err(Err)?;
         let since = Instant::now();
-        let until = bounded(self.deadline).min(since + self.server.options.stream_deadline);
-        let topic = match self.server.topics.find_or_create(&name, until).await {
+        let deadline = cap_deadline(self.deadline).min(since + self.server.options.stream_deadline);
+        let topic = match self.server.topics.find_or_create(&name, deadline).await {
             Ok(topic) => topic,
-            Err(why) => {
+            Err(status) => {
                 if request.large.is_some() {
-                    self.incoming = Some(Incoming::Answered);
+                    self.incoming = Some(IncomingPayload::Rejected);
                 }
                 let count = request.messages.len() + usize::from(request.large.is_some());
-                return self.refuse_all(count, &why).await;
+                return self.reject_next(count, &status).await;
             }
         };
         let level = if self.level == AckLevel::Unspecified { topic.default_level } else { self.level };
         let now = self.server.host.process.wall_clock_ms();
         // Consecutive valid messages form one batch. An invalid message ends the batch and is rejected
         // individually.
-        let new = |first| Taken {
+        let new_batch = |first| StreamBatch {
             topic,
             level,
             first,
             since,
-            until,
+            deadline,
             records: vec![],
-            places: vec![],
+            permits: vec![],
             bytes: 0,
             upload: None,
         };
-        let mut run = new(self.next);
+        let mut batch = new_batch(self.next);
         for (index, message) in request.messages.into_iter().enumerate() {
-            if let Err(why) = check(index, &message, topic) {
-                let before = std::mem::replace(&mut run, new(self.next + 1));
-                self.give(&name, before).await?;
-                self.refuse_all(1, &why).await?;
+            if let Err(status) = check(index, &message, topic) {
+                let previous = std::mem::replace(&mut batch, new_batch(self.next + 1));
+                self.send_small(&name, previous).await?;
+                self.reject_next(1, &status).await?;
                 continue;
             }
             let bytes = validate::size(&message);
-            if !run.places.is_empty() && self.must_wait(bytes) {
+            if !batch.permits.is_empty() && self.must_wait(bytes) {
                 // Send the current batch first, because only its results free the window for this message.
-                let before = std::mem::replace(&mut run, new(self.next));
-                self.give(&name, before).await?;
+                let previous = std::mem::replace(&mut batch, new_batch(self.next));
+                self.send_small(&name, previous).await?;
             }
-            run.places.push(self.places.take(bytes).await);
-            run.records.push(self.server.encode(message, now));
-            run.bytes += bytes;
+            batch.permits.push(self.window.acquire(bytes).await);
+            batch.records.push(self.server.encode(message, now));
+            batch.bytes += bytes;
             self.next += 1;
         }
-        self.give(&name, run).await?;
+        self.send_small(&name, batch).await?;
         match request.large {
-            Some(large) => self.begin_large(name, large, new(self.next)).await,
+            Some(large) => self.begin_large(name, large, new_batch(self.next)).await,
             None => Ok(()),
         }
     }
 
     /// Updates the stream's topic and ack level, which stay in effect until a request changes them. Returns
     /// the topic.
-    fn settle(&mut self, request: &PushStreamRequest) -> Result<TopicName, Status> {
+    fn apply_settings(&mut self, request: &PushStreamRequest) -> Result<TopicName, Status> {
         let level = validate::ack_level("ack_level", request.ack_level)?;
         if level != AckLevel::Unspecified {
             self.level = level;
@@ -193,125 +193,145 @@ impl<'a> Reader<'a> {
     }
 
     fn must_wait(&self, bytes: usize) -> bool {
-        self.places.messages.available_permits() == 0 || self.places.bytes.available_permits() < bytes
+        self.window.messages.available_permits() == 0 || self.window.bytes.available_permits() < bytes
     }
 
     /// Sends a batch of small messages to its bucket's coordinator.
-    async fn give(&mut self, name: &TopicName, run: Taken) -> Result<(), Stop> {
-        if run.records.is_empty() {
+    async fn send_small(&mut self, name: &TopicName, batch: StreamBatch) -> Result<(), StreamEnd> {
+        if batch.records.is_empty() {
             return Ok(());
         }
-        match self.server.coordinators.of(run.topic.id.bucket(), run.until).await {
-            Ok(coordinator) => self.bring(name, run, coordinator, Lane::SMALL).await,
-            Err(why) => self.refuse(run.first, run.records.len(), &why).await,
+        match self.server.coordinators.for_bucket(batch.topic.id.bucket(), batch.deadline).await {
+            Ok(coordinator) => self.send_batch(name, batch, coordinator, Lane::SMALL).await,
+            Err(status) => self.reject(batch.first, batch.records.len(), &status).await,
         }
     }
 
     /// Sends a batch to `coordinator` in `lane`. After a lane change, first waits until the earlier messages
     /// are ordered.
-    pub(super) async fn bring(
+    pub(super) async fn send_batch(
         &mut self,
         name: &TopicName,
-        mut run: Taken,
+        mut batch: StreamBatch,
         coordinator: Coordinator,
         lane: Lane,
-    ) -> Result<(), Stop> {
-        let (server, count) = (self.server, run.records.len());
-        let room = match server.admission.wait(run.topic.id, run.level, count, run.bytes, run.until).await {
-            Ok(room) => room,
-            Err(why) => return self.refuse(run.first, count, &why).await,
+    ) -> Result<(), StreamEnd> {
+        let (server, count) = (self.server, batch.records.len());
+        let permit = match server
+            .admission
+            .acquire(batch.topic.id, batch.level, count, batch.bytes, batch.deadline)
+            .await
+        {
+            Ok(permit) => permit,
+            Err(status) => return self.reject(batch.first, count, &status).await,
         };
-        let bucket = run.topic.id.bucket();
-        let before = self.writers.get(&bucket).copied();
-        let moved = before.is_some_and(|(before, _)| self.moves(before, coordinator.writer, count));
-        if moved || self.broken.is_cancelled() {
-            self.refuse(run.first, count, &error::refused_in_order()).await?;
+        let bucket = batch.topic.id.bucket();
+        let previous = self.bucket_streams.get(&bucket).copied();
+        let may_reorder =
+            previous.is_some_and(|(previous, _)| self.could_overtake(previous, coordinator.writer, count));
+        if may_reorder || self.broken.is_cancelled() {
+            self.reject(batch.first, count, &error::rejected_to_keep_order()).await?;
             return Err(Err(error::order_not_kept(self.next)));
         }
-        let in_lane = self.in_lane(lane, &coordinator, &room, run.topic.id, &run.records, run.until);
-        if let Err(why) = in_lane.await {
-            return self.refuse(run.first, count, &why).await;
+        let lane_switch = self.await_lane_switch(
+            lane,
+            &coordinator,
+            &permit,
+            batch.topic.id,
+            &batch.records,
+            batch.deadline,
+        );
+        if let Err(status) = lane_switch.await {
+            return self.reject(batch.first, count, &status).await;
         }
-        self.writers.insert(bucket, (coordinator.writer, lane));
-        server.metrics.took(run.bytes);
-        let mut records = outgoing(run.topic, run.first, &run.records);
-        if let (Some(upload), Some(record)) = (&run.upload, records.first_mut()) {
-            record.upload = upload.number();
+        self.bucket_streams.insert(bucket, (coordinator.writer, lane));
+        server.metrics.record_bytes(batch.bytes);
+        let mut records = outgoing(batch.topic, batch.first, &batch.records);
+        if let (Some(upload), Some(record)) = (&batch.upload, records.first_mut()) {
+            record.upload = upload.id();
         }
         let address = &coordinator.link.address;
-        let span = trace::append(&server.host, address, progress::name(run.level), count);
-        self.note(name, &mut run, coordinator.writer.node, span.as_ref()).await?;
-        let batch = Batch {
+        let span = trace::append_span(&server.host, address, progress::level_name(batch.level), count);
+        self.notify_started(name, &mut batch, coordinator.writer.node, span.as_ref()).await?;
+        let append_batch = AppendBatch {
             records,
             barrier: None,
-            level: run.level,
-            until: run.until,
+            level: batch.level,
+            deadline: batch.deadline,
             reply: self.reply.clone(),
-            room,
+            permit,
             writer: coordinator.writer,
             span,
         };
-        if timeout_at(run.until, coordinator.link.append(batch)).await.is_err() {
+        if timeout_at(batch.deadline, coordinator.link.append(append_batch)).await.is_err() {
             // The link never received the batch, so report the rejections in its place.
-            for index in (run.first..).take(count) {
-                let outcome = progress::Outcome::Refused(error::no_time_left("sending to the coordinator"));
-                let _ = self.reply.send(Told { index, outcome }).await;
+            for index in (batch.first..).take(count) {
+                let outcome = progress::AppendOutcome::Rejected(error::timed_out_before_send(
+                    "sending to the coordinator",
+                ));
+                let _ = self.reply.send(AppendUpdate { index, outcome }).await;
             }
         }
         Ok(())
     }
 
     /// Returns whether records sent on `current` could overtake those that this stream sent on `previous`.
-    fn moves(&self, before: Writer, now: Writer, held: usize) -> bool {
-        let same_log = before.node == now.node && before.boot == now.boot;
-        !same_log || (before.stream != now.stream && !self.places.idle(held))
+    fn could_overtake(&self, previous: AppendStreamId, current: AppendStreamId, held: usize) -> bool {
+        let same_log = previous.node == current.node && previous.incarnation == current.incarnation;
+        !same_log || (previous.stream != current.stream && !self.window.is_idle(held))
     }
 
     /// Sends a `Started` event to the writer for each message of the batch.
-    async fn note(
+    async fn notify_started(
         &mut self,
         name: &TopicName,
-        run: &mut Taken,
+        batch: &mut StreamBatch,
         node: NodeId,
         span: Option<&Span>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StreamEnd> {
         let cluster = self.server.host.map().cluster;
         // A batch with an upload has only one record.
-        let mut upload = run.upload.take();
-        for ((index, record), place) in (run.first..).zip(&run.records).zip(&run.places) {
-            let progress = Progress::new(cluster, run.topic.id, record.checksum, run.level);
-            let (since, until, place) = (run.since, run.until, place.clone());
-            let topic = (name.clone(), run.topic.id);
+        let mut upload = batch.upload.take();
+        for ((index, record), permit) in (batch.first..).zip(&batch.records).zip(&batch.permits) {
+            let progress = MessageProgress::new(cluster, batch.topic.id, record.checksum, batch.level);
+            let (since, deadline, permit) = (batch.since, batch.deadline, permit.clone());
+            let topic = (name.clone(), batch.topic.id);
             let (span, upload) = (span.cloned(), upload.take());
-            let begun = Note::Begun { index, topic, node, progress, since, until, place, span, upload };
-            self.send(begun).await?;
+            let started =
+                ReaderEvent::Started { index, topic, node, progress, since, deadline, permit, span, upload };
+            self.send(started).await?;
         }
         Ok(())
     }
 
     /// Assigns indexes to the next `count` messages and rejects them.
-    pub(super) async fn refuse_all(&mut self, count: usize, why: &Status) -> Result<(), Stop> {
+    pub(super) async fn reject_next(&mut self, count: usize, status: &Status) -> Result<(), StreamEnd> {
         let first = self.next;
         self.next += count as u64;
-        self.refuse(first, count, why).await
+        self.reject(first, count, status).await
     }
 
     /// Rejects `count` messages that already have indexes, starting at `first`.
-    pub(super) async fn refuse(&mut self, first: u64, count: usize, why: &Status) -> Result<(), Stop> {
-        self.server.metrics.refused(self.level, count);
+    pub(super) async fn reject(
+        &mut self,
+        first: u64,
+        count: usize,
+        status: &Status,
+    ) -> Result<(), StreamEnd> {
+        self.server.metrics.record_rejected(self.level, count);
         for index in (first..).take(count) {
-            self.send(Note::Refused { index, result: progress::refused(why) }).await?;
+            self.send(ReaderEvent::Rejected { index, result: progress::rejected(status) }).await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self, note: Note) -> Result<(), Stop> {
+    async fn send(&mut self, event: ReaderEvent) -> Result<(), StreamEnd> {
         // The writer ends only together with the call.
-        self.notes.send(note).await.map_err(|_| Err(Status::cancelled("the stream is over")))
+        self.events.send(event).await.map_err(|_| Err(Status::cancelled("the stream is over")))
     }
 }
 
-fn check(index: usize, message: &Message, topic: Topic) -> Result<(), Status> {
+fn check(index: usize, message: &Message, topic: TopicInfo) -> Result<(), Status> {
     validate::message(index, message)?;
     validate::payload_of_topic(index, message, topic.message_bytes_max)
 }

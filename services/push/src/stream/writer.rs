@@ -14,43 +14,43 @@ use trunkline_wire::Status;
 use trunkline_wire::status::{from_message, is_not_stored};
 use trunkline_wire::v1::{PushResult, PushStreamResponse, PushStreamResult};
 
-use super::{Note, Place};
+use super::{ReaderEvent, WindowPermit};
 use crate::handle::Server;
-use crate::link::Told;
-use crate::progress::{Outcome, Progress, Step};
-use crate::push::{Refusal, refusal};
+use crate::link::AppendUpdate;
+use crate::progress::{AppendOutcome, MessageProgress, Step};
+use crate::push::{FailureKind, classify_failure};
 use crate::upload::Upload;
 
 /// Maximum number of results in one response.
 const RESULTS_MAX: usize = 1_000;
 
 /// A message that was sent to its coordinator and has no result yet.
-struct Begun {
+struct InFlightMessage {
     topic: (TopicName, TopicId),
     node: NodeId,
-    progress: Progress,
+    progress: MessageProgress,
     since: Instant,
-    until: Instant,
-    _place: Place,
+    deadline: Instant,
+    _permit: WindowPermit,
     _span: Option<Span>,
     _upload: Option<Box<Upload>>,
 }
 
 /// A poll of the replicas for the message with the given index.
-type Asked = BoxFuture<'static, (u64, Option<Vec<Outcome>>)>;
+type ReplicaPoll = BoxFuture<'static, (u64, Option<Vec<AppendOutcome>>)>;
 
 /// Tracks the messages in flight on one PushStream and sends their results.
 pub(super) struct Writer<'a> {
     server: &'a Server,
-    noted: mpsc::Receiver<Note>,
-    told: mpsc::Receiver<Told>,
+    events: mpsc::Receiver<ReaderEvent>,
+    updates: mpsc::Receiver<AppendUpdate>,
     broken: CancellationToken,
     /// The messages in flight, by index.
-    begun: BTreeMap<u64, Begun>,
+    in_flight: BTreeMap<u64, InFlightMessage>,
     /// Their deadlines and indexes. The order can differ from index order, because large messages have a
     /// longer timeout.
     deadlines: BTreeSet<(Instant, u64)>,
-    asking: FuturesUnordered<Asked>,
+    polls: FuturesUnordered<ReplicaPoll>,
     results: Vec<PushStreamResult>,
     ended: Option<Result<(), Status>>,
 }
@@ -58,18 +58,18 @@ pub(super) struct Writer<'a> {
 impl<'a> Writer<'a> {
     pub(super) fn new(
         server: &'a Server,
-        noted: mpsc::Receiver<Note>,
-        told: mpsc::Receiver<Told>,
+        events: mpsc::Receiver<ReaderEvent>,
+        updates: mpsc::Receiver<AppendUpdate>,
         broken: CancellationToken,
     ) -> Self {
         Self {
             server,
-            noted,
-            told,
+            events,
+            updates,
             broken,
-            begun: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            asking: FuturesUnordered::new(),
+            polls: FuturesUnordered::new(),
             results: Vec::new(),
             ended: None,
         }
@@ -78,7 +78,7 @@ impl<'a> Writer<'a> {
     pub(super) async fn run(mut self, responses: Responder<PushStreamResponse>) -> Result<(), Status> {
         loop {
             self.wait().await;
-            self.gather();
+            self.drain_queued();
             // All messages in flight can time out at once, so there may be more results than fit in one response.
             while !self.results.is_empty() {
                 let count = self.results.len().min(RESULTS_MAX);
@@ -87,7 +87,7 @@ impl<'a> Writer<'a> {
                     return Err(Status::cancelled("the caller is gone"));
                 }
             }
-            if self.begun.is_empty()
+            if self.in_flight.is_empty()
                 && let Some(ended) = self.ended.take()
             {
                 return ended;
@@ -98,105 +98,108 @@ impl<'a> Writer<'a> {
     /// Waits for one event. Reader events take priority, so that a message is registered before its first
     /// outcome is handled.
     async fn wait(&mut self) {
-        let overdue = self.deadlines.first().map(|&(until, _)| until);
+        let next_deadline = self.deadlines.first().map(|&(deadline, _)| deadline);
         tokio::select! {
             biased;
-            Some(note) = self.noted.recv() => self.note(note),
-            Some(told) = self.told.recv() => self.step(told.index, told.outcome),
-            Some((index, outcomes)) = self.asking.next() => {
+            Some(event) = self.events.recv() => self.on_event(event),
+            Some(update) = self.updates.recv() => self.step(update.index, update.outcome),
+            Some((index, outcomes)) = self.polls.next() => {
                 for outcome in outcomes.into_iter().flatten() {
                     self.step(index, outcome);
                 }
             }
-            () = at(overdue) => self.give_up(),
+            () = sleep_until_some(next_deadline) => self.expire_timed_out(),
         }
     }
 
     /// Handles the events that are already queued, so that their results share a response.
-    fn gather(&mut self) {
+    fn drain_queued(&mut self) {
         while self.results.len() < RESULTS_MAX {
-            if let Ok(note) = self.noted.try_recv() {
-                self.note(note);
-            } else if let Ok(told) = self.told.try_recv() {
-                self.step(told.index, told.outcome);
+            if let Ok(event) = self.events.try_recv() {
+                self.on_event(event);
+            } else if let Ok(update) = self.updates.try_recv() {
+                self.step(update.index, update.outcome);
             } else {
                 return;
             }
         }
     }
 
-    fn note(&mut self, note: Note) {
-        match note {
-            Note::Begun { index, topic, node, progress, since, until, place, span, upload } => {
-                let (_place, _span, _upload) = (place, span, upload);
-                let begun = Begun { topic, node, progress, since, until, _place, _span, _upload };
-                self.deadlines.insert((until, index));
-                self.begun.insert(index, begun);
+    fn on_event(&mut self, event: ReaderEvent) {
+        match event {
+            ReaderEvent::Started { index, topic, node, progress, since, deadline, permit, span, upload } => {
+                let (_permit, _span, _upload) = (permit, span, upload);
+                let message =
+                    InFlightMessage { topic, node, progress, since, deadline, _permit, _span, _upload };
+                self.deadlines.insert((deadline, index));
+                self.in_flight.insert(index, message);
             }
-            Note::Refused { index, result } => {
+            ReaderEvent::Rejected { index, result } => {
                 self.results.push(PushStreamResult { index, result: Some(result) })
             }
-            Note::Ended(how) => self.ended = Some(how),
+            ReaderEvent::Ended(status) => self.ended = Some(status),
         }
     }
 
-    fn step(&mut self, index: u64, outcome: Outcome) {
-        let Some(begun) = self.begun.get_mut(&index) else { return };
-        if matches!(outcome, Outcome::Lost) {
+    fn step(&mut self, index: u64, outcome: AppendOutcome) {
+        let Some(message) = self.in_flight.get_mut(&index) else { return };
+        if matches!(outcome, AppendOutcome::Lost) {
             self.broken.cancel();
         }
-        match begun.progress.step(outcome) {
+        match message.progress.step(outcome) {
             Step::Wait => {}
-            Step::Done(result) => self.done(index, result),
-            Step::Ask(receipt) => self.ask(index, receipt),
+            Step::Done(result) => self.complete(index, result),
+            Step::PollReplicas(receipt) => self.poll_replicas(index, receipt),
         }
     }
 
-    fn ask(&mut self, index: u64, receipt: Receipt) {
-        let Some(begun) = self.begun.get(&index) else { return };
-        let (server, level, until) = (self.server.clone(), begun.progress.level(), begun.until);
-        self.asking.push(Box::pin(async move { (index, server.follow(receipt, level, until).await) }));
+    fn poll_replicas(&mut self, index: u64, receipt: Receipt) {
+        let Some(message) = self.in_flight.get(&index) else { return };
+        let (server, level, deadline) = (self.server.clone(), message.progress.level(), message.deadline);
+        self.polls
+            .push(Box::pin(async move { (index, server.poll_receipt(receipt, level, deadline).await) }));
     }
 
     /// Completes every message whose deadline has passed.
-    fn give_up(&mut self) {
+    fn expire_timed_out(&mut self) {
         let now = Instant::now();
-        while let Some((_, index)) = self.deadlines.first().copied().filter(|(until, _)| *until <= now) {
-            let result = self.begun.get(&index).map(|begun| begun.progress.overdue());
-            self.done(index, result.unwrap_or_default());
+        while let Some((_, index)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now)
+        {
+            let result = self.in_flight.get(&index).map(|message| message.progress.timed_out());
+            self.complete(index, result.unwrap_or_default());
         }
     }
 
-    fn done(&mut self, index: u64, result: PushResult) {
-        let Some(begun) = self.begun.remove(&index) else { return };
-        self.deadlines.remove(&(begun.until, index));
-        self.server.metrics.answered(begun.progress.level(), &result, begun.since);
+    fn complete(&mut self, index: u64, result: PushResult) {
+        let Some(message) = self.in_flight.remove(&index) else { return };
+        self.deadlines.remove(&(message.deadline, index));
+        self.server.metrics.record_result(message.progress.level(), &result, message.since);
         if let Some(error) = result.error.as_ref().map(from_message)
             && is_not_stored(&error)
         {
-            self.refused(&begun, &error);
+            self.on_rejected(&message, &error);
         }
         self.results.push(PushStreamResult { index, result: Some(result) });
     }
 
     /// Reacts to a "not stored" error: evicts a deleted topic from the cache, or fails over and ends the
     /// stream.
-    fn refused(&self, begun: &Begun, why: &Status) {
-        let (name, topic) = &begun.topic;
-        match refusal(why) {
-            Refusal::TopicEnded => self.server.topics.forget(name, *topic),
-            Refusal::StoreUnfit => {
-                if self.server.coordinators.instead_of(begun.node, topic.bucket()).is_some() {
+    fn on_rejected(&self, message: &InFlightMessage, status: &Status) {
+        let (name, topic) = &message.topic;
+        match classify_failure(status) {
+            FailureKind::TopicDeleted => self.server.topics.forget(name, *topic),
+            FailureKind::StoreRejected => {
+                if self.server.coordinators.fail_over(message.node, topic.bucket()).is_some() {
                     self.broken.cancel();
                 }
             }
             // The reader detects a lost store from the link's state.
-            Refusal::StoreGone | Refusal::Final => {}
+            FailureKind::StoreUnavailable | FailureKind::Permanent => {}
         }
     }
 }
 
-async fn at(when: Option<Instant>) {
+async fn sleep_until_some(when: Option<Instant>) {
     match when {
         Some(when) => sleep_until(when).await,
         None => futures::future::pending().await,

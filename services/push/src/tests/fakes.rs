@@ -10,12 +10,12 @@ use trunkline_ports::{Receiver, Responder, Router};
 use trunkline_runtime::metadata::Feed;
 use trunkline_testkit::{SimulatedNetwork, SimulatedNode};
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{Bucket, ClusterMap, GroupId, Lane, LogName, Node, Ordinal, TopicId, TopicName};
+use trunkline_types::{Bucket, ClusterMap, GroupId, Lane, LogId, Node, Ordinal, TopicId, TopicName};
 use trunkline_wire::internal::{
-    Accepted, AppendRecord, AppendRequest, AppendResponse, Appended, Duplicate, Everywhere,
+    Accepted, AppendRecord, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere,
     OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicResponse, OrderListTopicsResponse,
     Ordered, ReadResponse, ResolveResponse, StoreFindTopicResponse, Stored, UploadRequest, UploadResponse,
-    appended, order_service, store_service,
+    append_result, order_service, store_service,
 };
 use trunkline_wire::status::reason;
 use trunkline_wire::v1::{AckLevel, Topic, TopicOptions};
@@ -23,7 +23,7 @@ use trunkline_wire::{Status, status};
 
 /// How a fake store responds to appends.
 #[derive(Clone, Debug)]
-pub(super) enum Conduct {
+pub(super) enum Behavior {
     /// Reports progress up to this ack level.
     Reach(AckLevel),
     /// Accepts records and never responds to them.
@@ -31,20 +31,20 @@ pub(super) enum Conduct {
     /// Stores every record and reports it as a duplicate.
     Duplicates,
     /// Rejects the records of this topic and stores the others.
-    RefuseTopic(TopicId, Status),
-    Refuse(Status),
+    RejectTopic(TopicId, Status),
+    Reject(Status),
 }
 
 #[derive(Debug)]
 struct State {
-    conduct: Conduct,
-    taken: Vec<AppendRecord>,
+    behavior: Behavior,
+    received: Vec<AppendRecord>,
     resolved: ResolveResponse,
-    knows: BTreeMap<String, u64>,
+    topics: BTreeMap<String, u64>,
     /// The uploaded bytes, by upload ID.
     uploads: BTreeMap<u64, Vec<u8>>,
     uploads_open: usize,
-    refuses_uploads: Option<Status>,
+    upload_error: Option<Status>,
 }
 
 pub(super) struct FakeStore {
@@ -55,13 +55,13 @@ pub(super) struct FakeStore {
 impl FakeStore {
     pub(super) fn start(network: &SimulatedNetwork, map: &ClusterMap, node: &Node, starts: u32) -> Self {
         let state = State {
-            conduct: Conduct::Reach(AckLevel::Everywhere),
-            taken: Vec::new(),
+            behavior: Behavior::Reach(AckLevel::Everywhere),
+            received: Vec::new(),
             resolved: ResolveResponse::default(),
-            knows: BTreeMap::new(),
+            topics: BTreeMap::new(),
             uploads: BTreeMap::new(),
             uploads_open: 0,
-            refuses_uploads: None,
+            upload_error: None,
         };
         let store = Self {
             node: SimulatedNode::start(network, map, node, starts),
@@ -71,33 +71,33 @@ impl FakeStore {
         store
     }
 
-    pub(super) fn conduct(&self, conduct: Conduct) {
-        self.state.lock().expect("not poisoned").conduct = conduct;
+    pub(super) fn set_behavior(&self, behavior: Behavior) {
+        self.state.lock().expect("not poisoned").behavior = behavior;
     }
 
-    pub(super) fn resolves(&self, resolved: ResolveResponse) {
+    pub(super) fn set_resolve_response(&self, resolved: ResolveResponse) {
         self.state.lock().expect("not poisoned").resolved = resolved;
     }
 
-    pub(super) fn knows(&self, topic: &str, id: u64) {
-        self.state.lock().expect("not poisoned").knows.insert(topic.to_owned(), id);
+    pub(super) fn add_topic(&self, topic: &str, id: u64) {
+        self.state.lock().expect("not poisoned").topics.insert(topic.to_owned(), id);
     }
 
-    pub(super) fn taken(&self) -> usize {
-        self.state.lock().expect("not poisoned").taken.len()
+    pub(super) fn received_count(&self) -> usize {
+        self.state.lock().expect("not poisoned").received.len()
     }
 
     /// Returns the producer sequence numbers of the received records.
-    pub(super) fn produced(&self) -> Vec<u64> {
+    pub(super) fn producer_sequences(&self) -> Vec<u64> {
         let state = self.state.lock().expect("not poisoned");
         let sequence =
             |record: &AppendRecord| record.record.as_ref().map_or(0, |record| record.producer_sequence);
-        state.taken.iter().map(sequence).collect()
+        state.received.iter().map(sequence).collect()
     }
 
     /// Returns all received records, in order.
     pub(super) fn appends(&self) -> Vec<AppendRecord> {
-        self.state.lock().expect("not poisoned").taken.clone()
+        self.state.lock().expect("not poisoned").received.clone()
     }
 
     pub(super) fn uploaded(&self, number: u64) -> Vec<u8> {
@@ -108,19 +108,19 @@ impl FakeStore {
         self.state.lock().expect("not poisoned").uploads_open
     }
 
-    pub(super) fn refuses_uploads(&self, why: Option<Status>) {
-        self.state.lock().expect("not poisoned").refuses_uploads = why;
+    pub(super) fn reject_uploads(&self, error: Option<Status>) {
+        self.state.lock().expect("not poisoned").upload_error = error;
     }
 
     /// Returns the `traceparent` of each received record, in order.
     pub(super) fn traceparents(&self) -> Vec<String> {
         let state = self.state.lock().expect("not poisoned");
-        state.taken.iter().map(|record| record.traceparent.clone()).collect()
+        state.received.iter().map(|record| record.traceparent.clone()).collect()
     }
 
     fn router(&self) -> Router {
         let (host, append, resolve, find) =
-            (self.node.host.clone(), self.state.clone(), self.state.clone(), self.state.clone());
+            (self.node.ctx.clone(), self.state.clone(), self.state.clone(), self.state.clone());
         let (uploaded_to, upload) = (host.clone(), self.state.clone());
         Router::new()
             .streaming(store_service::UPLOAD, move |_, requests, responses| {
@@ -137,7 +137,7 @@ impl FakeStore {
                 Ok(ReadResponse { watermark: 41, ..ReadResponse::default() })
             })
             .unary(store_service::FIND_TOPIC, move |_, request| {
-                let id = find.lock().expect("not poisoned").knows.get(&request.name).copied();
+                let id = find.lock().expect("not poisoned").topics.get(&request.name).copied();
                 let options = prost::Message::encode_to_vec(&TopicOptions::default()).into();
                 async move {
                     Ok(StoreFindTopicResponse { found: id.is_some(), topic_id: id.unwrap_or(0), options })
@@ -147,33 +147,33 @@ impl FakeStore {
 }
 
 /// Counts an upload stream as open until it is dropped.
-struct Open(Arc<Mutex<State>>);
+struct OpenUpload(Arc<Mutex<State>>);
 
-impl Drop for Open {
+impl Drop for OpenUpload {
     fn drop(&mut self) {
         self.0.lock().expect("not poisoned").uploads_open -= 1;
     }
 }
 
 async fn uploads(
-    host: trunkline_ports::Host,
+    host: trunkline_ports::NodeContext,
     state: Arc<Mutex<State>>,
     mut requests: Receiver<UploadRequest>,
     responses: Responder<UploadResponse>,
 ) -> Result<(), Status> {
     let first = requests.next().await?.expect("an announcement");
-    host.check(first.hello.as_ref())?;
+    host.check_envelope(first.hello.as_ref())?;
     let (upload, chunks) = {
         let mut state = state.lock().expect("not poisoned");
-        if let Some(why) = &state.refuses_uploads {
-            return Err(status::not_stored(why));
+        if let Some(error) = &state.upload_error {
+            return Err(status::not_stored(error));
         }
         state.uploads_open += 1;
         let number = state.uploads.len() as u64 + 1;
         state.uploads.insert(number, Vec::new());
         (number, first.bytes.div_ceil(first.chunk_bytes.into()))
     };
-    let _open = Open(state.clone());
+    let _open = OpenUpload(state.clone());
     let _ = responses.send(&UploadResponse { upload, written: 0 }).await;
     for written in 1.. {
         let Some(request) = requests.next().await? else { return Ok(()) };
@@ -186,16 +186,16 @@ async fn uploads(
 }
 
 async fn appends(
-    host: trunkline_ports::Host,
+    host: trunkline_ports::NodeContext,
     state: Arc<Mutex<State>>,
     mut requests: Receiver<AppendRequest>,
     responses: Responder<AppendResponse>,
 ) -> Result<(), Status> {
     let hello = requests.next().await?.expect("a hello");
-    host.check(hello.hello.as_ref())?;
-    let welcome = AppendResponse { hello: Some(host.envelope()), results: Vec::new() };
-    responses.send(&welcome).await.expect("still there");
-    let boot = host.identity.boot;
+    host.check_envelope(hello.hello.as_ref())?;
+    let handshake = AppendResponse { hello: Some(host.envelope()), results: Vec::new() };
+    responses.send(&handshake).await.expect("still there");
+    let incarnation = host.identity.incarnation;
     loop {
         // The response to an empty request serves as the heartbeat.
         let next = tokio::time::timeout(trunkline_types::limits::HEARTBEAT_INTERVAL, requests.next()).await;
@@ -204,19 +204,19 @@ async fn appends(
             let mut state = state.lock().expect("not poisoned");
             let mut results = Vec::new();
             for record in request.records {
-                let sequence = state.taken.len() as u64 + 1;
+                let sequence = state.received.len() as u64 + 1;
                 // A barrier has no record.
                 let topic = TopicId(record.record.as_ref().map_or(1, |record| record.topic_id));
-                let log = LogName {
+                let log = LogId {
                     bucket: topic.bucket(),
                     node: host.identity.node,
-                    boot,
+                    incarnation,
                     lane: Lane(0),
                     ordinal: Ordinal(1),
                 };
-                results.extend(answers(&state.conduct, &record, topic, log, sequence));
-                if !matches!(state.conduct, Conduct::Refuse(_)) {
-                    state.taken.push(record);
+                results.extend(responses_for(&state.behavior, &record, topic, log, sequence));
+                if !matches!(state.behavior, Behavior::Reject(_)) {
+                    state.received.push(record);
                 }
             }
             results
@@ -229,55 +229,59 @@ async fn appends(
     Ok(())
 }
 
-fn answers(
-    conduct: &Conduct,
+fn responses_for(
+    behavior: &Behavior,
     record: &AppendRecord,
     topic: TopicId,
-    log: LogName,
+    log: LogId,
     sequence: u64,
-) -> Vec<Appended> {
+) -> Vec<AppendResult> {
     let (tag, level) = (record.tag, record.level());
-    let one = |what| Appended { tag, what: Some(what) };
-    let refuse =
-        |why: &Status| vec![one(appended::What::Refused(status::to_message(&status::not_stored(why))))];
-    let reach = match conduct {
-        Conduct::Silent => return Vec::new(),
-        Conduct::Refuse(why) => return refuse(why),
-        Conduct::RefuseTopic(refused, why) if *refused == topic => return refuse(why),
-        Conduct::RefuseTopic(..) => AckLevel::Everywhere,
-        Conduct::Reach(reach) => *reach,
-        Conduct::Duplicates => {
+    let response = |kind| AppendResult { tag, kind: Some(kind) };
+    let reject = |error: &Status| {
+        vec![response(append_result::Kind::Rejected(status::to_message(&status::not_stored(error))))]
+    };
+    let reach = match behavior {
+        Behavior::Silent => return Vec::new(),
+        Behavior::Reject(error) => return reject(error),
+        Behavior::RejectTopic(rejected, error) if *rejected == topic => return reject(error),
+        Behavior::RejectTopic(..) => AckLevel::Everywhere,
+        Behavior::Reach(reach) => *reach,
+        Behavior::Duplicates => {
             let stored = Stored { log: Some(log.into()), sequence, duplicate: false };
-            return vec![one(appended::What::Stored(stored)), one(appended::What::Duplicate(Duplicate {}))];
+            return vec![
+                response(append_result::Kind::Stored(stored)),
+                response(append_result::Kind::Duplicate(Duplicate {})),
+            ];
         }
     };
     if level == AckLevel::None {
-        return vec![one(appended::What::Accepted(Accepted {}))];
+        return vec![response(append_result::Kind::Accepted(Accepted {}))];
     }
     let datacenters = ["mci", "nyc", "sea"].map(str::to_owned).to_vec();
     [
         (
             AckLevel::Local,
-            appended::What::Stored(Stored { log: Some(log.into()), sequence, duplicate: false }),
+            append_result::Kind::Stored(Stored { log: Some(log.into()), sequence, duplicate: false }),
         ),
-        (AckLevel::Ordered, appended::What::Ordered(Ordered { message_id: sequence })),
-        (AckLevel::Everywhere, appended::What::Everywhere(Everywhere { datacenters })),
+        (AckLevel::Ordered, append_result::Kind::Ordered(Ordered { message_id: sequence })),
+        (AckLevel::Everywhere, append_result::Kind::Everywhere(Everywhere { datacenters })),
     ]
     .into_iter()
     .filter(|(step, _)| *step <= level && *step <= reach)
-    .map(|(_, what)| one(what))
+    .map(|(_, kind)| response(kind))
     .collect()
 }
 
 /// The topic table that all fake voters share.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct TopicTable {
     topics: Mutex<BTreeMap<String, u64>>,
     counter: Mutex<u64>,
     options: Mutex<Option<TopicOptions>>,
     pub(super) created: std::sync::atomic::AtomicU64,
     /// The number of `FindTopic` requests that voters have received.
-    pub(super) asked: std::sync::atomic::AtomicU64,
+    pub(super) find_requests: std::sync::atomic::AtomicU64,
     /// The Raft index of every group.
     pub(super) index: watch::Sender<u64>,
     pub(super) feed: Feed,
@@ -285,7 +289,7 @@ pub(super) struct Table {
     pub(super) is_cut_off: std::sync::atomic::AtomicBool,
 }
 
-impl Table {
+impl TopicTable {
     pub(super) fn create(&self, name: &str, buckets: u32) -> u64 {
         let bucket: Bucket = TopicName::new(name).expect("a valid name").bucket(buckets);
         *self.topics.lock().expect("not poisoned").entry(name.to_owned()).or_insert_with(|| {
@@ -297,7 +301,7 @@ impl Table {
     }
 
     /// Sets the options of every topic.
-    pub(super) fn has_options(&self, options: Option<TopicOptions>) {
+    pub(super) fn set_options(&self, options: Option<TopicOptions>) {
         *self.options.lock().expect("not poisoned") = options;
     }
 
@@ -310,9 +314,9 @@ impl Table {
         self.topics.lock().expect("not poisoned").remove(name).is_some()
     }
 
-    async fn quorum(&self, until: Instant) -> Result<(), Status> {
+    async fn quorum(&self, deadline: Instant) -> Result<(), Status> {
         if self.is_cut_off.load(std::sync::atomic::Ordering::Relaxed) {
-            tokio::time::sleep_until(until - DEADLINE_MARGIN / 4).await;
+            tokio::time::sleep_until(deadline - DEADLINE_MARGIN / 4).await;
             return Err(status::not_stored(&status::unavailable(reason::NO_QUORUM, "there is no quorum")));
         }
         Ok(())
@@ -335,21 +339,21 @@ pub(super) fn listen_voter(
     network: &SimulatedNetwork,
     map: &ClusterMap,
     node: &Node,
-    table: &Arc<Table>,
+    table: &Arc<TopicTable>,
 ) -> SimulatedNode {
     let voter = SimulatedNode::start(network, map, node, 1);
     let (find, create, delete, list) = (table.clone(), table.clone(), table.clone(), table.clone());
-    let (buckets, whole) = (map.buckets, map.clone());
+    let (buckets, cluster_map) = (map.buckets, map.clone());
     for group in (0..map.ordering_groups).map(GroupId::ordering) {
         table.feed.attach_fake(group, table.index.subscribe());
     }
     let router = table
         .feed
-        .router(&voter.host)
+        .router(&voter.ctx)
         .unary(order_service::FIND_TOPIC, move |_, request| {
             let found = find.get(&request.name);
             let topic = found.map(|id| find.topic(&request.name, id));
-            find.asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            find.find_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let index = *find.index.borrow();
             let deleted = request.topic_id > 0 && find.all().iter().all(|(_, id)| *id != request.topic_id);
             async move {
@@ -383,11 +387,11 @@ pub(super) fn listen_voter(
             async move { Ok(OrderDeleteTopicResponse { deleted, ..Default::default() }) }
         })
         .unary(order_service::LIST_TOPICS, move |_, request| {
-            let of_group = |name: &str| {
-                let bucket = TopicName::new(name).expect("a valid name").bucket(whole.buckets);
-                whole.ordering_group(bucket).to_u32() == request.group
+            let in_group = |name: &str| {
+                let bucket = TopicName::new(name).expect("a valid name").bucket(cluster_map.buckets);
+                cluster_map.ordering_group(bucket).to_u32() == request.group
             };
-            let all = list.all().into_iter().filter(|(name, _)| of_group(name));
+            let all = list.all().into_iter().filter(|(name, _)| in_group(name));
             let mut topics: Vec<_> = all
                 .filter(|(name, _)| name.starts_with(&request.prefix) && *name > request.after)
                 .map(|(name, id)| topic(&name, id))

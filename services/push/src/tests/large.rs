@@ -14,7 +14,7 @@ use trunkline_wire::v1::{
 use trunkline_wire::{Code, Message as _, Status};
 
 use super::Cluster;
-use super::fakes::{Conduct, FakeStore};
+use super::fakes::{Behavior, FakeStore};
 use crate::Options;
 
 const CHUNK: usize = 64;
@@ -59,10 +59,10 @@ impl Stream {
 
     async fn chunk(&self, data: &[u8]) {
         let chunk = PayloadChunk { data: data.to_vec().into(), ..PayloadChunk::default() };
-        self.say(chunk).await;
+        self.send_chunk(chunk).await;
     }
 
-    async fn say(&self, chunk: PayloadChunk) {
+    async fn send_chunk(&self, chunk: PayloadChunk) {
         let request = PushStreamRequest { chunk: Some(chunk), ..PushStreamRequest::default() };
         self.sender.send(&request).await.expect("it is open");
     }
@@ -84,7 +84,7 @@ impl Stream {
     }
 
     /// Returns the error of the next result, which must be a "not stored" rejection of message `index`.
-    async fn refusal(&mut self, index: u64) -> Status {
+    async fn expect_rejection(&mut self, index: u64) -> Status {
         let results = self.results(1).await;
         let [result] = &results[..] else { panic!("one result: {results:?}") };
         assert_eq!(result.index, index);
@@ -100,18 +100,18 @@ fn payload(bytes: usize) -> Vec<u8> {
 }
 
 /// Returns a label for each record and barrier that the store received.
-fn words(store: &FakeStore) -> Vec<&'static str> {
-    let word = |append: &AppendRecord| match (&append.barrier, append.upload) {
+fn append_labels(store: &FakeStore) -> Vec<&'static str> {
+    let label = |append: &AppendRecord| match (&append.barrier, append.upload) {
         (Some(barrier), _) if barrier.lane == 0 => "after small",
         (Some(_), _) => "after large",
         (None, 0) => "small",
         (None, _) => "large",
     };
-    store.appends().iter().map(word).collect()
+    store.appends().iter().map(label).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_message_goes_in_chunks_and_lanes_change_once_all_before_is_ordered() {
+async fn stream_changes_lanes_behind_barriers() {
     let cluster = cluster().await;
     let mut stream = Stream::open(&cluster).await;
     stream.small("a").await;
@@ -121,10 +121,10 @@ async fn a_large_message_goes_in_chunks_and_lanes_change_once_all_before_is_orde
     stream.large(&payload).await;
     stream.small("c").await;
     let results = stream.results(5).await;
-    assert!(results.iter().all(|one| one.result.as_ref().is_some_and(|result| result.error.is_none())));
+    assert!(results.iter().all(|entry| entry.result.as_ref().is_some_and(|result| result.error.is_none())));
     let store = cluster.ranked("orders")[0];
     let expected = ["small", "small", "after small", "large", "large", "after large", "small"];
-    assert_eq!(words(store), expected);
+    assert_eq!(append_labels(store), expected);
     let appends = store.appends();
     let record = appends[3].record.as_ref().expect("a record");
     let body = RecordBody::decode(record.body.clone()).expect("a body");
@@ -139,149 +139,153 @@ async fn a_large_message_goes_in_chunks_and_lanes_change_once_all_before_is_orde
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_producer_changes_lane_once_all_before_is_ordered_whichever_way_it_pushes() {
+async fn producer_barrier_spans_push_and_stream() {
     let cluster = cluster().await;
-    let ten = Duration::from_secs(10);
-    let of = |producer: u8, producer_sequence| Message {
+    let timeout = Duration::from_secs(10);
+    let message_from = |producer: u8, producer_sequence| Message {
         producer_id: vec![producer; 16].into(),
         producer_sequence,
         ..Message::default()
     };
     let push = async |message| {
-        cluster.push_all("orders", vec![message], AckLevel::Local, ten).await.expect("pushed");
+        cluster.push_all("orders", vec![message], AckLevel::Local, timeout).await.expect("pushed");
     };
-    push(of(1, 1)).await;
+    push(message_from(1, 1)).await;
     let mut stream = Stream::open(&cluster).await;
-    stream.announce(of(1, 2), 2 * CHUNK as u64).await;
+    stream.announce(message_from(1, 2), 2 * CHUNK as u64).await;
     stream.chunk(&[1; CHUNK]).await;
     stream.chunk(&[1; CHUNK]).await;
     stream.results(1).await;
-    push(of(2, 1)).await;
-    push(of(1, 3)).await;
-    push(of(1, 4)).await;
+    push(message_from(2, 1)).await;
+    push(message_from(1, 3)).await;
+    push(message_from(1, 4)).await;
     let store = cluster.ranked("orders")[0];
-    assert_eq!(words(store), ["small", "after small", "large", "small", "after large", "small", "small"]);
-    let named = |append: &AppendRecord| append.barrier.as_ref().map(|barrier| barrier.producer_id.to_vec());
-    let named: Vec<_> = store.appends().iter().filter_map(named).collect();
-    assert_eq!(named, [vec![1; 16], vec![1; 16]]);
+    assert_eq!(
+        append_labels(store),
+        ["small", "after small", "large", "small", "after large", "small", "small"]
+    );
+    let producer_ids =
+        |append: &AppendRecord| append.barrier.as_ref().map(|barrier| barrier.producer_id.to_vec());
+    let producer_ids: Vec<_> = store.appends().iter().filter_map(producer_ids).collect();
+    assert_eq!(producer_ids, [vec![1; 16], vec![1; 16]]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_announced_beyond_a_limit_is_refused_before_it_is_read() {
+async fn invalid_size_is_rejected_early() {
     let cluster = cluster().await;
     let mut stream = Stream::open(&cluster).await;
     for (index, bytes) in (0..).zip([100_000_001, 100, 0]) {
         stream.begin(bytes).await;
-        let refused = stream.refusal(index).await;
-        assert_eq!(refused.code(), Code::InvalidArgument);
-        assert!(refused.message().starts_with("large.payload_bytes is "), "{refused}");
+        let rejection = stream.expect_rejection(index).await;
+        assert_eq!(rejection.code(), Code::InvalidArgument);
+        assert!(rejection.message().starts_with("large.payload_bytes is "), "{rejection}");
         // Chunks that the sender already had in flight are dropped.
         stream.chunk(&[1; CHUNK]).await;
         stream.chunk(&[1; CHUNK]).await;
     }
     stream.small("a").await;
     assert_eq!(stream.results(1).await[0].index, 3);
-    assert_eq!(words(cluster.ranked("orders")[0]), ["small"]);
+    assert_eq!(append_labels(cluster.ranked("orders")[0]), ["small"]);
     stream.chunk(&[1; CHUNK]).await;
     let end = stream.receiver.next().await.expect_err("a chunk of no message");
     assert_eq!((end.code(), end.message()), (Code::InvalidArgument, "chunk belongs to no message"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_payload_that_does_not_fit_or_ends_half_way_is_certainly_not_stored() {
+async fn bad_or_incomplete_payload_is_rejected() {
     let cluster = cluster().await;
     let mut stream = Stream::open(&cluster).await;
     stream.begin(3 * CHUNK as u64).await;
     stream.chunk(&[1; CHUNK - 1]).await;
-    let refused = stream.refusal(0).await;
-    assert_eq!(refused.message(), "chunk.data is 63 bytes long, chunk 0 has 64");
+    let rejection = stream.expect_rejection(0).await;
+    assert_eq!(rejection.message(), "chunk.data is 63 bytes long, chunk 0 has 64");
     stream.begin(2 * CHUNK as u64).await;
     let wrong =
         |sum, whole| PayloadChunk { data: vec![1; CHUNK].into(), checksum: sum, payload_checksum: whole };
-    stream.say(wrong(Some(7), None)).await;
-    assert_eq!(stream.refusal(1).await.message(), "chunk.checksum does not fit the data");
+    stream.send_chunk(wrong(Some(7), None)).await;
+    assert_eq!(stream.expect_rejection(1).await.message(), "chunk.checksum does not fit the data");
     stream.begin(2 * CHUNK as u64).await;
-    stream.say(wrong(Some(checksum(&[1; CHUNK])), Some(9))).await;
-    stream.say(wrong(None, Some(9))).await;
-    assert_eq!(stream.refusal(2).await.message(), "chunk.payload_checksum does not fit the payload");
+    stream.send_chunk(wrong(Some(checksum(&[1; CHUNK])), Some(9))).await;
+    stream.send_chunk(wrong(None, Some(9))).await;
+    assert_eq!(stream.expect_rejection(2).await.message(), "chunk.payload_checksum does not fit the payload");
     // Another message arrives before the last chunk.
     stream.begin(2 * CHUNK as u64).await;
     stream.chunk(&[1; CHUNK]).await;
     stream.small("a").await;
-    assert_eq!(stream.refusal(3).await.code(), Code::Unavailable);
+    assert_eq!(stream.expect_rejection(3).await.code(), Code::Unavailable);
     assert_eq!(stream.results(1).await[0].index, 4);
     // The upload is idle for too long.
     stream.begin(2 * CHUNK as u64).await;
     stream.chunk(&[1; CHUNK]).await;
-    assert_eq!(stream.refusal(5).await.code(), Code::Unavailable);
+    assert_eq!(stream.expect_rejection(5).await.code(), Code::Unavailable);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let store = cluster.ranked("orders")[0];
-    assert_eq!((words(store), store.uploads_open()), (vec!["small"], 0));
+    assert_eq!((append_labels(store), store.uploads_open()), (vec!["small"], 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_message_waits_for_the_order_of_what_came_before_and_gives_up_with_certainty() {
+async fn barrier_timeout_is_not_stored() {
     let cluster = cluster().await;
     let mut stream = Stream::open(&cluster).await;
     stream.small("a").await;
     stream.results(1).await;
     let store = cluster.ranked("orders")[0];
-    store.conduct(Conduct::Reach(AckLevel::Local));
+    store.set_behavior(Behavior::Reach(AckLevel::Local));
     stream.large(&payload(2 * CHUNK)).await;
-    stream.refusal(1).await;
-    assert_eq!(words(store), ["small", "after small"]);
-    store.conduct(Conduct::Reach(AckLevel::Everywhere));
+    stream.expect_rejection(1).await;
+    assert_eq!(append_labels(store), ["small", "after small"]);
+    store.set_behavior(Behavior::Reach(AckLevel::Everywhere));
     stream.large(&payload(2 * CHUNK)).await;
     assert_eq!(stream.results(1).await[0].index, 2);
-    assert_eq!(words(store), ["small", "after small", "after small", "large"]);
+    assert_eq!(append_labels(store), ["small", "after small", "after small", "large"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_store_passes_a_large_message_to_its_sibling() {
+async fn upload_fails_over_from_full_store() {
     let cluster = cluster().await;
     let [first, second] = cluster.ranked("orders");
-    first.refuses_uploads(Some(disk_full("full")));
+    first.reject_uploads(Some(disk_full("full")));
     let mut stream = Stream::open(&cluster).await;
     stream.large(&payload(200)).await;
     let results = stream.results(1).await;
     assert!(results[0].result.as_ref().is_some_and(|result| result.error.is_none()), "{results:?}");
-    assert_eq!((words(first).len(), words(second)), (0, vec!["large"]));
-    second.refuses_uploads(Some(disk_full("full")));
+    assert_eq!((append_labels(first).len(), append_labels(second)), (0, vec!["large"]));
+    second.reject_uploads(Some(disk_full("full")));
     stream.large(&payload(200)).await;
-    assert_eq!(stream.refusal(1).await.code(), Code::ResourceExhausted);
+    assert_eq!(stream.expect_rejection(1).await.code(), Code::ResourceExhausted);
 }
 
 /// Regression test for simulator seed 812, where replacing a node in another datacenter ended local streams.
 #[tokio::test(start_paused = true)]
-async fn a_store_that_has_a_newer_map_first_stays_the_coordinator() {
+async fn store_with_newer_map_stays_coordinator() {
     let cluster = cluster().await;
     let store = cluster.ranked("orders")[0];
     let (mut small, mut large) = (Stream::open(&cluster).await, Stream::open(&cluster).await);
     small.small("a").await;
     small.results(1).await;
     let newer = ClusterMap { version: cluster.map.version + 1, ..cluster.map.clone() };
-    store.node.learn(&newer);
+    store.node.set_map(&newer);
     large.large(&payload(200)).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    cluster.server.learn(&newer);
+    cluster.server.set_map(&newer);
     small.small("b").await;
     for stream in [&mut small, &mut large] {
         let results = stream.results(1).await;
         assert!(results[0].result.as_ref().is_some_and(|result| result.error.is_none()), "{results:?}");
     }
-    let words = words(store);
-    assert_eq!((words.len(), words.contains(&"large")), (3, true));
+    let append_labels = append_labels(store);
+    assert_eq!((append_labels.len(), append_labels.contains(&"large")), (3, true));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_topics_own_limit_counts_what_is_announced() {
+async fn topic_limit_applies_to_announced_size() {
     let cluster = cluster().await;
     let options = Some(TopicOptions { message_bytes_max: 150, ..TopicOptions::default() });
-    cluster.table.has_options(options);
+    cluster.table.set_options(options);
     let mut stream = Stream::open(&cluster).await;
     stream.begin(151).await;
-    let refused = stream.refusal(0).await;
-    assert_eq!(refused.message(), "large.payload_bytes is 151, at most 150 are allowed in this topic");
+    let rejection = stream.expect_rejection(0).await;
+    assert_eq!(rejection.message(), "large.payload_bytes is 151, at most 150 are allowed in this topic");
     stream.large(&payload(150)).await;
     assert_eq!(stream.results(1).await[0].index, 1);
 }

@@ -14,122 +14,131 @@ use trunkline_wire::internal::ResolveResponse;
 use trunkline_wire::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
 use trunkline_wire::v1::{AckLevel, GetReceiptRequest, ReceiptState, TopicOptions, push_service};
 
-use super::fakes::Conduct;
-use super::{Cluster, code, only};
+use super::fakes::Behavior;
+use super::{Cluster, code, single_result};
 use crate::Options;
 
 const SECOND: Duration = Duration::from_secs(1);
-const TEN: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_topic_is_created_once_however_many_push_to_it() {
+async fn concurrent_pushes_create_topic_once() {
     let cluster = Cluster::start().await;
-    let pushes = (0..100).map(|_| cluster.push("orders", AckLevel::Local, TEN));
+    let pushes = (0..100).map(|_| cluster.push("orders", AckLevel::Local, TIMEOUT));
     for response in join_all(pushes).await {
         let response = response.expect("pushed");
-        let (result, error) = only(&response);
+        let (result, error) = single_result(&response);
         assert!(error.is_none() && Receipt::from_text(&result.receipt).is_ok());
         assert_eq!(result.reached(), AckLevel::Local);
     }
     assert_eq!(cluster.table.created.load(Ordering::Relaxed), 1);
     let [first, second] = cluster.ranked("orders");
-    assert_eq!((first.taken(), second.taken()), (100, 0), "the first-ranked store coordinates");
+    assert_eq!(
+        (first.received_count(), second.received_count()),
+        (100, 0),
+        "the first-ranked store coordinates"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_auto_creation_a_push_is_refused_until_its_topic_is_created() {
+async fn missing_topic_fails_without_auto_create() {
     let cluster = Cluster::with(Options { auto_create_topics: false, ..Options::default() }).await;
-    let error = cluster.push("orders", AckLevel::Local, TEN).await.expect_err("no topic");
+    let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("no topic");
     assert!(error.code() == Code::NotFound && is_not_stored(&error), "{error:?}");
     assert_eq!(cluster.table.created.load(Ordering::Relaxed), 0);
     cluster.table.create("orders", cluster.map.buckets);
-    let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
-    assert_eq!((code(&response), cluster.ranked("orders")[0].taken()), (None, 1));
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    assert_eq!((code(&response), cluster.ranked("orders")[0].received_count()), (None, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_level_is_answered_with_what_it_promises() {
+async fn result_matches_ack_level() {
     let cluster = Cluster::start().await;
-    let none = cluster.push("orders", AckLevel::None, TEN).await.expect("pushed");
-    assert_eq!(only(&none).0.receipt, "");
-    let ordered = cluster.push("orders", AckLevel::Ordered, TEN).await.expect("pushed");
-    assert_eq!((only(&ordered).0.message_id, only(&ordered).0.reached()), (2, AckLevel::Ordered));
-    let everywhere = cluster.push("orders", AckLevel::Everywhere, TEN).await.expect("pushed");
-    assert_eq!(only(&everywhere).0.datacenters, ["mci", "nyc", "sea"]);
-    let default = cluster.push("orders", AckLevel::Unspecified, TEN).await.expect("pushed");
-    assert_eq!(only(&default).0.reached(), AckLevel::Local);
+    let none = cluster.push("orders", AckLevel::None, TIMEOUT).await.expect("pushed");
+    assert_eq!(single_result(&none).0.receipt, "");
+    let ordered = cluster.push("orders", AckLevel::Ordered, TIMEOUT).await.expect("pushed");
+    assert_eq!(
+        (single_result(&ordered).0.message_id, single_result(&ordered).0.reached()),
+        (2, AckLevel::Ordered)
+    );
+    let everywhere = cluster.push("orders", AckLevel::Everywhere, TIMEOUT).await.expect("pushed");
+    assert_eq!(single_result(&everywhere).0.datacenters, ["mci", "nyc", "sea"]);
+    let default = cluster.push("orders", AckLevel::Unspecified, TIMEOUT).await.expect("pushed");
+    assert_eq!(single_result(&default).0.reached(), AckLevel::Local);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_that_names_no_level_has_that_of_its_topic() {
+async fn unspecified_level_uses_topic_default() {
     let cluster = Cluster::start().await;
     let options = TopicOptions { default_ack_level: AckLevel::Ordered.into(), ..TopicOptions::default() };
-    cluster.table.has_options(Some(options));
-    for (named, reached) in [(AckLevel::Unspecified, AckLevel::Ordered), (AckLevel::Local, AckLevel::Local)] {
-        let response = cluster.push("orders", named, TEN).await.expect("pushed");
-        assert_eq!((code(&response), only(&response).0.reached()), (None, reached), "{named:?}");
+    cluster.table.set_options(Some(options));
+    for (requested, reached) in
+        [(AckLevel::Unspecified, AckLevel::Ordered), (AckLevel::Local, AckLevel::Local)]
+    {
+        let response = cluster.push("orders", requested, TIMEOUT).await.expect("pushed");
+        assert_eq!((code(&response), single_result(&response).0.reached()), (None, reached), "{requested:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_store_it_is_certain_that_nothing_was_stored() {
+async fn no_store_means_not_stored() {
     let cluster = Cluster::start().await;
     cluster.table.create("orders", cluster.map.buckets);
     for store in cluster.ranked("orders") {
         store.node.process.crash();
     }
-    let error = cluster.push("orders", AckLevel::Local, TEN).await.expect_err("no store");
+    let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("no store");
     assert_eq!((error.code(), reason_of(&error).as_deref()), (Code::Unavailable, Some(reason::UNREACHABLE)));
     assert!(is_not_stored(&error));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_that_was_handed_over_is_never_brought_to_the_sibling() {
+async fn sent_record_is_not_retried() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.conduct(Conduct::Silent);
-    let pushing = cluster.push("orders", AckLevel::Local, TEN);
+    first.set_behavior(Behavior::Silent);
+    let pushing = cluster.push("orders", AckLevel::Local, TIMEOUT);
     let crashing = async {
-        while first.taken() == 0 {
+        while first.received_count() == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         first.node.process.crash();
     };
     let (response, ()) = futures::join!(pushing, crashing);
     let response = response.expect("the call itself does not fail");
-    let error = only(&response).1.expect("unknown");
+    let error = single_result(&response).1.expect("unknown");
     assert_eq!(error.code(), Code::Unavailable);
     assert!(!is_not_stored(&error), "it may have been stored");
-    assert_eq!(second.taken(), 0);
-    let again = cluster.push("orders", AckLevel::Local, TEN).await.expect("the sibling coordinates now");
-    assert_eq!((code(&again), second.taken()), (None, 1));
+    assert_eq!(second.received_count(), 0);
+    let again = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("the sibling coordinates now");
+    assert_eq!((code(&again), second.received_count()), (None, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_coordinator_is_given_up_only_when_it_answers_nothing_at_all() {
+async fn failover_requires_missed_heartbeats() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.conduct(Conduct::Silent);
+    first.set_behavior(Behavior::Silent);
     let slow = cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await.expect("answered");
-    let error = only(&slow).1.expect("late");
+    let error = single_result(&slow).1.expect("late");
     assert_eq!(reason_of(&error).as_deref(), Some(reason::LEVEL_NOT_REACHED), "a live store is waited for");
     first.node.process.pause();
-    let begun = Instant::now();
-    let lost = cluster.push("orders", AckLevel::Local, TEN).await.expect("answered");
-    assert_eq!(reason_of(&only(&lost).1.expect("lost")).as_deref(), Some(reason::UNREACHABLE));
-    assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
-    let next = cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
-    assert_eq!((code(&next), second.taken()), (None, 1));
+    let started = Instant::now();
+    let lost = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("answered");
+    assert_eq!(reason_of(&single_result(&lost).1.expect("lost")).as_deref(), Some(reason::UNREACHABLE));
+    assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
+    let next = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    assert_eq!((code(&next), second.received_count()), (None, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_level_that_is_not_reached_is_said_before_the_deadline_with_the_receipt() {
+async fn unreached_level_returns_receipt_in_time() {
     let cluster = Cluster::start().await;
-    cluster.ranked("orders")[0].conduct(Conduct::Reach(AckLevel::Local));
-    let begun = Instant::now();
-    let response = cluster.push("orders", AckLevel::Ordered, TEN).await.expect("answered in time");
-    assert_eq!(begun.elapsed().as_millis(), 9_900);
-    let (result, error) = only(&response);
+    cluster.ranked("orders")[0].set_behavior(Behavior::Reach(AckLevel::Local));
+    let started = Instant::now();
+    let response = cluster.push("orders", AckLevel::Ordered, TIMEOUT).await.expect("answered in time");
+    assert_eq!(started.elapsed().as_millis(), 9_900);
+    let (result, error) = single_result(&response);
     let error = error.expect("not reached");
     assert_eq!(
         (error.code(), reason_of(&error).as_deref()),
@@ -141,35 +150,35 @@ async fn a_level_that_is_not_reached_is_said_before_the_deadline_with_the_receip
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_stored_is_followed_at_other_replicas_when_its_coordinator_dies() {
+async fn replicas_complete_push_after_coordinator_crash() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.conduct(Conduct::Reach(AckLevel::Local));
-    let pushing = cluster.push("orders", AckLevel::Ordered, TEN);
+    first.set_behavior(Behavior::Reach(AckLevel::Local));
+    let pushing = cluster.push("orders", AckLevel::Ordered, TIMEOUT);
     let crashing = async {
         tokio::time::sleep(SECOND).await;
         first.node.process.crash();
         tokio::time::sleep(SECOND).await;
-        second.resolves(ResolveResponse {
+        second.set_resolve_response(ResolveResponse {
             on_disk: true,
-            decided: true,
+            sequenced: true,
             message_id: 77,
             ..ResolveResponse::default()
         });
     };
     let (response, ()) = futures::join!(pushing, crashing);
     let response = response.expect("answered");
-    let (result, error) = only(&response);
+    let (result, error) = single_result(&response);
     assert!(error.is_none(), "{error:?}");
     assert_eq!((result.message_id, result.reached()), (77, AckLevel::Ordered));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_datacenter_that_is_cut_off_takes_local_pushes_to_topics_that_exist() {
+async fn partitioned_datacenter_accepts_local_pushes() {
     let cluster = Cluster::start().await;
     let id = cluster.table.create("orders", cluster.map.buckets);
     for store in cluster.ranked("orders") {
-        store.knows("orders", id);
+        store.add_topic("orders", id);
     }
     let nyc = Side::Datacenter("nyc".into());
     for other in ["mci", "sea"] {
@@ -177,172 +186,175 @@ async fn a_datacenter_that_is_cut_off_takes_local_pushes_to_topics_that_exist() 
     }
     // The local voter is down too.
     cluster.voters[0].process.crash();
-    let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("stored");
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("stored");
     assert_eq!(code(&response), None);
-    let missing = cluster.push("another", AckLevel::Local, TEN).await.expect_err("no quorum, no topic");
+    let missing = cluster.push("another", AckLevel::Local, TIMEOUT).await.expect_err("no quorum, no topic");
     assert_eq!(missing.code(), Code::Unavailable);
     assert!(is_not_stored(&missing), "nothing was stored: {missing:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn voters_that_do_not_answer_keep_nobody_from_a_topic_that_a_replica_knows() {
+async fn lookup_falls_back_to_replicas() {
     let mut cluster = Cluster::start().await;
     let names = ["hanging", "cut"];
     for name in names {
         let id = cluster.table.create(name, cluster.map.buckets);
-        cluster.ranked(name).into_iter().for_each(|store| store.knows(name, id));
+        cluster.ranked(name).into_iter().for_each(|store| store.add_topic(name, id));
     }
     let push = async |cluster: &Cluster, name: &str| {
-        let begun = Instant::now();
-        let response = cluster.push(name, AckLevel::Local, TEN).await.expect("stored");
+        let started = Instant::now();
+        let response = cluster.push(name, AckLevel::Local, TIMEOUT).await.expect("stored");
         assert_eq!(code(&response), None);
-        assert!(begun.elapsed() < Duration::from_millis(60), "{name}: {:?}", begun.elapsed());
+        assert!(started.elapsed() < Duration::from_millis(60), "{name}: {:?}", started.elapsed());
     };
     cluster.voters.iter().for_each(|voter| voter.process.pause());
     push(&cluster, names[0]).await;
-    let server = Side::node(cluster.server.host.identity.name.clone());
+    let server = Side::node(cluster.server.ctx.identity.name.clone());
     for voter in std::mem::take(&mut cluster.voters) {
-        cluster.network.cut(&server, &Side::node(voter.host.identity.name.clone()));
+        cluster.network.cut(&server, &Side::node(voter.ctx.identity.name.clone()));
         voter.process.resume();
     }
     push(&cluster, names[1]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn topics_that_cannot_be_created_do_not_crowd_out_those_that_exist() {
+async fn stalled_creations_do_not_block_lookups() {
     let cluster = Cluster::start().await;
     let id = cluster.table.create("orders", cluster.map.buckets);
-    cluster.ranked("orders").into_iter().for_each(|store| store.knows("orders", id));
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", id));
     cluster.voters.iter().for_each(|voter| voter.process.pause());
     let names: Vec<_> = (0..TOPIC_CREATIONS_MAX + 2_000).map(|n| format!("missing-{n}")).collect();
-    let hopeless = join_all(names.iter().map(|name| cluster.push(name, AckLevel::Local, TEN)));
+    let failing = join_all(names.iter().map(|name| cluster.push(name, AckLevel::Local, TIMEOUT)));
     let existing = async {
         tokio::time::sleep(SECOND).await;
-        let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("stored");
+        let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("stored");
         assert_eq!(code(&response), None);
     };
-    let (hopeless, ()) = futures::join!(hopeless, existing);
-    assert!(hopeless.iter().all(|answer| answer.as_ref().is_err_and(is_not_stored)));
+    let (failing, ()) = futures::join!(failing, existing);
+    assert!(failing.iter().all(|response| response.as_ref().is_err_and(is_not_stored)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_topic_that_was_deleted_elsewhere_is_looked_up_anew() {
+async fn deleted_topic_is_resolved_again() {
     let cluster = Cluster::start().await;
-    cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
+    cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     let old = cluster.table.create("orders", cluster.map.buckets);
     cluster.table.delete("orders");
-    let ended = Conduct::RefuseTopic(TopicId(old), not_found("the topic was deleted"));
-    cluster.ranked("orders").into_iter().for_each(|store| store.conduct(ended.clone()));
-    let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed to the new topic");
-    let receipt = Receipt::from_text(&only(&response).0.receipt).expect("a receipt");
+    let deleted = Behavior::RejectTopic(TopicId(old), not_found("the topic was deleted"));
+    cluster.ranked("orders").into_iter().for_each(|store| store.set_behavior(deleted.clone()));
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed to the new topic");
+    let receipt = Receipt::from_text(&single_result(&response).0.receipt).expect("a receipt");
     assert_ne!(receipt.topic, TopicId(old));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_moves_the_bucket_to_the_sibling() {
+async fn full_disk_fails_over_to_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
-    first.conduct(Conduct::Refuse(disk_full("the disk is full")));
-    let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
-    assert_eq!((code(&response), second.taken()), (None, 1));
-    second.conduct(Conduct::Refuse(disk_full("the disk is full")));
-    let error = cluster.push("orders", AckLevel::Local, TEN).await.expect_err("both are full");
+    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    assert_eq!((code(&response), second.received_count()), (None, 1));
+    second.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("both are full");
     assert!(is_not_stored(&error));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_is_said_at_once_where_no_other_store_can_take_it() {
+async fn full_disk_without_sibling_fails_fast() {
     let cluster = Cluster::start().await;
-    cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
+    cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     let [first, second] = cluster.ranked("orders");
     second.node.process.crash();
     tokio::time::sleep(SECOND).await;
-    first.conduct(Conduct::Refuse(disk_full("the disk is full")));
-    let begun = Instant::now();
-    let error = cluster.push("orders", AckLevel::Local, TEN).await.expect_err("full");
+    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
+    let started = Instant::now();
+    let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("full");
     assert_eq!(
         (error.code(), reason_of(&error).as_deref()),
         (Code::ResourceExhausted, Some(reason::DISK_FULL))
     );
     assert!(is_not_stored(&error) && retry_after(&error).is_some(), "{error:?}");
-    assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_millis(100), "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_disks_refuse_a_new_topic_at_every_level_and_nothing_is_stored() {
+async fn full_disks_reject_every_level() {
     for earlier in [0, 1] {
         let cluster = Cluster::start().await;
         for _ in 0..earlier {
-            cluster.push("before", AckLevel::Ordered, TEN).await.expect("pushed");
+            cluster.push("before", AckLevel::Ordered, TIMEOUT).await.expect("pushed");
         }
-        let before: usize = cluster.stores.iter().map(super::FakeStore::taken).sum();
-        cluster.stores.iter().for_each(|store| store.conduct(Conduct::Refuse(disk_full("the disk is full"))));
+        let before: usize = cluster.stores.iter().map(super::FakeStore::received_count).sum();
+        cluster
+            .stores
+            .iter()
+            .for_each(|store| store.set_behavior(Behavior::Reject(disk_full("the disk is full"))));
         for level in [AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
-            let begun = Instant::now();
+            let started = Instant::now();
             let topic = format!("new-{}", level.as_str_name());
-            let error = cluster.push(&topic, level, TEN).await.expect_err("full");
+            let error = cluster.push(&topic, level, TIMEOUT).await.expect_err("full");
             assert_eq!(
                 (error.code(), reason_of(&error).as_deref()),
                 (Code::ResourceExhausted, Some(reason::DISK_FULL)),
                 "{level:?} after {earlier} pushes"
             );
             assert!(is_not_stored(&error) && retry_after(&error).is_some(), "{error:?}");
-            assert!(begun.elapsed() < SECOND, "{:?}", begun.elapsed());
+            assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
         }
-        assert_eq!(cluster.stores.iter().map(super::FakeStore::taken).sum::<usize>(), before);
+        assert_eq!(cluster.stores.iter().map(super::FakeStore::received_count).sum::<usize>(), before);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_choice_stays_when_a_better_ranked_store_returns() {
+async fn coordinator_choice_is_sticky() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     first.node.process.crash();
-    cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
-    let node = cluster.map.node(first.node.host.identity.node).expect("of the map").clone();
-    let back = super::FakeStore::start(&cluster.network, &cluster.map, &node, 2);
+    cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    let node = cluster.map.node(first.node.ctx.identity.node).expect("of the map").clone();
+    let restarted = super::FakeStore::start(&cluster.network, &cluster.map, &node, 2);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
-    assert_eq!((second.taken(), back.taken()), (2, 0));
+    cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    assert_eq!((second.received_count(), restarted.received_count()), (2, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn draining_refuses_what_is_new_and_finishes_what_is_under_way() {
+async fn draining_finishes_only_admitted_pushes() {
     let mut cluster = Cluster::start().await;
-    cluster.ranked("orders")[0].conduct(Conduct::Reach(AckLevel::Local));
+    cluster.ranked("orders")[0].set_behavior(Behavior::Reach(AckLevel::Local));
     let drained = std::mem::replace(&mut cluster.drained, Box::pin(async {}));
-    let under_way = cluster.push("orders", AckLevel::Ordered, Duration::from_secs(3));
+    let in_flight = cluster.push("orders", AckLevel::Ordered, Duration::from_secs(3));
     let draining = async {
         tokio::time::sleep(SECOND).await;
         cluster.shutdown.drain();
-        let error = cluster.push("orders", AckLevel::Local, TEN).await.expect_err("refused");
+        let error = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect_err("refused");
         assert_eq!(reason_of(&error).as_deref(), Some(reason::DRAINING));
         assert!(is_not_stored(&error));
-        let begun = Instant::now();
+        let started = Instant::now();
         drained.await;
-        assert!(begun.elapsed() > SECOND, "draining waits for the push in flight");
+        assert!(started.elapsed() > SECOND, "draining waits for the push in flight");
     };
-    let (response, ()) = futures::join!(under_way, draining);
-    assert_eq!(only(&response.expect("answered")).0.reached(), AckLevel::Local);
+    let (response, ()) = futures::join!(in_flight, draining);
+    assert_eq!(single_result(&response.expect("answered")).0.reached(), AckLevel::Local);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_receipt_is_resolved_by_whoever_knows() {
+async fn any_replica_resolves_a_receipt() {
     let cluster = Cluster::start().await;
-    let response = cluster.push("orders", AckLevel::Local, TEN).await.expect("pushed");
-    let receipt = only(&response).0.receipt.clone();
+    let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
+    let receipt = single_result(&response).0.receipt.clone();
     let get = async |text: &str| {
         let request = GetReceiptRequest { receipt: text.to_owned() };
-        let options = CallOptions::until(Instant::now() + TEN);
+        let options = CallOptions::until(Instant::now() + TIMEOUT);
         cluster.client.call(&cluster.peer(), push_service::GET_RECEIPT, &request, options).await
     };
     assert_eq!(get(&receipt).await.expect("answered").state(), ReceiptState::Pending);
-    let all = cluster.all_of("orders");
-    all[0].resolves(ResolveResponse { on_disk: true, ..Default::default() });
-    let far = ResolveResponse { on_disk: true, decided: true, message_id: 9, ..ResolveResponse::default() };
-    all[5].resolves(far);
-    let answer = get(&receipt).await.expect("answered");
-    assert_eq!((answer.state(), answer.message_id), (ReceiptState::Ordered, 9));
-    assert_eq!(answer.datacenters, ["nyc", "sea"]);
+    let all = cluster.replicas_of("orders");
+    all[0].set_resolve_response(ResolveResponse { on_disk: true, ..Default::default() });
+    let far = ResolveResponse { on_disk: true, sequenced: true, message_id: 9, ..ResolveResponse::default() };
+    all[5].set_resolve_response(far);
+    let response = get(&receipt).await.expect("answered");
+    assert_eq!((response.state(), response.message_id), (ReceiptState::Ordered, 9));
+    assert_eq!(response.datacenters, ["nyc", "sea"]);
     assert_eq!(get("nonsense").await.expect_err("no receipt").message(), "receipt is not a receipt");
 }

@@ -10,7 +10,7 @@ use trunkline_wire::v1::{
 use trunkline_wire::{Code, Status};
 
 use super::Cluster;
-use super::fakes::Conduct;
+use super::fakes::Behavior;
 
 type Stream = (Sender<PushStreamRequest>, Receiver<PushStreamResponse>);
 
@@ -46,79 +46,79 @@ fn error(result: &PushStreamResult) -> Option<Status> {
 
 /// Reads the stream to its end, and returns the remaining results and the final status.
 async fn end(stream: &mut Stream) -> (Vec<PushStreamResult>, Result<(), Status>) {
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     loop {
         match stream.1.next().await {
-            Ok(Some(response)) => left.extend(response.results),
-            Ok(None) => return (left, Ok(())),
-            Err(status) => return (left, Err(status)),
+            Ok(Some(response)) => remaining.extend(response.results),
+            Ok(None) => return (remaining, Ok(())),
+            Err(status) => return (remaining, Err(status)),
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_are_stored_as_sent_and_every_one_is_answered() {
+async fn stream_keeps_order_and_returns_all_results() {
     let cluster = Cluster::start().await;
     let mut stream = open(&cluster).await;
-    for turn in 0..50 {
-        let topic = if turn == 0 { "orders" } else { "" };
-        let level = if turn == 0 { AckLevel::Ordered } else { AckLevel::Unspecified };
-        stream.0.send(&request(topic, level, &[turn, turn + 1])).await.expect("sent");
+    for round in 0..50 {
+        let topic = if round == 0 { "orders" } else { "" };
+        let level = if round == 0 { AckLevel::Ordered } else { AckLevel::Unspecified };
+        stream.0.send(&request(topic, level, &[round, round + 1])).await.expect("sent");
     }
     let all = results(&mut stream, 100).await;
     let ids: Vec<_> =
-        all.iter().map(|one| (one.index, one.result.as_ref().expect("a result").message_id)).collect();
+        all.iter().map(|entry| (entry.index, entry.result.as_ref().expect("a result").message_id)).collect();
     assert_eq!(ids, (0..100).map(|index| (index, index + 1)).collect::<Vec<_>>());
     let (sender, receiver) = stream;
     drop(sender);
     let mut rest = (open(&cluster).await.0, receiver);
     assert!(
-        matches!(end(&mut rest).await, (left, Ok(())) if left.is_empty()),
+        matches!(end(&mut rest).await, (remaining, Ok(())) if remaining.is_empty()),
         "it ends when its sender does"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_that_is_not_valid_is_answered_in_its_place_and_the_others_go_on() {
+async fn invalid_message_is_rejected_individually() {
     let cluster = Cluster::start().await;
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1, (1 << 20) + 1, 1])).await.expect("sent");
     let mut all = results(&mut stream, 3).await;
-    all.sort_by_key(|one| one.index);
-    let why = error(&all[1]).expect("too large");
-    assert_eq!(why.message(), "messages[1].payload is 1048577 bytes long, at most 1048576 are allowed");
-    assert!(is_not_stored(&why) && error(&all[0]).is_none() && error(&all[2]).is_none());
+    all.sort_by_key(|entry| entry.index);
+    let cause = error(&all[1]).expect("too large");
+    assert_eq!(cause.message(), "messages[1].payload is 1048577 bytes long, at most 1048576 are allowed");
+    assert!(is_not_stored(&cause) && error(&all[0]).is_none() && error(&all[2]).is_none());
     stream.0.send(&request("a b", AckLevel::Local, &[1])).await.expect("sent");
     assert_eq!(end(&mut stream).await.1.expect_err("no topic").code(), Code::InvalidArgument);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_coordinator_that_dies_ends_the_stream_and_says_what_is_certain() {
+async fn coordinator_crash_ends_stream() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     results(&mut stream, 1).await;
-    first.conduct(Conduct::Silent);
+    first.set_behavior(Behavior::Silent);
     stream.0.send(&request("", AckLevel::Unspecified, &[1, 1])).await.expect("sent");
-    while first.taken() < 3 {
+    while first.received_count() < 3 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     first.node.process.crash();
-    let (left, ended) = end(&mut stream).await;
-    assert_eq!(left.len(), 2, "both were sent, so both get a result");
-    assert!(left.iter().all(|one| error(one).is_some_and(|why| !is_not_stored(&why))));
+    let (remaining, ended) = end(&mut stream).await;
+    assert_eq!(remaining.len(), 2, "both were sent, so both get a result");
+    assert!(remaining.iter().all(|entry| error(entry).is_some_and(|cause| !is_not_stored(&cause))));
     let ended = ended.expect_err("order is lost");
     assert_eq!(
         (ended.code(), reason_of(&ended).as_deref()),
         (Code::Unavailable, Some(reason::ORDER_NOT_KEPT))
     );
     assert_eq!(metadata_of(&ended, "taken").as_deref(), Some("3"));
-    assert_eq!(second.taken(), 0, "nothing is moved silently");
+    assert_eq!(second.received_count(), 0, "nothing is moved silently");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_is_not_moved_even_when_all_it_sent_is_answered() {
+async fn idle_stream_does_not_fail_over() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     let mut stream = open(&cluster).await;
@@ -127,55 +127,55 @@ async fn a_stream_is_not_moved_even_when_all_it_sent_is_answered() {
     first.node.process.crash();
     tokio::time::sleep(Duration::from_millis(100)).await;
     stream.0.send(&request("", AckLevel::Unspecified, &[1])).await.expect("sent");
-    let (left, ended) = end(&mut stream).await;
+    let (remaining, ended) = end(&mut stream).await;
     assert!(
-        left.iter().all(|one| error(one).is_some_and(|why| is_not_stored(&why))),
+        remaining.iter().all(|entry| error(entry).is_some_and(|cause| is_not_stored(&cause))),
         "it was not sent anywhere"
     );
     assert_eq!(reason_of(&ended.expect_err("ended")).as_deref(), Some(reason::ORDER_NOT_KEPT));
-    assert_eq!(second.taken(), 0);
+    assert_eq!(second.received_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_coordinator_that_refuses_ends_the_stream_and_the_next_one_goes_to_its_sibling() {
+async fn rejection_moves_next_stream_to_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     results(&mut stream, 1).await;
-    first.conduct(Conduct::Refuse(disk_full("the disk is full")));
+    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
     stream.0.send(&request("", AckLevel::Unspecified, &[1, 1])).await.expect("sent");
-    let (left, ended) = end(&mut stream).await;
-    let reasons: Vec<_> = left.iter().map(|one| error(one).as_ref().and_then(reason_of)).collect();
+    let (remaining, ended) = end(&mut stream).await;
+    let reasons: Vec<_> = remaining.iter().map(|entry| error(entry).as_ref().and_then(reason_of)).collect();
     assert_eq!(reasons, [Some(reason::DISK_FULL.to_owned()), Some(reason::DISK_FULL.to_owned())]);
-    assert!(left.iter().all(|one| error(one).is_some_and(|why| is_not_stored(&why))));
+    assert!(remaining.iter().all(|entry| error(entry).is_some_and(|cause| is_not_stored(&cause))));
     let ended = ended.expect_err("what follows would go to another log");
     assert_eq!(reason_of(&ended).as_deref(), Some(reason::ORDER_NOT_KEPT));
-    assert_eq!((metadata_of(&ended, "taken").as_deref(), second.taken()), (Some("3"), 0));
+    assert_eq!((metadata_of(&ended, "taken").as_deref(), second.received_count()), (Some("3"), 0));
     let mut next = open(&cluster).await;
     next.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     assert!(error(&results(&mut next, 1).await[0]).is_none());
-    assert_eq!((first.taken(), second.taken()), (1, 1));
+    assert_eq!((first.received_count(), second.received_count()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_stays_with_a_coordinator_that_refuses_while_there_is_no_other() {
+async fn stream_survives_rejection_without_sibling() {
     let cluster = Cluster::start().await;
     let [first, second] = cluster.ranked("orders");
     second.node.process.crash();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut stream = open(&cluster).await;
-    first.conduct(Conduct::Refuse(disk_full("the disk is full")));
+    first.set_behavior(Behavior::Reject(disk_full("the disk is full")));
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
-    let refused = error(&results(&mut stream, 1).await[0]).expect("refused");
-    assert_eq!(reason_of(&refused).as_deref(), Some(reason::DISK_FULL));
-    first.conduct(Conduct::Reach(AckLevel::Local));
+    let rejection = error(&results(&mut stream, 1).await[0]).expect("refused");
+    assert_eq!(reason_of(&rejection).as_deref(), Some(reason::DISK_FULL));
+    first.set_behavior(Behavior::Reach(AckLevel::Local));
     stream.0.send(&request("", AckLevel::Unspecified, &[1])).await.expect("sent");
     assert!(error(&results(&mut stream, 1).await[0]).is_none(), "there is room again");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_window_that_is_full_makes_the_stream_wait_and_not_fail() {
+async fn full_window_applies_backpressure() {
     let options = crate::Options { stream_messages_max: 1_000, ..crate::Options::default() };
     let cluster = Cluster::with(options).await;
     let mut stream = open(&cluster).await;
@@ -184,15 +184,15 @@ async fn a_window_that_is_full_makes_the_stream_wait_and_not_fail() {
         stream.0.send(&request("", AckLevel::Unspecified, &[1_000; 900])).await.expect("sent");
     }
     let all = results(&mut stream, 4_500).await;
-    assert!(all.iter().all(|one| error(one).is_none()));
-    assert!(all.iter().enumerate().all(|(place, one)| one.index == place as u64));
+    assert!(all.iter().all(|entry| error(entry).is_none()));
+    assert!(all.iter().enumerate().all(|(position, entry)| entry.index == position as u64));
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_streams_are_rejected_early() {
     let options = crate::Options { inflight_messages_max: 1_000, ..crate::Options::default() };
     let cluster = Cluster::with(options).await;
-    cluster.stores.iter().for_each(|store| store.conduct(Conduct::Reach(AckLevel::Ordered)));
+    cluster.stores.iter().for_each(|store| store.set_behavior(Behavior::Reach(AckLevel::Ordered)));
     let mut streams = Vec::new();
     for _ in 0..40 {
         let stream = open(&cluster).await;
@@ -204,8 +204,8 @@ async fn stalled_streams_are_rejected_early() {
     let rejected: Vec<_> = futures::future::join_all(first).await.into_iter().flatten().collect();
     // One stream is admitted. The topic's 48 MiB are enough for 23 more to wait, with a little over 2 MiB each.
     assert_eq!(rejected.len(), 40 - 1 - 23);
-    for why in rejected.iter().map(|results| error(&results[0]).expect("rejected")) {
-        assert!(why.code() == Code::ResourceExhausted && is_not_stored(&why), "{why}");
+    for cause in rejected.iter().map(|results| error(&results[0]).expect("rejected")) {
+        assert!(cause.code() == Code::ResourceExhausted && is_not_stored(&cause), "{cause}");
     }
     let mut local = open(&cluster).await;
     local.0.send(&request("audit", AckLevel::Local, &[1])).await.expect("sent");
@@ -213,15 +213,15 @@ async fn stalled_streams_are_rejected_early() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn draining_ends_a_stream_after_what_is_under_way() {
+async fn draining_ends_stream_after_results() {
     let cluster = Cluster::start().await;
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1, 1])).await.expect("sent");
     results(&mut stream, 2).await;
     cluster.shutdown.drain();
-    let (left, ended) = end(&mut stream).await;
+    let (remaining, ended) = end(&mut stream).await;
     let ended = ended.expect_err("ended");
-    assert_eq!((left.len(), reason_of(&ended).as_deref()), (0, Some(reason::DRAINING)));
+    assert_eq!((remaining.len(), reason_of(&ended).as_deref()), (0, Some(reason::DRAINING)));
     assert_eq!(metadata_of(&ended, "taken").as_deref(), Some("2"));
 }
 
@@ -231,7 +231,7 @@ async fn simultaneous_timeouts_are_split_into_small_responses() {
     let mut stream = open(&cluster).await;
     stream.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     results(&mut stream, 1).await;
-    cluster.ranked("orders")[0].conduct(Conduct::Reach(AckLevel::Local));
+    cluster.ranked("orders")[0].set_behavior(Behavior::Reach(AckLevel::Local));
     for _ in 0..8 {
         stream.0.send(&request("", AckLevel::Ordered, &[1; 1_000])).await.expect("sent");
     }
@@ -240,8 +240,8 @@ async fn simultaneous_timeouts_are_split_into_small_responses() {
         let response = stream.1.next().await.expect("no error").expect("not the end");
         assert!(response.results.len() <= 1_000, "{} results", response.results.len());
         assert!(trunkline_wire::Message::encoded_len(&response) <= 4 << 20);
-        assert!(response.results.iter().all(|one| error(one).is_some()));
-        indexes.extend(response.results.iter().map(|one| one.index));
+        assert!(response.results.iter().all(|entry| error(entry).is_some()));
+        indexes.extend(response.results.iter().map(|entry| entry.index));
     }
     assert_eq!(indexes, (1..=8_000).collect::<Vec<_>>());
 }

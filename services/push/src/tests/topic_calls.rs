@@ -14,25 +14,26 @@ use trunkline_wire::v1::{
     AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, topic_service,
 };
 
-use super::{Cluster, only};
+use super::{Cluster, single_result};
 
-fn soon() -> CallOptions {
+fn call_options() -> CallOptions {
     CallOptions::until(Instant::now() + Duration::from_secs(10))
 }
 
 #[tokio::test(start_paused = true)]
-async fn topics_come_by_name_over_all_groups_page_by_page() {
+async fn listing_pages_through_all_groups() {
     let cluster = Cluster::start().await;
     for n in 0..25 {
         let request = CreateTopicRequest { topic: format!("t{n:02}"), options: None };
         let created =
-            cluster.client.call(&cluster.peer(), topic_service::CREATE_TOPIC, &request, soon()).await;
+            cluster.client.call(&cluster.peer(), topic_service::CREATE_TOPIC, &request, call_options()).await;
         assert_eq!(created.expect("created").topic.expect("a topic").name, format!("t{n:02}"));
     }
     let mut request = ListTopicsRequest { prefix: "t".to_owned(), page_size: 7, page_token: String::new() };
     let mut names = Vec::new();
     loop {
-        let page = cluster.client.call(&cluster.peer(), topic_service::LIST_TOPICS, &request, soon()).await;
+        let page =
+            cluster.client.call(&cluster.peer(), topic_service::LIST_TOPICS, &request, call_options()).await;
         let page = page.expect("a page");
         assert!(page.topics.len() <= 7);
         names.extend(page.topics.into_iter().map(|topic| topic.name));
@@ -45,46 +46,46 @@ async fn topics_come_by_name_over_all_groups_page_by_page() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_topic_says_how_far_it_can_be_read_here_and_ends_when_it_is_deleted() {
+async fn get_returns_watermark_until_deletion() {
     let cluster = Cluster::start().await;
     cluster.table.create("orders", cluster.map.buckets);
     let get = GetTopicRequest { topic: "orders".to_owned() };
-    let answer = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, soon()).await;
-    assert_eq!(answer.expect("found").watermark, 41);
+    let response = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
+    assert_eq!(response.expect("found").watermark, 41);
     for existed in [true, false] {
         let delete = DeleteTopicRequest { topic: "orders".to_owned() };
         let deleted =
-            cluster.client.call(&cluster.peer(), topic_service::DELETE_TOPIC, &delete, soon()).await;
+            cluster.client.call(&cluster.peer(), topic_service::DELETE_TOPIC, &delete, call_options()).await;
         assert_eq!(deleted.expect("deleting is idempotent").deleted, existed);
     }
-    let answer = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, soon()).await;
-    assert_eq!(answer.expect_err("gone").code(), Code::NotFound);
+    let response = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
+    assert_eq!(response.expect_err("gone").code(), Code::NotFound);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_creation_in_a_datacenter_that_is_cut_off_says_so_in_time() {
+async fn partitioned_creation_fails_before_deadline() {
     let cluster = Cluster::start().await;
     cluster.table.is_cut_off.store(true, Ordering::Relaxed);
     cluster.network.cut(&Side::datacenter("nyc"), &Side::Others);
     let create = async |within: Duration| {
         let request = CreateTopicRequest { topic: "new".to_owned(), options: None };
-        let begun = Instant::now();
-        let options = CallOptions::until(begun + within);
-        let answer =
+        let started = Instant::now();
+        let options = CallOptions::until(started + within);
+        let response =
             cluster.client.call(&cluster.peer(), topic_service::CREATE_TOPIC, &request, options).await;
-        assert!(begun.elapsed() < within, "{:?}", begun.elapsed());
-        let error = answer.expect_err("no quorum, no topic");
+        assert!(started.elapsed() < within, "{:?}", started.elapsed());
+        let error = response.expect_err("no quorum, no topic");
         assert_eq!(error.code(), Code::Unavailable);
         (reason_of(&error).expect("a reason"), error.message().to_owned())
     };
-    let said = (reason::NO_QUORUM.to_owned(), "there is no quorum".to_owned());
+    let expected = (reason::NO_QUORUM.to_owned(), "there is no quorum".to_owned());
     for within in [Duration::from_secs(10), Duration::from_secs(1)] {
-        assert_eq!(create(within).await, said, "within {within:?}");
+        assert_eq!(create(within).await, expected, "within {within:?}");
     }
     // The only reachable voter hangs too. The error must not name individual voters.
     cluster.voters.iter().for_each(|voter| voter.process.pause());
-    let (because, message) = create(Duration::from_secs(10)).await;
-    assert_eq!(because, reason::UNREACHABLE);
+    let (reason_code, message) = create(Duration::from_secs(10)).await;
+    assert_eq!(reason_code, reason::UNREACHABLE);
     assert!(message.starts_with("no voter of ") && message.ends_with(" answers"), "{message}");
     let push = cluster.push("new", AckLevel::Local, Duration::from_secs(10)).await.expect_err("no topic");
     assert!(push.code() == Code::Unavailable && is_not_stored(&push), "{push:?}");
@@ -95,11 +96,11 @@ async fn cache_is_refreshed_only_after_missed_changes() {
     let cluster = Cluster::start().await;
     let lookups = async || {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let before = cluster.table.asked.load(Ordering::Relaxed);
+        let before = cluster.table.find_requests.load(Ordering::Relaxed);
         for n in 0..50 {
             cluster.push(&format!("t{n}"), AckLevel::Local, Duration::from_secs(1)).await.expect("pushed");
         }
-        cluster.table.asked.load(Ordering::Relaxed) - before
+        cluster.table.find_requests.load(Ordering::Relaxed) - before
     };
     assert_eq!([lookups().await, lookups().await], [50, 0]);
     cluster.table.index.send_replace(200);
@@ -113,7 +114,7 @@ async fn push_follows_reported_changes() {
     let push = async || {
         let response =
             cluster.push("orders", AckLevel::Unspecified, Duration::from_secs(5)).await.expect("pushed");
-        let result = only(&response).0;
+        let result = single_result(&response).0;
         (Receipt::from_text(&result.receipt).expect("a receipt").topic, result.reached())
     };
     let report = async |topic: TopicId, change: MetadataChange| {
@@ -129,7 +130,7 @@ async fn push_follows_reported_changes() {
     report(old, MetadataChange { index: 1, default_ack_level, ..Default::default() }).await;
     assert_eq!(push().await, (old, AckLevel::Ordered));
     // The stores have not applied the deletion: they still resolve the name and accept records.
-    cluster.ranked("orders").into_iter().for_each(|store| store.knows("orders", old.0));
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", old.0));
     cluster.table.delete("orders");
     report(old, MetadataChange { index: 2, topic_deleted: true, ..Default::default() }).await;
     let pushed = push().await;
@@ -144,7 +145,7 @@ async fn missed_deletion_is_not_served_from_the_cache() {
     let topic = TopicId(cluster.table.create("orders", cluster.map.buckets));
     push().await.expect("pushed");
     // The deletion reaches the voter in a snapshot, so the change feed does not name it. The stores are behind.
-    cluster.ranked("orders").into_iter().for_each(|store| store.knows("orders", topic.0));
+    cluster.ranked("orders").into_iter().for_each(|store| store.add_topic("orders", topic.0));
     cluster.table.delete("orders");
     cluster.table.index.send_replace(200);
     cluster.table.feed.restored(cluster.map.ordering_group(topic.bucket()), 200);

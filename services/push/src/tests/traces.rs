@@ -7,12 +7,12 @@ use trunkline_ports::CallOptions;
 use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushStreamRequest, push_service};
 
 use super::Cluster;
-use super::fakes::Conduct;
+use super::fakes::Behavior;
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const NOT_RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
 
-fn under(trace: Option<&str>) -> CallOptions {
+fn traced_options(trace: Option<&str>) -> CallOptions {
     let deadline = Some(Instant::now() + Duration::from_secs(10));
     CallOptions { deadline, trace: trace.map(str::to_owned) }
 }
@@ -24,12 +24,13 @@ fn messages(count: usize) -> Vec<Message> {
 async fn push(cluster: &Cluster, trace: Option<&str>, count: usize) {
     let request =
         PushRequest { topic: "orders".to_owned(), messages: messages(count), ..PushRequest::default() };
-    let answer = cluster.client.call(&cluster.peer(), push_service::PUSH, &request, under(trace)).await;
-    assert!(answer.expect("pushed").results.iter().all(|result| result.error.is_none()));
+    let response =
+        cluster.client.call(&cluster.peer(), push_service::PUSH, &request, traced_options(trace)).await;
+    assert!(response.expect("pushed").results.iter().all(|result| result.error.is_none()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_record_of_a_push_that_is_recorded_tells_its_coordinator_so() {
+async fn last_record_carries_traceparent() {
     let cluster = Cluster::start().await;
     push(&cluster, Some(RECORDED), 3).await;
     let spans = cluster.traces.spans();
@@ -39,7 +40,7 @@ async fn the_last_record_of_a_push_that_is_recorded_tells_its_coordinator_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_that_nobody_records_carries_nothing() {
+async fn unsampled_push_has_no_traceparent() {
     let cluster = Cluster::start().await;
     push(&cluster, None, 1).await;
     push(&cluster, Some(NOT_RECORDED), 1).await;
@@ -48,7 +49,7 @@ async fn a_push_that_nobody_records_carries_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_batch_of_a_stream_has_a_span_until_its_last_answer() {
+async fn batch_span_ends_with_last_result() {
     let cluster = Cluster::start().await;
     let options = CallOptions { deadline: None, trace: Some(RECORDED.to_owned()) };
     let opened = cluster.client.open(&cluster.peer(), push_service::PUSH_STREAM, options).await;
@@ -60,14 +61,14 @@ async fn each_batch_of_a_stream_has_a_span_until_its_last_answer() {
         ..PushStreamRequest::default()
     };
     sender.send(&request(2)).await.expect("sent");
-    let mut answered = 0;
-    while answered < 2 {
-        answered += receiver.next().await.expect("no error").expect("not the end").results.len();
+    let mut results = 0;
+    while results < 2 {
+        results += receiver.next().await.expect("no error").expect("not the end").results.len();
     }
     let store = cluster.ranked("orders")[0];
-    store.conduct(Conduct::Reach(AckLevel::Local));
+    store.set_behavior(Behavior::Reach(AckLevel::Local));
     sender.send(&request(1)).await.expect("sent");
-    while store.taken() < 3 {
+    while store.received_count() < 3 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let spans = cluster.traces.spans();

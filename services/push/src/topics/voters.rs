@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_placement::{voters_by_nearness, voters_in};
-use trunkline_ports::{Class, Host, Peer};
+use trunkline_placement::{voters_by_distance, voters_in};
+use trunkline_ports::{NodeContext, Peer, TrafficClass};
 use trunkline_runtime::metadata::{ChangeLog, Watcher};
 use trunkline_types::{GroupId, Node, TopicId, TopicName};
 use trunkline_wire::internal::{
@@ -19,54 +19,54 @@ use trunkline_wire::status::{is_not_stored, not_stored, reason, reason_of, unava
 use trunkline_wire::v1::{Topic, TopicOptions};
 use trunkline_wire::{Code, Message, Status};
 
-use crate::error::try_elsewhere;
+use crate::error::is_retryable_elsewhere;
 use crate::trace;
 
 /// Time allowed for a voter's response in addition to the network round trips.
-const SLACK: Duration = Duration::from_millis(1_000);
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(1_000);
 
 /// The errors of the voters that were tried for one request.
 #[derive(Debug, Default)]
-struct Failures {
+struct VoterFailures {
     /// The last error with a more specific reason than `UNREACHABLE`.
-    said: Option<Status>,
+    specific: Option<Status>,
     /// Whether one of the voters may have applied the request despite its error.
-    is_open: bool,
+    may_have_applied: bool,
 }
 
-impl Failures {
+impl VoterFailures {
     fn add(&mut self, error: Status) {
-        self.is_open |= !is_not_stored(&error);
-        let because = reason_of(&error);
-        let says = error.code() == Code::Unavailable || error.code() == Code::FailedPrecondition;
-        if says && because.is_some_and(|because| because != reason::UNREACHABLE) {
-            self.said = Some(error);
+        self.may_have_applied |= !is_not_stored(&error);
+        let reason_code = reason_of(&error);
+        let has_reason = error.code() == Code::Unavailable || error.code() == Code::FailedPrecondition;
+        if has_reason && reason_code.is_some_and(|reason_code| reason_code != reason::UNREACHABLE) {
+            self.specific = Some(error);
         }
     }
 
     /// Returns one error for the client, which does not name individual voters.
-    fn told(self, group: GroupId) -> Status {
-        let (because, message) = match &self.said {
-            Some(said) => (reason_of(said).unwrap_or_default(), said.message().to_owned()),
+    fn into_status(self, group: GroupId) -> Status {
+        let (reason_code, message) = match &self.specific {
+            Some(specific) => (reason_of(specific).unwrap_or_default(), specific.message().to_owned()),
             None => (reason::UNREACHABLE.to_owned(), format!("no voter of {group} answers")),
         };
-        let told = unavailable(&because, message);
-        if self.is_open { told } else { not_stored(&told) }
+        let status = unavailable(&reason_code, message);
+        if self.may_have_applied { status } else { not_stored(&status) }
     }
 }
 
 /// Sends topic requests to voters, and watches the topic changes that they report. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Voters {
-    host: Host,
+pub(crate) struct VoterClient {
+    host: NodeContext,
     /// For each group, the index of the last change made through this server. Listings wait for it.
     changed: Arc<Mutex<BTreeMap<u32, u64>>>,
     /// Recent updates and deletions of topics, through any server.
     pub(crate) changes: Watcher,
 }
 
-impl Voters {
-    pub(crate) fn new(host: &Host) -> Self {
+impl VoterClient {
+    pub(crate) fn new(host: &NodeContext) -> Self {
         let changes = Watcher::start(host, (0..host.map().ordering_groups).map(GroupId::ordering), |_| {});
         Self { host: host.clone(), changed: Arc::default(), changes }
     }
@@ -87,7 +87,7 @@ impl Voters {
         let envelope = Some(self.host.envelope());
         let request = OrderFindTopicRequest { envelope, topic_id: topic.0, ..Default::default() };
         self.changes.read(group, ChangeLog::floor) > 0
-            && self.ask_nearby(group, &request, deadline).await.is_some_and(|answer| answer.deleted)
+            && self.query_nearby(group, &request, deadline).await.is_some_and(|response| response.deleted)
     }
 
     /// Returns whether a voter has reported an update or the deletion of this topic after `index`.
@@ -118,12 +118,12 @@ impl Voters {
         name: &TopicName,
         deadline: Instant,
     ) -> Option<OrderFindTopicResponse> {
-        self.ask_nearby(self.group(name), &self.find(name, false), deadline)
+        self.query_nearby(self.group(name), &self.find_request(name, false), deadline)
             .await
-            .filter(|answer| answer.found)
+            .filter(|response| response.found)
     }
 
-    async fn ask_nearby(
+    async fn query_nearby(
         &self,
         group: GroupId,
         request: &OrderFindTopicRequest,
@@ -131,11 +131,11 @@ impl Voters {
     ) -> Option<OrderFindTopicResponse> {
         let map = self.host.map();
         for voter in voters_in(&map, group, &self.host.identity.datacenter) {
-            let peer = Peer::new(voter.address.as_str(), Class::Calls);
-            let options = trace::until(deadline);
-            let answer = self.host.network.call(&peer, order_service::FIND_TOPIC, request, options).await;
-            if answer.is_ok() {
-                return answer.ok();
+            let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
+            let options = trace::call_options(deadline);
+            let response = self.host.network.call(&peer, order_service::FIND_TOPIC, request, options).await;
+            if response.is_ok() {
+                return response.ok();
             }
         }
         None
@@ -147,9 +147,9 @@ impl Voters {
         name: &TopicName,
         deadline: Instant,
     ) -> Result<Option<(Topic, u64)>, Status> {
-        let request = self.find(name, true);
-        let answer = self.call(self.group(name), order_service::FIND_TOPIC, &request, deadline).await?;
-        Ok(answer.topic.filter(|_| answer.found).map(|topic| (topic, answer.next_id)))
+        let request = self.find_request(name, true);
+        let response = self.call(self.group(name), order_service::FIND_TOPIC, &request, deadline).await?;
+        Ok(response.topic.filter(|_| response.found).map(|topic| (topic, response.next_id)))
     }
 
     /// Returns the topic and its next message ID from the nearest voter, or from the leader if that voter
@@ -159,16 +159,16 @@ impl Voters {
         name: &TopicName,
         deadline: Instant,
     ) -> Result<Option<(Topic, u64)>, Status> {
-        let request = self.find(name, false);
-        let answer = self.call(self.group(name), order_service::FIND_TOPIC, &request, deadline).await?;
+        let request = self.find_request(name, false);
+        let response = self.call(self.group(name), order_service::FIND_TOPIC, &request, deadline).await?;
         let required = |id| self.changes.read(self.group(name), |log| log.required_index(TopicId(id), ""));
-        match answer.topic.filter(|topic| answer.found && answer.index >= required(topic.topic_id)) {
-            Some(topic) => Ok(Some((topic, answer.next_id))),
+        match response.topic.filter(|topic| response.found && response.index >= required(topic.topic_id)) {
+            Some(topic) => Ok(Some((topic, response.next_id))),
             None => self.find_confirmed(name, deadline).await,
         }
     }
 
-    fn find(&self, name: &TopicName, confirmed: bool) -> OrderFindTopicRequest {
+    fn find_request(&self, name: &TopicName, confirmed: bool) -> OrderFindTopicRequest {
         let (envelope, name) = (Some(self.host.envelope()), name.as_str().to_owned());
         OrderFindTopicRequest { envelope, name, topic_id: 0, confirmed }
     }
@@ -184,11 +184,12 @@ impl Voters {
     ) -> Result<(Topic, u64), Status> {
         let (envelope, text) = (Some(self.host.envelope()), name.as_str().to_owned());
         let request = OrderCreateTopicRequest { envelope, name: text, options: Some(options), automatic };
-        let answer = self.call(self.group(name), order_service::CREATE_TOPIC, &request, deadline).await?;
-        self.note(answer.group, answer.index);
-        let topic = answer.topic;
-        let topic = topic.ok_or_else(|| Status::internal("the voter's response does not contain the created topic"))?;
-        Ok((topic, answer.index))
+        let response = self.call(self.group(name), order_service::CREATE_TOPIC, &request, deadline).await?;
+        self.record_change(response.group, response.index);
+        let topic = response.topic;
+        let topic = topic
+            .ok_or_else(|| Status::internal("the voter's response does not contain the created topic"))?;
+        Ok((topic, response.index))
     }
 
     /// Commits new options. Returns the topic, the index of the change, and the ID below which messages are older than
@@ -202,21 +203,22 @@ impl Voters {
     ) -> Result<(Topic, u64, u64), Status> {
         let (envelope, text) = (Some(self.host.envelope()), name.as_str().to_owned());
         let request = OrderUpdateTopicRequest { envelope, name: text, options: Some(options), update_mask };
-        let answer = self.call(self.group(name), order_service::UPDATE_TOPIC, &request, deadline).await?;
-        self.note(answer.group, answer.index);
-        let topic = answer.topic;
-        let topic = topic.ok_or_else(|| Status::internal("the voter's response does not contain the updated topic"))?;
-        Ok((topic, answer.index, answer.expired_below))
+        let response = self.call(self.group(name), order_service::UPDATE_TOPIC, &request, deadline).await?;
+        self.record_change(response.group, response.index);
+        let topic = response.topic;
+        let topic = topic
+            .ok_or_else(|| Status::internal("the voter's response does not contain the updated topic"))?;
+        Ok((topic, response.index, response.expired_below))
     }
 
     /// Commits a deletion and waits until it is visible in this datacenter. Returns whether the topic existed.
     pub(crate) async fn delete(&self, name: &TopicName, deadline: Instant) -> Result<bool, Status> {
         let request =
             OrderDeleteTopicRequest { envelope: Some(self.host.envelope()), name: name.as_str().to_owned() };
-        let answer = self.call(self.group(name), order_service::DELETE_TOPIC, &request, deadline).await?;
-        self.note(answer.group, answer.index);
-        self.await_visible(name, answer.index, deadline).await?;
-        Ok(answer.deleted)
+        let response = self.call(self.group(name), order_service::DELETE_TOPIC, &request, deadline).await?;
+        self.record_change(response.group, response.index);
+        self.await_visible(name, response.index, deadline).await?;
+        Ok(response.deleted)
     }
 
     /// Returns up to `limit` topics of one group whose names have `prefix` and sort after `after`.
@@ -241,7 +243,7 @@ impl Voters {
         self.call(group, order_service::LIST_TOPICS, &request, deadline).await
     }
 
-    fn note(&self, group: u32, index: u64) {
+    fn record_change(&self, group: u32, index: u64) {
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = changed.entry(group).or_default();
         *newest = index.max(*newest);
@@ -256,31 +258,31 @@ impl Voters {
         deadline: Instant,
     ) -> Result<A, Status> {
         let map = self.host.map();
-        let voters = voters_by_nearness(&map, group, &self.host.identity.datacenter);
-        let mut failures = Failures::default();
+        let voters = voters_by_distance(&map, group, &self.host.identity.datacenter);
+        let mut failures = VoterFailures::default();
         for (index, voter) in voters.iter().enumerate() {
-            let left = voters.len() - index;
-            let Some(until) = self.share(voter, left, deadline) else { break };
-            let peer = Peer::new(voter.address.as_str(), Class::Calls);
-            match self.host.network.call(&peer, method, request, trace::until(until)).await {
-                Err(error) if try_elsewhere(&error) => failures.add(error),
-                answer => return answer,
+            let voters_left = voters.len() - index;
+            let Some(until) = self.attempt_deadline(voter, voters_left, deadline) else { break };
+            let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
+            match self.host.network.call(&peer, method, request, trace::call_options(until)).await {
+                Err(error) if is_retryable_elsewhere(&error) => failures.add(error),
+                response => return response,
             }
         }
-        Err(failures.told(group))
+        Err(failures.into_status(group))
     }
 
     /// Returns the deadline for one voter, which leaves time for the remaining ones. The last voter gets
     /// twice as long. Returns `None` if `deadline` has passed.
-    fn share(&self, voter: &Node, left: usize, deadline: Instant) -> Option<Instant> {
+    fn attempt_deadline(&self, voter: &Node, voters_left: usize, deadline: Instant) -> Option<Instant> {
         let now = Instant::now();
         let remaining = deadline.checked_duration_since(now).filter(|remaining| !remaining.is_zero())?;
         let map = self.host.map();
-        let there = map.round_trip(&self.host.identity.datacenter, &voter.datacenter);
+        let round_trip = map.round_trip(&self.host.identity.datacenter, &voter.datacenter);
         // One round trip to the voter, and one each for forwarding to the leader, the commit and a preceding
         // lookup.
-        let fair = there + map.round_trip_worst() * 3 + SLACK;
-        let share = if left == 1 { fair * 2 } else { fair };
-        Some(now + share.min(remaining))
+        let base_timeout = round_trip + map.round_trip_worst() * 3 + TIMEOUT_MARGIN;
+        let timeout = if voters_left == 1 { base_timeout * 2 } else { base_timeout };
+        Some(now + timeout.min(remaining))
     }
 }

@@ -4,27 +4,27 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use trunkline_ports::storage::{Row, Usage};
-use trunkline_ports::{Batch, Part, ScanLimit, Space, Storage};
+use trunkline_ports::storage::{AccessPattern, Row};
+use trunkline_ports::{Batch, ColumnFamily, KeyRange, ScanLimit, Storage};
 
-pub(crate) const INDEX: Space = Space::new("index");
-pub(crate) const OTHER: Space = Space::new("other");
-pub(crate) const PAYLOADS: Space = Space::of_payloads("payloads");
-pub(crate) const PREFIXED: Space = Space::new("prefixed").with_prefix(1);
-pub(crate) const CHUNKS: Space = Space::of_chunks("chunks");
-const MARKS: Space = Space::new("marks").with_usage(Usage::ReadAtStart);
-pub(crate) const SPACES: [Space; 6] = [INDEX, OTHER, PAYLOADS, PREFIXED, CHUNKS, MARKS];
+pub(crate) const INDEX: ColumnFamily = ColumnFamily::new("index");
+pub(crate) const OTHER: ColumnFamily = ColumnFamily::new("other");
+pub(crate) const PAYLOADS: ColumnFamily = ColumnFamily::for_payloads("payloads");
+pub(crate) const PREFIXED: ColumnFamily = ColumnFamily::new("prefixed").with_prefix(1);
+pub(crate) const CHUNKS: ColumnFamily = ColumnFamily::for_chunks("chunks");
+const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
+pub(crate) const FAMILIES: [ColumnFamily; 6] = [INDEX, OTHER, PAYLOADS, PREFIXED, CHUNKS, MARKS];
 
 const ALL: ScanLimit = ScanLimit { rows: usize::MAX, bytes: usize::MAX };
 
-pub(crate) fn put(space: Space, key: &str, value: impl Into<Bytes>) -> Batch {
+pub(crate) fn put(family: ColumnFamily, key: &str, value: impl Into<Bytes>) -> Batch {
     let mut batch = Batch::new();
-    batch.put(space, key.to_owned(), value);
+    batch.put(family, key.to_owned(), value);
     batch
 }
 
-pub(crate) async fn get(store: &dyn Storage, space: Space, key: &str) -> Option<Bytes> {
-    store.get(space, Bytes::from(key.to_owned())).await.unwrap()
+pub(crate) async fn get(store: &dyn Storage, family: ColumnFamily, key: &str) -> Option<Bytes> {
+    store.get(family, Bytes::from(key.to_owned())).await.unwrap()
 }
 
 async fn scan(store: &dyn Storage, from: &'static str, to: &'static str, limit: ScanLimit) -> Vec<Row> {
@@ -32,7 +32,7 @@ async fn scan(store: &dyn Storage, from: &'static str, to: &'static str, limit: 
 }
 
 async fn scan_back(store: &dyn Storage, from: &'static str, to: &'static str, limit: ScanLimit) -> Vec<Row> {
-    store.scan_back(INDEX, from.into(), to.into(), limit).await.unwrap()
+    store.scan_reverse(INDEX, from.into(), to.into(), limit).await.unwrap()
 }
 
 fn keys(rows: &[Row]) -> String {
@@ -49,33 +49,33 @@ async fn write_letters(store: &dyn Storage, letters: &str) {
 }
 
 /// Runs all checks that do not reopen the store. `make` must return a new empty store on each call.
-pub(crate) async fn holds(make: impl Fn() -> Arc<dyn Storage>) {
-    what_was_written_is_read(&*make()).await;
-    spaces_are_apart(&*make()).await;
-    the_last_change_of_a_batch_wins(&*make()).await;
-    a_range_is_deleted_half_open(&*make()).await;
-    a_range_that_ends_before_it_begins_is_empty(&*make()).await;
-    a_scan_is_half_open_and_ascending(&*make()).await;
-    a_scan_back_is_half_open_and_descending(&*make()).await;
-    what_is_read_at_a_start_is_never_read_backward(&*make()).await;
-    a_scan_ends_at_its_limits_with_at_least_one_row(&*make()).await;
-    parts_are_replayed_one_after_the_other_within_one_limit(&*make()).await;
-    a_scan_among_keys_with_one_prefix_finds_them_all(&*make()).await;
+pub(crate) async fn check_all(make: impl Fn() -> Arc<dyn Storage>) {
+    reads_return_latest_write(&*make()).await;
+    families_are_isolated(&*make()).await;
+    last_change_in_batch_wins(&*make()).await;
+    range_deletion_is_half_open(&*make()).await;
+    inverted_range_is_empty(&*make()).await;
+    scan_is_half_open_ascending(&*make()).await;
+    scan_back_is_half_open_descending(&*make()).await;
+    startup_family_rejects_backward_scan(&*make()).await;
+    scan_respects_limits(&*make()).await;
+    replay_parts_share_one_limit(&*make()).await;
+    prefix_scan_finds_all_keys(&*make()).await;
     keys_are_ordered_as_unsigned_bytes(&*make()).await;
-    large_scans_are_whole(&*make()).await;
-    payloads_of_all_sizes_come_back(&*make()).await;
-    chunks_come_back_until_their_payload_is_deleted(&*make()).await;
-    chunks_that_are_deleted_on_their_way_stay_deleted(&*make()).await;
-    batches_apply_in_call_order_whatever_is_awaited_first(&*make()).await;
-    an_answer_means_that_all_calls_before_are_readable(&*make()).await;
-    a_dropped_future_does_not_take_its_batch_back(&*make()).await;
-    an_empty_batch_is_answered(&*make()).await;
-    a_reader_never_sees_half_of_a_batch(&*make()).await;
+    large_scans_are_complete(&*make()).await;
+    payloads_of_all_sizes_round_trip(&*make()).await;
+    chunks_are_readable_until_deleted(&*make()).await;
+    deletion_covers_chunks_in_flight(&*make()).await;
+    batches_apply_in_call_order(&*make()).await;
+    completion_implies_earlier_writes(&*make()).await;
+    dropped_future_still_writes(&*make()).await;
+    empty_batch_completes(&*make()).await;
+    batches_are_atomic(&*make()).await;
     concurrent_writers_each_keep_their_order(make()).await;
-    assert!(make().has_room());
+    assert!(make().has_free_space());
 }
 
-async fn what_was_written_is_read(store: &dyn Storage) {
+async fn reads_return_latest_write(store: &dyn Storage) {
     assert_eq!(get(store, INDEX, "a").await, None);
     store.write(put(INDEX, "a", "1")).await.unwrap();
     assert_eq!(get(store, INDEX, "a").await.unwrap(), "1");
@@ -92,7 +92,7 @@ async fn what_was_written_is_read(store: &dyn Storage) {
     assert_eq!(get(store, INDEX, "empty value").await.unwrap(), "");
 }
 
-async fn spaces_are_apart(store: &dyn Storage) {
+async fn families_are_isolated(store: &dyn Storage) {
     let mut batch = put(INDEX, "a", "index");
     batch.put(OTHER, "a", "other");
     batch.put(PAYLOADS, "a", "payload");
@@ -103,7 +103,7 @@ async fn spaces_are_apart(store: &dyn Storage) {
     assert_eq!(get(store, PAYLOADS, "a").await.unwrap(), "payload");
 }
 
-async fn the_last_change_of_a_batch_wins(store: &dyn Storage) {
+async fn last_change_in_batch_wins(store: &dyn Storage) {
     let mut batch = put(INDEX, "a", "1");
     batch.delete_range(INDEX, "a", "z");
     batch.put(INDEX, "b", "2");
@@ -113,7 +113,7 @@ async fn the_last_change_of_a_batch_wins(store: &dyn Storage) {
     assert_eq!(scan(store, "a", "z", ALL).await, [("b".into(), "3".into())]);
 }
 
-async fn a_range_is_deleted_half_open(store: &dyn Storage) {
+async fn range_deletion_is_half_open(store: &dyn Storage) {
     write_letters(store, "abcdef").await;
     let mut batch = Batch::new();
     batch.delete_range(INDEX, "b", "e");
@@ -125,7 +125,7 @@ async fn a_range_is_deleted_half_open(store: &dyn Storage) {
     assert_eq!(keys(&scan(store, "a", "z", ALL).await), "a c e f");
 }
 
-async fn a_range_that_ends_before_it_begins_is_empty(store: &dyn Storage) {
+async fn inverted_range_is_empty(store: &dyn Storage) {
     write_letters(store, "abc").await;
     let mut batch = Batch::new();
     batch.delete_range(INDEX, "c", "a");
@@ -137,7 +137,7 @@ async fn a_range_that_ends_before_it_begins_is_empty(store: &dyn Storage) {
     assert!(scan(store, "b", "b", ALL).await.is_empty());
 }
 
-async fn a_scan_is_half_open_and_ascending(store: &dyn Storage) {
+async fn scan_is_half_open_ascending(store: &dyn Storage) {
     write_letters(store, "acegik").await;
     for (from, to, expected) in [
         ("a", "k", "a c e g i"),
@@ -151,7 +151,7 @@ async fn a_scan_is_half_open_and_ascending(store: &dyn Storage) {
     }
 }
 
-async fn a_scan_back_is_half_open_and_descending(store: &dyn Storage) {
+async fn scan_back_is_half_open_descending(store: &dyn Storage) {
     write_letters(store, "acegik").await;
     for (from, to, expected) in [
         ("a", "k", "i g e c a"),
@@ -166,14 +166,14 @@ async fn a_scan_back_is_half_open_and_descending(store: &dyn Storage) {
     assert_eq!(keys(&scan_back(store, "a", "k", ScanLimit::rows(1)).await), "i", "the last key below `to`");
 }
 
-async fn what_is_read_at_a_start_is_never_read_backward(store: &dyn Storage) {
+async fn startup_family_rejects_backward_scan(store: &dyn Storage) {
     store.write(put(MARKS, "b", "1")).await.unwrap();
     assert_eq!(keys(&store.scan(MARKS, "a".into(), "c".into(), ALL).await.unwrap()), "b");
-    let backward = || drop(store.scan_back(MARKS, "a".into(), "c".into(), ALL));
+    let backward = || drop(store.scan_reverse(MARKS, "a".into(), "c".into(), ALL));
     assert!(catch_unwind(AssertUnwindSafe(backward)).is_err(), "RocksDB would leave the row out");
 }
 
-async fn a_scan_ends_at_its_limits_with_at_least_one_row(store: &dyn Storage) {
+async fn scan_respects_limits(store: &dyn Storage) {
     write_letters(store, "abcd").await;
     let bytes = |bytes| ScanLimit { rows: usize::MAX, bytes };
     for (limit, ascending, descending) in [
@@ -191,19 +191,24 @@ async fn a_scan_ends_at_its_limits_with_at_least_one_row(store: &dyn Storage) {
     }
 }
 
-async fn parts_are_replayed_one_after_the_other_within_one_limit(store: &dyn Storage) {
+async fn replay_parts_share_one_limit(store: &dyn Storage) {
     write_letters(store, "abcdefgh").await;
-    let part = |from: &'static str, to: &'static str, rows| Part { from: from.into(), to: to.into(), rows };
+    let part =
+        |from: &'static str, to: &'static str, rows| KeyRange { from: from.into(), to: to.into(), rows };
     let replay = async |parts, limit| keys(&store.replay(INDEX, parts, limit).await.unwrap());
     let parts = vec![part("f", "h", 9), part("b", "e", 2), part("x", "z", 9), part("a", "b", 1)];
     assert_eq!(replay(parts.clone(), ALL).await, "f g b c a");
     assert_eq!(replay(parts.clone(), ScanLimit::rows(3)).await, "f g b");
     assert_eq!(replay(parts.clone(), ScanLimit { rows: 9, bytes: 7 }).await, "f g b");
-    assert_eq!(replay(parts, ScanLimit { rows: 9, bytes: 1 }).await, "f", "one row is returned regardless of its size");
+    assert_eq!(
+        replay(parts, ScanLimit { rows: 9, bytes: 1 }).await,
+        "f",
+        "one row is returned regardless of its size"
+    );
     assert_eq!(replay(Vec::new(), ALL).await, "");
 }
 
-async fn a_scan_among_keys_with_one_prefix_finds_them_all(store: &dyn Storage) {
+async fn prefix_scan_finds_all_keys(store: &dyn Storage) {
     let mut batch = Batch::new();
     for key in ["ka", "kb", "la", "lb", "ma"] {
         batch.put(PREFIXED, key, key);
@@ -216,11 +221,11 @@ async fn a_scan_among_keys_with_one_prefix_finds_them_all(store: &dyn Storage) {
         ("na", "nz", ""),
         ("kc", "kz", ""),
     ] {
-        let there = store.scan(PREFIXED, from.into(), to.into(), ALL).await.unwrap();
-        assert_eq!(keys(&there), found, "from {from} to {to}");
-        let mut back = store.scan_back(PREFIXED, from.into(), to.into(), ALL).await.unwrap();
-        back.reverse();
-        assert_eq!(keys(&back), found, "back from {to} to {from}");
+        let forward = store.scan(PREFIXED, from.into(), to.into(), ALL).await.unwrap();
+        assert_eq!(keys(&forward), found, "from {from} to {to}");
+        let mut backward_rows = store.scan_reverse(PREFIXED, from.into(), to.into(), ALL).await.unwrap();
+        backward_rows.reverse();
+        assert_eq!(keys(&backward_rows), found, "back from {to} to {from}");
     }
 }
 
@@ -247,7 +252,7 @@ pub(crate) async fn get_chunk(store: &dyn Storage, payload: u64, chunk: u32) -> 
     store.get(CHUNKS, chunk_key(payload, chunk)).await.unwrap()
 }
 
-async fn chunks_come_back_until_their_payload_is_deleted(store: &dyn Storage) {
+async fn chunks_are_readable_until_deleted(store: &dyn Storage) {
     for (chunk, bytes) in [(0, vec![1; 300_000]), (2, vec![2; 70_000]), (1, Vec::new())] {
         store.write(put_chunk(7, chunk, bytes)).await.unwrap();
     }
@@ -263,10 +268,10 @@ async fn chunks_come_back_until_their_payload_is_deleted(store: &dyn Storage) {
     assert_eq!(get_chunk(store, 8, 0).await.unwrap(), "of another");
 }
 
-async fn chunks_that_are_deleted_on_their_way_stay_deleted(store: &dyn Storage) {
-    let coming: Vec<_> = (0..9).map(|chunk| store.write(put_chunk(7, chunk, vec![1; 100_000]))).collect();
+async fn deletion_covers_chunks_in_flight(store: &dyn Storage) {
+    let in_flight: Vec<_> = (0..9).map(|chunk| store.write(put_chunk(7, chunk, vec![1; 100_000]))).collect();
     store.write(delete_payload(7)).await.unwrap();
-    for written in coming {
+    for written in in_flight {
         written.await.unwrap();
     }
     for chunk in 0..9 {
@@ -287,7 +292,7 @@ async fn keys_are_ordered_as_unsigned_bytes(store: &dyn Storage) {
     assert_eq!(rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), ordered);
 }
 
-async fn large_scans_are_whole(store: &dyn Storage) {
+async fn large_scans_are_complete(store: &dyn Storage) {
     let mut batch = Batch::new();
     for number in 0..5_000_u32 {
         batch.put(INDEX, number.to_be_bytes().to_vec(), vec![7; 100]);
@@ -300,11 +305,11 @@ async fn large_scans_are_whole(store: &dyn Storage) {
             .map(|(key, _)| key.to_vec())
             .eq((0..5_000_u32).map(|number| number.to_be_bytes().to_vec()))
     );
-    let back = store.scan_back(INDEX, Bytes::new(), end, ALL).await.unwrap();
-    assert!(rows.iter().eq(back.iter().rev()));
+    let backward_rows = store.scan_reverse(INDEX, Bytes::new(), end, ALL).await.unwrap();
+    assert!(rows.iter().eq(backward_rows.iter().rev()));
 }
 
-async fn payloads_of_all_sizes_come_back(store: &dyn Storage) {
+async fn payloads_of_all_sizes_round_trip(store: &dyn Storage) {
     let sizes = [0, 1, 1_023, 1_024, 5_000, 1 << 20];
     let payload =
         |size: usize| Bytes::from((0..size).map(|at| u8::try_from(at % 251).unwrap()).collect::<Vec<_>>());
@@ -318,7 +323,7 @@ async fn payloads_of_all_sizes_come_back(store: &dyn Storage) {
     }
 }
 
-async fn batches_apply_in_call_order_whatever_is_awaited_first(store: &dyn Storage) {
+async fn batches_apply_in_call_order(store: &dyn Storage) {
     let mut calls: Vec<_> =
         (0..100).map(|number| store.write(put(INDEX, "last", number.to_string()))).collect();
     while let Some(call) = calls.pop() {
@@ -327,7 +332,7 @@ async fn batches_apply_in_call_order_whatever_is_awaited_first(store: &dyn Stora
     assert_eq!(get(store, INDEX, "last").await.unwrap(), "99");
 }
 
-async fn an_answer_means_that_all_calls_before_are_readable(store: &dyn Storage) {
+async fn completion_implies_earlier_writes(store: &dyn Storage) {
     let keys: Vec<_> = (0..50).map(|number| format!("key {number}")).collect();
     let mut calls: Vec<_> = keys.iter().map(|key| store.write(put(INDEX, key, ""))).collect();
     calls.pop().unwrap().await.unwrap();
@@ -336,17 +341,17 @@ async fn an_answer_means_that_all_calls_before_are_readable(store: &dyn Storage)
     }
 }
 
-async fn a_dropped_future_does_not_take_its_batch_back(store: &dyn Storage) {
+async fn dropped_future_still_writes(store: &dyn Storage) {
     drop(store.write(put(INDEX, "dropped", "")));
     store.write(Batch::new()).await.unwrap();
     assert!(get(store, INDEX, "dropped").await.is_some());
 }
 
-async fn an_empty_batch_is_answered(store: &dyn Storage) {
+async fn empty_batch_completes(store: &dyn Storage) {
     store.write(Batch::new()).await.unwrap();
 }
 
-async fn a_reader_never_sees_half_of_a_batch(store: &dyn Storage) {
+async fn batches_are_atomic(store: &dyn Storage) {
     for round in 0..200_u32 {
         let mut batch = put(INDEX, "one", round.to_string());
         batch.put(INDEX, "two", round.to_string());

@@ -9,6 +9,6 @@ mod integrity;
 mod memory;
 #[cfg(test)]
 mod reads;
+mod reclaim;
 #[cfg(test)]
 mod rocks;
-mod room;

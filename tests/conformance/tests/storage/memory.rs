@@ -5,26 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_ports::Storage;
-use trunkline_testkit::{Faults, HostileStorage, MemoryStorage, Random, Visibility};
+use trunkline_testkit::{Faults, FaultyStorage, MemoryStorage, Random, Visibility};
 
 use crate::contract::{self, INDEX, get, put};
 
-const SYNC: Duration = Duration::from_millis(5);
+const SYNC_LATENCY: Duration = Duration::from_millis(5);
 
 #[tokio::test(start_paused = true)]
-async fn the_contract_holds() {
-    contract::holds(|| Arc::new(MemoryStorage::new())).await;
-    contract::holds(|| Arc::new(MemoryStorage::new().with_sync_latency(SYNC))).await;
-    contract::holds(|| {
-        Arc::new(MemoryStorage::new().with_sync_latency(SYNC).with_visibility(Visibility::AtSync))
+async fn satisfies_contract() {
+    contract::check_all(|| Arc::new(MemoryStorage::new())).await;
+    contract::check_all(|| Arc::new(MemoryStorage::new().with_sync_latency(SYNC_LATENCY))).await;
+    contract::check_all(|| {
+        Arc::new(MemoryStorage::new().with_sync_latency(SYNC_LATENCY).with_visibility(Visibility::AtSync))
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_contract_holds_for_a_hostile_store_while_it_is_kind() {
-    contract::holds(|| Arc::new(HostileStorage::new(MemoryStorage::new()).0)).await;
-    let (store, faults): (_, Faults) = HostileStorage::new(MemoryStorage::new());
+async fn fault_injecting_store_satisfies_contract() {
+    contract::check_all(|| Arc::new(FaultyStorage::new(MemoryStorage::new()).0)).await;
+    let (store, faults): (_, Faults) = FaultyStorage::new(MemoryStorage::new());
     faults.fail_writes_after(1);
     store.write(put(INDEX, "a", "")).await.unwrap();
     assert!(store.write(put(INDEX, "b", "")).await.is_err());
@@ -32,10 +32,10 @@ async fn the_contract_holds_for_a_hostile_store_while_it_is_kind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_leaves_a_prefix_with_all_that_had_resolved() {
+async fn crash_keeps_prefix_with_completed_writes() {
     for seed in 0..200 {
         let random = Random::new(seed);
-        let store = MemoryStorage::new().with_sync_latency(SYNC);
+        let store = MemoryStorage::new().with_sync_latency(SYNC_LATENCY);
         let (resolved, called) = (random.below(5), random.below(10));
         for number in 0..resolved {
             store.write(put(INDEX, &number.to_string(), "")).await.unwrap();

@@ -10,20 +10,20 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-use trunkline_ports::{Batch, Process, ProcessPort, ScanLimit, Space, Storage, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, Process, ProcessPort, ScanLimit, Storage, StorageError};
 use trunkline_storage::{OpenError, Options, RocksStorage, SharedMemory};
 use trunkline_types::ByteSize;
 
-use crate::contract::{self, INDEX, PAYLOADS, SPACES, get, put};
+use crate::contract::{self, FAMILIES, INDEX, PAYLOADS, get, put};
 
 /// A process that records failures and closes the store instead of exiting.
 #[derive(Clone, Default)]
-pub(crate) struct Listener {
+pub(crate) struct FailureRecorder {
     pub(crate) failures: Arc<Mutex<Vec<String>>>,
     store: Arc<OnceLock<Weak<RocksStorage>>>,
 }
 
-impl ProcessPort for Listener {
+impl ProcessPort for FailureRecorder {
     fn spawn(&self, _: &'static str, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         tokio::spawn(task)
     }
@@ -36,8 +36,8 @@ impl ProcessPort for Listener {
         0
     }
 
-    fn fail(&self, why: &str) {
-        self.failures.lock().unwrap().push(why.to_owned());
+    fn fail(&self, message: &str) {
+        self.failures.lock().unwrap().push(message.to_owned());
         if let Some(store) = self.store.get().and_then(Weak::upgrade) {
             store.close();
         }
@@ -46,7 +46,7 @@ impl ProcessPort for Listener {
 
 fn open_with(path: &Path, options: &Options) -> Result<Arc<RocksStorage>, OpenError> {
     let memory = SharedMemory::new(options);
-    RocksStorage::open(path, &SPACES, options, &memory, Process::new(Listener::default()))
+    RocksStorage::open(path, &FAMILIES, options, &memory, Process::new(FailureRecorder::default()))
 }
 
 pub(crate) fn open(path: &Path) -> Result<Arc<RocksStorage>, OpenError> {
@@ -54,7 +54,7 @@ pub(crate) fn open(path: &Path) -> Result<Arc<RocksStorage>, OpenError> {
 }
 
 /// Copies the directory of an open store, which yields the state that a crash would leave.
-fn crash(path: &Path) -> TempDir {
+fn crash_copy(path: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for entry in fs::read_dir(path).unwrap() {
         let entry = entry.unwrap();
@@ -82,7 +82,7 @@ pub(crate) fn file_with(path: &Path, extension: &str) -> PathBuf {
     files.pop().unwrap_or_else(|| panic!("no file with the extension {extension}"))
 }
 
-pub(crate) fn flip(path: &Path, at: impl Fn(usize) -> usize) {
+pub(crate) fn flip_bit(path: &Path, at: impl Fn(usize) -> usize) {
     let mut bytes = fs::read(path).unwrap();
     let at = at(bytes.len());
     bytes[at] ^= 0x10;
@@ -106,14 +106,14 @@ async fn count(store: &RocksStorage) -> usize {
 }
 
 #[tokio::test]
-async fn the_contract_holds() {
+async fn satisfies_contract() {
     let memory = SharedMemory::new(&Options::small());
     let directories = Mutex::new(Vec::new());
-    contract::holds(|| {
+    contract::check_all(|| {
         let directory = tempfile::tempdir().unwrap();
-        let process = Process::new(Listener::default());
+        let process = Process::new(FailureRecorder::default());
         let store =
-            RocksStorage::open(directory.path(), &SPACES, &Options::small(), &memory, process).unwrap();
+            RocksStorage::open(directory.path(), &FAMILIES, &Options::small(), &memory, process).unwrap();
         directories.lock().unwrap().push(directory);
         store
     })
@@ -121,14 +121,14 @@ async fn the_contract_holds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_contract_holds_on_several_threads() {
+async fn satisfies_contract_multithreaded() {
     let memory = SharedMemory::new(&Options::small());
     let directories = Mutex::new(Vec::new());
-    contract::holds(|| {
+    contract::check_all(|| {
         let directory = tempfile::tempdir().unwrap();
-        let process = Process::new(Listener::default());
+        let process = Process::new(FailureRecorder::default());
         let store =
-            RocksStorage::open(directory.path(), &SPACES, &Options::small(), &memory, process).unwrap();
+            RocksStorage::open(directory.path(), &FAMILIES, &Options::small(), &memory, process).unwrap();
         directories.lock().unwrap().push(directory);
         store
     })
@@ -136,7 +136,7 @@ async fn the_contract_holds_on_several_threads() {
 }
 
 #[tokio::test]
-async fn dropping_the_last_handle_closes_the_store_at_once() {
+async fn drop_flushes_queue_and_closes() {
     let directory = tempfile::tempdir().unwrap();
     for round in 0..5 {
         let store = open(directory.path()).unwrap();
@@ -147,7 +147,7 @@ async fn dropping_the_last_handle_closes_the_store_at_once() {
 }
 
 #[tokio::test]
-async fn a_closed_store_refuses_and_its_directory_is_free() {
+async fn close_rejects_calls_and_unlocks() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     let before = store.write(put(INDEX, "before", ""));
@@ -164,14 +164,14 @@ async fn a_closed_store_refuses_and_its_directory_is_free() {
 }
 
 #[tokio::test]
-async fn a_store_in_use_is_refused() {
+async fn second_open_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let _store = open(directory.path()).unwrap();
     assert!(matches!(open(directory.path()).unwrap_err(), OpenError::InUse { .. }));
 }
 
 #[tokio::test]
-async fn what_was_answered_survives_a_crash() {
+async fn completed_writes_survive_crash() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     write_numbered(&store, 100).await;
@@ -179,19 +179,19 @@ async fn what_was_answered_survives_a_crash() {
     batch.delete_range(INDEX, numbered(10), numbered(20));
     batch.put(PAYLOADS, "large", vec![1; 100_000]);
     store.write(batch).await.unwrap();
-    let copy = crash(directory.path());
+    let copy = crash_copy(directory.path());
     let after = open(copy.path()).unwrap();
     assert_eq!(count(&after).await, 90);
     assert_eq!(get(&*after, PAYLOADS, "large").await.unwrap().len(), 100_000);
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_dropped_and_all_before_it_stays() {
+async fn only_torn_tail_is_dropped() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     write_numbered(&store, 100).await;
     for torn in [1, 7, 100, 230] {
-        let copy = crash(directory.path());
+        let copy = crash_copy(directory.path());
         let log = file_with(copy.path(), "log");
         let length = log.metadata().unwrap().len();
         fs::File::options().write(true).open(&log).unwrap().set_len(length - torn).unwrap();
@@ -204,12 +204,12 @@ async fn a_torn_tail_is_dropped_and_all_before_it_stays() {
 }
 
 #[tokio::test]
-async fn zeros_that_a_file_system_left_behind_the_log_are_dropped() {
+async fn trailing_wal_zeros_are_dropped() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     write_numbered(&store, 100).await;
     for (torn, zeros) in [(0, 1), (0, 70_000), (230, 0)] {
-        let copy = crash(directory.path());
+        let copy = crash_copy(directory.path());
         let log = fs::File::options().write(true).open(file_with(copy.path(), "log")).unwrap();
         let length = log.metadata().unwrap().len() - torn;
         log.set_len(length).unwrap();
@@ -220,26 +220,27 @@ async fn zeros_that_a_file_system_left_behind_the_log_are_dropped() {
 }
 
 #[tokio::test]
-async fn a_log_that_is_damaged_before_its_end_refuses_to_open() {
+async fn corrupt_wal_fails_to_open() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     write_numbered(&store, 500).await;
-    for (place, at) in [("the first record", 60), ("the middle", 50_000), ("a record near the end", 115_000)]
+    for (location, at) in
+        [("the first record", 60), ("the middle", 50_000), ("a record near the end", 115_000)]
     {
-        let copy = crash(directory.path());
-        flip(&file_with(copy.path(), "log"), |_| at);
+        let copy = crash_copy(directory.path());
+        flip_bit(&file_with(copy.path(), "log"), |_| at);
         let error = open(copy.path()).unwrap_err();
-        assert!(matches!(error, OpenError::Corrupt { .. }), "{place}: {error}");
+        assert!(matches!(error, OpenError::Corrupt { .. }), "{location}: {error}");
         assert!(!error.to_string().contains('\n'));
     }
 }
 
 #[tokio::test]
-async fn a_record_that_is_half_there_and_followed_by_more_is_no_tail() {
+async fn padded_partial_record_is_corrupt() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     write_numbered(&store, 100).await;
-    let copy = crash(directory.path());
+    let copy = crash_copy(directory.path());
     let log = fs::File::options().write(true).open(file_with(copy.path(), "log")).unwrap();
     let length = log.metadata().unwrap().len() - 100;
     log.set_len(length).unwrap();
@@ -249,7 +250,7 @@ async fn a_record_that_is_half_there_and_followed_by_more_is_no_tail() {
 }
 
 #[tokio::test]
-async fn a_log_that_is_missing_refuses_to_open() {
+async fn missing_wal_fails_to_open() {
     let directory = tempfile::tempdir().unwrap();
     // The smallest write buffer, so that several WAL files are created.
     let options = Options { write_buffer: ByteSize::mib(1), ..Options::small() };
@@ -258,7 +259,7 @@ async fn a_log_that_is_missing_refuses_to_open() {
     for number in 0..40 {
         store.write(put(INDEX, &numbered(number), vec![b'v'; 100_000])).await.unwrap();
     }
-    let copy = crash(directory.path());
+    let copy = crash_copy(directory.path());
     let mut logs: Vec<_> = fs::read_dir(copy.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -272,7 +273,7 @@ async fn a_log_that_is_missing_refuses_to_open() {
 }
 
 /// Returns the directory of a closed store whose rows are in table and blob files.
-async fn in_files() -> TempDir {
+async fn flushed_store() -> TempDir {
     flushed_at(None).await
 }
 
@@ -303,7 +304,7 @@ fn noise(seed: u32, length: usize) -> Vec<u8> {
 
 /// With direct I/O, files are written in whole pages and then truncated to their length.
 #[tokio::test]
-async fn what_was_flushed_in_steps_is_read_as_any_other() {
+async fn rate_limited_flush_is_readable() {
     let directory = flushed_at(Some(ByteSize::mib(16))).await;
     let settings =
         fs::read_dir(&directory).unwrap().filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
@@ -316,8 +317,8 @@ async fn what_was_flushed_in_steps_is_read_as_any_other() {
 }
 
 #[tokio::test]
-async fn payloads_live_in_blob_files_and_are_read_from_there() {
-    let directory = in_files().await;
+async fn payloads_use_blob_files() {
+    let directory = flushed_store().await;
     let size = |extension: &str| -> u64 {
         let entries = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap());
         let files = entries.filter(|entry| entry.path().extension().is_some_and(|found| found == extension));
@@ -332,21 +333,21 @@ async fn payloads_live_in_blob_files_and_are_read_from_there() {
     let end = Bytes::from_static(&[0xff]);
     let rows = store.scan(PAYLOADS, Bytes::new(), end.clone(), ScanLimit::rows(usize::MAX)).await.unwrap();
     assert_eq!(rows.len(), 600);
-    let last = store.scan_back(PAYLOADS, Bytes::new(), end, ScanLimit::rows(1)).await.unwrap();
+    let last = store.scan_reverse(PAYLOADS, Bytes::new(), end, ScanLimit::rows(1)).await.unwrap();
     assert_eq!(last[0].0, numbered(599));
 }
 
 #[tokio::test]
-async fn a_damaged_table_or_blob_answers_corrupt_and_never_other_bytes() {
-    for (extension, space, length) in [("sst", INDEX, 3_000), ("blob", PAYLOADS, 5_000)] {
-        let directory = in_files().await;
-        let copy = crash(directory.path());
+async fn damaged_table_or_blob_is_detected() {
+    for (extension, family, length) in [("sst", INDEX, 3_000), ("blob", PAYLOADS, 5_000)] {
+        let directory = flushed_store().await;
+        let copy = crash_copy(directory.path());
         // Somewhere inside a value.
-        flip(&largest(copy.path(), extension), |length| length / 2);
+        flip_bit(&largest(copy.path(), extension), |length| length / 2);
         let store = open(copy.path()).unwrap();
         let mut corrupt = 0;
         for number in 0..600 {
-            match store.get(space, numbered(number).into()).await {
+            match store.get(family, numbered(number).into()).await {
                 Ok(value) => assert_eq!(value.unwrap(), noise(number, length)),
                 Err(StorageError::Corrupt(_)) => corrupt += 1,
                 Err(error) => panic!("{error}"),
@@ -354,8 +355,11 @@ async fn a_damaged_table_or_blob_answers_corrupt_and_never_other_bytes() {
         }
         assert!(corrupt > 0, "a damaged {extension} file went unnoticed");
         let rows =
-            store.scan(space, Bytes::new(), Bytes::from_static(&[0xff]), ScanLimit::rows(usize::MAX)).await;
-        assert!(matches!(rows, Err(StorageError::Corrupt(_))), "a scan ended without reporting the corruption");
+            store.scan(family, Bytes::new(), Bytes::from_static(&[0xff]), ScanLimit::rows(usize::MAX)).await;
+        assert!(
+            matches!(rows, Err(StorageError::Corrupt(_))),
+            "a scan ended without reporting the corruption"
+        );
     }
 }
 
@@ -368,7 +372,7 @@ fn largest(path: &Path, extension: &str) -> PathBuf {
         .unwrap()
 }
 
-fn files_of_chunks(path: &Path) -> Vec<PathBuf> {
+fn chunk_files(path: &Path) -> Vec<PathBuf> {
     let mut files: Vec<_> =
         fs::read_dir(path.join("chunks")).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
@@ -376,9 +380,9 @@ fn files_of_chunks(path: &Path) -> Vec<PathBuf> {
 }
 
 /// Waits until another thread has made `condition` true.
-async fn until(is_so: impl Fn() -> bool) {
+async fn wait_until(condition: impl Fn() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     };
@@ -386,38 +390,38 @@ async fn until(is_so: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn chunks_survive_a_crash_and_their_file_goes_with_their_payload() {
+async fn chunks_are_durable_until_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     for (payload, chunk) in [(1, 0), (2, 0), (2, 1)] {
         store.write(contract::put_chunk(payload, chunk, noise(chunk, 100_000))).await.unwrap();
     }
-    let copy = crash(directory.path());
+    let copy = crash_copy(directory.path());
     let after = open(copy.path()).unwrap();
     assert_eq!(contract::get_chunk(&*after, 2, 1).await.unwrap(), noise(1, 100_000));
     store.write(contract::delete_payload(2)).await.unwrap();
-    until(|| files_of_chunks(directory.path()).len() == 1).await;
+    wait_until(|| chunk_files(directory.path()).len() == 1).await;
     assert!(contract::get_chunk(&*store, 1, 0).await.is_some());
 }
 
 #[tokio::test]
-async fn a_file_of_chunks_that_no_row_names_goes_at_the_next_start() {
+async fn startup_removes_orphaned_chunk_files() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     store.write(contract::put_chunk(1, 0, "kept")).await.unwrap();
     drop(store);
     fs::write(directory.path().join("chunks/0000000000000002"), "its row never came to disk").unwrap();
     let store = open(directory.path()).unwrap();
-    until(|| files_of_chunks(directory.path()).len() == 1).await;
+    wait_until(|| chunk_files(directory.path()).len() == 1).await;
     assert_eq!(contract::get_chunk(&*store, 1, 0).await.unwrap(), "kept");
 }
 
 #[tokio::test]
-async fn chunks_that_version_0_1_wrote_into_the_database_are_read_and_deleted() {
+async fn legacy_inline_chunks_are_supported() {
     let directory = tempfile::tempdir().unwrap();
-    let (options, before) = (Options::small(), Space::of_payloads(contract::CHUNKS.name));
+    let (options, before) = (Options::small(), ColumnFamily::for_payloads(contract::CHUNKS.name));
     let memory = SharedMemory::new(&options);
-    let process = Process::new(Listener::default());
+    let process = Process::new(FailureRecorder::default());
     let store = RocksStorage::open(directory.path(), &[before], &options, &memory, process).unwrap();
     let mut batch = Batch::new();
     batch.put(before, contract::chunk_key(1, 0), noise(1, 100_000));
@@ -430,13 +434,13 @@ async fn chunks_that_version_0_1_wrote_into_the_database_are_read_and_deleted() 
 }
 
 #[tokio::test]
-async fn a_damaged_chunk_answers_corrupt_and_never_other_bytes() {
+async fn damaged_chunk_is_detected() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path()).unwrap();
     store.write(contract::put_chunk(1, 0, noise(1, 1_000))).await.unwrap();
-    let file = files_of_chunks(directory.path()).remove(0);
+    let file = chunk_files(directory.path()).remove(0);
     let read = || store.get(contract::CHUNKS, contract::chunk_key(1, 0));
-    flip(&file, |length| length / 2);
+    flip_bit(&file, |length| length / 2);
     assert!(matches!(read().await, Err(StorageError::Corrupt(_))));
     fs::write(&file, noise(1, 999)).unwrap();
     assert!(matches!(read().await, Err(StorageError::Corrupt(_))), "it is cut short");
@@ -447,14 +451,14 @@ async fn a_damaged_chunk_answers_corrupt_and_never_other_bytes() {
 }
 
 #[tokio::test]
-async fn spaces_of_another_version_are_kept() {
+async fn unknown_families_are_kept() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options::small();
     let memory = SharedMemory::new(&options);
-    let later = Space::new("of-another-version");
-    let open = |spaces: &[Space]| {
-        let process = Process::new(Listener::default());
-        RocksStorage::open(directory.path(), spaces, &options, &memory, process).unwrap()
+    let later = ColumnFamily::new("of-another-version");
+    let open = |families: &[ColumnFamily]| {
+        let process = Process::new(FailureRecorder::default());
+        RocksStorage::open(directory.path(), families, &options, &memory, process).unwrap()
     };
     open(&[INDEX, later]).write(put(later, "kept", "")).await.unwrap();
     open(&[INDEX]).write(put(INDEX, "a", "")).await.unwrap();
@@ -462,14 +466,14 @@ async fn spaces_of_another_version_are_kept() {
 }
 
 #[tokio::test]
-async fn a_failed_write_fails_the_process_and_every_later_call() {
+async fn failed_write_is_fatal() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { write_buffer: ByteSize::mib(1), ..Options::small() };
     let memory = SharedMemory::new(&options);
-    let listener = Listener::default();
-    let process = Process::new(listener.clone());
-    let store = RocksStorage::open(directory.path(), &SPACES, &options, &memory, process).unwrap();
-    listener.store.set(Arc::downgrade(&store)).unwrap();
+    let recorder = FailureRecorder::default();
+    let process = Process::new(recorder.clone());
+    let store = RocksStorage::open(directory.path(), &FAMILIES, &options, &memory, process).unwrap();
+    recorder.store.set(Arc::downgrade(&store)).unwrap();
     store.write(put(INDEX, "a", "")).await.unwrap();
     // Removing the directory makes the creation of the next table or WAL file fail.
     fs::remove_dir_all(directory.path()).unwrap();
@@ -482,16 +486,16 @@ async fn a_failed_write_fails_the_process_and_every_later_call() {
     }
     let failed = outcome.unwrap_err();
     assert!(matches!(failed, StorageError::Failed(_)), "{failed}");
-    assert_eq!(listener.failures.lock().unwrap().len(), 1);
+    assert_eq!(recorder.failures.lock().unwrap().len(), 1);
     assert!(matches!(store.write(put(INDEX, "b", "")).await, Err(StorageError::Failed(_))));
     assert!(matches!(store.get(INDEX, "a".into()).await, Err(StorageError::Failed(_))));
 }
 
 #[tokio::test]
-async fn below_the_reserve_there_is_no_room_and_writes_go_on() {
+async fn writes_continue_below_reserve() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { disk_reserve: Some(ByteSize(u64::MAX)), ..Options::small() };
     let store = open_with(directory.path(), &options).unwrap();
-    assert!(!store.has_room());
+    assert!(!store.has_free_space());
     store.write(put(INDEX, "a", "")).await.unwrap();
 }

@@ -9,20 +9,20 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use trunkline_integration::lines::{Line, changelogs};
 use trunkline_integration::{Client, DATACENTERS, Dev, eventually};
-use trunkline_types::{LogName, Receipt};
+use trunkline_types::{LogId, Receipt};
 use trunkline_wire::Code;
 use trunkline_wire::v1::{AckLevel, Message, PushStreamRequest};
 
 const TOPIC: &str = "changelogs";
 const MESSAGES_PER_REQUEST: usize = 50;
 /// Maximum number of messages in flight per publisher.
-const UNDER_WAY_MAX: usize = 2_000;
+const IN_FLIGHT_MAX: usize = 2_000;
 /// Long enough that fresh messages overtake the backlog (`limits::OVERTAKE_AFTER`).
 const CUT: Duration = Duration::from_secs(8);
-const STEP_MAX: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The lines that one publisher pushed, in order, each with the origin log that stored it.
-type Pushed = Vec<(Line, LogName)>;
+type Pushed = Vec<(Line, LogId)>;
 
 /// A message as it was popped.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ async fn push(
     acked: watch::Sender<usize>,
 ) -> Pushed {
     let (sender, mut receiver) = client.push_stream().await.expect("the stream opens");
-    let window = Arc::new(Semaphore::new(UNDER_WAY_MAX));
+    let window = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let send = async {
         let mut sent = 0;
         while sent < lines.len() {
@@ -59,7 +59,7 @@ async fn push(
         }
     };
     let receive = async {
-        let mut logs: BTreeMap<u64, LogName> = BTreeMap::new();
+        let mut logs: BTreeMap<u64, LogId> = BTreeMap::new();
         while logs.len() < lines.len() {
             let response = receiver.next().await.expect("no error").expect("the stream stays open");
             window.add_permits(response.results.len());
@@ -91,7 +91,7 @@ fn message(line: &Line) -> Message {
 async fn pop(client: Client, count: usize) -> Vec<Popped> {
     let mut popped: Vec<Popped> = Vec::with_capacity(count);
     let mut previous = Vec::new();
-    let deadline = Instant::now() + STEP_MAX;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     while popped.len() < count {
         assert!(Instant::now() < deadline, "{} of {count} popped at {}", popped.len(), client.name());
         let response =
@@ -114,7 +114,7 @@ async fn pop(client: Client, count: usize) -> Vec<Popped> {
 }
 
 /// Distributes the files over the datacenters.
-fn shares() -> Vec<Vec<Line>> {
+fn partition_lines() -> Vec<Vec<Line>> {
     let mut shares = vec![Vec::new(); DATACENTERS.len()];
     for (index, file) in changelogs().into_iter().enumerate() {
         // File sizes vary widely, so give each file to the datacenter with the fewest lines.
@@ -131,10 +131,10 @@ async fn push_everywhere(dev: &Dev, shares: &[Vec<Line>]) -> Vec<Pushed> {
     let publishers = shares.iter().enumerate().map(|(index, share)| {
         push(dev.clients()[index].clone(), share.clone(), gates[index].subscribe(), acked[index].clone())
     });
-    let conduct = async {
+    let scenario = async {
         let reach = async |index: usize, count: usize| {
             let mut acked = acked[index].subscribe();
-            let reached = tokio::time::timeout(STEP_MAX, acked.wait_for(|acked| *acked >= count)).await;
+            let reached = tokio::time::timeout(STEP_TIMEOUT, acked.wait_for(|acked| *acked >= count)).await;
             reached.expect("in time").expect("the publisher lives");
         };
         for (index, half) in halves.iter().enumerate() {
@@ -142,8 +142,8 @@ async fn push_everywhere(dev: &Dev, shares: &[Vec<Line>]) -> Vec<Pushed> {
         }
         dev.cli(&["cut", "sea"]);
         let cut = Instant::now();
-        let refused = dev.at("sea").create_topic("without-quorum").await.expect_err("sea is cut off");
-        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+        let error = dev.at("sea").create_topic("without-quorum").await.expect_err("sea is cut off");
+        assert_eq!(error.code(), Code::Unavailable, "{error}");
         // The other datacenters push everything. Sea keeps its last tenth until the partition heals.
         let tenth = shares[2].len() / 10;
         let open = [shares[0].len(), shares[1].len(), shares[2].len() - tenth];
@@ -157,7 +157,7 @@ async fn push_everywhere(dev: &Dev, shares: &[Vec<Line>]) -> Vec<Pushed> {
         dev.cli(&["heal", "sea"]);
         gates[2].send_replace(shares[2].len());
     };
-    let (pushed, ()) = tokio::join!(join_all(publishers), conduct);
+    let (pushed, ()) = tokio::join!(join_all(publishers), scenario);
     pushed
 }
 
@@ -177,10 +177,10 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
 }
 
 /// Returns the indexes in `pushed` of a publisher's lines, in the order in which they were popped.
-fn places(pushed: &Pushed, popped: &[Popped]) -> Vec<usize> {
-    let place: BTreeMap<&Line, usize> =
-        pushed.iter().enumerate().map(|(place, (line, _))| (line, place)).collect();
-    popped.iter().filter_map(|popped| place.get(&popped.line).copied()).collect()
+fn push_indexes(pushed: &Pushed, popped: &[Popped]) -> Vec<usize> {
+    let index_of: BTreeMap<&Line, usize> =
+        pushed.iter().enumerate().map(|(index, (line, _))| (line, index)).collect();
+    popped.iter().filter_map(|popped| index_of.get(&popped.line).copied()).collect()
 }
 
 fn check(pushed: &[Pushed], sequences: &[Vec<Popped>]) {
@@ -194,7 +194,7 @@ fn check(pushed: &[Pushed], sequences: &[Vec<Popped>]) {
     assert_eq!(lines.len(), total, "each line once");
     for (pushed, datacenter) in pushed[..2].iter().zip(DATACENTERS) {
         assert!(
-            places(pushed, &sequences[0]).into_iter().eq(0..pushed.len()),
+            push_indexes(pushed, &sequences[0]).into_iter().eq(0..pushed.len()),
             "{datacenter}'s lines in their order"
         );
     }
@@ -204,23 +204,23 @@ fn check(pushed: &[Pushed], sequences: &[Vec<Popped>]) {
 /// Checks that sea's lines are in order within each origin log. There are at most two logs, because an
 /// overtaking log may start after the partition.
 fn check_sea(pushed: &Pushed, sequence: &[Popped]) {
-    let places = places(pushed, sequence);
-    assert_eq!(places.len(), pushed.len(), "all of sea's lines");
-    let mut last: BTreeMap<LogName, usize> = BTreeMap::new();
-    for place in places {
-        let before = last.insert(pushed[place].1, place);
-        assert!(before.is_none_or(|before| before < place), "sea's lines in order within their log");
+    let indexes = push_indexes(pushed, sequence);
+    assert_eq!(indexes.len(), pushed.len(), "all of sea's lines");
+    let mut last: BTreeMap<LogId, usize> = BTreeMap::new();
+    for index in indexes {
+        let before = last.insert(pushed[index].1, index);
+        assert!(before.is_none_or(|before| before < index), "sea's lines in order within their log");
     }
     assert!(last.len() <= 2, "{} logs at sea", last.len());
 }
 
 #[tokio::test]
-async fn three_consumers_pop_one_sequence_although_a_datacenter_was_cut_off_half_way() {
+async fn consumers_agree_despite_datacenter_partition() {
     let mut dev = Dev::start("real").await;
     dev.at("nyc").create_topic(TOPIC).await.expect("created");
     for client in dev.clients() {
         client.subscribe(TOPIC, client.name()).await.expect("subscribed");
-        eventually(STEP_MAX, "the topic to be known everywhere", async || {
+        eventually(STEP_TIMEOUT, "the topic to be known everywhere", async || {
             client
                 .list_topics()
                 .await
@@ -229,7 +229,7 @@ async fn three_consumers_pop_one_sequence_although_a_datacenter_was_cut_off_half
         })
         .await;
     }
-    let shares = shares();
+    let shares = partition_lines();
     let total = shares.iter().map(Vec::len).sum();
     let start = Instant::now();
     let pushed = push_everywhere(&dev, &shares).await;

@@ -17,12 +17,12 @@ fn keys(row: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn a_message_goes_all_the_way_through_the_command_line() {
+async fn cli_round_trip() {
     let mut dev = Dev::start("none").await;
     topics(&dev);
     push_and_pop(&dev);
     tail_and_describe(&dev);
-    refusals(&dev);
+    invalid_commands(&dev);
     raw_output(&dev);
     dev.stop().await;
 }
@@ -101,9 +101,9 @@ fn tail_and_describe(dev: &Dev) {
     assert!(read[1].get("payload").is_none(), "text, or base64 where it is none: {}", read[1]);
     let status = rows(&dev.cli(&["status", "--json"]));
     let stores: Vec<_> = status.iter().filter(|row| row["role"] == "message-store").collect();
-    let knows_its_disk =
+    let reports_free_space =
         |row: &&Value| row["figures"]["storage_free_bytes"].as_f64().is_some_and(|free| free > 0.0);
-    assert!(stores.len() == 6 && stores.iter().all(knows_its_disk), "{stores:?}");
+    assert!(stores.len() == 6 && stores.iter().all(reports_free_space), "{stores:?}");
     let subscriptions = rows(&dev.cli(&["subscriptions", "list", "--json"]));
     assert_eq!(subscriptions[0]["consumer"].as_str(), Some("billing"));
     for command in [
@@ -116,8 +116,8 @@ fn tail_and_describe(dev: &Dev) {
     }
 }
 
-fn refusals(dev: &Dev) {
-    for (args, says) in [
+fn invalid_commands(dev: &Dev) {
+    for (args, expected) in [
         (&["pop", "orders", "nobody"][..], "subscribe"),
         (&["push", "or/ders", "x"], "topic"),
         (&["topics", "describe", "missing"], "missing"),
@@ -125,14 +125,14 @@ fn refusals(dev: &Dev) {
         (&["push", "orders", "x", "--ack", "twice"], "twice"),
     ] {
         let output = dev.run(args);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success(), "{args:?} succeeds");
-        assert!(said.contains(says), "{args:?} says {said:?}");
+        assert!(stderr.contains(expected), "{args:?} says {stderr:?}");
     }
 }
 
 #[tokio::test]
-async fn ctrl_c_ends_a_pop_that_waits_with_130() {
+async fn interrupted_pop_exits_with_130() {
     let mut dev = Dev::start("none").await;
     dev.cli(&["subscribe", "orders", "billing"]);
     let dispatcher = || {
@@ -141,11 +141,11 @@ async fn ctrl_c_ends_a_pop_that_waits_with_130() {
     };
     assert_eq!(dispatcher(), None, "nobody pops yet");
     let log = dev.directory().join("pop");
-    let mut pop = dev.begin_command("trunkline pop", &["pop", "orders", "billing", "--wait", "50s"], &log);
+    let mut pop = dev.spawn_command("trunkline pop", &["pop", "orders", "billing", "--wait", "50s"], &log);
     // Once the subscription has a dispatcher, the pop is waiting and its Ctrl-C handler is installed.
     eventually(Duration::from_secs(30), "the pop to wait at a dispatcher", async || dispatcher()).await;
     pop.interrupt();
-    assert_eq!(pop.ended().await.code(), Some(130));
+    assert_eq!(pop.wait().await.code(), Some(130));
     dev.stop().await;
 }
 

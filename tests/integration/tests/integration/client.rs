@@ -26,7 +26,7 @@ async fn push(client: &Client, text: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_client_goes_on_through_another_datacenter_while_servers_are_gone() {
+async fn client_fails_over_between_datacenters() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
     let earliest = Start { at: Some(start::At::Earliest(Earliest {})) };
@@ -63,7 +63,7 @@ async fn a_client_goes_on_through_another_datacenter_while_servers_are_gone() {
 }
 
 #[tokio::test]
-async fn a_stream_of_the_client_keeps_its_order() {
+async fn push_stream_preserves_order() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default()).only("sea").expect("an endpoint");
     let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };

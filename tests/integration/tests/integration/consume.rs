@@ -13,7 +13,7 @@ use trunkline_wire::v1::{
 };
 
 const TOPIC: &str = "orders";
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const KEYS: u64 = 20;
 const MESSAGES: u64 = 400;
 const POISON: &str = "poison";
@@ -32,13 +32,13 @@ fn text(delivery: &Delivery) -> String {
 }
 
 async fn next(consumer: &mut Consumer) -> Option<Delivery> {
-    match timeout(PATIENCE, consumer.next()).await.expect("in time")?.expect("no error") {
+    match timeout(TIMEOUT, consumer.next()).await.expect("in time")?.expect("no error") {
         Event::Message(delivery) => Some(delivery),
         Event::Expired { .. } => panic!("nothing expires here"),
     }
 }
 
-async fn poison_has_ended(dev: &Dev) -> bool {
+async fn poison_is_dead_lettered(dev: &Dev) -> bool {
     dev.at("nyc").read("orders-dead", 1).await.is_ok_and(|read| !read.messages.is_empty())
 }
 
@@ -49,13 +49,13 @@ async fn work(
     dev: &Dev,
     mut done: BTreeSet<String>,
 ) -> (Vec<(usize, String, u64)>, u64) {
-    let (mut got, mut nacks) = (Vec::new(), 0);
-    let [one, other] = &mut consumers;
+    let (mut acked, mut nacks) = (Vec::new(), 0);
+    let [first, second] = &mut consumers;
     let mut stopped = false;
     while done.len() < usize::try_from(MESSAGES).expect("few") {
         let (client, delivery) = tokio::select! {
-            delivery = next(one) => (0, delivery),
-            delivery = next(other) => (1, delivery),
+            delivery = next(first) => (0, delivery),
+            delivery = next(second) => (1, delivery),
         };
         let delivery = delivery.expect("it goes on");
         if text(&delivery) == POISON {
@@ -63,27 +63,27 @@ async fn work(
             delivery.nack();
             continue;
         }
-        got.push((client, delivery.message().key.clone(), delivery.id()));
+        acked.push((client, delivery.message().key.clone(), delivery.id()));
         done.insert(text(&delivery));
         drop(delivery.ack());
         // Stop the server only after dead-lettering, because a lost delivery of the poison message would
         // count as an attempt.
-        if done.len() >= 150 && !stopped && poison_has_ended(dev).await {
+        if done.len() >= 150 && !stopped && poison_is_dead_lettered(dev).await {
             stopped = true;
             dev.cli(&["stop", "sea-pop"]);
         }
     }
     assert!(stopped, "the server went while there was work");
-    (got, nacks)
+    (acked, nacks)
 }
 
 #[tokio::test]
-async fn two_clients_share_the_keys_of_a_subscription_while_a_server_goes_and_poison_ends_elsewhere() {
+async fn consumers_share_keys_through_server_loss() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
     // All datacenters are equally near on one machine, so configure this client to prefer Seattle.
     let sea_first = ["sea", "mci", "nyc"].map(|datacenter| dev.at(datacenter).clone());
-    let sea = rust_client(&sea_first, Options { as_configured: true, ..Options::default() });
+    let sea = rust_client(&sea_first, Options { prefer_configured_order: true, ..Options::default() });
     client.subscribe(TOPIC, "workers", options()).await.expect("subscribed");
     let nyc = client.only("nyc").expect("an endpoint");
     let few = ConsumeOptions { messages_max: 10, ..ConsumeOptions::default() };
@@ -97,22 +97,22 @@ async fn two_clients_share_the_keys_of_a_subscription_while_a_server_goes_and_po
             client.push_one(TOPIC, message, AckLevel::Local).await.expect("pushed");
         }
     }
-    let (got, nacks) = work(consumers, &dev, BTreeSet::new()).await;
+    let (acked, nacks) = work(consumers, &dev, BTreeSet::new()).await;
     assert!(nacks >= 3, "{nacks}");
     // The first deliveries of a key are in order across both clients.
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     let mut seen = BTreeSet::new();
-    for (_, key, id) in got.iter().filter(|(_, _, id)| seen.insert(*id)) {
+    for (_, key, id) in acked.iter().filter(|(_, _, id)| seen.insert(*id)) {
         let before = last.insert(key, *id);
         assert!(before < Some(*id), "{key}: {id} after {before:?}");
     }
-    let by_both: BTreeSet<usize> = got.iter().map(|(client, _, _)| *client).collect();
+    let by_both: BTreeSet<usize> = acked.iter().map(|(client, _, _)| *client).collect();
     assert_eq!(by_both.len(), 2, "both had some");
     let dead = dev.cli(&["tail", "orders-dead", "--from", "earliest", "--max", "1", "--json"]);
     let dead: serde_json::Value = serde_json::from_str(dead.trim()).expect("one object");
-    let why = |name: &str| dead["attributes"][format!("trunkline-dead-letter-{name}")].clone();
+    let attribute = |name: &str| dead["attributes"][format!("trunkline-dead-letter-{name}")].clone();
     assert_eq!(
-        (&dead["payload"], why("reason"), why("attempts")),
+        (&dead["payload"], attribute("reason"), attribute("attempts")),
         (&POISON.into(), "nack".into(), "3".into())
     );
     dev.cli(&["start", "sea-pop"]);
@@ -120,7 +120,7 @@ async fn two_clients_share_the_keys_of_a_subscription_while_a_server_goes_and_po
 }
 
 #[tokio::test]
-async fn the_command_line_consumes_and_acknowledges_what_it_printed() {
+async fn cli_consume_acks_printed_messages() {
     let mut dev = Dev::start("none").await;
     dev.cli(&["subscribe", "lines", "reader", "--ack-mode", "explicit", "--from", "earliest"]);
     for number in 0..5 {

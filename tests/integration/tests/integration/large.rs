@@ -19,8 +19,8 @@ use trunkline_wire::v1::{AckLevel, Message, ReceiptState};
 const TOPIC: &str = "films";
 const LARGEST: usize = 100_000_000;
 /// Limit on the memory growth of any process while four maximum-size payloads are in flight.
-const MORE_MIB_MAX: u64 = 64;
-const EVERYWHERE_WITHIN: Duration = Duration::from_secs(180);
+const MEMORY_GROWTH_MIB_MAX: u64 = 64;
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns incompressible bytes.
 fn payload(seed: u64, bytes: usize) -> Bytes {
@@ -42,11 +42,12 @@ async fn push(client: &Client, payload: Bytes, level: AckLevel) -> trunkline_cli
 }
 
 /// Waits until the message is durable in every datacenter, and returns its ID.
-async fn everywhere(client: &Client, receipt: &str) -> u64 {
-    eventually(EVERYWHERE_WITHIN, "a payload in three datacenters", async || {
-        let known = client.receipt(receipt).await.ok()?;
-        let done = known.state() == ReceiptState::Ordered && known.datacenters.len() == DATACENTERS.len();
-        done.then_some(known.message_id)
+async fn wait_until_everywhere(client: &Client, receipt: &str) -> u64 {
+    eventually(REPLICATION_TIMEOUT, "a payload in three datacenters", async || {
+        let response = client.receipt(receipt).await.ok()?;
+        let done =
+            response.state() == ReceiptState::Ordered && response.datacenters.len() == DATACENTERS.len();
+        done.then_some(response.message_id)
     })
     .await
 }
@@ -60,7 +61,7 @@ fn memory(pid: u32, field: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn four_of_the_largest_at_once_are_the_same_in_three_datacenters_and_take_little_memory() {
+async fn largest_payloads_replicate_in_bounded_memory() {
     let mut cluster = Processes::start().await;
     let client = rust_client(cluster.clients(), Options::default());
     let pops = rust_pop_client(cluster.clients(), Options::default());
@@ -76,7 +77,7 @@ async fn four_of_the_largest_at_once_are_the_same_in_three_datacenters_and_take_
     let pushed = join_all(sent).await;
     let mut ids = Vec::new();
     for pushed in &pushed {
-        ids.push(everywhere(&client, &pushed.receipt).await);
+        ids.push(wait_until_everywhere(&client, &pushed.receipt).await);
     }
     for datacenter in DATACENTERS {
         let here = pops.only(datacenter).expect("an endpoint");
@@ -87,37 +88,41 @@ async fn four_of_the_largest_at_once_are_the_same_in_three_datacenters_and_take_
             assert!(fetched == *payload, "other bytes in {datacenter}");
         }
     }
-    let more = |(name, pid, before)| (memory(pid, "VmHWM").saturating_sub(before) >> 20, name);
-    let mut more: Vec<(u64, String)> = before.into_iter().map(more).collect();
-    more.sort_unstable_by(|one, other| other.cmp(one));
-    assert!(more[0].0 <= MORE_MIB_MAX, "MiB more: {more:?}");
+    let growth = |(name, pid, before)| (memory(pid, "VmHWM").saturating_sub(before) >> 20, name);
+    let mut growth: Vec<(u64, String)> = before.into_iter().map(growth).collect();
+    growth.sort_unstable_by(|a, b| b.cmp(a));
+    assert!(growth[0].0 <= MEMORY_GROWTH_MIB_MAX, "MiB more: {growth:?}");
     cluster.stop().await;
 }
 
 /// A payload source that returns its first half at once, and the rest when the gate opens.
-struct Gated {
+struct GatedSource {
     payload: Bytes,
-    at: u64,
+    gate_offset: u64,
     open: watch::Receiver<bool>,
     reached: Arc<watch::Sender<bool>>,
 }
 
-impl Gated {
+impl GatedSource {
     fn new(payload: Bytes) -> (Self, watch::Sender<bool>, Arc<watch::Sender<bool>>) {
         let (gate, open) = watch::channel(false);
         let reached = Arc::new(watch::Sender::new(false));
-        (Self { at: payload.len() as u64 / 2, payload, open, reached: reached.clone() }, gate, reached)
+        (
+            Self { gate_offset: payload.len() as u64 / 2, payload, open, reached: reached.clone() },
+            gate,
+            reached,
+        )
     }
 }
 
-impl PayloadSource for Gated {
+impl PayloadSource for GatedSource {
     fn bytes(&self) -> u64 {
         self.payload.bytes()
     }
 
-    fn read(&self, at: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>> {
-        let read = self.payload.read(at, length);
-        if at < self.at {
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'static, io::Result<Bytes>> {
+        let read = self.payload.read(offset, length);
+        if offset < self.gate_offset {
             return read;
         }
         self.reached.send_replace(true);
@@ -131,9 +136,9 @@ impl PayloadSource for Gated {
 }
 
 #[tokio::test]
-async fn a_client_that_vanishes_half_way_leaves_nothing_behind() {
+async fn abandoned_upload_leaves_no_message() {
     let mut dev = Dev::start("none").await;
-    let (source, _gate, reached) = Gated::new(payload(1, 20_000_000));
+    let (source, _gate, reached) = GatedSource::new(payload(1, 20_000_000));
     // Use a separate client, so that dropping it closes all of its connections.
     {
         let client = rust_client(dev.clients(), Options::default());
@@ -151,11 +156,11 @@ async fn a_client_that_vanishes_half_way_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_payload_whose_coordinator_dies_half_way_is_pushed_again_and_stored_once() {
+async fn upload_survives_coordinator_failure() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default()).only("nyc").expect("an endpoint");
     let large = payload(3, 20_000_000);
-    let (source, gate, reached) = Gated::new(large.clone());
+    let (source, gate, reached) = GatedSource::new(large.clone());
     let pushing = client.push_large(TOPIC, Message::default(), source, AckLevel::Ordered);
     let killing = async {
         reached.subscribe().wait_for(|half| *half).await.expect("it is sent");
@@ -180,7 +185,7 @@ async fn a_payload_whose_coordinator_dies_half_way_is_pushed_again_and_stored_on
 }
 
 #[tokio::test]
-async fn the_command_line_pushes_and_pops_files_of_any_size() {
+async fn cli_transfers_files_of_any_size() {
     let mut dev = Dev::start("none").await;
     let (file, out) = (dev.directory().join("film"), dev.directory().join("out"));
     let paths = [&file, &out].map(|path| path.to_str().expect("text").to_owned());
@@ -196,8 +201,8 @@ async fn the_command_line_pushes_and_pops_files_of_any_size() {
     assert_eq!(fetched, format!("7000001 bytes written to {}\n", paths[1]));
     let too_large = fs::File::create(&file).expect("created");
     too_large.set_len(100_000_001).expect("sparse");
-    let refused = dev.run(&["push", TOPIC, "--file", &paths[0]]);
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(said.contains("large.payload_bytes is 100000001, at most 100000000 are allowed"), "{said}");
+    let output = dev.run(&["push", TOPIC, "--file", &paths[0]]);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(stderr.contains("large.payload_bytes is 100000001, at most 100000000 are allowed"), "{stderr}");
     dev.stop().await;
 }

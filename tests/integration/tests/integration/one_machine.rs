@@ -17,10 +17,10 @@ use trunkline_wire::v1::AckLevel;
 /// The roles that trunkline@.service runs.
 const ROLES: &str = "push,pop,message-id,subscription-position,message-store,probe";
 /// The roles that appear in the cluster map.
-const MAPPED: [&str; 3] = ["message-id", "subscription-position", "message-store"];
+const STATEFUL_ROLES: [&str; 3] = ["message-id", "subscription-position", "message-store"];
 const WAIT: Duration = Duration::from_secs(120);
-const WITHIN: Duration = Duration::from_secs(10);
-const OLD: u64 = 30;
+const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const OLD_MESSAGES: u64 = 30;
 
 /// A cluster with one process per datacenter. A directory stands in for each machine.
 struct Machines {
@@ -46,21 +46,21 @@ impl Machines {
     }
 
     /// Starts `datacenters` on the first machine, then runs `cluster init` or `cluster add`.
-    async fn join(&mut self, datacenters: &[&'static str], how: &str, map: &str) {
+    async fn join(&mut self, datacenters: &[&'static str], subcommand: &str, map: &str) {
         for datacenter in datacenters {
-            self.shipped(&format!("{datacenter}.toml"));
-            self.begin(datacenter, "first");
+            self.install_file(&format!("{datacenter}.toml"));
+            self.launch(datacenter, "first");
         }
-        let map = self.shipped(map).display().to_string();
-        let joined = self.run(&["cluster", how, "--map", &map]);
+        let map = self.install_file(map).display().to_string();
+        let joined = self.run(&["cluster", subcommand, "--map", &map]);
         assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
         for datacenter in datacenters {
-            self.healthy(datacenter).await;
+            self.wait_until_healthy(datacenter).await;
         }
     }
 
     /// Copies a file from deploy/systemd, substituting this test's addresses. Returns the path of the copy.
-    fn shipped(&self, name: &str) -> PathBuf {
+    fn install_file(&self, name: &str) -> PathBuf {
         let folder = Path::new("../../deploy/systemd");
         let mut text = fs::read_to_string(folder.join(name)).expect("it is shipped");
         for (datacenter, index) in DATACENTERS.iter().zip(0..) {
@@ -78,7 +78,7 @@ impl Machines {
         self.directory.path().join(format!("{datacenter}.log"))
     }
 
-    fn begin(&mut self, datacenter: &'static str, machine: &str) {
+    fn launch(&mut self, datacenter: &'static str, machine: &str) {
         let data = self.directory.path().join(machine).join(datacenter);
         let data = format!("node.data-dir={}", data.display());
         let config = self.directory.path().join(format!("{datacenter}.toml")).display().to_string();
@@ -94,7 +94,7 @@ impl Machines {
         self.clients.iter().find(|client| client.name() == datacenter).expect("a datacenter of DATACENTERS")
     }
 
-    async fn healthy(&self, datacenter: &str) {
+    async fn wait_until_healthy(&self, datacenter: &str) {
         let client = self.at(datacenter);
         eventually(WAIT, &format!("{datacenter} to be healthy"), async || {
             client.is_healthy().await.then_some(())
@@ -110,11 +110,12 @@ impl Machines {
 
     /// Returns whether `store` is reachable and has finished copying.
     fn is_complete(&self, store: &str) -> bool {
-        let said = String::from_utf8_lossy(&self.run(&["status", "--json"]).stdout).into_owned();
-        let mut lines = said.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        let stdout = String::from_utf8_lossy(&self.run(&["status", "--json"]).stdout).into_owned();
+        let mut lines =
+            stdout.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         lines.any(|line| {
-            let lacks_nothing = |figure: &str| line["figures"][figure] == 0.0;
-            let is_copied = lacks_nothing("groups_lacking") && lacks_nothing("records_lacking");
+            let is_zero = |stat: &str| line["figures"][stat] == 0.0;
+            let is_copied = is_zero("groups_lacking") && is_zero("records_lacking");
             line["name"] == store && line["error"].is_null() && is_copied
         })
     }
@@ -122,8 +123,8 @@ impl Machines {
     /// Stops a datacenter, restarts it on a machine with an empty disk, and replaces its nodes.
     async fn move_away(&mut self, datacenter: &'static str) {
         self.stop(datacenter).await;
-        self.begin(datacenter, "another");
-        for role in MAPPED {
+        self.launch(datacenter, "another");
+        for role in STATEFUL_ROLES {
             let node = format!("{datacenter}-{role}");
             eventually(WAIT, &format!("{node} to be replaced"), async || {
                 self.run(&["nodes", "replace", &node, &node]).status.success().then_some(())
@@ -135,29 +136,29 @@ impl Machines {
             self.is_complete(&store).then_some(())
         })
         .await;
-        self.healthy(datacenter).await;
+        self.wait_until_healthy(datacenter).await;
     }
 }
 
 /// Pushes the messages that must survive the change.
 async fn push_old(machines: &Machines) {
-    for number in 1..=OLD {
+    for number in 1..=OLD_MESSAGES {
         let payload = format!("message {number}");
-        let pushed = machines.at("nyc").push("old", &payload, AckLevel::Ordered, WITHIN).await;
+        let pushed = machines.at("nyc").push("old", &payload, AckLevel::Ordered, PUSH_TIMEOUT).await;
         assert_eq!(pushed.expect("ordered").message_id, number);
     }
 }
 
 /// Stops nyc, checks that the other datacenters have its initial messages, and stops them too.
-async fn end_without_nyc(mut machines: Machines) {
+async fn verify_without_nyc(mut machines: Machines) {
     machines.stop("nyc").await;
     for datacenter in ["sea", "mci"] {
-        let there = eventually(WAIT, &format!("the old messages at {datacenter}"), async || {
+        let messages = eventually(WAIT, &format!("the old messages at {datacenter}"), async || {
             let read = machines.at(datacenter).read("old", 1).await.ok()?;
-            (read.messages.len() as u64 == OLD).then_some(read.messages)
+            (read.messages.len() as u64 == OLD_MESSAGES).then_some(read.messages)
         })
         .await;
-        for (number, received) in (1..).zip(there) {
+        for (number, received) in (1..).zip(messages) {
             let payload = received.message.unwrap_or_default().payload;
             assert_eq!((received.message_id, payload), (number, format!("message {number}").into()));
         }
@@ -169,19 +170,19 @@ async fn end_without_nyc(mut machines: Machines) {
 }
 
 #[tokio::test]
-async fn one_datacenter_becomes_three_under_load_and_nothing_is_lost() {
+async fn cluster_grows_under_load() {
     let mut machines = Machines::start(&["nyc"], "map-one.toml").await;
     push_old(&machines).await;
     let load = load("growing", &machines.clients[..1]).await;
     load.wait_for_acks(100).await;
     machines.join(&["mci", "sea"], "add", "map.toml").await;
     load.wait_for_acks(100).await;
-    load.settle().await;
-    end_without_nyc(machines).await;
+    load.stop_and_verify().await;
+    verify_without_nyc(machines).await;
 }
 
 #[tokio::test]
-async fn datacenters_of_one_machine_move_to_others_under_load_and_nothing_is_lost() {
+async fn datacenters_move_machines_under_load() {
     let mut machines = Machines::start(&DATACENTERS, "map.toml").await;
     push_old(&machines).await;
     let load = load("moving", &machines.clients).await;
@@ -190,6 +191,6 @@ async fn datacenters_of_one_machine_move_to_others_under_load_and_nothing_is_los
         machines.move_away(datacenter).await;
         load.wait_for_acks(100).await;
     }
-    load.settle().await;
-    end_without_nyc(machines).await;
+    load.stop_and_verify().await;
+    verify_without_nyc(machines).await;
 }

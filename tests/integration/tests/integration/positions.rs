@@ -48,7 +48,7 @@ fn describe(dev: &Dev, consumer: &str) -> Value {
 }
 
 #[tokio::test]
-async fn one_consumer_goes_back_while_another_goes_on() {
+async fn seek_affects_only_one_subscription() {
     let mut dev = Dev::start("none").await;
     for consumer in ["audit", "billing"] {
         dev.cli(&["subscribe", TOPIC, consumer, "--from", "earliest"]);
@@ -73,7 +73,7 @@ async fn one_consumer_goes_back_while_another_goes_on() {
     assert!(detail["lag_seconds"].as_f64().is_some_and(|lag| lag > 0.0 && lag < 300.0), "{detail}");
     assert_eq!(pop(&dev, "audit", "sea"), [3, 4, 5, 6]);
     assert_eq!(pop(&dev, "billing", "nyc"), Vec::<u64>::new(), "the other has not noticed");
-    by_time(&dev).await;
+    seek_by_time(&dev).await;
     dev.cli(&["subscriptions", "update", TOPIC, "billing", "--ack-deadline", "1s"]);
     // Leave only one message. With more, the second pop would start with those that the first did not
     // receive.
@@ -85,26 +85,26 @@ async fn one_consumer_goes_back_while_another_goes_on() {
     assert_eq!(left, again, "after the new ack deadline, not after 30 s");
     dev.cli(&["subscriptions", "delete", TOPIC, "billing"]);
     assert_eq!(dev.run(&["subscriptions", "delete", TOPIC, "billing"]).status.code(), Some(1));
-    let gone = dev.run(&["pop", TOPIC, "billing"]);
+    let error = dev.run(&["pop", TOPIC, "billing"]);
     assert!(
-        !gone.status.success() && String::from_utf8_lossy(&gone.stderr).contains("is not subscribed"),
-        "{gone:?}"
+        !error.status.success() && String::from_utf8_lossy(&error.stderr).contains("is not subscribed"),
+        "{error:?}"
     );
     dev.cli(&["subscribe", TOPIC, "billing", "--from", "7"]);
-    assert_eq!(pop(&dev, "billing", "mci"), describe_upto(&dev, 7));
+    assert_eq!(pop(&dev, "billing", "mci"), readable_ids_from(&dev, 7));
     dev.stop().await;
 }
 
 /// Returns the IDs from `first` to the watermark, inclusive.
-fn describe_upto(dev: &Dev, first: u64) -> Vec<u64> {
+fn readable_ids_from(dev: &Dev, first: u64) -> Vec<u64> {
     let topic = rows(&dev.cli(&["topics", "describe", TOPIC, "--json"])).remove(0);
     (first..=topic["watermark"].as_u64().expect("a watermark")).collect()
 }
 
 /// Checks seeking by time. All voters use this machine's clock, so commit times are comparable with the
 /// test's clock.
-async fn by_time(dev: &Dev) {
-    let process = OsProcess::new(|why| panic!("{why}")).process();
+async fn seek_by_time(dev: &Dev) {
+    let process = OsProcess::new(|reason| panic!("{reason}")).process();
     let before = push(dev, "sea", "before").await;
     let moment = process.wall_clock_ms();
     // Commit time advances in steps, so leave a gap around the target time.
@@ -127,7 +127,7 @@ async fn by_time(dev: &Dev) {
 }
 
 #[tokio::test]
-async fn a_subscriber_goes_on_when_its_topic_was_deleted_and_created_again() {
+async fn subscriber_resumes_on_recreated_topic() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
     let message = |text: &str| Message { payload: text.to_owned().into(), ..Message::default() };
@@ -142,11 +142,11 @@ async fn a_subscriber_goes_on_when_its_topic_was_deleted_and_created_again() {
     assert_eq!(old.deliveries.len(), 1);
     client.delete_topic(TOPIC).await.expect("deleted");
     client.create_topic(TOPIC, Default::default()).await.expect("created");
-    let gone = eventually(Duration::from_secs(20), "the subscription to be gone", async || {
+    let error = eventually(Duration::from_secs(20), "the subscription to be gone", async || {
         subscriber.pop(1, Duration::ZERO).await.err()
     })
     .await;
-    assert_eq!(reason_of(&gone).as_deref(), Some(reason::NOT_SUBSCRIBED), "{gone}");
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::NOT_SUBSCRIBED), "{error}");
     client.subscribe(TOPIC, "reader", earliest()).await.expect("subscribed to the new one");
     client.push_one(TOPIC, message("new"), AckLevel::Ordered).await.expect("pushed");
     let new = eventually(Duration::from_secs(20), "the new topic's message", async || {

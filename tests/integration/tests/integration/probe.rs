@@ -9,7 +9,7 @@ use serde_json::Value;
 use trunkline_integration::{DATACENTERS, Dev, eventually};
 
 /// Sized for a machine with two busy cores.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The sum of a metric over all series with these labels.
 fn sum(metrics: &str, name: &str, labels: &[String]) -> u64 {
@@ -26,7 +26,7 @@ fn messages(dev: &Dev, from: &str, to: &str, outcome: &str) -> u64 {
 }
 
 /// Returns the metric names that a file in deploy/ uses.
-fn named(file: &str) -> BTreeSet<String> {
+fn metrics_used_by(file: &str) -> BTreeSet<String> {
     let path = Path::new("../../deploy").join(file);
     let text = fs::read_to_string(path).expect(file);
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && !matches!(letter, '_' | ':'));
@@ -35,36 +35,36 @@ fn named(file: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn a_datacenter_that_is_cut_off_shows_in_its_own_pairs_and_loses_nothing() {
+async fn partition_delays_only_affected_pairs() {
     let mut dev = Dev::start_with("none", &["--probe"]).await;
     for (from, to) in DATACENTERS.iter().flat_map(|from| DATACENTERS.map(|to| (from, to))) {
-        eventually(PATIENCE, &format!("messages from {from} to {to}"), async || {
+        eventually(TIMEOUT, &format!("messages from {from} to {to}"), async || {
             (messages(&dev, from, to, "good") >= 5).then_some(())
         })
         .await;
     }
     dev.cli(&["cut", "sea"]);
     for (from, to) in [("nyc", "sea"), ("sea", "mci")] {
-        eventually(PATIENCE, &format!("late messages from {from} to {to}"), async || {
+        eventually(TIMEOUT, &format!("late messages from {from} to {to}"), async || {
             (messages(&dev, from, to, "late") >= 3).then_some(())
         })
         .await;
     }
     let (late, good) = (messages(&dev, "nyc", "mci", "late"), messages(&dev, "nyc", "mci", "good"));
     assert!(late * 4 < good, "{late} of {good} messages from nyc to mci are late");
-    eventually(PATIENCE, "the page to say so", async || {
+    eventually(TIMEOUT, "the page to say so", async || {
         dev.page("/").contains("nyc-probe: a promise is broken").then_some(())
     })
     .await;
     let metrics = dev.page("/metrics");
     for file in ["alerts/trunkline.yml", "dashboards/slo.json", "dashboards/system.json"] {
-        for name in named(file) {
+        for name in metrics_used_by(file) {
             assert!(metrics.lines().any(|line| line.starts_with(&name)), "{file} names {name}");
         }
     }
     dev.cli(&["heal", "sea"]);
     let before = messages(&dev, "sea", "nyc", "good");
-    eventually(PATIENCE, "messages from sea again", async || {
+    eventually(TIMEOUT, "messages from sea again", async || {
         (messages(&dev, "sea", "nyc", "good") > before + 5).then_some(())
     })
     .await;
@@ -73,22 +73,23 @@ async fn a_datacenter_that_is_cut_off_shows_in_its_own_pairs_and_loses_nothing()
 }
 
 #[tokio::test]
-async fn a_run_sees_every_pair_and_nothing_wrong_and_leaves_nothing() {
+async fn probe_covers_all_pairs_and_cleans_up() {
     let mut dev = Dev::start("real").await;
     let output = dev.run(&["probe", "--duration", "20s", "--large", "--json"]);
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    let seen: Value = serde_json::from_str(&said).expect("one object");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let report: Value = serde_json::from_str(&stdout).expect("one object");
     // Accept any verdict, because latency depends on the test machine.
-    let code = ["kept", "broken", "not_measured"].iter().position(|verdict| seen["verdict"] == *verdict);
-    assert_eq!(output.status.code(), code.and_then(|code| i32::try_from(code).ok()), "{said}");
-    assert!(seen["violations"].as_object().expect("by kind").values().all(|times| times == 0), "{said}");
-    assert_eq!((&seen["large_whole"], &seen["large_failed"]), (&1.into(), &0.into()), "{said}");
-    let seen_pairs = seen["indicators"].as_array().expect("all").iter().filter(|one| one["what"] == "fresh");
-    assert_eq!(seen_pairs.filter(|pair| pair["good"].as_u64() > Some(0)).count(), 9, "{said}");
-    for covered in seen["covered"].as_array().expect("the admin listener tells the map") {
+    let code = ["kept", "broken", "not_measured"].iter().position(|verdict| report["verdict"] == *verdict);
+    assert_eq!(output.status.code(), code.and_then(|code| i32::try_from(code).ok()), "{stdout}");
+    assert!(report["violations"].as_object().expect("by kind").values().all(|times| times == 0), "{stdout}");
+    assert_eq!((&report["large_whole"], &report["large_failed"]), (&1.into(), &0.into()), "{stdout}");
+    let seen_pairs =
+        report["indicators"].as_array().expect("all").iter().filter(|indicator| indicator["what"] == "fresh");
+    assert_eq!(seen_pairs.filter(|pair| pair["good"].as_u64() > Some(0)).count(), 9, "{stdout}");
+    for covered in report["covered"].as_array().expect("the admin listener tells the map") {
         assert_eq!(covered["covered"], covered["of"], "{covered}");
     }
-    eventually(PATIENCE, "its topics to be gone", async || {
+    eventually(TIMEOUT, "its topics to be gone", async || {
         dev.at("nyc").list_topics().await.is_ok_and(|topics| topics.is_empty()).then_some(())
     })
     .await;

@@ -13,7 +13,7 @@ use trunkline_wire::v1::{AckLevel, Message, ReceiptState};
 const WAIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn any_process_may_be_killed_under_load_and_nothing_acknowledged_is_lost() {
+async fn acked_messages_survive_process_kills() {
     let mut cluster = Processes::start().await;
     let load = load("kills", cluster.clients()).await;
     load.wait_for_acks(100).await;
@@ -32,16 +32,16 @@ async fn any_process_may_be_killed_under_load_and_nothing_acknowledged_is_lost()
         cluster.kill(victim);
         load.wait_for_acks(100).await;
         load.wait_for_pops(100).await;
-        cluster.begin(victim);
+        cluster.launch(victim);
         cluster.wait_until_healthy().await;
         load.wait_for_acks(50).await;
     }
-    load.settle().await;
+    load.stop_and_verify().await;
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn all_processes_killed_at_once_come_back_with_everything_that_was_acknowledged() {
+async fn acked_messages_survive_killing_all_processes() {
     let mut cluster = Processes::start().await;
     let load = load("power", cluster.clients()).await;
     for _ in 0..2 {
@@ -51,12 +51,12 @@ async fn all_processes_killed_at_once_come_back_with_everything_that_was_acknowl
         cluster.wait_until_healthy().await;
     }
     load.wait_for_acks(100).await;
-    load.settle().await;
+    load.stop_and_verify().await;
     cluster.stop().await;
 }
 
 /// Sends an ORDERED push that is stored but gets no ID before its deadline. Returns its receipt.
-async fn unreached(at: &Client, topic: &str) -> String {
+async fn push_without_quorum(at: &Client, topic: &str) -> String {
     let deadline = Duration::from_secs(3);
     let start = Instant::now();
     let message = Message { payload: "no quorum".into(), ..Message::default() };
@@ -70,49 +70,49 @@ async fn unreached(at: &Client, topic: &str) -> String {
 }
 
 #[tokio::test]
-async fn without_a_quorum_local_goes_on_ordered_says_so_and_ids_continue_after_it() {
+async fn quorum_loss_fails_only_ordered_pushes() {
     let mut cluster = Processes::start().await;
     let nyc = cluster.at("nyc").clone();
     nyc.create_topic("quorum").await.expect("created");
-    let within = Duration::from_secs(10);
-    let first = nyc.push("quorum", "first", AckLevel::Ordered, within).await.expect("ordered");
+    let timeout = Duration::from_secs(10);
+    let first = nyc.push("quorum", "first", AckLevel::Ordered, timeout).await.expect("ordered");
     assert_eq!(first.message_id, 1);
     // Warm the topic caches, because a LOCAL push needs the topic to be known in its datacenter.
     for client in cluster.clients() {
-        client.push("quorum", "warm", AckLevel::Local, within).await.expect("stored");
+        client.push("quorum", "warm", AckLevel::Local, timeout).await.expect("stored");
     }
     cluster.kill("mci-message-id");
     cluster.kill("sea-message-id");
     let mut receipts = Vec::new();
     for (index, datacenter) in DATACENTERS.iter().enumerate() {
         let payload = format!("local at {datacenter}");
-        let stored = cluster.at(datacenter).push("quorum", &payload, AckLevel::Local, within).await;
+        let stored = cluster.at(datacenter).push("quorum", &payload, AckLevel::Local, timeout).await;
         receipts.push(stored.unwrap_or_else(|error| panic!("{index}: {payload}: {error}")).receipt);
     }
-    receipts.push(unreached(&nyc, "quorum").await);
-    cluster.begin("mci-message-id");
+    receipts.push(push_without_quorum(&nyc, "quorum").await);
+    cluster.launch("mci-message-id");
     cluster.wait_until_healthy().await;
     let mut highest = 0;
     for receipt in &receipts {
         let id = eventually(WAIT, "an ID", async || {
-            let answer = nyc.receipt(receipt).await.ok()?;
-            (answer.state() == ReceiptState::Ordered).then_some(answer.message_id)
+            let response = nyc.receipt(receipt).await.ok()?;
+            (response.state() == ReceiptState::Ordered).then_some(response.message_id)
         });
         highest = highest.max(id.await);
     }
     // One first message, three warm-up messages, three LOCAL messages and the failed ORDERED push.
     assert_eq!(highest, 8, "IDs have no holes");
-    cluster.begin("sea-message-id");
+    cluster.launch("sea-message-id");
     cluster.wait_until_healthy().await;
     for datacenter in DATACENTERS {
         cluster.terminate(&format!("{datacenter}-message-id")).await;
     }
     for datacenter in DATACENTERS {
-        cluster.begin(&format!("{datacenter}-message-id"));
+        cluster.launch(&format!("{datacenter}-message-id"));
     }
     cluster.wait_until_healthy().await;
     let last = eventually(WAIT, "ORDERED to succeed", async || {
-        nyc.push("quorum", "last", AckLevel::Ordered, within).await.ok()
+        nyc.push("quorum", "last", AckLevel::Ordered, timeout).await.ok()
     });
     let last = last.await.message_id;
     assert!((9..=10).contains(&last), "IDs continue: {last}");

@@ -8,13 +8,13 @@ use trunkline_integration::{Client, DATACENTERS, Dev, eventually};
 use trunkline_wire::v1::{AckLevel, GetReceiptResponse, ReceiptState};
 
 const TOPIC: &str = "payments";
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pushes with the CLI and returns its JSON output.
 fn push(dev: &Dev, datacenter: &str, ack: &str, sequence: u64, text: &str) -> Value {
     let (sequence, dc) = (sequence.to_string(), ["--dc", datacenter]);
-    let named = ["push", TOPIC, text, "--producer", "p", "--sequence", &sequence, "--ack", ack, "--json"];
-    let printed = dev.cli(&[&named[..], &dc].concat());
+    let args = ["push", TOPIC, text, "--producer", "p", "--sequence", &sequence, "--ack", ack, "--json"];
+    let printed = dev.cli(&[&args[..], &dc].concat());
     serde_json::from_str(&printed).unwrap_or_else(|error| panic!("{error}: {printed}"))
 }
 
@@ -23,21 +23,21 @@ fn receipt(pushed: &Value) -> &str {
 }
 
 /// Waits until the receipt resolves to a message ID, either its own or that of the original message.
-async fn resolved(at: &Client, receipt: &str) -> GetReceiptResponse {
-    eventually(LONG, "a receipt to be resolved", async || {
-        let answer = at.receipt(receipt).await.ok()?;
-        (answer.message_id > 0).then_some(answer)
+async fn resolved(client: &Client, receipt: &str) -> GetReceiptResponse {
+    eventually(TIMEOUT, "a receipt to be resolved", async || {
+        let response = client.receipt(receipt).await.ok()?;
+        (response.message_id > 0).then_some(response)
     })
     .await
 }
 
 /// Pops until the payload `last` arrives. Returns all payloads in order.
-async fn popped(at: &Client, consumer: &str, last: &str) -> Vec<String> {
+async fn popped(client: &Client, consumer: &str, last: &str) -> Vec<String> {
     let (mut popped, mut previous) = (Vec::new(), Vec::new());
     while popped.last().is_none_or(|text| text != last) {
-        let response = at.pop(TOPIC, consumer, previous).await.expect("popped");
+        let response = client.pop(TOPIC, consumer, previous).await.expect("popped");
         previous = response.deliveries.iter().map(|delivery| delivery.token.clone()).collect();
-        for message in response.deliveries.into_iter().filter_map(|one| one.message?.message) {
+        for message in response.deliveries.into_iter().filter_map(|delivery| delivery.message?.message) {
             popped.push(String::from_utf8_lossy(&message.payload).into_owned());
         }
     }
@@ -45,10 +45,10 @@ async fn popped(at: &Client, consumer: &str, last: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_push_and_its_repetition_elsewhere_during_an_outage_are_one_message() {
+async fn retry_during_partition_is_deduplicated() {
     let mut dev = Dev::start("none").await;
-    eventually(LONG, "a first message", async || {
-        dev.at("nyc").push(TOPIC, "first", AckLevel::Everywhere, LONG).await.ok()
+    eventually(TIMEOUT, "a first message", async || {
+        dev.at("nyc").push(TOPIC, "first", AckLevel::Everywhere, TIMEOUT).await.ok()
     })
     .await;
     for datacenter in DATACENTERS {
@@ -56,7 +56,7 @@ async fn a_push_and_its_repetition_elsewhere_during_an_outage_are_one_message() 
     }
     dev.cli(&["cut", "nyc"]);
     let stranded = push(&dev, "nyc", "local", 1, "one, at nyc");
-    let again = eventually(LONG, "the other two datacenters to order", async || {
+    let again = eventually(TIMEOUT, "the other two datacenters to order", async || {
         let args = ["push", TOPIC, "one, at sea", "--producer", "p", "--sequence", "1", "--ack", "ordered"];
         let output = dev.run(&[&args[..], &["--dc", "sea", "--json"]].concat());
         serde_json::from_slice::<Value>(&output.stdout).ok().filter(|pushed| pushed["message_id"].is_u64())

@@ -31,7 +31,7 @@ fn make_stubs(python: &Path, stubs: &Path) {
 }
 
 #[tokio::test]
-async fn python_clients_made_from_reflection_and_from_generated_stubs_do_their_work() {
+async fn python_example_clients_work() {
     let mut dev = Dev::start("none").await;
     let Some(python) = python() else {
         skip("`tests/python-env api` cannot install grpcio");

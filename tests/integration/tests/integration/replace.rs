@@ -10,7 +10,7 @@ use trunkline_runtime::OsProcess;
 use trunkline_testkit::Load;
 use trunkline_wire::v1::AckLevel;
 
-const WITHIN: Duration = Duration::from_secs(10);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(90);
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 const TOPICS: usize = 8;
@@ -35,13 +35,13 @@ async fn read_all(dev: &Dev, datacenter: &str, topic: &str) -> BTreeMap<u64, Str
 }
 
 /// Fills the topics before any fault. Returns the payloads by topic and message ID.
-async fn filled(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
+async fn fill_topics(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
     let mut before = BTreeMap::new();
     for topic in (0..TOPICS).map(topic) {
         for number in 0..MESSAGES {
             let client = &dev.clients()[number % 3];
             let payload = format!("{topic} {number}");
-            client.push(&topic, &payload, AckLevel::Local, WITHIN).await.expect("stored");
+            client.push(&topic, &payload, AckLevel::Local, PUSH_TIMEOUT).await.expect("stored");
         }
         let rows = read_all(dev, "sea", &topic).await;
         before.insert(topic, rows);
@@ -52,9 +52,9 @@ async fn filled(dev: &Dev) -> BTreeMap<String, BTreeMap<u64, String>> {
 /// Returns the node's row in `trunkline status`.
 fn node(dev: &Dev, name: &str) -> serde_json::Value {
     // The command fails while a node is missing, but still prints all rows.
-    let said = dev.run(&["status", "--json"]);
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    let mut lines = said.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
+    let output = dev.run(&["status", "--json"]);
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let mut lines = output.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
     lines.find(|line| line["kind"] == "node" && line["name"] == name).expect("a node of the map")
 }
 
@@ -65,40 +65,39 @@ fn lose_disk(dev: &Dev, name: &str) {
     dev.cli(&["start", name]);
 }
 
-async fn under_load(dev: &Dev, process: &OsProcess) -> Load {
-    let pace = Duration::from_millis(20);
-    Load::start(&process.process(), "load", dev.clients(), pace, Arc::new(|_| ())).await
+async fn start_load(dev: &Dev, process: &OsProcess) -> Load {
+    let interval = Duration::from_millis(20);
+    Load::start(&process.process(), "load", dev.clients(), interval, Arc::new(|_| ())).await
 }
 
 #[tokio::test]
-async fn a_store_with_an_emptied_directory_is_replaced_under_load_and_nothing_is_missing_when_its_sibling_dies()
- {
+async fn replacement_store_recovers_all_messages() {
     let mut dev = Dev::start("none").await;
-    let before = filled(&dev).await;
+    let before = fill_topics(&dev).await;
     // The restart closes this incarnation's logs, once all replicas have reported their progress.
     dev.cli(&["stop", "nyc-store-1"]);
     dev.cli(&["start", "nyc-store-1"]);
     let process = OsProcess::new(|_| ());
-    let load = under_load(&dev, &process).await;
+    let load = start_load(&dev, &process).await;
     load.wait_for_acks(100).await;
 
     lose_disk(&dev, "nyc-store-1");
     let error = node(&dev, "nyc-store-1")["error"].to_string();
     assert!(error.contains("trunkline nodes replace nyc-store-1"), "{error}");
-    let said = dev.cli(&["nodes", "replace", "nyc-store-1", "nyc-store-1"]);
-    assert!(said.contains("nyc-store-1 is replaced by node"), "{said}");
+    let output = dev.cli(&["nodes", "replace", "nyc-store-1", "nyc-store-1"]);
+    assert!(output.contains("nyc-store-1 is replaced by node"), "{output}");
     load.wait_for_acks(100).await;
     let again = dev.cli(&["nodes", "replace", "nyc-store-1", "nyc-store-1"]);
     assert!(again.contains("nyc-store-1 is replaced by node"), "{again}");
     eventually(WAIT, "the new store to lack nothing", async || {
         let store = node(&dev, "nyc-store-1");
-        let figures = &store["figures"];
-        let copied = figures["logs_lacking"] == 0.0 && figures["indexes_copying"] == 0.0;
-        (store["error"].is_null() && copied && figures["topics"].as_f64() > Some(1.0)).then_some(())
+        let stats = &store["figures"];
+        let copied = stats["logs_lacking"] == 0.0 && stats["indexes_copying"] == 0.0;
+        (store["error"].is_null() && copied && stats["topics"].as_f64() > Some(1.0)).then_some(())
     })
     .await;
     load.wait_for_pops(100).await;
-    load.settle().await;
+    load.stop_and_verify().await;
 
     dev.cli(&["stop", "nyc-store-2"]);
     dev.cli(&["cut", "nyc"]);
@@ -110,7 +109,7 @@ async fn a_store_with_an_emptied_directory_is_replaced_under_load_and_nothing_is
     process.kill().await;
     dev.stop().await;
 
-    dev.begin().await;
+    dev.launch().await;
     for datacenter in DATACENTERS {
         for (topic, rows) in &before {
             assert_eq!(&read_all(&dev, datacenter, topic).await, rows, "{topic} at {datacenter}");
@@ -120,15 +119,15 @@ async fn a_store_with_an_emptied_directory_is_replaced_under_load_and_nothing_is
 }
 
 #[tokio::test]
-async fn voters_with_emptied_directories_are_replaced_under_load_and_then_make_quorums() {
+async fn replacement_voters_form_quorums() {
     let mut dev = Dev::start("none").await;
     let process = OsProcess::new(|_| ());
-    let load = under_load(&dev, &process).await;
+    let load = start_load(&dev, &process).await;
     load.wait_for_acks(50).await;
     for name in ["nyc-message-id", "mci-subscription-position"] {
         lose_disk(&dev, name);
-        let said = dev.cli(&["nodes", "replace", name, name]);
-        assert!(said.contains(&format!("{name} is replaced by node")), "{said}");
+        let output = dev.cli(&["nodes", "replace", name, name]);
+        assert!(output.contains(&format!("{name} is replaced by node")), "{output}");
         load.wait_for_acks(30).await;
         load.wait_for_pops(30).await;
     }
@@ -136,22 +135,22 @@ async fn voters_with_emptied_directories_are_replaced_under_load_and_then_make_q
     dev.cli(&["stop", "sea-message-id"]);
     dev.cli(&["stop", "sea-subscription-position"]);
     eventually(WAIT, "a push to be ordered", async || {
-        dev.at("mci").push("load-2", "ordered", AckLevel::Ordered, WITHIN).await.ok()
+        dev.at("mci").push("load-2", "ordered", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
     })
     .await;
     load.wait_for_pops(30).await;
     dev.cli(&["start", "sea-message-id"]);
     dev.cli(&["start", "sea-subscription-position"]);
-    load.settle().await;
+    load.stop_and_verify().await;
     process.kill().await;
     dev.stop().await;
-    dev.begin().await;
-    dev.at("nyc").push("load-2", "later", AckLevel::Ordered, WITHIN).await.expect("ordered");
+    dev.launch().await;
+    dev.at("nyc").push("load-2", "later", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     dev.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_that_was_replaced_stays_out() {
+async fn replaced_node_cannot_rejoin() {
     let mut dev = Dev::start("none").await;
     let (directory, kept) = (dev.data().join("sea/sea-store-2"), dev.directory().join("kept"));
     dev.cli(&["stop", "sea-store-2"]);
@@ -162,18 +161,18 @@ async fn a_node_that_was_replaced_stays_out() {
     let new = dev.directory().join("new");
     fs::rename(&directory, &new).expect("it can be moved");
     fs::rename(&kept, &directory).expect("it can be moved");
-    let refused = dev.run(&["start", "sea-store-2"]);
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && said.contains("was replaced by"), "{said}");
-    for (name, old, new, wrong) in [
+    let result = dev.run(&["start", "sea-store-2"]);
+    let output = String::from_utf8_lossy(&result.stderr);
+    assert!(!result.status.success() && output.contains("was replaced by"), "{output}");
+    for (name, old, new, expected) in [
         ("no such node", "sea-store-9", "sea-store-1", "is not a node of the map"),
         ("no such address", "sea-store-1", "elsewhere", "is neither HOST:PORT"),
         ("a node of the map", "sea-store-1", "nyc-store-1", "is in the map already"),
         ("a node that was not emptied", "sea-store-1", "sea-store-1", "is in the map already"),
     ] {
-        let refused = dev.run(&["nodes", "replace", old, new]);
-        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(!refused.status.success() && said.contains(wrong), "{name}: {said}");
+        let result = dev.run(&["nodes", "replace", old, new]);
+        let output = String::from_utf8_lossy(&result.stderr).into_owned();
+        assert!(!result.status.success() && output.contains(expected), "{name}: {output}");
     }
     dev.stop().await;
 }

@@ -11,7 +11,7 @@ use trunkline_integration::child::command;
 use trunkline_integration::{Dev, eventually, ports};
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
-const WITHIN: Duration = Duration::from_secs(10);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(60);
 
 /// Reads at least `count` messages in `datacenter` and returns the payloads by message ID.
@@ -29,33 +29,34 @@ async fn read_all(dev: &Dev, datacenter: &str, topic: &str, count: usize) -> BTr
 }
 
 #[tokio::test]
-async fn started_again_on_the_same_data_everything_is_there() {
+async fn restart_preserves_data() {
     let mut dev = Dev::start("none").await;
     let mut receipts = BTreeMap::new();
     for number in 0..30 {
         let client = &dev.clients()[number % 3];
         let payload = format!("message {number}");
-        let stored = client.push("kept", &payload, AckLevel::Local, WITHIN).await.expect("stored");
+        let stored = client.push("kept", &payload, AckLevel::Local, PUSH_TIMEOUT).await.expect("stored");
         receipts.insert(payload, stored.receipt);
     }
     dev.at("sea").subscribe("kept", "reader").await.expect("subscribed");
     let before = read_all(&dev, "nyc", "kept", 30).await;
     dev.stop().await;
 
-    dev.begin().await;
+    dev.launch().await;
     for datacenter in ["nyc", "mci", "sea"] {
         assert_eq!(read_all(&dev, datacenter, "kept", 30).await, before, "{datacenter} has other messages");
     }
     dev.kill();
 
-    dev.begin().await;
+    dev.launch().await;
     assert_eq!(dev.at("mci").list_topics().await.expect("answered"), ["kept"]);
     for (payload, receipt) in &receipts {
-        let answer = dev.at("mci").receipt(receipt).await.expect("answered");
-        assert_eq!(answer.state(), ReceiptState::Ordered, "{payload}");
-        assert_eq!(&before[&answer.message_id], payload);
+        let response = dev.at("mci").receipt(receipt).await.expect("answered");
+        assert_eq!(response.state(), ReceiptState::Ordered, "{payload}");
+        assert_eq!(&before[&response.message_id], payload);
     }
-    let next = dev.at("sea").push("kept", "one more", AckLevel::Ordered, WITHIN).await.expect("ordered");
+    let next =
+        dev.at("sea").push("kept", "one more", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     assert_eq!(next.message_id, 31, "IDs go on");
     let popped = dev.at("sea").pop("kept", "reader", Vec::new()).await.expect("popped").deliveries;
     assert_eq!(popped.first().and_then(|delivery| delivery.message.as_ref()).map(|m| m.message_id), Some(1));
@@ -63,30 +64,30 @@ async fn started_again_on_the_same_data_everything_is_there() {
 }
 
 /// Runs the binary and returns its exit code and the lines of its standard error.
-fn refusal(args: &[String]) -> (Option<i32>, Vec<String>) {
+fn run_to_exit(args: &[String]) -> (Option<i32>, Vec<String>) {
     let output = command().args(args).output().expect("trunkline can be run");
-    let said = String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect();
-    (output.status.code(), said)
+    let stderr = String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect();
+    (output.status.code(), stderr)
 }
 
 #[tokio::test]
-async fn a_directory_in_use_is_refused_in_one_line() {
+async fn start_rejects_directory_in_use() {
     let mut dev = Dev::start("none").await;
     let mut args = dev.args();
     args[2] = ports::free(300).to_string();
-    let (code, lines) = refusal(&args);
+    let (code, lines) = run_to_exit(&args);
     assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
     assert!(lines[0].contains("in use"), "{lines:?}");
     dev.stop().await;
 }
 
 #[tokio::test]
-async fn another_base_port_than_the_data_has_is_refused_in_one_line() {
+async fn start_rejects_changed_base_port() {
     let mut dev = Dev::start("none").await;
     dev.stop().await;
     let mut args = dev.args();
     let was = std::mem::replace(&mut args[2], ports::free(300).to_string());
-    let (code, lines) = refusal(&args);
+    let (code, lines) = run_to_exit(&args);
     assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
     assert!(lines[0].contains(&format!("was made with --base-port {was}")), "{lines:?}");
 }
@@ -98,18 +99,18 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn a_directory_that_was_rolled_back_is_refused_with_exit_code_2_and_one_error() {
+async fn start_rejects_rolled_back_directory() {
     let mut dev = Dev::start("none").await;
-    dev.at("nyc").push("kept", "before", AckLevel::Local, WITHIN).await.expect("stored");
+    dev.at("nyc").push("kept", "before", AckLevel::Local, PUSH_TIMEOUT).await.expect("stored");
     dev.stop().await;
     let (store, earlier) = (dev.data().join("nyc/nyc-store-1"), dev.directory().join("earlier"));
     copy(&store, &earlier);
-    dev.begin().await;
-    dev.at("nyc").push("kept", "after", AckLevel::Local, WITHIN).await.expect("stored");
+    dev.launch().await;
+    dev.at("nyc").push("kept", "after", AckLevel::Local, PUSH_TIMEOUT).await.expect("stored");
     dev.stop().await;
     fs::remove_dir_all(&store).expect("it can be removed");
     copy(&earlier, &store);
-    let (code, lines) = refusal(&dev.args());
+    let (code, lines) = run_to_exit(&dev.args());
     let errors: Vec<&String> = lines.iter().filter(|line| line.contains("ERROR")).collect();
     assert_eq!((code, errors.len()), (Some(2), 1), "{lines:?}");
     assert!(
@@ -119,19 +120,19 @@ async fn a_directory_that_was_rolled_back_is_refused_with_exit_code_2_and_one_er
 }
 
 #[tokio::test]
-async fn a_backup_of_all_directories_goes_on_where_it_was_made() {
+async fn full_backup_can_be_restored() {
     let mut dev = Dev::start("none").await;
-    dev.at("nyc").push("kept", "before", AckLevel::Ordered, WITHIN).await.expect("ordered");
+    dev.at("nyc").push("kept", "before", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     dev.stop().await;
     let backup = dev.directory().join("backup");
     copy(&dev.data(), &backup);
-    dev.begin().await;
-    dev.at("sea").push("kept", "after", AckLevel::Ordered, WITHIN).await.expect("ordered");
+    dev.launch().await;
+    dev.at("sea").push("kept", "after", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     dev.stop().await;
     fs::remove_dir_all(dev.data()).expect("it can be removed");
     copy(&backup, &dev.data());
-    dev.begin().await;
-    let next = dev.at("mci").push("kept", "anew", AckLevel::Ordered, WITHIN).await.expect("ordered");
+    dev.launch().await;
+    let next = dev.at("mci").push("kept", "anew", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     assert_eq!(next.message_id, 2, "what came after the backup is gone");
     let kept = BTreeMap::from([(1, "before".to_owned()), (2, "anew".to_owned())]);
     for datacenter in ["nyc", "mci", "sea"] {
@@ -141,27 +142,27 @@ async fn a_backup_of_all_directories_goes_on_where_it_was_made() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_refused_in_one_line() {
+fn start_rejects_port_in_use() {
     let base = ports::free(300);
     let taken = base + 101;
     let _listener = TcpListener::bind(("127.0.0.1", taken)).expect("it was free");
     let directory = tempfile::tempdir().expect("a temporary directory can be made");
     let (base, data) = (base.to_string(), directory.path().join("data").display().to_string());
     let args = ["dev", "--base-port", &base, "--data", &data, "--wan", "none"].map(str::to_owned);
-    let (code, lines) = refusal(&args);
+    let (code, lines) = run_to_exit(&args);
     assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
     assert!(lines[0].contains(&taken.to_string()), "{lines:?}");
 }
 
 #[tokio::test]
-async fn data_of_a_later_version_is_refused_in_one_line() {
+async fn start_rejects_newer_data_format() {
     let mut dev = Dev::start("none").await;
     dev.stop().await;
     let identity = dev.data().join("mci/mci-store-2/identity.json");
     let checksum = trunkline_types::checksum(br#"{"format": 999}"#);
     fs::write(&identity, format!(r#"{{"checksum": "{checksum:016x}","format": 999}}"#))
         .expect("it can be written");
-    let (code, lines) = refusal(&dev.args());
+    let (code, lines) = run_to_exit(&dev.args());
     assert_eq!((code, lines.len()), (Some(2), 1), "{lines:?}");
     assert!(lines[0].contains("999"), "{lines:?}");
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use trunkline_integration::{DATACENTERS, Dev, eventually};
 use trunkline_wire::v1::{AckLevel, ExpiredRange, Message, PushRequest, push_service};
 
-const WITHIN: Duration = Duration::from_secs(10);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(90);
 const PAYLOAD_BYTES: usize = 64 << 10;
 /// Number of messages per push.
-const TOGETHER: usize = 20;
+const BATCH_SIZE: usize = 20;
 
 /// Returns the total size of the blob files under a directory.
-fn payload_bytes(at: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(at) else { return 0 };
-    let of = |entry: fs::DirEntry| {
+fn payload_bytes(directory: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(directory) else { return 0 };
+    let size_of_entry = |entry: fs::DirEntry| {
         let path = entry.path();
         let is_payload = path.extension().is_some_and(|extension| extension == "blob");
         match entry.metadata() {
@@ -25,7 +25,7 @@ fn payload_bytes(at: &Path) -> u64 {
             _ => 0,
         }
     };
-    entries.flatten().map(of).sum()
+    entries.flatten().map(size_of_entry).sum()
 }
 
 /// Returns 64 KiB of text that compresses poorly.
@@ -40,20 +40,21 @@ fn payload(n: u64) -> String {
 
 async fn fill(dev: &Dev, topic: &str, count: u64) {
     let numbers: Vec<u64> = (0..count).collect();
-    for (numbers, client) in numbers.chunks(TOGETHER).zip(dev.clients().iter().cycle()) {
+    for (numbers, client) in numbers.chunks(BATCH_SIZE).zip(dev.clients().iter().cycle()) {
         let message = |&n: &u64| Message { payload: payload(n).into(), ..Message::default() };
         let messages = numbers.iter().map(message).collect();
         let request = PushRequest { topic: topic.to_owned(), messages, ack_level: AckLevel::Local.into() };
-        let response = client.call_within(WITHIN, push_service::PUSH, &request).await.expect("stored");
+        let response =
+            client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await.expect("stored");
         assert!(response.results.iter().all(|result| result.error.is_none()), "{:?}", response.results);
     }
 }
 
-async fn watermark(dev: &Dev, topic: &str, least: u64) {
+async fn wait_for_watermark(dev: &Dev, topic: &str, min: u64) {
     for datacenter in DATACENTERS {
         eventually(WAIT, &format!("{topic} at {datacenter}"), async || {
-            let read = dev.at(datacenter).read(topic, least).await.ok()?;
-            (read.watermark >= least).then_some(())
+            let read = dev.at(datacenter).read(topic, min).await.ok()?;
+            (read.watermark >= min).then_some(())
         })
         .await;
     }
@@ -63,18 +64,18 @@ async fn watermark(dev: &Dev, topic: &str, least: u64) {
 /// blob files.
 async fn fill_payload_files(dev: &Dev, topic: &str) {
     fill(dev, topic, 500).await;
-    watermark(dev, topic, 500).await;
+    wait_for_watermark(dev, topic, 500).await;
     let is_much = async || (payload_bytes(&dev.data()) > 80 << 20).then_some(());
     eventually(WAIT, "80 MiB in payload files", is_much).await;
 }
 
-async fn room_is_back(dev: &Dev) {
+async fn wait_for_freed_space(dev: &Dev) {
     let is_little = async || (payload_bytes(&dev.data()) < 20 << 20).then_some(());
     eventually(WAIT, "the disk space to be freed", is_little).await;
 }
 
 /// Checks that the topic `waits` keeps its messages past their retention age until they are acknowledged.
-async fn what_is_not_acknowledged_has_stayed(dev: &Dev) {
+async fn assert_retained_until_acked(dev: &Dev) {
     for datacenter in DATACENTERS {
         let read = dev.at(datacenter).read("waits", 1).await.expect("read");
         assert_eq!((read.messages.len(), read.expired.len()), (3, 0), "{datacenter}");
@@ -90,17 +91,17 @@ async fn what_is_not_acknowledged_has_stayed(dev: &Dev) {
 }
 
 #[tokio::test]
-async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_their_room_back() {
+async fn expiry_notifies_readers_and_frees_space() {
     let mut dev = Dev::start("none").await;
     dev.cli(&["topics", "create", "brief"]);
     let waits = ["--retention-age", "5s", "--retain-until-acknowledged", "1h"];
     dev.cli(&[&["topics", "create", "waits"][..], &waits].concat());
     dev.at("nyc").subscribe("waits", "reader").await.expect("subscribed");
     for text in ["one", "two", "three"] {
-        dev.at("sea").push("waits", text, AckLevel::Ordered, WITHIN).await.expect("ordered");
+        dev.at("sea").push("waits", text, AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     }
     dev.at("nyc").subscribe("brief", "behind").await.expect("subscribed");
-    dev.at("nyc").push("kept", "stays", AckLevel::Everywhere, WITHIN).await.expect("everywhere");
+    dev.at("nyc").push("kept", "stays", AckLevel::Everywhere, PUSH_TIMEOUT).await.expect("everywhere");
     fill_payload_files(&dev, "brief").await;
     let first = dev.at("sea").pop("brief", "behind", Vec::new()).await.expect("popped");
     let got = first.deliveries.iter().map(|delivery| delivery.token.clone()).collect::<Vec<_>>();
@@ -117,9 +118,9 @@ async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_t
         let all = ExpiredRange { from: 1, to: 501, ..ExpiredRange::default() };
         assert_eq!(read.expired, [all], "{datacenter}");
     }
-    what_is_not_acknowledged_has_stayed(&dev).await;
+    assert_retained_until_acked(&dev).await;
     // A lagging subscription receives the expired range and then continues.
-    let next = dev.at("mci").push("brief", "next", AckLevel::Ordered, WITHIN).await.expect("ordered");
+    let next = dev.at("mci").push("brief", "next", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     assert_eq!(next.message_id, 501);
     let mut previous = got;
     let (mut expired, mut texts) = (Vec::new(), Vec::new());
@@ -133,25 +134,25 @@ async fn what_is_kept_for_some_seconds_expires_for_readers_and_gives_the_disks_t
     }
     assert_eq!(expired.last().map(|range| range.to), Some(501), "{expired:?}");
 
-    room_is_back(&dev).await;
+    wait_for_freed_space(&dev).await;
     for datacenter in DATACENTERS {
         let kept = dev.at(datacenter).read("kept", 1).await.expect("read");
         assert_eq!(kept.messages.len(), 1, "{datacenter}");
     }
     dev.stop().await;
-    dev.begin().await;
+    dev.launch().await;
     let read = dev.at("mci").read("brief", 1).await.expect("read");
     assert_eq!(read.expired.first().map(|range| (range.from, range.to >= 501)), Some((1, true)));
     dev.stop().await;
 }
 
 #[tokio::test]
-async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
+async fn topic_is_updated_deleted_and_recreated() {
     let mut dev = Dev::start("none").await;
     dev.cli(&["topics", "create", "orders", "--label", "team=billing"]);
     dev.cli(&["topics", "create", "orders", "--label", "team=billing"]);
-    let refused = dev.run(&["topics", "create", "orders", "--retention-age", "1d"]);
-    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("ALREADY_EXISTS"));
+    let result = dev.run(&["topics", "create", "orders", "--retention-age", "1d"]);
+    assert!(!result.status.success() && String::from_utf8_lossy(&result.stderr).contains("ALREADY_EXISTS"));
     let changed = dev.cli(&["topics", "update", "orders", "--retention-bytes", "1048576", "--json"]);
     let changed: serde_json::Value = serde_json::from_str(&changed).expect("a JSON object");
     assert_eq!(
@@ -164,8 +165,8 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
         (described.contains("1048576 bytes") && described.contains("100days")).then_some(())
     })
     .await;
-    let refused = dev.run(&["topics", "update", "orders", "--retention-age", "1ms"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("options.retention_age"), "{refused:?}");
+    let result = dev.run(&["topics", "update", "orders", "--retention-age", "1ms"]);
+    assert!(String::from_utf8_lossy(&result.stderr).contains("options.retention_age"), "{result:?}");
 
     // Retention by size keeps the newest 1 MiB and little more.
     fill(&dev, "orders", 100).await;
@@ -178,10 +179,10 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
 
     dev.at("mci").subscribe("orders", "reader").await.expect("subscribed");
     dev.cli(&["topics", "delete", "orders"]);
-    let refused = dev.at("nyc").pop("orders", "reader", Vec::new()).await;
-    assert!(refused.is_err(), "its subscriptions have ended: {refused:?}");
+    let result = dev.at("nyc").pop("orders", "reader", Vec::new()).await;
+    assert!(result.is_err(), "its subscriptions have ended: {result:?}");
     let first = eventually(WAIT, "another topic of the name", async || {
-        dev.at("sea").push("orders", "first", AckLevel::Ordered, WITHIN).await.ok()
+        dev.at("sea").push("orders", "first", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
     })
     .await;
     assert_eq!(first.message_id, 1);
@@ -196,11 +197,11 @@ async fn a_topic_is_changed_deleted_and_created_again_as_another_one() {
 }
 
 #[tokio::test]
-async fn a_deleted_topic_gives_the_disks_their_room_back() {
+async fn topic_deletion_frees_space() {
     let mut dev = Dev::start("none").await;
     dev.cli(&["topics", "create", "bulk"]);
     fill_payload_files(&dev, "bulk").await;
     dev.cli(&["topics", "delete", "bulk"]);
-    room_is_back(&dev).await;
+    wait_for_freed_space(&dev).await;
     dev.stop().await;
 }

@@ -18,32 +18,32 @@ const FORWARD: &str = "/trunkline.internal.v1.PopPeerService/ForwardPop";
 const READ: &str = "read";
 
 /// Returns the only span with this parent, node name prefix and name.
-fn under<'a>(spans: &'a [Span], parent: Option<&Span>, node: &str, name: &str) -> &'a Span {
+fn find_span<'a>(spans: &'a [Span], parent: Option<&Span>, node: &str, name: &str) -> &'a Span {
     let id = parent.map_or(&[][..], |parent| &parent.id);
-    let is_it = |span: &&Span| span.parent == id && span.node.starts_with(node) && span.name == name;
-    let found: Vec<&Span> = spans.iter().filter(is_it).collect();
+    let is_match = |span: &&Span| span.parent == id && span.node.starts_with(node) && span.name == name;
+    let found: Vec<&Span> = spans.iter().filter(is_match).collect();
     let [span] = found[..] else { panic!("{name} at {node}: {found:?}, of {spans:#?}") };
     assert!(parent.is_none_or(|parent| parent.trace == span.trace), "{span:?}");
     span
 }
 
 /// Returns an SDK client. Unlike the test client, it also sends pings.
-fn client_of(at: &trunkline_integration::Client) -> Client {
+fn sdk_client(at: &trunkline_integration::Client) -> Client {
     let endpoint = Endpoint { datacenter: at.name().into(), address: at.address().into() };
     let endpoints = Endpoints::new(vec![endpoint]).expect("one");
-    let process = OsProcess::new(|why| panic!("the client's process ends: {why}")).process();
+    let process = OsProcess::new(|reason| panic!("the client's process ends: {reason}")).process();
     let network = Network::new(GrpcTransport::new(process.clone(), at.name().into(), None));
     Client::new(network, process, &endpoints, Options::default())
 }
 
 #[tokio::test]
-async fn a_push_and_a_pop_are_followed_from_node_to_node() {
+async fn traces_span_nodes() {
     let collector = Collector::start().await;
     let mut dev = Dev::start_with("none", &["--otlp-endpoint", &collector.endpoint()]).await;
     let (nyc, sea) = (dev.at("nyc"), dev.at("sea"));
     nyc.subscribe("orders", "billing").await.expect("subscribed");
     let message = Message { payload: "hello".into(), ..Message::default() };
-    client_of(nyc).push_one("orders", message, AckLevel::Ordered).await.expect("ordered");
+    sdk_client(nyc).push_one("orders", message, AckLevel::Ordered).await.expect("ordered");
     let popped = nyc.pop("orders", "billing", Vec::new()).await.expect("popped");
     assert_eq!(popped.deliveries.len(), 1);
     let token = popped.deliveries[0].token.clone();
@@ -58,17 +58,17 @@ async fn a_push_and_a_pop_are_followed_from_node_to_node() {
     })
     .await;
 
-    let push = under(&spans, None, "nyc-push", PUSH);
-    let append = under(&spans, Some(push), "nyc-push", "append");
-    let stored = under(&spans, Some(append), "nyc-store-", "append");
+    let push = find_span(&spans, None, "nyc-push", PUSH);
+    let append = find_span(&spans, Some(push), "nyc-push", "append");
+    let stored = find_span(&spans, Some(append), "nyc-store-", "append");
     assert_eq!(stored.events, ["stored", "ordered"]);
-    let pop = under(&spans, None, "nyc-pop", POP);
-    under(&spans, Some(pop), "nyc-store-", READ);
-    let far = under(&spans, None, "sea-pop", POP);
-    under(&spans, Some(far), "nyc-pop", FORWARD);
+    let pop = find_span(&spans, None, "nyc-pop", POP);
+    find_span(&spans, Some(pop), "nyc-store-", READ);
+    let far = find_span(&spans, None, "sea-pop", POP);
+    find_span(&spans, Some(far), "nyc-pop", FORWARD);
 
-    let begun = spans.iter().filter(|span| span.parent.is_empty());
-    let noise: Vec<&Span> = begun
+    let roots = spans.iter().filter(|span| span.parent.is_empty());
+    let noise: Vec<&Span> = roots
         .filter(|span| !span.name.starts_with("/trunkline.v1.") || span.name.ends_with("/GetReceipt"))
         .collect();
     assert!(noise.is_empty(), "unexpected root spans: {noise:?}");

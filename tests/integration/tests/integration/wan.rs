@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use trunkline_integration::{Dev, eventually};
 use trunkline_wire::v1::AckLevel;
 
-const WITHIN: Duration = Duration::from_secs(10);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const PUSHES: usize = 21;
 
 /// Returns the latencies of `PUSHES` pushes, in ascending order.
@@ -14,7 +14,7 @@ async fn times(dev: &Dev, level: AckLevel) -> Vec<Duration> {
     let mut times = Vec::new();
     for number in 0..PUSHES {
         let start = Instant::now();
-        let pushed = dev.at("nyc").push("far", &number.to_string(), level, WITHIN).await;
+        let pushed = dev.at("nyc").push("far", &number.to_string(), level, PUSH_TIMEOUT).await;
         pushed.expect("pushed");
         times.push(start.elapsed());
     }
@@ -26,7 +26,7 @@ async fn times(dev: &Dev, level: AckLevel) -> Vec<Duration> {
 async fn measure(wan: &'static str) -> (Vec<Duration>, Vec<Duration>) {
     let mut dev = Dev::start(wan).await;
     eventually(Duration::from_secs(60), "a first message with an ID", async || {
-        dev.at("nyc").push("far", "first", AckLevel::Ordered, WITHIN).await.ok()
+        dev.at("nyc").push("far", "first", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
     })
     .await;
     let local = times(&dev, AckLevel::Local).await;
@@ -36,7 +36,7 @@ async fn measure(wan: &'static str) -> (Vec<Duration>, Vec<Duration>) {
 }
 
 #[tokio::test]
-async fn ordered_takes_two_round_trips_and_local_none() {
+async fn only_ordered_push_crosses_wan() {
     let (local_near, _) = measure("none").await;
     let (local_far, ordered_far) = measure("150ms").await;
     assert!(ordered_far[0] >= Duration::from_millis(295), "the fastest ORDERED took {:?}", ordered_far[0]);

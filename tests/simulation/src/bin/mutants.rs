@@ -11,11 +11,11 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use trunkline_simulation::faults::Kind;
-use trunkline_simulation::parts::{AsTheyAre, Parts};
-use trunkline_simulation::plan::{Plan, StaysDead};
+use trunkline_simulation::faults::FaultKind;
+use trunkline_simulation::plan::{LastingFailure, Plan};
+use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{Simulation, World, check, run, slow_clients};
-use trunkline_testkit::{BrokenBuild, Mutant};
+use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
 const SEEDS_MAX: u64 = 200;
@@ -55,16 +55,16 @@ impl Scenario {
         if mutant == Mutant::UnreadResponsesUncounted { Self::SlowClients } else { Self::Faults }
     }
 
-    async fn run(self, world: World, parts: Arc<dyn Parts>) -> Vec<String> {
+    async fn run(self, world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
         match self {
-            Self::Faults => Box::pin(run::explore_with(world, parts)).await.wrong,
-            Self::SlowClients => Box::pin(slow_clients::explore_with(world, parts)).await,
+            Self::Faults => Box::pin(run::explore_with(world, hooks)).await.failures,
+            Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
         }
     }
 
     /// Returns everything that went wrong in a run, including a panic.
-    fn findings(self, seed: u64, parts: Arc<dyn Parts>) -> Vec<String> {
-        let run = || Simulation::new(seed).quietly().run(|world| self.run(world, parts)).1;
+    fn findings(self, seed: u64, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+        let run = || Simulation::new(seed).quietly().run(|world| self.run(world, hooks)).1;
         catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
             vec![format!("panic: {}", panic.downcast_ref::<String>().map_or("no message", String::as_str))]
         })
@@ -75,18 +75,18 @@ impl Scenario {
 fn is_promising(mutant: Mutant, plan: &Plan) -> bool {
     let has = |kind| plan.kinds.contains(&kind);
     match mutant {
-        Mutant::OneFixedRouteForReports => plan.stays_dead == StaysDead::Bridge,
-        Mutant::SilenceTakenForHeld => {
-            has(Kind::Outage) || has(Kind::OutageTwice) || has(Kind::OutageInCatchUp)
+        Mutant::OneFixedRouteForReports => plan.lasting_failure == LastingFailure::Bridge,
+        Mutant::UnreachableStoreCountsAsDurable => {
+            has(FaultKind::Outage) || has(FaultKind::OutageTwice) || has(FaultKind::OutageInCatchUp)
         }
-        Mutant::FactsDroppedTooEarly => plan.stays_dead == StaysDead::Datacenter,
-        Mutant::AgeByTheLeadersClock | Mutant::AgeByTheAgreedClock | Mutant::OrderTimeNeverGoesBack => {
-            has(Kind::Clock)
+        Mutant::EventsDroppedTooEarly => plan.lasting_failure == LastingFailure::Datacenter,
+        Mutant::AgeByTheLeadersClock | Mutant::AgeByTheAgreedClock | Mutant::CommitTimeNeverGoesBack => {
+            has(FaultKind::ClockJump)
         }
-        Mutant::DiskFullAnsweredAsCertain => has(Kind::DiskFull),
-        Mutant::DestroyedDiskBelieved => has(Kind::HolderLost),
-        Mutant::OldLogContinued => has(Kind::DirectoryRestored),
-        Mutant::PeerProgressIgnored => has(Kind::VoterRestored),
+        Mutant::DiskFullReportedAsNotStored => has(FaultKind::DiskFull),
+        Mutant::DestroyedDiskBelieved => has(FaultKind::OnlyRemoteReplicaLost),
+        Mutant::OldLogContinued => has(FaultKind::DirectoryRestored),
+        Mutant::PeerProgressIgnored => has(FaultKind::VoterRestored),
         _ => true,
     }
 }
@@ -139,7 +139,7 @@ impl Campaign {
             for _ in 0..self.threads.max(1) {
                 scope.spawn(|| {
                     while let Some(&mutant) = self.mutants.get(next.fetch_add(1, Ordering::Relaxed)) {
-                        let row = self.hunt(mutant).unwrap_or_else(|| {
+                        let row = self.find_catching_seed(mutant).unwrap_or_else(|| {
                             self.fail(&format!("{mutant}: not caught"));
                             format!("| {mutant} | **not caught** | – | |")
                         });
@@ -170,7 +170,7 @@ impl Campaign {
     }
 
     /// Returns the row of `mutant`, or `None` if no seed catches it.
-    fn hunt(&self, mutant: Mutant) -> Option<String> {
+    fn find_catching_seed(&self, mutant: Mutant) -> Option<String> {
         let previous = self.rows.lock().unwrap_or_else(PoisonError::into_inner).get(&mutant).cloned();
         let recorded: Option<u64> = previous.and_then(|row| row.split('|').nth(3)?.trim().parse().ok());
         let (scenario, mut seeds) = (Scenario::of(mutant), Vec::from_iter(1..=self.seeds));
@@ -180,7 +180,7 @@ impl Campaign {
             (Some(seed) != recorded, !is_promising(mutant, &plan), plan.topology.voters)
         });
         seeds.into_iter().find_map(|seed| {
-            let findings = scenario.findings(seed, Arc::new(BrokenBuild::new(mutant)));
+            let findings = scenario.findings(seed, Arc::new(MutantHooks::new(mutant)));
             // A panic or a logged error does not prove that a check works.
             let (violations, others): (Vec<_>, Vec<_>) =
                 findings.into_iter().partition(|finding| check::is_violation(finding));
@@ -197,10 +197,10 @@ impl Campaign {
 
     fn correct_build_passes(&self, scenario: Scenario, seed: u64) -> bool {
         let passes = || self.passes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = passes().get(&(scenario, seed)) {
-            return *known;
+        if let Some(cached) = passes().get(&(scenario, seed)) {
+            return *cached;
         }
-        let findings = scenario.findings(seed, Arc::new(AsTheyAre));
+        let findings = scenario.findings(seed, Arc::new(NoHooks));
         if let Some(first) = findings.first() {
             self.fail(&format!("the correct build fails seed {seed}: {first}"));
         }
@@ -211,10 +211,10 @@ impl Campaign {
 
 /// Prints the whole history of one run.
 fn replay(mutant: Mutant, seed: u64) {
-    let broken = Arc::new(BrokenBuild::new(mutant));
+    let hooks = Arc::new(MutantHooks::new(mutant));
     let (history, findings) =
-        Simulation::new(seed).telling_all().run(|world| Scenario::of(mutant).run(world, broken));
-    history.each(print);
+        Simulation::new(seed).with_full_history().run(|world| Scenario::of(mutant).run(world, hooks));
+    history.for_each(print);
     findings.iter().for_each(|finding| print(&format!("WRONG  {finding}")));
 }
 

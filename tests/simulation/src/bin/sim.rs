@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use trunkline_simulation::report::{Report, line};
-use trunkline_simulation::run::{Outcomes, explore};
+use trunkline_simulation::run::{RunResults, explore};
 use trunkline_simulation::{History, Simulation};
 
 /// Every seed that is a multiple of this runs twice, to check that it is deterministic.
-const TWICE_EVERY: u64 = 20;
+const DETERMINISM_CHECK_INTERVAL: u64 = 20;
 
 const USAGE: &str = "sim [--seeds N] [--first N] [--threads N] | sim --seed N";
 
@@ -32,14 +32,14 @@ struct Campaign {
     /// Whether to replay a single seed with its full history.
     replay: bool,
     next: AtomicU64,
-    told: Mutex<Told>,
+    progress: Mutex<Progress>,
 }
 
 #[derive(Default)]
-struct Told {
+struct Progress {
     report: Report,
     done: u64,
-    wrong: Vec<u64>,
+    failed_seeds: Vec<u64>,
 }
 
 impl Campaign {
@@ -57,8 +57,8 @@ impl Campaign {
                 _ => return None,
             }
         }
-        let (next, told) = (AtomicU64::new(first), Mutex::default());
-        Some(Self { first, count, threads, replay, next, told })
+        let (next, progress) = (AtomicU64::new(first), Mutex::default());
+        Some(Self { first, count, threads, replay, next, progress })
     }
 
     fn run(&self) -> bool {
@@ -67,19 +67,24 @@ impl Campaign {
                 scope.spawn(|| self.work());
             }
         });
-        let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        println(&told.report.text());
+        let progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        println(&progress.report.text());
         if let Some(cpu) = cpu_seconds() {
-            let rate = told.report.simulated().as_secs_f64() / cpu.max(0.01);
+            let rate = progress.report.simulated().as_secs_f64() / cpu.max(0.01);
             println(&format!("{cpu:.1} s of CPU: {rate:.0} simulated seconds per CPU second"));
         }
-        let rare = if self.replay { Vec::new() } else { told.report.too_rare() };
+        let rare = if self.replay { Vec::new() } else { progress.report.coverage_gaps() };
         rare.iter().for_each(|rare| println(&format!("too rare: {rare}")));
-        if !told.wrong.is_empty() {
-            println(&format!("{} of {} seeds failed: {:?}", told.wrong.len(), self.count, told.wrong));
-            println(&format!("replay: make sim SEED={}", told.wrong[0]));
+        if !progress.failed_seeds.is_empty() {
+            println(&format!(
+                "{} of {} seeds failed: {:?}",
+                progress.failed_seeds.len(),
+                self.count,
+                progress.failed_seeds
+            ));
+            println(&format!("replay: make sim SEED={}", progress.failed_seeds[0]));
         }
-        told.wrong.is_empty() && rare.is_empty()
+        progress.failed_seeds.is_empty() && rare.is_empty()
     }
 
     fn work(&self) {
@@ -88,55 +93,55 @@ impl Campaign {
             if seed >= self.first + self.count {
                 return;
             }
-            let ran = catch_unwind(AssertUnwindSafe(|| self.one(seed)));
-            let (history, mut outcomes) = ran.unwrap_or_else(|panic| {
+            let result = catch_unwind(AssertUnwindSafe(|| self.run_seed(seed)));
+            let (history, mut outcomes) = result.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<String>().map_or("the run panicked", String::as_str);
                 let wrong = vec![text.to_owned()];
-                (History::default(), Outcomes { wrong, ..Outcomes::default() })
+                (History::default(), RunResults { failures: wrong, ..RunResults::default() })
             });
-            outcomes.wrong.truncate(12);
-            self.tell(seed, &history, &outcomes);
+            outcomes.failures.truncate(12);
+            self.report_seed(seed, &history, &outcomes);
         }
     }
 
-    fn one(&self, seed: u64) -> (History, Outcomes) {
+    fn run_seed(&self, seed: u64) -> (History, RunResults) {
         if self.replay {
-            return Simulation::new(seed).telling_all().run(explore);
+            return Simulation::new(seed).with_full_history().run(explore);
         }
         let (history, mut outcomes) = Simulation::new(seed).run(explore);
         if self.is_run_twice(seed) {
             let (again, _) = Simulation::new(seed).run(explore);
             if let Some((one, other)) = history.first_difference(&again) {
-                outcomes.wrong.push(format!("two runs of this seed diverged:\n    {one}\n    {other}"));
+                outcomes.failures.push(format!("two runs of this seed diverged:\n    {one}\n    {other}"));
             }
         }
         (history, outcomes)
     }
 
     fn is_run_twice(&self, seed: u64) -> bool {
-        !self.replay && seed.is_multiple_of(TWICE_EVERY)
+        !self.replay && seed.is_multiple_of(DETERMINISM_CHECK_INTERVAL)
     }
 
-    fn tell(&self, seed: u64, history: &History, outcomes: &Outcomes) {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.done += 1;
+    fn report_seed(&self, seed: u64, history: &History, outcomes: &RunResults) {
+        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.done += 1;
         let runs = if self.is_run_twice(seed) { 2 } else { 1 };
-        told.report.add(seed, outcomes, runs);
+        progress.report.add(seed, outcomes, runs);
         if self.replay {
-            history.each(println);
+            history.for_each(println);
             println(&outcomes.plan);
         }
         clear_bar();
         println(&line(seed, outcomes, history.hash()));
-        if !outcomes.wrong.is_empty() {
-            told.wrong.push(seed);
+        if !outcomes.failures.is_empty() {
+            progress.failed_seeds.push(seed);
             println(&format!("    {}", outcomes.plan));
-            outcomes.wrong.iter().for_each(|wrong| println(&format!("    WRONG  {wrong}")));
+            outcomes.failures.iter().for_each(|wrong| println(&format!("    WRONG  {wrong}")));
         }
-        self.bar(told.done, told.wrong.len());
+        self.print_progress_bar(progress.done, progress.failed_seeds.len());
     }
 
-    fn bar(&self, done: u64, wrong: usize) {
+    fn print_progress_bar(&self, done: u64, wrong: usize) {
         if std::io::stderr().is_terminal() {
             const WIDTH: u64 = 40;
             let filled = "#".repeat(usize::try_from(done * WIDTH / self.count).unwrap_or(0));

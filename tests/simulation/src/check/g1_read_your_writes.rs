@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use super::Findings;
-use crate::faults::Kind;
-use crate::oracle::{Deletion, Deletions, Record, TopicUse};
+use crate::faults::FaultKind;
+use crate::oracle::{Deletion, Deletions, RunRecord, TopicUse};
 
 const REACHES_OTHERS_WITHIN: Duration = Duration::from_secs(1);
 /// The time that servers and voters may need to reconnect and catch up after a fault.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(8);
 
-pub(super) fn check(record: &Record) -> Findings {
+pub(super) fn check(record: &RunRecord) -> Findings {
     let (Deletions { returned, uses }, names) = (&record.deletions, &record.deployment.names);
     let finding = |call: &TopicUse| {
         let deletion = returned[..call.deletions_before].iter().find(|deletion| {
@@ -31,27 +31,30 @@ pub(super) fn check(record: &Record) -> Findings {
 }
 
 /// Servers that are cut off from the voters may use their last known metadata.
-fn must_be_visible(record: &Record, deletion: &Deletion, call: &TopicUse) -> bool {
+fn must_be_visible(record: &RunRecord, deletion: &Deletion, call: &TopicUse) -> bool {
     let from = call.sent.saturating_sub(RECOVERS_WITHIN);
     let mut faults = record.faults.iter().filter(|fault| {
-        fault.overlaps(from, call.returned) && !matches!(fault.kind, Kind::Clock | Kind::DiskFull)
+        fault.overlaps(from, call.returned)
+            && !matches!(fault.kind, FaultKind::ClockJump | FaultKind::DiskFull)
     });
     if call.datacenter != deletion.datacenter {
         return call.sent >= deletion.returned + REACHES_OTHERS_WITHIN && faults.next().is_none();
     }
-    let is_single_node = |kind| matches!(kind, Kind::Crash | Kind::Pause | Kind::VoterAway | Kind::StoreAway);
+    let is_single_node = |kind| {
+        matches!(kind, FaultKind::Crash | FaultKind::Pause | FaultKind::VoterAway | FaultKind::StoreAway)
+    };
     !faults
         .any(|fault| !is_single_node(fault.kind) && fault.touches(&record.deployment.names[call.datacenter]))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{ms, record};
+    use super::super::fixtures::{ms, record};
     use super::*;
     use crate::oracle::Fault;
 
     /// Topic 7 is deleted through nyc at 1,000 ms. Returns the number of findings for a later call.
-    fn findings(datacenter: usize, topic_id: u64, sent: u64, fault: Option<(Kind, &str)>) -> usize {
+    fn findings(datacenter: usize, topic_id: u64, sent: u64, fault: Option<(FaultKind, &str)>) -> usize {
         let mut record = record();
         let (method, sent) = ("Push", ms(sent));
         let later = TopicUse { method, datacenter, topic_id, deletions_before: 1, sent, returned: sent };
@@ -72,15 +75,15 @@ mod tests {
     fn same_datacenter_is_excused_only_by_its_own_links() {
         assert_eq!(findings(0, 7, 1_000, None), 1);
         assert_eq!(findings(0, 8, 1_000, None), 0);
-        assert_eq!(findings(0, 7, 1_000, Some((Kind::Crash, "nyc-message-id-1"))), 1);
-        assert_eq!(findings(0, 7, 1_000, Some((Kind::OneWay, "sea-pop-1"))), 1);
-        assert_eq!(findings(0, 7, 1_000, Some((Kind::OneWay, "nyc-pop-1"))), 0);
+        assert_eq!(findings(0, 7, 1_000, Some((FaultKind::Crash, "nyc-message-id-1"))), 1);
+        assert_eq!(findings(0, 7, 1_000, Some((FaultKind::OneWay, "sea-pop-1"))), 1);
+        assert_eq!(findings(0, 7, 1_000, Some((FaultKind::OneWay, "nyc-pop-1"))), 0);
     }
 
     #[test]
     fn other_datacenters_have_one_second() {
         assert_eq!(findings(1, 7, 1_999, None), 0);
         assert_eq!(findings(1, 7, 2_000, None), 1);
-        assert_eq!(findings(1, 7, 2_000, Some((Kind::Crash, "sea-message-id-1"))), 0);
+        assert_eq!(findings(1, 7, 2_000, Some((FaultKind::Crash, "sea-message-id-1"))), 0);
     }
 }

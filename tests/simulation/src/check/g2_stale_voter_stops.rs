@@ -2,9 +2,9 @@
 //! (`docs/operations/damaged-state.md`).
 
 use super::Findings;
-use crate::oracle::{Record, RestoreOutcome, VoterRestore};
+use crate::oracle::{RestoreOutcome, RunRecord, VoterRestore};
 
-pub(super) fn check(record: &Record) -> Findings {
+pub(super) fn check(record: &RunRecord) -> Findings {
     let finding = |VoterRestore { node, is_stale, outcome }: &VoterRestore| {
         let (copy, expected) = if *is_stale {
             ("stale", RestoreOutcome::Stopped)
@@ -26,7 +26,7 @@ mod tests {
     fn each_kind_of_copy_has_one_correct_outcome() {
         let findings = |is_stale, outcome| {
             let voter_restores = vec![VoterRestore { node: "voter".to_owned(), is_stale, outcome }];
-            check(&Record { voter_restores, ..Record::default() }).len()
+            check(&RunRecord { voter_restores, ..RunRecord::default() }).len()
         };
         assert_eq!([Stopped, Rejoined, StillQuarantined].map(|outcome| findings(true, outcome)), [0, 1, 1]);
         assert_eq!([Stopped, Rejoined, StillQuarantined].map(|outcome| findings(false, outcome)), [1, 0, 1]);

@@ -2,9 +2,9 @@
 //! I10 checks that wrong clocks expire nothing early.
 
 use super::Findings;
-use crate::oracle::{Record, TimeRead};
+use crate::oracle::{RunRecord, TimeRead};
 
-pub(super) fn check(record: &Record) -> Findings {
+pub(super) fn check(record: &RunRecord) -> Findings {
     match &record.time_read {
         Some(Ok(TimeRead { expected, found })) if *found != Some(*expected) => {
             vec![format!("a read by time started at {found:?} instead of ID {expected}")]
@@ -20,7 +20,7 @@ mod tests {
 
     #[test]
     fn inexact_or_failed_reads_are_found() {
-        let findings = |read| check(&Record { time_read: Some(read), ..Record::default() }).len();
+        let findings = |read| check(&RunRecord { time_read: Some(read), ..RunRecord::default() }).len();
         let found = [Some(2), Some(1), Some(3), None];
         assert_eq!(found.map(|found| findings(Ok(TimeRead { expected: 2, found }))), [0, 1, 1, 1]);
         assert_eq!(findings(Err("no quorum".to_owned())), 1);

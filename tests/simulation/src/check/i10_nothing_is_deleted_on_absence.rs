@@ -9,32 +9,36 @@
 use trunkline_wire::v1::ReceiptState;
 
 use super::Findings;
-use crate::oracle::{Copies, Record};
+use crate::oracle::{Copies, RunRecord};
 
-pub(super) fn check(record: &Record) -> Findings {
-    let mut findings: Findings = record.expired.iter().map(|what| format!("expired: {what}")).collect();
+pub(super) fn check(record: &RunRecord) -> Findings {
+    let mut findings: Findings = record.expired.iter().map(|range| format!("expired: {range}")).collect();
     let ids = record.ids();
     for receipt in &record.receipts {
         let is_durable = record.push(receipt.message).is_some_and(|push| push.is_durable());
-        let is_gone = matches!(
+        let is_missing = matches!(
             receipt.state,
             ReceiptState::NeverStored | ReceiptState::TopicDeleted | ReceiptState::Expired
         );
-        let place = &record.deployment.names[receipt.datacenter];
-        if is_durable && is_gone {
-            findings
-                .push(format!("{} was acknowledged, and {place} says {:?}", receipt.message, receipt.state));
+        let datacenter = &record.deployment.names[receipt.datacenter];
+        if is_durable && is_missing {
+            findings.push(format!(
+                "{} was acknowledged, and {datacenter} says {:?}",
+                receipt.message, receipt.state
+            ));
         }
-        let other = ids.get(&receipt.message).is_some_and(|ids| !ids.contains(&receipt.id));
-        if receipt.state == ReceiptState::Ordered && other {
-            findings
-                .push(format!("{} is ID {} to {place}, and another elsewhere", receipt.message, receipt.id));
+        let has_other_id = ids.get(&receipt.message).is_some_and(|ids| !ids.contains(&receipt.id));
+        if receipt.state == ReceiptState::Ordered && has_other_id {
+            findings.push(format!(
+                "{} is ID {} to {datacenter}, and another elsewhere",
+                receipt.message, receipt.id
+            ));
         }
     }
-    findings.extend(record.brief.findings(record.deployment.names.len()));
+    findings.extend(record.ephemeral.findings(record.deployment.names.len()));
     let none = Copies::default();
-    for (name, seen) in record.named.iter().filter_map(|(name, seen)| Some((name, seen.first()?))) {
-        let copies = record.copies_at_the_end.get(&seen.message).unwrap_or(&none).datacenters();
+    for (name, seen) in record.sightings.iter().filter_map(|(name, seen)| Some((name, seen.first()?))) {
+        let copies = record.final_copies.get(&seen.message).unwrap_or(&none).datacenters();
         if record.is_finished() && copies < record.deployment.names.len() {
             findings.push(format!("{name} is on disk in {copies} datacenter(s) at the end"));
         }
@@ -44,22 +48,22 @@ pub(super) fn check(record: &Record) -> Findings {
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{copies, local, named, record};
+    use super::super::fixtures::{copies, local_push, observe_id, record};
     use super::*;
     use crate::oracle::ResolvedReceipt;
 
     #[test]
-    fn what_has_gone_is_found() {
+    fn detects_lost_and_expired_messages() {
         let mut record = record();
-        let message = local(&mut record, 0, 1);
-        named(&mut record, 1, message);
-        record.copies_at_the_end.insert(message, copies(&[(0, 0), (1, 1), (2, 0)]));
+        let message = local_push(&mut record, 0, 1);
+        observe_id(&mut record, 1, message);
+        record.final_copies.insert(message, copies(&[(0, 0), (1, 1), (2, 0)]));
         let ordered = ResolvedReceipt { message, state: ReceiptState::Ordered, id: 1, datacenter: 2 };
         record.receipts.push(ordered);
         assert_eq!(check(&record), Findings::new());
         record.receipts.push(ResolvedReceipt { state: ReceiptState::NeverStored, ..ordered });
         record.receipts.push(ResolvedReceipt { id: 2, ..ordered });
-        record.copies_at_the_end.insert(message, copies(&[(0, 0), (1, 1)]));
+        record.final_copies.insert(message, copies(&[(0, 0), (1, 1)]));
         record.expired.push("[1, 2) of topic 0".to_owned());
         assert_eq!(
             check(&record),

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use trunkline_wire::v1::AckLevel;
 
 use super::Findings;
-use crate::oracle::{Copies, Outcome, Record};
+use crate::oracle::{Copies, PushOutcome, RunRecord};
 
-pub(super) fn check(record: &Record) -> Findings {
-    let least = record.deployment.stores_min();
+pub(super) fn check(record: &RunRecord) -> Findings {
+    let min_stores = record.deployment.stores_min();
     let none = Copies::default();
     let ids = record.ids();
-    let first: BTreeMap<_, _> = record
-        .by_name()
+    let originals: BTreeMap<_, _> = record
+        .by_dedup_key()
         .into_iter()
         .filter_map(|(name, messages)| {
             Some((name, messages.into_iter().find(|message| ids.contains_key(message))?))
@@ -21,8 +21,8 @@ pub(super) fn check(record: &Record) -> Findings {
         .collect();
     let mut findings = Findings::new();
     for (message, push) in record.messages().filter(|(_, push)| push.is_durable()) {
-        let Outcome::Acked(acked) = &push.outcome else { continue };
-        if acked.copies.stores() < least {
+        let PushOutcome::Acked(acked) = &push.outcome else { continue };
+        if acked.copies.stores() < min_stores {
             let (level, copies) = (acked.reached, acked.copies.stores());
             findings
                 .push(format!("{message} was acknowledged at {level:?} while on disk on {copies} store(s)"));
@@ -34,10 +34,10 @@ pub(super) fn check(record: &Record) -> Findings {
             ));
         }
         // For a duplicate, the original message is the one that must stay on disk.
-        let stays = push.produced.and_then(|of| first.get(&(push.topic, of))).unwrap_or(&message);
-        let now = record.copies_at_the_end.get(stays).unwrap_or(&none);
-        if record.is_finished() && now.stores() < least {
-            findings.push(format!("{message} is on disk on {} store(s) at the end", now.stores()));
+        let original = push.producer_seq.and_then(|of| originals.get(&(push.topic, of))).unwrap_or(&message);
+        let final_copies = record.final_copies.get(original).unwrap_or(&none);
+        if record.is_finished() && final_copies.stores() < min_stores {
+            findings.push(format!("{message} is on disk on {} store(s) at the end", final_copies.stores()));
         }
     }
     findings
@@ -45,30 +45,30 @@ pub(super) fn check(record: &Record) -> Findings {
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{acked, copies, local, push, record};
+    use super::super::fixtures::{acked, copies, local_push, push, record};
     use super::*;
     use crate::oracle::Acked;
 
     #[test]
-    fn one_disk_is_too_few_now_or_later() {
+    fn detects_single_copy() {
         let mut record = record();
-        let good = local(&mut record, 0, 1);
-        record.copies_at_the_end.insert(good, copies(&[(0, 0), (0, 1)]));
+        let good = local_push(&mut record, 0, 1);
+        record.final_copies.insert(good, copies(&[(0, 0), (0, 1)]));
         push(&mut record, 0, 1, acked(AckLevel::None, None));
         assert_eq!(check(&record), Findings::new());
         let early = Acked { reached: AckLevel::Local, copies: copies(&[(0, 0)]), ..Acked::default() };
-        let early = push(&mut record, 0, 1, Outcome::Acked(early));
-        record.copies_at_the_end.insert(early, copies(&[(0, 0), (0, 1)]));
+        let early = push(&mut record, 0, 1, PushOutcome::Acked(early));
+        record.final_copies.insert(early, copies(&[(0, 0), (0, 1)]));
         assert_eq!(check(&record), ["#2 was acknowledged at Local while on disk on 1 store(s)"]);
-        record.copies_at_the_end.remove(&good);
+        record.final_copies.remove(&good);
         assert_eq!(check(&record).len(), 2);
     }
 
     #[test]
-    fn two_datacenters_are_not_everywhere() {
+    fn everywhere_requires_all_datacenters() {
         let mut record = record();
         let message = push(&mut record, 0, 1, acked(AckLevel::Everywhere, Some(1)));
-        record.copies_at_the_end.insert(message, copies(&[(0, 0), (1, 0), (2, 0)]));
+        record.final_copies.insert(message, copies(&[(0, 0), (1, 0), (2, 0)]));
         assert_eq!(check(&record), ["#0 was acknowledged at Everywhere while on disk in 2 datacenter(s)"]);
     }
 }

@@ -5,17 +5,18 @@
 //! does.
 
 use super::Findings;
-use crate::oracle::Record;
+use crate::oracle::RunRecord;
 
 /// Maximum number of messages listed in a finding.
-const SHOWN: usize = 5;
+const EXAMPLES_MAX: usize = 5;
 
-pub(super) fn check(record: &Record) -> Findings {
+pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings = Findings::new();
     for settled in record.settled.iter().filter(|settled| !settled.not_ordered.is_empty()) {
         let (when, waited, count) = (&settled.when, settled.took.as_secs(), settled.not_ordered.len());
-        let some = &settled.not_ordered[..count.min(SHOWN)];
-        findings.push(format!("{when}: {count} acknowledged messages have no ID after {waited} s: {some:?}"));
+        let examples = &settled.not_ordered[..count.min(EXAMPLES_MAX)];
+        findings
+            .push(format!("{when}: {count} acknowledged messages have no ID after {waited} s: {examples:?}"));
     }
     let ordered = record.ordered();
     let lost: Vec<_> = record
@@ -24,27 +25,36 @@ pub(super) fn check(record: &Record) -> Findings {
         .map(|(message, _)| message)
         .collect();
     if record.is_finished() && !lost.is_empty() {
-        let some = &lost[..lost.len().min(SHOWN)];
-        findings.push(format!("{} acknowledged messages were never seen under an ID: {some:?}", lost.len()));
+        let examples = &lost[..lost.len().min(EXAMPLES_MAX)];
+        findings
+            .push(format!("{} acknowledged messages were never seen under an ID: {examples:?}", lost.len()));
     }
     findings
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{local, ms, named, record};
+    use super::super::fixtures::{local_push, ms, observe_id, record};
     use super::*;
-    use crate::oracle::Settled;
+    use crate::oracle::LivenessResult;
 
     #[test]
-    fn an_acknowledged_message_without_an_id_is_found() {
+    fn detects_acked_message_without_id() {
         let mut record = record();
-        let message = local(&mut record, 0, 1);
-        assert_eq!(check(&record), ["1 acknowledged messages were never seen under an ID: [MessageNumber(0)]"]);
-        named(&mut record, 1, message);
+        let message = local_push(&mut record, 0, 1);
+        assert_eq!(
+            check(&record),
+            ["1 acknowledged messages were never seen under an ID: [MessageNumber(0)]"]
+        );
+        observe_id(&mut record, 1, message);
         assert_eq!(check(&record), Findings::new());
         let (when, took) = ("all has returned".to_owned(), ms(60_000));
-        record.settled.push(Settled { when, took, not_ordered: vec![message], not_delivered: Vec::new() });
+        record.settled.push(LivenessResult {
+            when,
+            took,
+            not_ordered: vec![message],
+            not_delivered: Vec::new(),
+        });
         assert_eq!(
             check(&record),
             ["all has returned: 1 acknowledged messages have no ID after 60 s: [MessageNumber(0)]"]

@@ -9,34 +9,34 @@ use std::time::Duration;
 use trunkline_wire::v1::AckLevel;
 
 use super::Findings;
-use crate::load::PUSH;
-use crate::oracle::{Fault, Outcome, Push, Record, VANISHED};
+use crate::load::PUSH_TIMEOUT;
+use crate::oracle::{Fault, PUBLISHER_ABORTED, PushAttempt, PushOutcome, RunRecord};
 
 /// Time to reconnect after a fault, including failure detection and dial backoff.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(8);
 
-pub(super) fn check(record: &Record) -> Findings {
+pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings = Findings::new();
     for (message, push) in record.messages().filter(|(_, push)| push.level == AckLevel::Local) {
-        let why = match &push.outcome {
-            Outcome::Acked(_) | Outcome::Waiting => continue,
-            Outcome::Refused(why) | Outcome::Unknown(why) => why,
+        let error = match &push.outcome {
+            PushOutcome::Acked(_) | PushOutcome::InFlight => continue,
+            PushOutcome::Rejected(error) | PushOutcome::Unknown(error) => error,
         };
         // A publisher that abandons its stream misses the response. That is excused unless the response was
         // already overdue.
         let took = push.ended.unwrap_or(push.sent).saturating_sub(push.sent);
-        let is_unheard = why.contains(VANISHED) && took < PUSH;
+        let was_abandoned = error.contains(PUBLISHER_ABORTED) && took < PUSH_TIMEOUT;
         // A roaming producer may push to a remote datacenter over a link that is cut.
-        let is_local = !push.roams && !is_unheard;
-        if is_local && is_quiet(record, push) {
+        let is_local = !push.roams && !was_abandoned;
+        if is_local && is_fault_free(record, push) {
             let (publisher, at) = (&push.publisher, push.sent.as_millis());
-            findings.push(format!("{message} of {publisher}, sent at {at} ms, failed at LOCAL: {why}"));
+            findings.push(format!("{message} of {publisher}, sent at {at} ms, failed at LOCAL: {error}"));
         }
     }
     findings
 }
 
-fn is_quiet(record: &Record, push: &Push) -> bool {
+fn is_fault_free(record: &RunRecord, push: &PushAttempt) -> bool {
     let until = push.ended.unwrap_or(push.sent);
     let from = push.sent.saturating_sub(RECOVERS_WITHIN);
     let (name, stores) =
@@ -49,20 +49,20 @@ fn is_quiet(record: &Record, push: &Push) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{ms, push, record};
+    use super::super::fixtures::{ms, push, record};
     use super::*;
-    use crate::faults::Kind;
+    use crate::faults::FaultKind;
 
     fn failed_during(node: &str) -> Findings {
         failed(&[], node, "DeadlineExceeded")
     }
 
-    fn failed(lane_changers: &[&str], node: &str, why: &str) -> Findings {
+    fn failed(lane_changers: &[&str], node: &str, error: &str) -> Findings {
         let mut record = record();
         record.lane_changers = lane_changers.iter().map(|&name| name.to_owned()).collect();
-        push(&mut record, 20_000, 25_000, Outcome::Unknown(why.to_owned()));
+        push(&mut record, 20_000, 25_000, PushOutcome::Unknown(error.to_owned()));
         record.faults.push(Fault {
-            kind: Kind::Crash,
+            kind: FaultKind::Crash,
             from: ms(14_000),
             until: Some(ms(15_000)),
             nodes: [node.to_owned()].into(),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_without_a_fault_in_the_datacenter_is_found() {
+    fn detects_failure_without_local_fault() {
         for node in ["nyc-message-id-1", "sea-message-store-1"] {
             assert_eq!(
                 failed_during(node),
@@ -85,9 +85,9 @@ mod tests {
     }
 
     #[test]
-    fn who_changes_lanes_is_excused_by_any_fault_and_who_vanishes_only_if_it_was_quick() {
+    fn excuses_lane_changes_and_quick_aborts() {
         assert_eq!(failed(&["nyc-0"], "sea-message-store-1", "DeadlineExceeded"), Findings::new());
         assert_eq!(failed(&["another"], "sea-message-store-1", "DeadlineExceeded").len(), 1);
-        assert_eq!(failed(&[], "sea-message-store-1", VANISHED).len(), 1, "after five seconds");
+        assert_eq!(failed(&[], "sea-message-store-1", PUBLISHER_ABORTED).len(), 1, "after five seconds");
     }
 }

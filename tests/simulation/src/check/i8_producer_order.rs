@@ -10,8 +10,8 @@ use std::time::Duration;
 use trunkline_wire::v1::AckLevel;
 
 use super::Findings;
-use crate::faults::Kind;
-use crate::oracle::{Message, Push, Record};
+use crate::faults::FaultKind;
+use crate::oracle::{MessageNumber, PushAttempt, RunRecord};
 
 /// Maximum time between a fault and the overtaking that it causes.
 const AFTER_FAULT: Duration = Duration::from_secs(45);
@@ -21,10 +21,10 @@ const MARGIN: Duration = Duration::from_secs(8);
 /// A publisher, its PushStream if it has one, and a topic.
 type Producer<'a> = (&'a str, Option<u64>, usize);
 
-pub(super) fn check(record: &Record) -> Findings {
+pub(super) fn check(record: &RunRecord) -> Findings {
     let ids = record.ids();
     let mut findings = Findings::new();
-    let mut last: BTreeMap<Producer<'_>, (Message, &Push, u64)> = BTreeMap::new();
+    let mut last: BTreeMap<Producer<'_>, (MessageNumber, &PushAttempt, u64)> = BTreeMap::new();
     for (message, push) in record.messages() {
         let Some(id) = ids.get(&message).and_then(|ids| ids.first().copied()) else { continue };
         if push.reached().is_none_or(|level| level < AckLevel::Local) {
@@ -36,16 +36,17 @@ pub(super) fn check(record: &Record) -> Findings {
         let producer = (push.publisher.as_str(), push.stream, push.topic);
         let before = last.insert(producer, (message, push, id));
         let Some((earlier, sent_before, earlier_id)) = before else { continue };
-        if earlier_id > id && is_held_to_it(record, sent_before, push) {
-            let who = &push.publisher;
-            findings
-                .push(format!("{who} sent {earlier} before {message}, and their IDs are {earlier_id}, {id}"));
+        if earlier_id > id && must_be_in_order(record, sent_before, push) {
+            let publisher = &push.publisher;
+            findings.push(format!(
+                "{publisher} sent {earlier} before {message}, and their IDs are {earlier_id}, {id}"
+            ));
         }
     }
     for (at, datacenter) in &record.overtakes {
         let from = at.saturating_sub(AFTER_FAULT);
         // A clock fault never delays ordering.
-        let mut faults = record.faults.iter().filter(|fault| fault.kind != Kind::Clock);
+        let mut faults = record.faults.iter().filter(|fault| fault.kind != FaultKind::ClockJump);
         if !faults.any(|fault| fault.overlaps(from, *at)) {
             findings.push(format!("messages overtook each other in {datacenter} without an outage"));
         }
@@ -53,7 +54,7 @@ pub(super) fn check(record: &Record) -> Findings {
     findings
 }
 
-fn is_held_to_it(record: &Record, before: &Push, push: &Push) -> bool {
+fn must_be_in_order(record: &RunRecord, before: &PushAttempt, push: &PushAttempt) -> bool {
     let name = &record.deployment.names[push.datacenter];
     // An outage can affect the order until the later message has its ID.
     let until = push.ended.unwrap_or(push.sent) + MARGIN;
@@ -72,20 +73,20 @@ fn is_held_to_it(record: &Record, before: &Push, push: &Push) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::small::{local, ms, named, record};
+    use super::super::fixtures::{local_push, ms, observe_id, record};
     use super::*;
     use crate::oracle::Fault;
 
-    fn swapped() -> Record {
+    fn swapped() -> RunRecord {
         let mut record = record();
-        let (one, two) = (local(&mut record, 0, 5), local(&mut record, 10, 15));
-        named(&mut record, 2, one);
-        named(&mut record, 1, two);
+        let (one, two) = (local_push(&mut record, 0, 5), local_push(&mut record, 10, 15));
+        observe_id(&mut record, 2, one);
+        observe_id(&mut record, 1, two);
         record
     }
 
     #[test]
-    fn ids_in_another_order_than_sent_are_found() {
+    fn detects_reordered_ids() {
         let mut record = swapped();
         assert_eq!(check(&record), ["nyc-0 sent #0 before #1, and their IDs are 2, 1"]);
         record.pushes[1].stream = Some(2);
@@ -93,18 +94,24 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_fails_excuses_calls_and_not_a_stream() {
+    fn store_fault_excuses_only_unary_pushes() {
         let mut record = swapped();
         let nodes = ["nyc-message-store-1".to_owned()].into();
         let datacenters = Default::default();
-        record.faults.push(Fault { kind: Kind::Crash, from: ms(6), until: Some(ms(7)), nodes, datacenters });
+        record.faults.push(Fault {
+            kind: FaultKind::Crash,
+            from: ms(6),
+            until: Some(ms(7)),
+            nodes,
+            datacenters,
+        });
         assert_eq!(check(&record).len(), 1);
         record.pushes.iter_mut().for_each(|push| push.stream = None);
         assert_eq!(check(&record), Findings::new());
     }
 
     #[test]
-    fn overtaking_is_allowed_after_an_outage_and_at_no_other_time() {
+    fn overtaking_requires_outage() {
         let mut record = swapped();
         record.overtakes.push((ms(7), "nyc".to_owned()));
         assert_eq!(check(&record), ["messages overtook each other in nyc without an outage"]);

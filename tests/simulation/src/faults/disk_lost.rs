@@ -6,59 +6,59 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{CallOptions, Class, Peer};
+use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, Node, NodeId, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::map_service::REPLACE_NODE;
 use trunkline_wire::internal::{GetMapRequest, ReplaceNodeRequest, ReplaceNodeResponse, node_service};
 
-use super::Kind;
+use super::FaultKind;
 use super::inject::Injector;
 use crate::cluster::Backup;
 
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for network faults to heal and nodes to reconnect, so that a restored store can detect its rollback.
-const NOTICED_WITHIN: Duration = Duration::from_secs(40);
+const ROLLBACK_DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 impl Injector {
     pub(super) async fn disk_lost(&self) {
-        let Some(_turn) = self.may_lose_a_disk() else { return };
+        let Some(_permit) = self.try_acquire_disk_loss() else { return };
         let have_quorum = self.plan.topology.can_lose_a_voter();
         let may_lose =
             |node: &Node| node.role == Role::MessageStore || (node.role.is_stateful() && have_quorum);
         let Some(name) = self.any_node(may_lose) else { return };
-        let begun = self.begins(Kind::DiskLost, [name.clone()], [], &name);
+        let fault = self.record_start(FaultKind::DiskLost, [name.clone()], [], &name);
         self.take_down(&name);
-        self.wait(1, 4_000).await;
-        self.make_good(&name).await;
-        self.ends(begun);
+        self.sleep_random(1, 4_000).await;
+        self.replace_and_catch_up(&name).await;
+        self.record_end(fault);
     }
 
     /// Restarts a store from a backup that is a few seconds old. The store exits as soon as it learns that it
     /// has lost data that it reported as durable.
     pub(super) async fn directory_restored(&self) {
-        let Some(_turn) = self.may_lose_a_disk() else { return };
+        let Some(_permit) = self.try_acquire_disk_loss() else { return };
         let Some(name) = self.any_node(|node| node.role == Role::MessageStore) else { return };
-        let begun = self.begins(Kind::DirectoryRestored, [name.clone()], [], &name);
+        let fault = self.record_start(FaultKind::DirectoryRestored, [name.clone()], [], &name);
         self.busy().insert(name.clone());
         let backup = self.backup(&name);
-        self.wait(500, 6_000).await;
+        self.sleep_random(500, 6_000).await;
         self.take_down(&name);
         self.cluster().restore(&name, backup);
         self.disk_changed(&name);
-        self.cluster().begin(&name);
+        self.cluster().start_node(&name);
         let process = self.cluster().process(&name).cloned().expect("the node was just started");
-        match timeout(NOTICED_WITHIN, process.ended()).await {
-            Ok(why) => {
-                self.world.tell(format_args!("{name} has ended: {why}"));
+        match timeout(ROLLBACK_DETECTION_TIMEOUT, process.ended()).await {
+            Ok(reason) => {
+                self.world.log(format_args!("{name} has ended: {reason}"));
                 self.cluster().crash(&name);
-                self.make_good(&name).await;
+                self.replace_and_catch_up(&name).await;
             }
             // The store had reported nothing since the backup.
             Err(_) => drop(self.busy().remove(&name)),
         }
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     /// Copies a node's directory, in half of the cases while the node is stopped. Such a copy lacks a whole
@@ -70,37 +70,37 @@ impl Injector {
         }
         let backup = cluster.backup(name);
         if is_stopped {
-            cluster.begin(name);
+            cluster.start_node(name);
         }
         backup
     }
 
     /// Returns a permit to destroy a disk, or `None` if another disk is still being replaced. Losing two
     /// disks at once is not covered by the durability guarantee.
-    pub(super) fn may_lose_a_disk(&self) -> Option<Turn> {
+    pub(super) fn try_acquire_disk_loss(&self) -> Option<DiskLossPermit> {
         let is_free = !self.disk_is_lost.swap(true, Ordering::Relaxed);
-        is_free.then(|| Turn(self.disk_is_lost.clone()))
+        is_free.then(|| DiskLossPermit(self.disk_is_lost.clone()))
     }
 
     /// Replaces a stopped node with a new node that has an empty disk, and waits until it has caught up.
-    pub(super) async fn make_good(&self, name: &str) {
-        let new = self.take_place(name).await;
-        self.caught_up(&new).await;
+    pub(super) async fn replace_and_catch_up(&self, name: &str) {
+        let new = self.replace_node(name).await;
+        self.wait_for_catch_up(&new).await;
         self.busy().remove(name);
     }
 
     /// Replaces a stopped node, and waits only until the cluster map contains the new node.
-    pub(super) async fn take_place(&self, name: &str) -> Node {
+    pub(super) async fn replace_node(&self, name: &str) -> Node {
         let old = self.cluster().node(name).id;
         let new = self.cluster().lose_disk(name);
         self.disk_changed(name);
         // The node stays marked as busy until it has caught up, because until then only the other replicas
         // have its data.
-        self.cluster().begin(name);
+        self.cluster().start_node(name);
         self.replace(old, &new).await;
         self.rare.replaced(new.role);
-        if let Some(place) = self.place(&new) {
-            self.oracle.disks().replaced(place, self.oracle.now());
+        if let Some(store) = self.store_index(&new) {
+            self.oracle.disks().mark_replaced(store, self.oracle.now());
         }
         new
     }
@@ -110,13 +110,13 @@ impl Injector {
             let cluster = self.cluster();
             (cluster.node(name).clone(), cluster.disk(name).clone())
         };
-        if let Some(place) = self.place(&node) {
-            self.oracle.disks().replace(place, disk);
+        if let Some(store) = self.store_index(&node) {
+            self.oracle.disks().replace(store, disk);
         }
     }
 
     /// Returns the oracle's (datacenter, store) index of `node`, or `None` if it is not a store.
-    fn place(&self, node: &Node) -> Option<(usize, usize)> {
+    fn store_index(&self, node: &Node) -> Option<(usize, usize)> {
         self.oracle.with(|record| {
             let at = record.deployment.names.iter().position(|name| *name == node.datacenter.0)?;
             let number = record.deployment.stores[at].iter().position(|name| *name == node.name)?;
@@ -126,37 +126,42 @@ impl Injector {
 
     /// Repeats the `ReplaceNode` request until it is done, then fetches the new cluster map.
     async fn replace(&self, old: NodeId, new: &Node) {
-        let mut turn = 0;
+        let mut attempt = 0;
         loop {
-            turn += 1;
-            match self.ask(old, new, turn).await {
-                Ok(answer) if answer.done => break,
+            attempt += 1;
+            match self.request_replacement(old, new, attempt).await {
+                Ok(response) if response.done => break,
                 Ok(_) => {}
-                Err(status) => self.world.tell(format_args!("{} is not replaced yet: {status}", new.name)),
+                Err(status) => self.world.log(format_args!("{} is not replaced yet: {status}", new.name)),
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_INTERVAL).await;
         }
-        self.world.tell(format_args!("{} has its place", new.name));
+        self.world.log(format_args!("{} has its place", new.name));
         loop {
-            turn += 1;
-            if let Ok(map) = self.map_of(turn).await
+            attempt += 1;
+            if let Ok(map) = self.fetch_map(attempt).await
                 && map.node(new.id).is_some()
             {
                 return self.cluster().set_map(map);
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn voter(&self, turn: usize) -> (Peer, trunkline_ports::Network, u64) {
+    fn voter(&self, attempt: usize) -> (Peer, trunkline_ports::Network, u64) {
         let cluster = self.cluster();
         let voters: Vec<&Node> = cluster.map().nodes_of(Role::MessageId).collect();
-        let peer = Peer::new(voters[turn % voters.len()].address.as_str(), Class::Calls);
+        let peer = Peer::new(voters[attempt % voters.len()].address.as_str(), TrafficClass::Calls);
         (peer, self.world.network.network(cluster.clients()), cluster.map().cluster.0)
     }
 
-    async fn ask(&self, old: NodeId, new: &Node, turn: usize) -> Result<ReplaceNodeResponse, Status> {
-        let (peer, network, cluster) = self.voter(turn);
+    async fn request_replacement(
+        &self,
+        old: NodeId,
+        new: &Node,
+        attempt: usize,
+    ) -> Result<ReplaceNodeResponse, Status> {
+        let (peer, network, cluster) = self.voter(attempt);
         let request = ReplaceNodeRequest {
             cluster,
             old: old.0,
@@ -166,35 +171,35 @@ impl Injector {
             name: new.name.clone(),
             address: new.address.clone(),
         };
-        let options = CallOptions::until(Instant::now() + ANSWER_MAX);
+        let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
         network.call(&peer, REPLACE_NODE, &request, options).await
     }
 
-    async fn map_of(&self, turn: usize) -> Result<ClusterMap, Status> {
-        let (peer, network, _) = self.voter(turn);
-        let options = CallOptions::until(Instant::now() + ANSWER_MAX);
-        let answer = network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), options).await?;
-        serde_json::from_slice(&answer.map).map_err(|error| Status::internal(error.to_string()))
+    async fn fetch_map(&self, attempt: usize) -> Result<ClusterMap, Status> {
+        let (peer, network, _) = self.voter(attempt);
+        let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);
+        let response = network.call(&peer, node_service::GET_MAP, &GetMapRequest::default(), options).await?;
+        serde_json::from_slice(&response.map).map_err(|error| Status::internal(error.to_string()))
     }
 
     /// Waits until a new store has copied its data. A new voter has already caught up when it is promoted.
-    pub(super) async fn caught_up(&self, new: &Node) {
+    pub(super) async fn wait_for_catch_up(&self, new: &Node) {
         if new.role != Role::MessageStore {
             return;
         }
-        let figure = |name: &str| self.cluster().figure(&new.name, name).unwrap_or(-1.0);
+        let stat = |name: &str| self.cluster().stat(&new.name, name).unwrap_or(-1.0);
         let topics = u32::try_from(self.plan.topics).unwrap_or(0).into();
-        let lacks = || figure("topics") < topics || figure("logs_lacking") + figure("indexes_copying") != 0.0;
-        while lacks() {
-            sleep(AGAIN).await;
+        let is_behind = || stat("topics") < topics || stat("logs_lacking") + stat("indexes_copying") != 0.0;
+        while is_behind() {
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
 /// A guard that prevents further disk losses until it is dropped.
-pub(super) struct Turn(Arc<AtomicBool>);
+pub(super) struct DiskLossPermit(Arc<AtomicBool>);
 
-impl Drop for Turn {
+impl Drop for DiskLossPermit {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

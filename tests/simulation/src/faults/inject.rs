@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep};
 use trunkline_testkit::Random;
 use trunkline_types::{Node, Role};
 
-use super::Kind;
+use super::FaultKind;
 use crate::cluster::Cluster;
 use crate::oracle::{Fault, Oracle};
 use crate::plan::Plan;
-use crate::rare::Rare;
+use crate::rare::RareStates;
 use crate::simulation::World;
 
 /// Maximum pause between two faults of one injector, in milliseconds.
@@ -26,7 +26,7 @@ pub struct Injector {
     pub(super) world: World,
     pub(super) cluster: Arc<Mutex<Cluster>>,
     pub(super) oracle: Oracle,
-    pub(super) rare: Rare,
+    pub(super) rare: RareStates,
     pub(super) random: Random,
     pub(super) plan: Arc<Plan>,
     /// Nodes that a fault is currently using.
@@ -39,7 +39,7 @@ pub struct Injector {
 
 /// An active fault, identified by its index in the record.
 #[derive(Debug)]
-pub(super) struct Begun(usize);
+pub(super) struct ActiveFault(usize);
 
 impl Injector {
     /// Creates an injector for the fault kinds in `plan`.
@@ -47,7 +47,7 @@ impl Injector {
         world: &World,
         cluster: &Arc<Mutex<Cluster>>,
         oracle: &Oracle,
-        rare: &Rare,
+        rare: &RareStates,
         plan: &Arc<Plan>,
     ) -> Self {
         Self {
@@ -65,14 +65,14 @@ impl Injector {
 
     /// Returns another injector for the same cluster, with its own random sequence derived from `name`.
     #[must_use]
-    pub fn another(&self, name: &str) -> Self {
+    pub fn fork(&self, name: &str) -> Self {
         Self { random: self.world.random.fork(name), ..self.clone() }
     }
 
     /// Injects one fault after another until `until`. All of them have been undone when this returns.
     pub async fn run(&self, until: Instant) {
         loop {
-            self.wait(500, GAP_MS).await;
+            self.sleep_random(500, GAP_MS).await;
             if Instant::now() >= until {
                 return;
             }
@@ -82,33 +82,33 @@ impl Injector {
         }
     }
 
-    async fn inject(&self, kind: Kind) {
+    async fn inject(&self, kind: FaultKind) {
         let shared = self.healthy.read().await;
         match kind {
-            Kind::Crash => self.crash().await,
-            Kind::Pause => self.pause().await,
-            Kind::VoterAway => self.away(Role::MessageId, kind).await,
-            Kind::StoreAway => self.away(Role::MessageStore, kind).await,
-            Kind::RelaySwitch => self.relay_switch().await,
-            Kind::LeaderChange => self.leader_change().await,
-            Kind::Clock => self.clock().await,
-            Kind::DiskFull => self.disk_full().await,
-            Kind::DiskLost => self.disk_lost().await,
-            Kind::DirectoryRestored => self.directory_restored().await,
-            Kind::HolderLost => self.holder_lost().await,
-            Kind::VoterRestored => {
+            FaultKind::Crash => self.crash().await,
+            FaultKind::Pause => self.pause().await,
+            FaultKind::VoterAway => self.long_crash(Role::MessageId, kind).await,
+            FaultKind::StoreAway => self.long_crash(Role::MessageStore, kind).await,
+            FaultKind::RelaySwitch => self.relay_switch().await,
+            FaultKind::LeaderChange => self.leader_change().await,
+            FaultKind::ClockJump => self.clock().await,
+            FaultKind::DiskFull => self.disk_full().await,
+            FaultKind::DiskLost => self.disk_lost().await,
+            FaultKind::DirectoryRestored => self.directory_restored().await,
+            FaultKind::OnlyRemoteReplicaLost => self.remote_replica_lost().await,
+            FaultKind::VoterRestored => {
                 drop(shared);
                 self.voter_restored().await;
             }
-            Kind::CutNodes => self.cut_nodes().await,
-            Kind::CutDatacenters => self.cut_datacenters().await,
-            Kind::OneWay => self.one_way().await,
-            Kind::Slow => self.slow().await,
-            Kind::Lost => self.lost().await,
-            Kind::Bridge => self.bridge().await,
-            Kind::Outage => self.outage().await,
-            Kind::OutageTwice => self.outage_twice().await,
-            Kind::OutageInCatchUp => self.outage_in_catch_up().await,
+            FaultKind::CutNodes => self.cut_nodes().await,
+            FaultKind::CutDatacenters => self.cut_datacenters().await,
+            FaultKind::OneWay => self.one_way().await,
+            FaultKind::SlowLink => self.slow().await,
+            FaultKind::MessageLoss => self.lost().await,
+            FaultKind::Bridge => self.bridge().await,
+            FaultKind::Outage => self.outage().await,
+            FaultKind::OutageTwice => self.outage_twice().await,
+            FaultKind::OutageInCatchUp => self.outage_in_catch_up().await,
         }
     }
 
@@ -121,46 +121,49 @@ impl Injector {
     }
 
     /// Sleeps for a random number of milliseconds in `min_ms..max_ms`.
-    pub(super) async fn wait(&self, least: u64, most: u64) {
-        sleep(Duration::from_millis(least + self.random.below(most - least))).await;
+    pub(super) async fn sleep_random(&self, min_ms: u64, max_ms: u64) {
+        sleep(Duration::from_millis(min_ms + self.random.below(max_ms - min_ms))).await;
     }
 
-    pub(super) fn begins(
+    pub(super) fn record_start(
         &self,
-        kind: Kind,
+        kind: FaultKind,
         nodes: impl IntoIterator<Item = String>,
         datacenters: impl IntoIterator<Item = String>,
-        what: &str,
-    ) -> Begun {
+        description: &str,
+    ) -> ActiveFault {
         let (nodes, datacenters) = (nodes.into_iter().collect(), datacenters.into_iter().collect());
-        self.world.tell(format_args!("{kind}: {what}"));
+        self.world.log(format_args!("{kind}: {description}"));
         let fault = Fault { kind, from: self.oracle.now(), until: None, nodes, datacenters };
         self.oracle.with(|record| {
             record.faults.push(fault);
-            Begun(record.faults.len() - 1)
+            ActiveFault(record.faults.len() - 1)
         })
     }
 
-    pub(super) fn ends(&self, Begun(at): Begun) {
+    pub(super) fn record_end(&self, ActiveFault(at): ActiveFault) {
         let now = self.oracle.now();
         let kind = self.oracle.with(|record| {
             record.faults[at].until = Some(now);
             record.faults[at].kind
         });
-        self.world.tell(format_args!("{kind} is over"));
+        self.world.log(format_args!("{kind} is over"));
     }
 
     /// Picks a random running node that is not busy and matches `predicate`.
-    pub(super) fn any_node(&self, wanted: impl Fn(&Node) -> bool) -> Option<String> {
+    pub(super) fn any_node(&self, predicate: impl Fn(&Node) -> bool) -> Option<String> {
         let cluster = self.cluster();
         let busy = self.busy();
         let live = cluster.live().into_iter().filter(|name| !busy.contains(*name));
-        let fitting: Vec<&str> = live.filter(|name| wanted(cluster.node(name))).collect();
-        self.random.pick(&fitting).map(|name| (*name).to_owned())
+        let candidates: Vec<&str> = live.filter(|name| predicate(cluster.node(name))).collect();
+        self.random.pick(&candidates).map(|name| (*name).to_owned())
     }
 
     pub(super) fn any_datacenter(&self) -> &'static str {
-        self.random.pick(&self.plan.topology.datacenters).copied().expect("a topology has at least one datacenter")
+        self.random
+            .pick(&self.plan.topology.datacenters)
+            .copied()
+            .expect("a topology has at least one datacenter")
     }
 
     /// Picks two different datacenters at random.
@@ -178,7 +181,7 @@ impl Injector {
     }
 
     pub(super) fn bring_up(&self, name: &str) {
-        self.cluster().begin(name);
+        self.cluster().start_node(name);
         self.busy().remove(name);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trunkline_testkit::network::Side;
 
-use super::Kind;
+use super::FaultKind;
 use super::inject::Injector;
 
 /// Longer than the time after which a coordinator assumes an outage.
@@ -63,38 +63,38 @@ impl Injector {
     }
 
     /// Applies `disturb` to a link and heals the link after a random time.
-    async fn disturb(&self, kind: Kind, link: Link, most_ms: u64, disturb: impl FnOnce(&Side, &Side)) {
-        let begun = self.begins(kind, link.nodes, link.datacenters, &link.name);
+    async fn disturb(&self, kind: FaultKind, link: Link, max_ms: u64, disturb: impl FnOnce(&Side, &Side)) {
+        let fault = self.record_start(kind, link.nodes, link.datacenters, &link.name);
         disturb(&link.a, &link.b);
-        self.wait(200, most_ms).await;
+        self.sleep_random(200, max_ms).await;
         self.world.network.heal(&link.a, &link.b);
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     pub(super) async fn cut_nodes(&self) {
         if let Some(link) = self.two_nodes() {
-            self.disturb(Kind::CutNodes, link, 10_000, |a, b| self.world.network.cut(a, b)).await;
+            self.disturb(FaultKind::CutNodes, link, 10_000, |a, b| self.world.network.cut(a, b)).await;
         }
     }
 
     pub(super) async fn cut_datacenters(&self) {
         let link = self.datacenter_link();
-        self.disturb(Kind::CutDatacenters, link, LONG_MS, |a, b| self.world.network.cut(a, b)).await;
+        self.disturb(FaultKind::CutDatacenters, link, LONG_MS, |a, b| self.world.network.cut(a, b)).await;
     }
 
     /// Cuts the link between two datacenters that can both still reach a third.
     pub(super) async fn bridge(&self) {
         let link = self.between(self.two_datacenters());
-        self.disturb(Kind::Bridge, link, LONG_MS, |a, b| self.world.network.cut(a, b)).await;
+        self.disturb(FaultKind::Bridge, link, LONG_MS, |a, b| self.world.network.cut(a, b)).await;
     }
 
     pub(super) async fn one_way(&self) {
         let network = &self.world.network;
         let link = self.any_link();
         if self.random.one_in(2) {
-            self.disturb(Kind::OneWay, link, 8_000, |a, b| network.cut_one_way(a, b)).await;
+            self.disturb(FaultKind::OneWay, link, 8_000, |a, b| network.cut_one_way(a, b)).await;
         } else {
-            self.disturb(Kind::OneWay, link, 8_000, |a, b| network.cut_one_way(b, a)).await;
+            self.disturb(FaultKind::OneWay, link, 8_000, |a, b| network.cut_one_way(b, a)).await;
         }
     }
 
@@ -103,7 +103,7 @@ impl Injector {
         let extra = Duration::from_millis(20 + self.random.below(1_500));
         let one_way = self.random.one_in(2);
         let link = self.any_link();
-        self.disturb(Kind::Slow, link, 8_000, |a, b| {
+        self.disturb(FaultKind::SlowLink, link, 8_000, |a, b| {
             network.slow_one_way(a, b, extra);
             if !one_way {
                 network.slow_one_way(b, a, extra);
@@ -116,7 +116,7 @@ impl Injector {
         let network = &self.world.network;
         let one_in = 10 + self.random.below(300);
         let link = self.any_link();
-        self.disturb(Kind::Lost, link, 8_000, |a, b| {
+        self.disturb(FaultKind::MessageLoss, link, 8_000, |a, b| {
             network.lose_one_way(a, b, one_in);
             network.lose_one_way(b, a, one_in);
         })

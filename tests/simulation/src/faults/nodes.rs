@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use trunkline_testkit::network::Side;
 use trunkline_types::{Bucket, Role};
 
-use super::Kind;
+use super::FaultKind;
 use super::inject::Injector;
 
 const DAY_MS: u64 = 86_400_000;
@@ -16,42 +16,42 @@ impl Injector {
         let stateful = !self.random.one_in(3);
         if let Some(node) = self.any_node(|node| node.role.is_stateful() == stateful) {
             let away_ms = if self.random.one_in(4) { 50 } else { 6_000 };
-            self.crash_for(Kind::Crash, &node, 1, away_ms).await;
+            self.crash_for(FaultKind::Crash, &node, 1, away_ms).await;
         }
     }
 
-    async fn crash_for(&self, kind: Kind, node: &str, least_ms: u64, most_ms: u64) {
-        let begun = self.begins(kind, [node.to_owned()], [], node);
+    async fn crash_for(&self, kind: FaultKind, node: &str, min_ms: u64, max_ms: u64) {
+        let fault = self.record_start(kind, [node.to_owned()], [], node);
         self.take_down(node);
-        self.wait(least_ms, most_ms).await;
+        self.sleep_random(min_ms, max_ms).await;
         self.bring_up(node);
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     pub(super) async fn pause(&self) {
         if let Some(node) = self.any_node(|_| true) {
-            self.pause_for(Kind::Pause, &node, 50, 6_000).await;
+            self.pause_for(FaultKind::Pause, &node, 50, 6_000).await;
         }
     }
 
-    async fn pause_for(&self, kind: Kind, node: &str, least_ms: u64, most_ms: u64) {
-        let begun = self.begins(kind, [node.to_owned()], [], &format!("{node} stands still"));
+    async fn pause_for(&self, kind: FaultKind, node: &str, min_ms: u64, max_ms: u64) {
+        let fault = self.record_start(kind, [node.to_owned()], [], &format!("{node} stands still"));
         let process = self.cluster().process(node).cloned();
         self.busy().insert(node.to_owned());
         process.iter().for_each(|process| process.pause());
-        self.wait(least_ms, most_ms).await;
+        self.sleep_random(min_ms, max_ms).await;
         process.iter().for_each(|process| process.resume());
         self.busy().remove(node);
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     /// Keeps a node down until the others have discarded the log entries or order events that it needs.
-    pub(super) async fn away(&self, role: Role, kind: Kind) {
-        let alike = |other: Role| match role {
+    pub(super) async fn long_crash(&self, role: Role, kind: FaultKind) {
+        let is_candidate = |other: Role| match role {
             Role::MessageStore => other == Role::MessageStore,
             _ => matches!(other, Role::MessageId | Role::SubscriptionPosition),
         };
-        if let Some(node) = self.any_node(|node| alike(node.role)) {
+        if let Some(node) = self.any_node(|node| is_candidate(node.role)) {
             self.crash_for(kind, &node, 8_000, 18_000).await;
         }
     }
@@ -69,9 +69,9 @@ impl Injector {
         };
         if let Some(node) = self.any_node(|node| relays.contains(&node.name)) {
             match self.random.below(3) {
-                0 => self.crash_for(Kind::RelaySwitch, &node, 300, 4_000).await,
-                1 => self.pause_for(Kind::RelaySwitch, &node, 300, 4_000).await,
-                _ => self.cut_from_others(Kind::RelaySwitch, &node).await,
+                0 => self.crash_for(FaultKind::RelaySwitch, &node, 300, 4_000).await,
+                1 => self.pause_for(FaultKind::RelaySwitch, &node, 300, 4_000).await,
+                _ => self.cut_from_others(FaultKind::RelaySwitch, &node).await,
             }
         }
     }
@@ -80,30 +80,30 @@ impl Injector {
         let leaders = self.rare.leaders();
         if let Some(node) = self.any_node(|node| leaders.contains(&node.name)) {
             match self.random.below(3) {
-                0 => self.crash_for(Kind::LeaderChange, &node, 200, 4_000).await,
-                1 => self.pause_for(Kind::LeaderChange, &node, 500, 4_000).await,
-                _ => self.cut_from_others(Kind::LeaderChange, &node).await,
+                0 => self.crash_for(FaultKind::LeaderChange, &node, 200, 4_000).await,
+                1 => self.pause_for(FaultKind::LeaderChange, &node, 500, 4_000).await,
+                _ => self.cut_from_others(FaultKind::LeaderChange, &node).await,
             }
         }
     }
 
-    async fn cut_from_others(&self, kind: Kind, node: &str) {
-        let begun = self.begins(kind, [node.to_owned()], [], &format!("{node} is cut off"));
+    async fn cut_from_others(&self, kind: FaultKind, node: &str) {
+        let fault = self.record_start(kind, [node.to_owned()], [], &format!("{node} is cut off"));
         let (node, others) = (Side::node(node), Side::Others);
         self.world.network.cut(&node, &others);
-        self.wait(500, 5_000).await;
+        self.sleep_random(500, 5_000).await;
         self.world.network.heal(&node, &others);
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     /// Makes a store's disk report that it is full for some time.
     pub(super) async fn disk_full(&self) {
         let Some(name) = self.any_node(|node| node.role == Role::MessageStore) else { return };
-        let begun = self.begins(Kind::DiskFull, [name.clone()], [], &name);
+        let fault = self.record_start(FaultKind::DiskFull, [name.clone()], [], &name);
         self.cluster().disk(&name).set_has_room(false);
-        self.wait(500, 8_000).await;
+        self.sleep_random(500, 8_000).await;
         self.cluster().disk(&name).set_has_room(true);
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     pub(super) async fn clock(&self) {
@@ -130,11 +130,11 @@ impl Injector {
                 }
             }
         };
-        let begun = self.begins(Kind::Clock, [], [], &format!("offsets in ms: {offsets:?}"));
+        let fault = self.record_start(FaultKind::ClockJump, [], [], &format!("offsets in ms: {offsets:?}"));
         set_clocks(true);
-        self.wait(500, 8_000).await;
+        self.sleep_random(500, 8_000).await;
         set_clocks(false);
-        self.ends(begun);
+        self.record_end(fault);
     }
 
     fn clock_offset_ms(&self) -> i64 {

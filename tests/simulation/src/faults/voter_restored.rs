@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use trunkline_types::Role;
 
-use super::Kind;
+use super::FaultKind;
 use super::inject::Injector;
 use crate::oracle::{RestoreOutcome, VoterRestore};
 
@@ -17,27 +17,31 @@ const QUARANTINE_MAX: Duration = Duration::from_secs(60);
 impl Injector {
     /// Restores a voter and records how its quarantine ends. Unless it rejoins on a current copy, it is replaced.
     pub(super) async fn voter_restored(&self) {
-        let Some(_turn) = self.may_lose_a_disk() else { return };
+        let Some(_permit) = self.try_acquire_disk_loss() else { return };
         // A rollback that no peer has recorded is undetectable, so no other fault may prevent the recording.
         let healthy = self.healthy.write().await;
         let is_voter = |role| matches!(role, Role::MessageId | Role::SubscriptionPosition);
         let Some(name) = self.any_node(|node| is_voter(node.role)) else { return };
         let is_stale = !self.random.one_in(4);
-        let begun =
-            self.begins(Kind::VoterRestored, [name.clone()], [], &format!("{name}, stale: {is_stale}"));
+        let fault = self.record_start(
+            FaultKind::VoterRestored,
+            [name.clone()],
+            [],
+            &format!("{name}, stale: {is_stale}"),
+        );
         self.busy().insert(name.clone());
         let stale = is_stale.then(|| self.backup(&name));
         if is_stale {
             sleep(RECORDED_WITHIN).await;
         }
         drop(healthy);
-        self.wait(1, 4_000).await;
+        self.sleep_random(1, 4_000).await;
         let (process, mut is_copy) = {
             let mut cluster = self.cluster();
             cluster.crash(&name);
             let backup = stale.unwrap_or_else(|| cluster.backup(&name));
             cluster.restore(&name, backup);
-            cluster.begin(&name);
+            cluster.start_node(&name);
             (cluster.process(&name).cloned().expect("it was just started"), cluster.is_copy(&name))
         };
         let outcome = tokio::select! {
@@ -46,7 +50,7 @@ impl Injector {
             _ = is_copy.wait_for(|is_copy| !is_copy) => RestoreOutcome::Rejoined,
             () = sleep(QUARANTINE_MAX) => RestoreOutcome::StillQuarantined,
         };
-        self.world.tell(format_args!("{name}: {outcome:?}"));
+        self.world.log(format_args!("{name}: {outcome:?}"));
         self.oracle.with(|record| {
             record.voter_restores.push(VoterRestore { node: name.clone(), is_stale, outcome })
         });
@@ -54,8 +58,8 @@ impl Injector {
             self.busy().remove(&name);
         } else {
             self.cluster().crash(&name);
-            self.make_good(&name).await;
+            self.replace_and_catch_up(&name).await;
         }
-        self.ends(begun);
+        self.record_end(fault);
     }
 }

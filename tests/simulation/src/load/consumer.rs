@@ -10,24 +10,24 @@ use trunkline_wire::v1::{
     ConsumeExtension, ConsumeNack, ConsumeRequest, ConsumeResponse, ConsumeStart, pop_service,
 };
 
-use super::subscriber::{Got, Subscriber};
-use super::{AFTER_ERROR, Shared};
+use super::subscriber::{ReceivedDelivery, Subscriber};
+use super::{ERROR_BACKOFF, LoadContext};
 use crate::plan;
 
 /// The subscriber abandons a stream that is idle for this long. This is not an error, because there may be no
 /// messages.
-const SILENCE: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const CREDIT: u32 = 40;
 const CREDIT_BYTES: u64 = 200_000;
 
-pub(super) async fn run(shared: Arc<Shared>, plan: plan::Subscriber) {
+pub(super) async fn run(shared: Arc<LoadContext>, plan: plan::Subscriber) {
     let mut subscriber = Subscriber::new(shared, plan);
-    subscriber.begin().await;
+    subscriber.start().await;
     loop {
         if !stream(&mut subscriber).await {
-            subscriber.turn_elsewhere().await;
+            subscriber.fail_over().await;
         }
-        subscriber.ask_position().await;
+        subscriber.check_position().await;
     }
 }
 
@@ -43,9 +43,9 @@ async fn stream(subscriber: &mut Subscriber) -> bool {
     }
     let responses = 1 + subscriber.random.below(30);
     for _ in 0..responses {
-        match timeout_at(Instant::now() + SILENCE, receiver.next()).await {
+        match timeout_at(Instant::now() + IDLE_TIMEOUT, receiver.next()).await {
             Ok(Ok(Some(response))) => {
-                if !answer(subscriber, response, &sender).await {
+                if !handle_response(subscriber, response, &sender).await {
                     return false;
                 }
             }
@@ -53,7 +53,7 @@ async fn stream(subscriber: &mut Subscriber) -> bool {
             Err(_) => break,
         }
     }
-    tokio::time::sleep(AFTER_ERROR).await;
+    tokio::time::sleep(ERROR_BACKOFF).await;
     true
 }
 
@@ -63,39 +63,43 @@ fn credit(messages: u32, bytes: u64) -> ConsumeRequest {
 
 /// Acks most deliveries in `response`. Nacks, extends or ignores the rest. Returns `false` if the stream has
 /// closed.
-async fn answer(
+async fn handle_response(
     subscriber: &mut Subscriber,
     response: ConsumeResponse,
     sender: &Sender<ConsumeRequest>,
 ) -> bool {
-    let got: Vec<Got> = response.deliveries.iter().filter_map(|one| subscriber.gets(one, None)).collect();
-    subscriber.is_told_expired(&response.expired);
-    if got.is_empty() {
+    let received: Vec<ReceivedDelivery> = response
+        .deliveries
+        .iter()
+        .filter_map(|delivery| subscriber.record_delivery(delivery, None))
+        .collect();
+    subscriber.record_expired(&response.expired);
+    if received.is_empty() {
         return true;
     }
-    let mut request = credit(u32::try_from(got.len()).unwrap_or(0), CREDIT_BYTES / 10);
+    let mut request = credit(u32::try_from(received.len()).unwrap_or(0), CREDIT_BYTES / 10);
     request.credit_bytes = response.deliveries.iter().map(bytes).sum();
-    let (mut acked, mut returned) = (Vec::new(), Vec::new());
-    for one in got {
+    let (mut acked, mut nacked) = (Vec::new(), Vec::new());
+    for delivery in received {
         match subscriber.random.below(20) {
             0 => {
                 let delay = Duration::from_millis(subscriber.random.below(1_000)).try_into().ok();
-                request.nacks.push(ConsumeNack { token: one.token.clone(), delay });
-                returned.push(one);
+                request.nacks.push(ConsumeNack { token: delivery.token.clone(), delay });
+                nacked.push(delivery);
             }
             1 => {
                 let deadline = Duration::from_secs(5).try_into().ok();
-                request.extensions.push(ConsumeExtension { token: one.token, deadline });
+                request.extensions.push(ConsumeExtension { token: delivery.token, deadline });
             }
             2 => {}
             _ => {
-                request.acks.push(one.token.clone());
-                acked.push(one);
+                request.acks.push(delivery.token.clone());
+                acked.push(delivery);
             }
         }
     }
-    subscriber.acknowledges(&acked);
-    subscriber.lets_go(&returned);
+    subscriber.record_acks(&acked);
+    subscriber.release(&nacked);
     sender.send(&request).await.is_ok()
 }
 

@@ -3,13 +3,13 @@
 
 use trunkline_ports::Sender;
 use trunkline_testkit::Random;
-use trunkline_types::Produced;
+use trunkline_types::ProducerSeq;
 use trunkline_wire::Status;
 use trunkline_wire::v1::{self, LargeMessage, PayloadChunk, PushStreamRequest, ReceivedMessage};
 
-use super::Shared;
-use super::producer::named;
-use crate::oracle::{Message, VANISHED, payload};
+use super::LoadContext;
+use super::producer::with_producer_seq;
+use crate::oracle::{MessageNumber, PUBLISHER_ABORTED, payload};
 use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX};
 
 /// Limit on the random part of a payload's size. Most payloads have only a few chunks.
@@ -20,38 +20,38 @@ pub(super) async fn send(
     sender: &Sender<PushStreamRequest>,
     topic: String,
     level: v1::AckLevel,
-    message: Message,
-    produced: Option<Produced>,
+    message: MessageNumber,
+    produced: Option<ProducerSeq>,
     random: &Random,
 ) -> Result<(), Status> {
     let drawn = random.below(BYTES_MAX);
     let bytes = INLINE_BYTES_MAX + 1 + drawn * drawn / BYTES_MAX;
     let payload = bytes::Bytes::from(payload(message, usize::try_from(bytes).unwrap_or(0)));
-    let gone = |_| Status::unknown("the stream has ended");
-    let named = named(v1::Message { key: message.key(), ..v1::Message::default() }, produced);
-    let large = LargeMessage { message: Some(named), payload_bytes: payload.len() as u64 };
+    let stream_closed = |_| Status::unknown("the stream has ended");
+    let header = with_producer_seq(v1::Message { key: message.key(), ..v1::Message::default() }, produced);
+    let large = LargeMessage { message: Some(header), payload_bytes: payload.len() as u64 };
     let (ack_level, large) = (level.into(), Some(large));
     sender
         .send(&PushStreamRequest { topic, ack_level, large, ..PushStreamRequest::default() })
         .await
-        .map_err(gone)?;
+        .map_err(stream_closed)?;
     let chunk_bytes = usize::try_from(CHUNK_BYTES).unwrap_or(1);
     let chunks = payload.len().div_ceil(chunk_bytes);
-    let stops = random.one_in(20).then(|| usize::try_from(random.below(chunks as u64)).unwrap_or(0));
+    let abort_at = random.one_in(20).then(|| usize::try_from(random.below(chunks as u64)).unwrap_or(0));
     for (number, chunk) in payload.chunks(chunk_bytes).enumerate() {
-        if stops == Some(number) {
-            return Err(Status::unknown(VANISHED));
+        if abort_at == Some(number) {
+            return Err(Status::unknown(PUBLISHER_ABORTED));
         }
         let chunk = PayloadChunk { data: payload.slice_ref(chunk), ..PayloadChunk::default() };
         let request = PushStreamRequest { chunk: Some(chunk), ..PushStreamRequest::default() };
-        sender.send(&request).await.map_err(gone)?;
+        sender.send(&request).await.map_err(stream_closed)?;
     }
     Ok(())
 }
 
 /// Fetches and verifies the payload if `received` is a large message. Returns `false` if the fetch failed.
-pub(super) async fn look(
-    shared: &Shared,
+pub(super) async fn fetch_and_verify(
+    shared: &LoadContext,
     datacenter: usize,
     topic: usize,
     received: &ReceivedMessage,
@@ -60,11 +60,11 @@ pub(super) async fn look(
     let client = &shared.clients[datacenter][datacenter];
     let fetched = client.fetch(&shared.plan.topic(topic), received.message_id).await;
     let Ok(bytes) = fetched else { return false };
-    let message = Message::of_received(received);
+    let message = MessageNumber::of_received(received);
     let pushed = message.is_some_and(|message| payload(message, bytes.len()) == bytes);
     if !pushed || bytes.len() as u64 != large.bytes {
-        let said = format!("topic {topic}, ID {}: fetched in {}", received.message_id, client.name());
-        shared.oracle.with(|record| record.foreign.push(said));
+        let description = format!("topic {topic}, ID {}: fetched in {}", received.message_id, client.name());
+        shared.oracle.with(|record| record.unexpected.push(description));
     }
     shared.oracle.with(|record| record.fetched += 1);
     true

@@ -7,81 +7,81 @@ use std::sync::Arc;
 
 use futures::future::join;
 use trunkline_testkit::Random;
-use trunkline_types::{Produced, ProducerId};
-use trunkline_wire::convert::from_produced;
+use trunkline_types::{ProducerId, ProducerSeq};
+use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::v1::{self, AckLevel, PushRequest, push_service};
 
-use super::{AFTER_ERROR, PUSH, Shared};
-use crate::oracle::{Sending, payload};
+use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};
+use crate::oracle::{PushParams, payload};
 use crate::plan::{self, between, index};
 
 /// Number of consecutive sequence numbers that are pushed in random order.
-const AT_ONCE: u64 = 4;
+const SHUFFLE_WINDOW: u64 = 4;
 /// Maximum number of retries of one sequence number.
-const AGAIN_MAX: usize = 3;
+const RETRIES_MAX: usize = 3;
 const BYTES: usize = 60;
 
 /// Generates a random producer ID.
-pub(super) fn name(random: &Random) -> [u8; 16] {
+pub(super) fn random_producer_id(random: &Random) -> [u8; 16] {
     let half = || random.below(u64::MAX).to_be_bytes();
     [half(), half()].concat().try_into().expect("two halves")
 }
 
 /// Sets a message's producer ID and sequence number.
-pub(super) fn named(message: v1::Message, produced: Option<Produced>) -> v1::Message {
-    let (producer_id, producer_sequence) = from_produced(produced);
+pub(super) fn with_producer_seq(message: v1::Message, producer_seq: Option<ProducerSeq>) -> v1::Message {
+    let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
     v1::Message { producer_id, producer_sequence, ..message }
 }
 
 struct Producer {
-    shared: Arc<Shared>,
+    shared: Arc<LoadContext>,
     plan: plan::Producer,
     id: ProducerId,
     random: Random,
 }
 
-pub(super) async fn run(shared: Arc<Shared>, plan: plan::Producer) {
+pub(super) async fn run(shared: Arc<LoadContext>, plan: plan::Producer) {
     let random = shared.random(&plan.name);
-    let producer = Producer { id: ProducerId(name(&random)), shared, plan, random };
+    let producer = Producer { id: ProducerId(random_producer_id(&random)), shared, plan, random };
     let mut next = 1;
     loop {
-        let mut block: Vec<u64> = (next..next + AT_ONCE).collect();
-        next += AT_ONCE;
+        let mut block: Vec<u64> = (next..next + SHUFFLE_WINDOW).collect();
+        next += SHUFFLE_WINDOW;
         while !block.is_empty() {
             let sequence = block.swap_remove(index(&producer.random, block.len()));
             producer.push(sequence).await;
             if producer.random.one_in(6) {
                 // Repeat an arbitrary earlier sequence number through a random datacenter.
-                producer.attempt(producer.anywhere(), 1 + producer.random.below(next - 1)).await;
+                producer.attempt(producer.random_datacenter(), 1 + producer.random.below(next - 1)).await;
             }
         }
     }
 }
 
 impl Producer {
-    fn anywhere(&self) -> usize {
+    fn random_datacenter(&self) -> usize {
         index(&self.random, self.shared.clients.len())
     }
 
     async fn push(&self, sequence: u64) {
-        tokio::time::sleep(self.plan.pace * u32::try_from(between(&self.random, 1, 3)).unwrap_or(1) / 2)
+        tokio::time::sleep(self.plan.interval * u32::try_from(between(&self.random, 1, 3)).unwrap_or(1) / 2)
             .await;
         while !self.shared.is_pushing() {
-            tokio::time::sleep(AFTER_ERROR).await;
+            tokio::time::sleep(ERROR_BACKOFF).await;
         }
         let home = self.plan.datacenter;
         let mut stored = if self.random.one_in(3) {
             let (here, there) =
-                join(self.attempt(home, sequence), self.attempt(self.anywhere(), sequence)).await;
+                join(self.attempt(home, sequence), self.attempt(self.random_datacenter(), sequence)).await;
             here || there
         } else {
             self.attempt(home, sequence).await
         };
-        for _ in 0..AGAIN_MAX {
+        for _ in 0..RETRIES_MAX {
             if stored && !self.random.one_in(5) {
                 return;
             }
-            stored |= self.attempt(self.anywhere(), sequence).await;
+            stored |= self.attempt(self.random_datacenter(), sequence).await;
         }
     }
 
@@ -89,26 +89,27 @@ impl Producer {
     async fn attempt(&self, datacenter: usize, sequence: u64) -> bool {
         let levels = [AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere, AckLevel::Local];
         let level = levels[index(&self.random, levels.len())];
-        let produced = Some(Produced { producer: self.id, sequence });
+        let producer_seq = Some(ProducerSeq { producer: self.id, sequence });
         let (topic, publisher) = (self.plan.topic, self.plan.name.clone());
-        let sending = Sending { datacenter, topic, publisher, stream: None, level, produced, roams: true };
-        let message = self.shared.oracle.sends(&sending);
+        let sending =
+            PushParams { datacenter, topic, publisher, stream: None, level, producer_seq, roams: true };
+        let message = self.shared.oracle.start_push(&sending);
         let body = v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
         let request = PushRequest {
             topic: self.shared.plan.topic(topic),
-            messages: vec![named(body, produced)],
+            messages: vec![with_producer_seq(body, producer_seq)],
             ack_level: level.into(),
         };
         let client = &self.shared.clients[self.plan.datacenter][datacenter];
-        match client.call_within(PUSH, push_service::PUSH, &request).await {
+        match client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await {
             Ok(response) => {
                 let Some(result) = response.results.first() else { return false };
-                self.shared.oracle.answered(message, result);
+                self.shared.oracle.record_result(message, result);
                 result.error.is_none()
             }
             Err(status) => {
-                self.shared.oracle.failed(message, &status);
-                tokio::time::sleep(AFTER_ERROR).await;
+                self.shared.oracle.record_failure(message, &status);
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 false
             }
         }

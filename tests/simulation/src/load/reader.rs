@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use trunkline_wire::v1::{ReadRequest, pop_service};
 
-use super::{AFTER_ERROR, Shared, large};
+use super::{ERROR_BACKOFF, LoadContext, large};
 use crate::plan::index;
 
-const ASK: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(800);
 
-pub(super) async fn run(shared: Arc<Shared>, datacenter: usize) {
+pub(super) async fn run(shared: Arc<LoadContext>, datacenter: usize) {
     let random = shared.random(&format!("reader {datacenter}"));
     let client = shared.clients[datacenter][datacenter].clone();
     let mut next = vec![1; shared.plan.topics];
@@ -24,20 +24,25 @@ pub(super) async fn run(shared: Arc<Shared>, datacenter: usize) {
         }
         let (name, from) = (shared.plan.topic(topic), next[topic]);
         let request = ReadRequest { topic: name, from, max_messages: 100, ..ReadRequest::default() };
-        match client.call_within(ASK, pop_service::READ, &request).await {
+        match client.call_with_timeout(CALL_TIMEOUT, pop_service::READ, &request).await {
             Ok(response) => {
                 let by = format!("a read in {}", client.name());
-                response.messages.iter().for_each(|received| shared.oracle.receives(topic, received, &by));
-                if let Some(one) = response.messages.iter().find(|received| received.large.is_some()) {
-                    large::look(&shared, datacenter, topic, one).await;
+                response
+                    .messages
+                    .iter()
+                    .for_each(|received| shared.oracle.record_received(topic, received, &by));
+                if let Some(large_message) =
+                    response.messages.iter().find(|received| received.large.is_some())
+                {
+                    large::fetch_and_verify(&shared, datacenter, topic, large_message).await;
                 }
                 for range in &response.expired {
-                    let said = format!("[{}, {}) of topic {topic}", range.from, range.to);
-                    shared.oracle.with(|record| record.expired.push(said));
+                    let description = format!("[{}, {}) of topic {topic}", range.from, range.to);
+                    shared.oracle.with(|record| record.expired.push(description));
                 }
                 next[topic] = response.next.max(1);
             }
-            Err(_) => tokio::time::sleep(AFTER_ERROR).await,
+            Err(_) => tokio::time::sleep(ERROR_BACKOFF).await,
         }
     }
 }

@@ -5,114 +5,118 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_testkit::Random;
-use trunkline_types::{Produced, ProducerId};
+use trunkline_types::{ProducerId, ProducerSeq};
 use trunkline_wire::Status;
 use trunkline_wire::status::{reason, unavailable};
 use trunkline_wire::v1::{PushStreamRequest, PushStreamResponse};
 
-use super::producer::{name, named};
+use super::producer::{random_producer_id, with_producer_seq};
 use super::publisher::body;
-use super::{AFTER_ERROR, PUSH, Shared, large};
-use crate::oracle::{Message, Sending};
+use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT, large};
+use crate::oracle::{MessageNumber, PushParams};
 use crate::plan::Publisher;
 
 /// Number of messages in a burst, subject to the in-flight limit.
-const TOGETHER: u64 = 4;
+const BURST_SIZE: u64 = 4;
 /// Exclusive limit on the gap between messages of a burst. Half of the streams have no gap.
-const APART_MS: u64 = 60;
+const BURST_GAP_MS: u64 = 60;
 
-pub(super) async fn run(shared: Arc<Shared>, publisher: Publisher) {
+pub(super) async fn run(shared: Arc<LoadContext>, publisher: Publisher) {
     let random = shared.random(&publisher.name);
     if publisher.chunked_one_in.is_some() {
         shared.oracle.with(|record| record.lane_changers.insert(publisher.name.clone()));
     }
     for stream in 0_u64.. {
-        let mut under_way = BTreeMap::new();
-        let ended = one_stream(&shared, &publisher, stream, &random, &mut under_way).await;
-        let why = ended.err().unwrap_or_else(|| unavailable(reason::UNREACHABLE, "the stream has ended"));
+        let mut in_flight = BTreeMap::new();
+        let ended = run_stream(&shared, &publisher, stream, &random, &mut in_flight).await;
+        let error = ended.err().unwrap_or_else(|| unavailable(reason::UNREACHABLE, "the stream has ended"));
         // These messages were already sent, so they may have been stored.
-        let why = Status::unknown(format!("{:?} {}", why.code(), why.message()));
-        under_way.into_values().for_each(|message| shared.oracle.failed(message, &why));
-        tokio::time::sleep(AFTER_ERROR).await;
+        let error = Status::unknown(format!("{:?} {}", error.code(), error.message()));
+        in_flight.into_values().for_each(|message| shared.oracle.record_failure(message, &error));
+        tokio::time::sleep(ERROR_BACKOFF).await;
     }
 }
 
 /// Runs one stream until it ends or its responses time out.
-async fn one_stream(
-    shared: &Shared,
+async fn run_stream(
+    shared: &LoadContext,
     publisher: &Publisher,
     stream: u64,
     random: &Random,
-    under_way: &mut BTreeMap<u64, Message>,
+    in_flight: &mut BTreeMap<u64, MessageNumber>,
 ) -> Result<(), Status> {
     while !shared.is_pushing() {
-        tokio::time::sleep(AFTER_ERROR).await;
+        tokio::time::sleep(ERROR_BACKOFF).await;
     }
     let client = &shared.clients[publisher.datacenter][publisher.datacenter];
-    let opened = tokio::time::timeout(PUSH, client.push_stream()).await;
+    let opened = tokio::time::timeout(PUSH_TIMEOUT, client.push_stream()).await;
     let (sender, mut receiver) = opened.map_err(|_| Status::deadline_exceeded("no stream"))??;
-    let sending = Sending {
+    let sending = PushParams {
         datacenter: publisher.datacenter,
         topic: publisher.topic,
         publisher: publisher.name.clone(),
         stream: Some(stream),
         level: publisher.level,
-        produced: None,
+        producer_seq: None,
         roams: false,
     };
     // Half of the streams have their own producer ID. Their guarantees are the same.
-    let producer = random.one_in(2).then(|| ProducerId(name(random)));
-    let apart = random.one_in(2);
+    let producer = random.one_in(2).then(|| ProducerId(random_producer_id(random)));
+    let has_gaps = random.one_in(2);
     let mut index = 0_u64;
     let mut next = tokio::time::Instant::now();
-    let mut heard = next;
+    let mut last_activity = next;
     loop {
-        let may_send = under_way.len() < publisher.at_once && shared.is_pushing();
+        let may_send = in_flight.len() < publisher.batch_size && shared.is_pushing();
         tokio::select! {
             biased;
             response = receiver.next() => {
                 let Some(response) = response? else { return Ok(()) };
-                heard = tokio::time::Instant::now();
-                answered(shared, under_way, &response);
+                last_activity = tokio::time::Instant::now();
+                record_results(shared, in_flight, &response);
             }
             () = tokio::time::sleep_until(next), if may_send => {
                 // The messages of a burst are ordered by one entry, or by several in quick succession.
-                let is_last = (index + 1).is_multiple_of(TOGETHER);
-                let soon = if apart { Duration::from_millis(random.below(APART_MS)) } else { Duration::ZERO };
-                next += if is_last { publisher.pace } else { soon };
-                if under_way.is_empty() {
-                    heard = tokio::time::Instant::now();
+                let is_last = (index + 1).is_multiple_of(BURST_SIZE);
+                let gap = if has_gaps { Duration::from_millis(random.below(BURST_GAP_MS)) } else { Duration::ZERO };
+                next += if is_last { publisher.interval } else { gap };
+                if in_flight.is_empty() {
+                    last_activity = tokio::time::Instant::now();
                 }
-                let produced = producer.map(|producer| Produced { producer, sequence: index + 1 });
-                let message = shared.oracle.sends(&Sending { produced, ..sending.clone() });
-                under_way.insert(index, message);
+                let producer_seq = producer.map(|producer| ProducerSeq { producer, sequence: index + 1 });
+                let message = shared.oracle.start_push(&PushParams { producer_seq, ..sending.clone() });
+                in_flight.insert(index, message);
                 index += 1;
                 if publisher.chunked_one_in.is_some_and(|one_in| random.one_in(one_in)) {
                     let topic = shared.plan.topic(publisher.topic);
-                    large::send(&sender, topic, publisher.level, message, produced, random).await?;
+                    large::send(&sender, topic, publisher.level, message, producer_seq, random).await?;
                     continue;
                 }
                 let request = PushStreamRequest {
                     topic: shared.plan.topic(publisher.topic),
-                    messages: vec![named(body(publisher, message, random), produced)],
+                    messages: vec![with_producer_seq(body(publisher, message, random), producer_seq)],
                     ack_level: publisher.level.into(),
                     ..PushStreamRequest::default()
                 };
                 sender.send(&request).await.map_err(|_| Status::unknown("the stream has ended"))?;
             }
-            () = tokio::time::sleep_until(heard + 2 * PUSH), if !under_way.is_empty() => {
+            () = tokio::time::sleep_until(last_activity + 2 * PUSH_TIMEOUT), if !in_flight.is_empty() => {
                 return Err(Status::deadline_exceeded("the stream answers nothing"));
             }
-            () = tokio::time::sleep(AFTER_ERROR), if under_way.is_empty() && !may_send => {}
+            () = tokio::time::sleep(ERROR_BACKOFF), if in_flight.is_empty() && !may_send => {}
         }
         next = next.max(tokio::time::Instant::now());
     }
 }
 
-fn answered(shared: &Shared, under_way: &mut BTreeMap<u64, Message>, response: &PushStreamResponse) {
-    for answer in &response.results {
-        if let (Some(message), Some(result)) = (under_way.remove(&answer.index), &answer.result) {
-            shared.oracle.answered(message, result);
+fn record_results(
+    shared: &LoadContext,
+    in_flight: &mut BTreeMap<u64, MessageNumber>,
+    response: &PushStreamResponse,
+) {
+    for item in &response.results {
+        if let (Some(message), Some(result)) = (in_flight.remove(&item.index), &item.result) {
+            shared.oracle.record_result(message, result);
         }
     }
 }

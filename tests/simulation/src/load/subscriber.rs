@@ -13,55 +13,55 @@ use trunkline_wire::v1::{
     SubscriptionOptions, pop_service, start,
 };
 
-use super::{AFTER_ERROR, Shared, letters};
-use crate::oracle::{Hold, Mode, Position, Subscription};
+use super::{ERROR_BACKOFF, LoadContext, dead_letters};
+use crate::oracle::{KeyHold, Mode, ReportedPosition, Subscription};
 use crate::plan::{self, index};
 
-const ASK: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const WAIT: Duration = Duration::from_secs(1);
 /// The position is checked after one in this many pops.
-const ASKS_POSITION: u64 = 8;
+const POSITION_CHECK_ONE_IN: u64 = 8;
 const ACK_DEADLINE: Duration = Duration::from_secs(4);
 /// Number of failed deliveries after which a message is dead-lettered.
 const ATTEMPTS: u32 = 2;
 /// Upper bound on the duration of a [`KeyHold`].
-const HOLDS: Duration = Duration::from_secs(10);
+const HOLD_DURATION_MAX: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(shared: Arc<Shared>, plan: plan::Subscriber) {
+pub(super) async fn run(shared: Arc<LoadContext>, plan: plan::Subscriber) {
     let mut subscriber = Subscriber::new(shared, plan);
-    subscriber.begin().await;
+    subscriber.start().await;
     loop {
         subscriber.pop().await;
-        if subscriber.random.one_in(ASKS_POSITION) {
-            subscriber.ask_position().await;
+        if subscriber.random.one_in(POSITION_CHECK_ONE_IN) {
+            subscriber.check_position().await;
         }
     }
 }
 
 /// A delivery that a client has received.
 #[derive(Clone, Debug)]
-pub(super) struct Got {
+pub(super) struct ReceivedDelivery {
     pub(super) id: u64,
     pub(super) token: bytes::Bytes,
 }
 
 pub(super) struct Subscriber {
-    shared: Arc<Shared>,
+    shared: Arc<LoadContext>,
     plan: plan::Subscriber,
     pub(super) random: trunkline_testkit::Random,
     /// Index of the datacenter whose pop server this client calls.
-    at: usize,
+    server: usize,
     /// Deliveries that are not yet acknowledged.
-    previous: Vec<Got>,
+    previous: Vec<ReceivedDelivery>,
 }
 
 impl Subscriber {
-    pub(super) fn new(shared: Arc<Shared>, plan: plan::Subscriber) -> Self {
+    pub(super) fn new(shared: Arc<LoadContext>, plan: plan::Subscriber) -> Self {
         let random = shared.random(&format!("{} {}", plan.client_id, plan.topic));
-        Self { at: plan.datacenter, shared, plan, random, previous: Vec::new() }
+        Self { server: plan.datacenter, shared, plan, random, previous: Vec::new() }
     }
 
-    pub(super) async fn begin(&mut self) {
+    pub(super) async fn start(&mut self) {
         if let Some(after) = self.plan.latest_after {
             tokio::time::sleep(after).await;
         }
@@ -69,7 +69,7 @@ impl Subscriber {
     }
 
     pub(super) fn client(&self) -> &Client {
-        &self.shared.clients[self.plan.datacenter][self.at]
+        &self.shared.clients[self.plan.datacenter][self.server]
     }
 
     /// Returns the topic name, consumer name and client ID.
@@ -81,16 +81,16 @@ impl Subscriber {
         self.shared.plan.topic(self.plan.topic)
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut Subscription) -> T) -> T {
+    fn with<T>(&self, f: impl FnOnce(&mut Subscription) -> T) -> T {
         let key = (self.plan.topic, self.plan.consumer.clone());
-        self.shared.oracle.with(|record| act(record.subscriptions.entry(key).or_default()))
+        self.shared.oracle.with(|record| f(record.subscriptions.entry(key).or_default()))
     }
 
     /// Backs off after an error, and switches to the home datacenter or a random one.
-    pub(super) async fn turn_elsewhere(&mut self) {
+    pub(super) async fn fail_over(&mut self) {
         let all = self.shared.clients.len();
-        self.at = if self.random.one_in(2) { self.plan.datacenter } else { index(&self.random, all) };
-        tokio::time::sleep(AFTER_ERROR).await;
+        self.server = if self.random.one_in(2) { self.plan.datacenter } else { index(&self.random, all) };
+        tokio::time::sleep(ERROR_BACKOFF).await;
     }
 
     async fn subscribe(&mut self) -> bool {
@@ -102,12 +102,12 @@ impl Subscriber {
             ack_deadline,
             ack_mode: self.mode().into(),
             dead_letter: (self.plan.mode == Mode::Explicit)
-                .then(|| DeadLetter { topic: letters::TOPIC.to_owned(), attempts: ATTEMPTS }),
+                .then(|| DeadLetter { topic: dead_letters::TOPIC.to_owned(), attempts: ATTEMPTS }),
             ..SubscriptionOptions::default()
         };
         let (topic, consumer) = (self.topic(), self.plan.consumer.clone());
         let request = SubscribeRequest { topic, consumer, options: Some(options) };
-        match self.client().call_within(2 * ASK, pop_service::SUBSCRIBE, &request).await {
+        match self.client().call_with_timeout(2 * CALL_TIMEOUT, pop_service::SUBSCRIBE, &request).await {
             Ok(response) => {
                 let base = response.subscription.map_or(0, |subscription| subscription.position);
                 let (now, mode) = (self.shared.oracle.now(), self.plan.mode);
@@ -121,7 +121,7 @@ impl Subscriber {
                 true
             }
             Err(_) => {
-                self.turn_elsewhere().await;
+                self.fail_over().await;
                 false
             }
         }
@@ -143,110 +143,123 @@ impl Subscriber {
             topic: self.topic(),
             consumer: self.plan.consumer.clone(),
             client_id: self.plan.client_id.clone(),
-            previous: self.previous.iter().map(|got| got.token.clone()).collect(),
+            previous: self.previous.iter().map(|delivery| delivery.token.clone()).collect(),
             max_messages: 1 + u32::try_from(self.random.below(40)).unwrap_or(0),
             max_bytes: 0,
             wait: WAIT.try_into().ok(),
             share: None,
         };
-        let asked = self.shared.oracle.now();
-        self.acknowledges(&self.previous.clone());
+        let requested_at = self.shared.oracle.now();
+        self.record_acks(&self.previous.clone());
         if self.plan.mode == Mode::OnNextPop {
             // Deliveries that are not acknowledged now are redelivered, possibly after another message with
             // the same key.
-            self.lets_go_of(|_| true);
+            self.release_matching(|_| true);
         }
-        match self.client().call_within(ASK, pop_service::POP, &request).await {
+        match self.client().call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await {
             Ok(response) if self.plan.loses_one_in.is_some_and(|one_in| self.random.one_in(one_in)) => {
                 // Simulate a lost response. The server considers these messages delivered.
-                response.deliveries.iter().for_each(|delivery| self.counts(delivery));
+                response.deliveries.iter().for_each(|delivery| self.count_delivery(delivery));
                 self.previous.clear();
             }
             Ok(response) => {
-                self.is_told_expired(&response.expired);
+                self.record_expired(&response.expired);
                 let deliveries = response.deliveries.iter();
-                self.previous = deliveries.filter_map(|delivery| self.gets(delivery, Some(asked))).collect();
+                self.previous = deliveries
+                    .filter_map(|delivery| self.record_delivery(delivery, Some(requested_at)))
+                    .collect();
             }
             Err(_) => {
                 // The tokens may or may not have been acknowledged. Unacknowledged messages are redelivered.
                 self.previous.clear();
-                self.turn_elsewhere().await;
+                self.fail_over().await;
             }
         }
     }
 
-    pub(super) fn is_told_expired(&self, expired: &[ExpiredRange]) {
+    pub(super) fn record_expired(&self, expired: &[ExpiredRange]) {
         for range in expired {
-            let said = format!("[{}, {}) of topic {}", range.from, range.to, self.plan.topic);
-            self.shared.oracle.with(|record| record.expired.push(said));
+            let description = format!("[{}, {}) of topic {}", range.from, range.to, self.plan.topic);
+            self.shared.oracle.with(|record| record.expired.push(description));
         }
     }
 
     /// Records a delivery. `requested_at` is the start time of the Pop, or `None` for a stream.
-    pub(super) fn gets(&self, delivery: &Delivery, asked: Option<Duration>) -> Option<Got> {
+    pub(super) fn record_delivery(
+        &self,
+        delivery: &Delivery,
+        requested_at: Option<Duration>,
+    ) -> Option<ReceivedDelivery> {
         let received = delivery.message.as_ref()?;
         let by = format!("a pop of {} in {}", self.plan.client_id, self.client().name());
-        self.shared.oracle.receives(self.plan.topic, received, &by);
-        self.counts(delivery);
+        self.shared.oracle.record_received(self.plan.topic, received, &by);
+        self.count_delivery(delivery);
         let now = self.shared.oracle.now();
         let id = received.message_id;
         let key = key(received);
-        let hold = key.and_then(|key| self.hold(delivery, key, asked, now));
+        let hold = key.and_then(|key| self.hold(delivery, key, requested_at, now));
         self.with(|subscription| {
-            subscription.got.entry(id).or_insert(now);
+            subscription.delivered.entry(id).or_insert(now);
             if let Some(key) = key {
                 subscription.keyed.entry((key, id)).or_insert(now);
             }
             subscription.holds.extend(hold);
         });
-        Some(Got { id, token: delivery.token.clone() })
+        Some(ReceivedDelivery { id, token: delivery.token.clone() })
     }
 
-    fn counts(&self, delivery: &Delivery) {
+    fn count_delivery(&self, delivery: &Delivery) {
         let id = delivery.message.as_ref().map_or(0, |received| received.message_id);
-        self.with(|subscription| *subscription.times.entry(id).or_default() += 1);
+        self.with(|subscription| *subscription.delivery_counts.entry(id).or_default() += 1);
     }
 
-    fn hold(&self, delivery: &Delivery, key: u64, asked: Option<Duration>, now: Duration) -> Option<Hold> {
+    fn hold(
+        &self,
+        delivery: &Delivery,
+        key: u64,
+        requested_at: Option<Duration>,
+        now: Duration,
+    ) -> Option<KeyHold> {
         if self.plan.mode == Mode::Immediate {
             // The message was acknowledged before it was delivered, so the client never holds its key.
             return None;
         }
         let Ok(Token::Delivery(token)) = Token::decode(&delivery.token) else { return None };
         // The ack deadline cannot start before the Pop was sent. For a stream there is no such lower bound.
-        let until = asked.map_or(now, |asked| (asked + ACK_DEADLINE).max(now));
-        Some(Hold {
-            dispatcher: token.token.0,
+        let until = requested_at.map_or(now, |requested_at| (requested_at + ACK_DEADLINE).max(now));
+        Some(KeyHold {
+            dispatcher: token.fencing_token.0,
             key,
             id: token.id,
             client: self.plan.client_id.clone(),
-            asked,
+            requested_at,
             from: now,
             until,
         })
     }
 
     /// Records that these deliveries may count as acknowledged from now on.
-    pub(super) fn acknowledges(&self, got: &[Got]) {
+    pub(super) fn record_acks(&self, deliveries: &[ReceivedDelivery]) {
         let now = self.shared.oracle.now();
         self.with(|subscription| {
-            for one in got {
-                subscription.acknowledged.entry(one.id).or_insert(now);
+            for delivery in deliveries {
+                subscription.acknowledged.entry(delivery.id).or_insert(now);
             }
         });
-        self.lets_go(got);
+        self.release(deliveries);
     }
 
     /// Records that these deliveries may go to other clients from now on.
-    pub(super) fn lets_go(&self, got: &[Got]) {
-        self.lets_go_of(|hold| got.iter().any(|one| one.id == hold.id));
+    pub(super) fn release(&self, deliveries: &[ReceivedDelivery]) {
+        self.release_matching(|hold| deliveries.iter().any(|delivery| delivery.id == hold.id));
     }
 
-    fn lets_go_of(&self, which: impl Fn(&Hold) -> bool) {
+    fn release_matching(&self, predicate: impl Fn(&KeyHold) -> bool) {
         let (now, client) = (self.shared.oracle.now(), &self.plan.client_id);
         self.with(|subscription| {
-            let holds = subscription.holds.iter_mut().rev().take_while(|hold| hold.from + HOLDS >= now);
-            let own = holds.filter(|hold| hold.client == *client && which(hold));
+            let holds =
+                subscription.holds.iter_mut().rev().take_while(|hold| hold.from + HOLD_DURATION_MAX >= now);
+            let own = holds.filter(|hold| hold.client == *client && predicate(hold));
             own.for_each(|hold| hold.until = hold.until.min(now));
         });
     }
@@ -254,42 +267,45 @@ impl Subscriber {
     /// Acks the outstanding deliveries. In EXPLICIT mode, it sometimes nacks them or extends their deadline
     /// instead.
     async fn settle(&mut self) {
-        let got = std::mem::take(&mut self.previous);
+        let deliveries = std::mem::take(&mut self.previous);
         let (topic, consumer, _) = self.names();
-        let tokens = got.iter().map(|one| one.token.clone()).collect();
-        let (within, client) = (ASK, self.client().clone());
+        let tokens = deliveries.iter().map(|delivery| delivery.token.clone()).collect();
+        let (timeout, client) = (CALL_TIMEOUT, self.client().clone());
         let settled = match self.random.below(12) {
             0 if self.plan.mode == Mode::Explicit => {
-                self.lets_go(&got);
+                self.release(&deliveries);
                 let delay = Duration::from_millis(self.random.below(1_000)).try_into().ok();
                 let request = NackRequest { topic, consumer, tokens, delay };
-                client.call_within(within, pop_service::NACK, &request).await.map(drop)
+                client.call_with_timeout(timeout, pop_service::NACK, &request).await.map(drop)
             }
             1 if self.plan.mode == Mode::Explicit => {
                 let deadline = ACK_DEADLINE.try_into().ok();
                 let request = ExtendDeadlineRequest { topic, consumer, tokens, deadline };
-                client.call_within(within, pop_service::EXTEND_DEADLINE, &request).await.map(drop)
+                client.call_with_timeout(timeout, pop_service::EXTEND_DEADLINE, &request).await.map(drop)
             }
             _ => {
-                self.acknowledges(&got);
+                self.record_acks(&deliveries);
                 let request = AckRequest { topic, consumer, tokens };
-                client.call_within(within, pop_service::ACK, &request).await.map(drop)
+                client.call_with_timeout(timeout, pop_service::ACK, &request).await.map(drop)
             }
         };
         match settled {
             Ok(()) => {}
             // Another client has them now.
             Err(status) if status.code() == Code::FailedPrecondition => {}
-            Err(_) => self.turn_elsewhere().await,
+            Err(_) => self.fail_over().await,
         }
     }
 
-    pub(super) async fn ask_position(&self) {
+    pub(super) async fn check_position(&self) {
         let request = GetSubscriptionRequest { topic: self.topic(), consumer: self.plan.consumer.clone() };
-        let answer = self.client().call_within(ASK, pop_service::GET_SUBSCRIPTION, &request).await;
-        if let Some(position) = answer.ok().and_then(|answer| answer.subscription).map(|told| told.position) {
+        let response =
+            self.client().call_with_timeout(CALL_TIMEOUT, pop_service::GET_SUBSCRIPTION, &request).await;
+        if let Some(position) =
+            response.ok().and_then(|response| response.subscription).map(|subscription| subscription.position)
+        {
             let at = self.shared.oracle.now();
-            self.with(|subscription| subscription.positions.push(Position { at, position }));
+            self.with(|subscription| subscription.positions.push(ReportedPosition { at, position }));
         }
     }
 }

@@ -8,7 +8,7 @@ use trunkline_wire::Status;
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::v1::{AckLevel, ReadRequest, pop_service};
 
-use super::{AFTER_ERROR, Load, PUSH};
+use super::{ERROR_BACKOFF, Load, PUSH_TIMEOUT};
 use crate::oracle::TimeRead;
 
 const TOPIC: &str = "times";
@@ -20,7 +20,7 @@ impl Load {
         let until = Instant::now() + RETRY_FOR;
         let mut read = self.try_read_by_time(pause).await;
         while read.is_err() && Instant::now() < until {
-            sleep(AFTER_ERROR).await;
+            sleep(ERROR_BACKOFF).await;
             read = self.try_read_by_time(pause).await;
         }
         self.shared.oracle.with(|record| record.time_read = Some(read.map_err(|error| error.to_string())));
@@ -28,14 +28,14 @@ impl Load {
 
     async fn try_read_by_time(&self, pause: Duration) -> Result<TimeRead, Status> {
         let client = &self.shared.clients[0][0];
-        client.push(TOPIC, "before", AckLevel::Ordered, PUSH).await?;
+        client.push(TOPIC, "before", AckLevel::Ordered, PUSH_TIMEOUT).await?;
         sleep(pause).await;
         let now_ms = EPOCH_MS + u64::try_from(self.shared.oracle.now().as_millis()).unwrap_or(0);
-        let expected = client.push(TOPIC, "after", AckLevel::Ordered, PUSH).await?.message_id;
+        let expected = client.push(TOPIC, "after", AckLevel::Ordered, PUSH_TIMEOUT).await?.message_id;
         let request = ReadRequest {
             topic: TOPIC.to_owned(),
             from_time: Some(timestamp::from_ms(now_ms)),
-            wait: PUSH.try_into().ok(),
+            wait: PUSH_TIMEOUT.try_into().ok(),
             ..ReadRequest::default()
         };
         let response = client.call(pop_service::READ, &request).await?;

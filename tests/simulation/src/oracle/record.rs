@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use trunkline_types::Produced;
+use trunkline_types::ProducerSeq;
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
-use super::brief::Brief;
 use super::deletions::Deletions;
-use super::disks::{Copies, Place};
-use crate::faults::Kind;
+use super::disks::{Copies, StoreIndex};
+use super::ephemeral::EphemeralTopics;
+use crate::faults::FaultKind;
 
 /// The oracle's number for a message, assigned in the order in which pushes start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Message(pub u64);
+pub struct MessageNumber(pub u64);
 
-impl fmt::Display for Message {
+impl fmt::Display for MessageNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "#{}", self.0)
     }
@@ -25,14 +25,14 @@ impl fmt::Display for Message {
 
 /// A message ID together with its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Name {
+pub struct TopicMessageId {
     /// Index of the topic in the plan.
     pub topic: usize,
     /// The message ID within the topic.
     pub id: u64,
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for TopicMessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "topic {} ID {}", self.topic, self.id)
     }
@@ -61,7 +61,7 @@ impl Deployment {
 
 /// One attempt to push one message. Times are measured from the start of the run.
 #[derive(Clone, Debug)]
-pub struct Push {
+pub struct PushAttempt {
     /// Index of the topic in the plan.
     pub topic: usize,
     /// Index of the push server's datacenter.
@@ -73,7 +73,7 @@ pub struct Push {
     /// The requested ack level.
     pub level: AckLevel,
     /// The producer ID and sequence number, if any. A retry is a separate `Push` with the same value.
-    pub produced: Option<Produced>,
+    pub producer_seq: Option<ProducerSeq>,
     /// Whether the publisher pushes through any datacenter, out of order and repeatedly.
     pub roams: bool,
     /// When the push started.
@@ -81,21 +81,21 @@ pub struct Push {
     /// When the push completed, or `None` while it is in flight.
     pub ended: Option<Duration>,
     /// The result that the client observed.
-    pub outcome: Outcome,
+    pub outcome: PushOutcome,
 }
 
 /// The error for the pushes in flight when a publisher abandons its stream in the middle of a payload.
-pub const VANISHED: &str = "its publisher has vanished";
+pub const PUBLISHER_ABORTED: &str = "its publisher has vanished";
 
 /// The result of a push, as its client observed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum PushOutcome {
     /// The push is still in flight.
-    Waiting,
+    InFlight,
     /// The push was acknowledged.
     Acked(Acked),
     /// The push failed with this error and was definitely not stored.
-    Refused(String),
+    Rejected(String),
     /// The push failed with this error but may have been stored.
     Unknown(String),
 }
@@ -116,27 +116,27 @@ pub struct Acked {
     pub duplicate: bool,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for PushOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Waiting => f.write_str("waits"),
+            Self::InFlight => f.write_str("waits"),
             Self::Acked(Acked { reached, id: Some(id), duplicate: true, .. }) => {
                 write!(f, "{reached:?}, a duplicate of ID {id}")
             }
             Self::Acked(Acked { reached, id: Some(id), .. }) => write!(f, "{reached:?}, ID {id}"),
             Self::Acked(Acked { reached, id: None, .. }) => write!(f, "{reached:?}"),
-            Self::Refused(why) => write!(f, "not stored: {why}"),
-            Self::Unknown(why) => write!(f, "may be stored: {why}"),
+            Self::Rejected(error) => write!(f, "not stored: {error}"),
+            Self::Unknown(error) => write!(f, "may be stored: {error}"),
         }
     }
 }
 
-impl Push {
+impl PushAttempt {
     /// Returns the ack level that was reached, or `None` if the push was not acknowledged.
     pub fn reached(&self) -> Option<AckLevel> {
         match &self.outcome {
-            Outcome::Acked(acked) => Some(acked.reached),
-            Outcome::Waiting | Outcome::Refused(_) | Outcome::Unknown(_) => None,
+            PushOutcome::Acked(acked) => Some(acked.reached),
+            PushOutcome::InFlight | PushOutcome::Rejected(_) | PushOutcome::Unknown(_) => None,
         }
     }
 
@@ -150,7 +150,7 @@ impl Push {
 #[derive(Clone, Debug)]
 pub struct Sighting {
     /// The message that was observed.
-    pub message: Message,
+    pub message: MessageNumber,
     /// When it was observed.
     pub at: Duration,
     /// A description of the response that contained it.
@@ -158,7 +158,7 @@ pub struct Sighting {
     /// The stores that had the message at that time.
     pub copies: Copies,
     /// The entries of `copies` whose disk was destroyed, each with the time after which it must not count.
-    pub destroyed: Vec<(Place, Duration)>,
+    pub destroyed: Vec<(StoreIndex, Duration)>,
 }
 
 /// The observations of all clients of one subscription.
@@ -169,21 +169,21 @@ pub struct Subscription {
     /// Whether the subscription starts at LATEST.
     pub late: bool,
     /// The time of the first delivery of each ID.
-    pub got: BTreeMap<u64, Duration>,
+    pub delivered: BTreeMap<u64, Duration>,
     /// The time of the first delivery of each keyed message, by (key, ID).
     pub keyed: BTreeMap<(u64, u64), Duration>,
     /// The time when a client first started to acknowledge each ID.
     pub acknowledged: BTreeMap<u64, Duration>,
     /// The positions that the server has reported.
-    pub positions: Vec<Position>,
+    pub positions: Vec<ReportedPosition>,
     /// The subscription's ack mode.
     pub mode: Mode,
     /// Maps each dead-lettered ID to its IDs in the dead-letter topic. There should be exactly one.
-    pub letters: BTreeMap<u64, BTreeSet<u64>>,
+    pub dead_letters: BTreeMap<u64, BTreeSet<u64>>,
     /// The number of deliveries of each ID, across all clients.
-    pub times: BTreeMap<u64, u64>,
+    pub delivery_counts: BTreeMap<u64, u64>,
     /// The deliveries of keyed messages, in order of arrival.
-    pub holds: Vec<Hold>,
+    pub holds: Vec<KeyHold>,
 }
 
 /// The ack mode of a subscription.
@@ -200,7 +200,7 @@ pub enum Mode {
 
 /// A period during which a keyed message was outstanding at one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hold {
+pub struct KeyHold {
     /// The fencing token of the dispatcher that delivered the message.
     pub dispatcher: u64,
     /// The number of the message's key.
@@ -210,7 +210,7 @@ pub struct Hold {
     /// The client ID.
     pub client: String,
     /// When the Pop started, which is a lower bound on the delivery time. `None` for a stream.
-    pub asked: Option<Duration>,
+    pub requested_at: Option<Duration>,
     /// When the client received the message.
     pub from: Duration,
     /// The client definitely had the message until this time. It is never later than the ack deadline.
@@ -219,7 +219,7 @@ pub struct Hold {
 
 /// A subscription position that a server reported.
 #[derive(Clone, Copy, Debug)]
-pub struct Position {
+pub struct ReportedPosition {
     /// When the client received it.
     pub at: Duration,
     /// The highest ID up to which everything was acknowledged.
@@ -231,25 +231,25 @@ pub type Era = (u64, u64);
 
 /// The observations of a subscription that is repeatedly rewound by seeks, or deleted and recreated.
 #[derive(Clone, Debug, Default)]
-pub struct Replayed {
+pub struct RewoundSubscription {
     /// `true` if it is deleted and recreated at the first ID, and `false` if it is rewound by seeks.
     pub deleted: bool,
     /// When it was last created. `None` before that, and while a seek, deletion or creation makes its state
     /// unknown.
-    pub stands_since: Option<Duration>,
+    pub stable_since: Option<Duration>,
     /// The initial position of each generation.
     pub bases: BTreeMap<u64, u64>,
     /// The time of the first delivery from each instance.
     pub instances: BTreeMap<u64, Duration>,
     /// The delivered IDs, by era.
-    pub got: BTreeSet<(Era, u64)>,
+    pub delivered: BTreeSet<(Era, u64)>,
     /// The time when a client first started to acknowledge each delivery.
     pub acknowledged: BTreeMap<(Era, u64), Duration>,
     /// The reported positions, each with its generation.
-    pub positions: Vec<(u64, Position)>,
+    pub positions: Vec<(u64, ReportedPosition)>,
 }
 
-impl Replayed {
+impl RewoundSubscription {
     /// Returns the current generation and its initial position.
     pub fn last(&self) -> (u64, u64) {
         self.bases.last_key_value().map_or((0, 0), |(generation, base)| (*generation, *base))
@@ -257,15 +257,15 @@ impl Replayed {
 
     /// Returns the `ids` that the current era still has to deliver. While the era is unknown, no delivery
     /// counts.
-    pub fn lacks(&self, ids: impl Iterator<Item = u64>) -> Vec<u64> {
+    pub fn undelivered(&self, ids: impl Iterator<Item = u64>) -> Vec<u64> {
         let (generation, base) = self.last();
         // A recreated subscription's instance is known only after a delivery that followed its creation.
         let newest = self.instances.last_key_value();
-        let stands = self
-            .stands_since
+        let is_stable = self
+            .stable_since
             .is_some_and(|since| newest.is_some_and(|(_, first)| !self.deleted || *first >= since));
         let era = (newest.map_or(0, |(instance, _)| *instance), generation);
-        ids.filter(|id| *id > base && !(stands && self.got.contains(&(era, *id)))).collect()
+        ids.filter(|id| *id > base && !(is_stable && self.delivered.contains(&(era, *id)))).collect()
     }
 }
 
@@ -273,7 +273,7 @@ impl Replayed {
 #[derive(Clone, Debug)]
 pub struct Fault {
     /// The kind of fault.
-    pub kind: Kind,
+    pub kind: FaultKind,
     /// When the fault started.
     pub from: Duration,
     /// When the fault ended, or `None` while it is active.
@@ -309,7 +309,7 @@ impl Fault {
 #[derive(Clone, Copy, Debug)]
 pub struct ResolvedReceipt {
     /// The message that the receipt belongs to.
-    pub message: Message,
+    pub message: MessageNumber,
     /// The reported state.
     pub state: ReceiptState,
     /// The reported message ID, or 0 if there is none.
@@ -320,13 +320,13 @@ pub struct ResolvedReceipt {
 
 /// The result of waiting for all messages to be ordered and delivered.
 #[derive(Clone, Debug)]
-pub struct Settled {
+pub struct LivenessResult {
     /// A description of the run's phase.
     pub when: String,
     /// How long the wait took.
     pub took: Duration,
     /// Messages that are acknowledged and on a live store, but were not seen with an ID.
-    pub not_ordered: Vec<Message>,
+    pub not_ordered: Vec<MessageNumber>,
     /// Each subscription that is behind, with the IDs that none of its clients received.
     pub not_delivered: Vec<(String, Vec<u64>)>,
 }
@@ -364,19 +364,19 @@ pub struct TimeRead {
 
 /// All observations of a run. This is the only input of the checkers.
 #[derive(Clone, Debug, Default)]
-pub struct Record {
+pub struct RunRecord {
     /// The datacenters and stores of the cluster.
     pub deployment: Deployment,
     /// All pushes, indexed by message number.
-    pub pushes: Vec<Push>,
+    pub pushes: Vec<PushAttempt>,
     /// Streaming publishers that mix large and small payloads. They wait for IDs whenever they change lanes.
     pub lane_changers: BTreeSet<String>,
     /// The messages observed under each ID. More than one is a violation.
-    pub named: BTreeMap<Name, Vec<Sighting>>,
+    pub sightings: BTreeMap<TopicMessageId, Vec<Sighting>>,
     /// The regular subscriptions, by topic index and consumer name.
     pub subscriptions: BTreeMap<(usize, String), Subscription>,
     /// The subscriptions that are rewound or recreated, by topic index and consumer name.
-    pub replayed: BTreeMap<(usize, String), Replayed>,
+    pub replayed: BTreeMap<(usize, String), RewoundSubscription>,
     /// The injected faults, in start order.
     pub faults: Vec<Fault>,
     /// The time and datacenter of each case in which a coordinator let new messages overtake its backlog.
@@ -388,15 +388,15 @@ pub struct Record {
     /// Number of large payloads that were fetched completely.
     pub fetched: u64,
     /// Descriptions of received messages that match no push.
-    pub foreign: Vec<String>,
+    pub unexpected: Vec<String>,
     /// The results of the liveness waits.
-    pub settled: Vec<Settled>,
+    pub settled: Vec<LivenessResult>,
     /// The final read of each (datacenter, topic), as (ID, message) from ID 1 on.
-    pub at_the_end: BTreeMap<(usize, usize), Vec<(u64, Message)>>,
+    pub final_reads: BTreeMap<(usize, usize), Vec<(u64, MessageNumber)>>,
     /// The stores that have each message at the end of the run.
-    pub copies_at_the_end: BTreeMap<Message, Copies>,
+    pub final_copies: BTreeMap<MessageNumber, Copies>,
     /// The observations of the short-retention topic and the recreated topic.
-    pub brief: Brief,
+    pub ephemeral: EphemeralTopics,
     /// The deletions and uses of the recreated topic.
     pub deletions: Deletions,
     /// The voters that were restored from a copy of their directory.
@@ -407,7 +407,7 @@ pub struct Record {
     pub unfinished_at: Option<Duration>,
 }
 
-impl Record {
+impl RunRecord {
     /// Creates an empty record.
     pub fn new(deployment: Deployment) -> Self {
         Self { deployment, ..Self::default() }
@@ -419,34 +419,34 @@ impl Record {
     }
 
     /// Returns the push of `message`, if it is in this record.
-    pub fn push(&self, message: Message) -> Option<&Push> {
+    pub fn push(&self, message: MessageNumber) -> Option<&PushAttempt> {
         self.pushes.get(usize::try_from(message.0).ok()?)
     }
 
-    pub(super) fn push_mut(&mut self, message: Message) -> &mut Push {
+    pub(super) fn push_mut(&mut self, message: MessageNumber) -> &mut PushAttempt {
         &mut self.pushes[usize::try_from(message.0).expect("the index fits in usize")]
     }
 
     /// Returns all messages with their pushes, in start order.
-    pub fn messages(&self) -> impl Iterator<Item = (Message, &Push)> {
-        (0..).map(Message).zip(&self.pushes)
+    pub fn messages(&self) -> impl Iterator<Item = (MessageNumber, &PushAttempt)> {
+        (0..).map(MessageNumber).zip(&self.pushes)
     }
 
     /// Groups the messages that have a producer by (topic, producer ID and sequence number).
-    pub fn by_name(&self) -> BTreeMap<(usize, Produced), Vec<Message>> {
-        let mut names: BTreeMap<_, Vec<Message>> = BTreeMap::new();
+    pub fn by_dedup_key(&self) -> BTreeMap<(usize, ProducerSeq), Vec<MessageNumber>> {
+        let mut names: BTreeMap<_, Vec<MessageNumber>> = BTreeMap::new();
         for (message, push) in self.messages() {
-            if let Some(of) = push.produced {
-                names.entry((push.topic, of)).or_default().push(message);
+            if let Some(producer_seq) = push.producer_seq {
+                names.entry((push.topic, producer_seq)).or_default().push(message);
             }
         }
         names
     }
 
     /// Returns the messages that have an ID or are duplicates of a message that has one.
-    pub fn ordered(&self) -> BTreeSet<Message> {
-        let mut ordered: BTreeSet<Message> = self.ids().into_keys().collect();
-        for messages in self.by_name().into_values() {
+    pub fn ordered(&self) -> BTreeSet<MessageNumber> {
+        let mut ordered: BTreeSet<MessageNumber> = self.ids().into_keys().collect();
+        for messages in self.by_dedup_key().into_values() {
             if messages.iter().any(|message| ordered.contains(message)) {
                 ordered.extend(messages);
             }
@@ -455,9 +455,9 @@ impl Record {
     }
 
     /// Returns the observed IDs of each message. There should be exactly one.
-    pub fn ids(&self) -> BTreeMap<Message, Vec<u64>> {
-        let mut ids: BTreeMap<Message, Vec<u64>> = BTreeMap::new();
-        for (name, sightings) in &self.named {
+    pub fn ids(&self) -> BTreeMap<MessageNumber, Vec<u64>> {
+        let mut ids: BTreeMap<MessageNumber, Vec<u64>> = BTreeMap::new();
+        for (name, sightings) in &self.sightings {
             sightings.iter().for_each(|seen| ids.entry(seen.message).or_default().push(name.id));
         }
         ids

@@ -10,13 +10,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_transport::{Accept, Dial, Socket};
 
-use super::end::End;
+use super::end::PipeSocket;
 use super::half::Half;
 use super::{Connection, Pipes, host_of};
 
 /// Times at which the SYN is sent, in milliseconds after the first attempt. Linux starts at 1 s and doubles
 /// the interval.
-const FIRST_PACKET_AGAIN: [u64; 4] = [0, 1_000, 3_000, 7_000];
+const SYN_TIMES_MS: [u64; 4] = [0, 1_000, 3_000, 7_000];
 
 #[derive(Debug)]
 pub(super) struct Dialer {
@@ -36,15 +36,15 @@ impl Dial for Dialer {
     }
 }
 
-pub(super) struct Waiting(mpsc::Receiver<Box<dyn Socket>>);
+pub(super) struct AcceptQueue(mpsc::Receiver<Box<dyn Socket>>);
 
-impl Waiting {
+impl AcceptQueue {
     pub(super) fn new(waiting: mpsc::Receiver<Box<dyn Socket>>) -> Self {
         Self(waiting)
     }
 }
 
-impl Accept for Waiting {
+impl Accept for AcceptQueue {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Socket>>> {
         async {
             match self.0.recv().await {
@@ -59,14 +59,14 @@ impl Accept for Waiting {
 impl Pipes {
     async fn connect(self, from: String, address: String) -> io::Result<Box<dyn Socket>> {
         let to = host_of(&address).to_owned();
-        self.pass(&from, &to).await;
-        let back = self.state().way(&to, &from).delay;
+        self.send_syn(&from, &to).await;
+        let back = self.state().link(&to, &from).delay;
         let listener = self.state().listeners.get(&address).cloned();
         sleep(back).await;
         let Some(listener) = listener.filter(|listener| !listener.is_closed()) else {
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
         };
-        let (near, far) = self.join(&from, &to);
+        let (near, far) = self.new_connection(&from, &to);
         match listener.try_send(Box::new(far)) {
             Ok(()) => Ok(Box::new(near)),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(io::ErrorKind::ConnectionRefused.into()),
@@ -77,13 +77,13 @@ impl Pipes {
 
     /// Waits until a SYN reaches `to` over a link that works in both directions. Never returns if all
     /// attempts are lost.
-    async fn pass(&self, from: &str, to: &str) {
+    async fn send_syn(&self, from: &str, to: &str) {
         let began = Instant::now();
-        for at in FIRST_PACKET_AGAIN {
+        for at in SYN_TIMES_MS {
             sleep_until(began + Duration::from_millis(at)).await;
             let (delay, passes) = {
                 let state = self.state();
-                (state.way(from, to).delay, state.passes(from, to) && state.passes(to, from))
+                (state.link(from, to).delay, state.passes(from, to) && state.passes(to, from))
             };
             if passes {
                 return sleep(delay).await;
@@ -92,7 +92,7 @@ impl Pipes {
         std::future::pending().await
     }
 
-    fn join(&self, from: &str, to: &str) -> (End, End) {
+    fn new_connection(&self, from: &str, to: &str) -> (PipeSocket, PipeSocket) {
         let mut state = self.state();
         state.next += 1;
         let number = state.next;
@@ -100,12 +100,14 @@ impl Pipes {
         let connection = Connection {
             hosts: [from.to_owned(), to.to_owned()],
             halves: halves.clone(),
-            forgotten: [false; 2],
+            blackholed: [false; 2],
             lost_by: None,
             ends: 2,
         };
         state.connections.insert(number, connection);
-        let end = |side| End::new(self.clone(), number, side, halves[side].clone(), halves[1 - side].clone());
+        let end = |side| {
+            PipeSocket::new(self.clone(), number, side, halves[side].clone(), halves[1 - side].clone())
+        };
         (end(0), end(1))
     }
 }

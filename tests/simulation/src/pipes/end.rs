@@ -16,24 +16,24 @@ use super::{Pipes, lock};
 
 const CHUNK_BYTES: usize = 16 * 1024;
 
-pub(super) struct End {
+pub(super) struct PipeSocket {
     pipes: Pipes,
     number: u64,
     /// Index of this end's host in the connection, which is also the direction in which it writes.
     side: usize,
     outgoing: Arc<Mutex<Half>>,
     incoming: Arc<Mutex<Half>>,
-    to_read: Option<Pin<Box<Sleep>>>,
-    to_write: Option<Pin<Box<Sleep>>>,
+    read_timer: Option<Pin<Box<Sleep>>>,
+    write_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl fmt::Debug for End {
+impl fmt::Debug for PipeSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PipeSocket({}.{})", self.number, self.side)
     }
 }
 
-impl End {
+impl PipeSocket {
     pub(super) fn new(
         pipes: Pipes,
         number: u64,
@@ -41,12 +41,12 @@ impl End {
         outgoing: Arc<Mutex<Half>>,
         incoming: Arc<Mutex<Half>>,
     ) -> Self {
-        Self { pipes, number, side, outgoing, incoming, to_read: None, to_write: None }
+        Self { pipes, number, side, outgoing, incoming, read_timer: None, write_timer: None }
     }
 
     /// Reads up to `max_bytes`. Empty bytes mean end of stream. If the read would block, returns `Err` with
     /// the time to retry, or with `None` to wait for a wakeup.
-    fn read(&self, most: usize, context: &Context<'_>) -> Result<io::Result<Bytes>, Option<Instant>> {
+    fn read(&self, max_bytes: usize, context: &Context<'_>) -> Result<io::Result<Bytes>, Option<Instant>> {
         let now = Instant::now();
         let mut state = self.pipes.state();
         let reset_at = lock(&self.outgoing).reset_at;
@@ -65,7 +65,7 @@ impl End {
         if chunk.bytes.is_empty() {
             return Ok(Ok(Bytes::new()));
         }
-        let bytes = half.take(most, now + state.way_of(self.number, self.side).delay);
+        let bytes = half.take(max_bytes, now + state.link_of(self.number, self.side).delay);
         state.count(self.number, direction, &bytes);
         Ok(Ok(bytes))
     }
@@ -75,35 +75,35 @@ impl End {
     fn write(&self, bytes: &[u8], context: &Context<'_>) -> Result<io::Result<usize>, Option<Instant>> {
         let now = Instant::now();
         let state = self.pipes.state();
-        let way = state.way_of(self.number, self.side);
+        let link = state.link_of(self.number, self.side);
         let mut half = lock(&self.outgoing);
         if half.reset_at.is_some_and(|at| at <= now) || half.ended {
             return Ok(Err(io::ErrorKind::BrokenPipe.into()));
         }
         if half.reader_is_gone && half.reset_at.is_none() && state.is_open(self.number) {
-            half.reset_at = Some(now + way.delay + state.way_of(self.number, 1 - self.side).delay);
+            half.reset_at = Some(now + link.delay + state.link_of(self.number, 1 - self.side).delay);
             lock(&self.incoming).wake();
         }
         let acknowledged = state.acknowledges(self.number, self.side);
         if acknowledged {
-            half.settle(now);
+            half.release_acked(now);
         }
-        if half.room() == 0 {
+        if half.free_space() == 0 {
             half.writer = Some(context.waker().clone());
             return Err(half.next_freed().filter(|_| acknowledged));
         }
-        let taken = bytes.len().min(half.room()).min(CHUNK_BYTES);
-        let jitter = u64::try_from(way.jitter.as_micros()).unwrap_or(u64::MAX);
+        let taken = bytes.len().min(half.free_space()).min(CHUNK_BYTES);
+        let jitter = u64::try_from(link.jitter.as_micros()).unwrap_or(u64::MAX);
         let jitter = Duration::from_micros(state.random.below(jitter));
-        half.send(Bytes::copy_from_slice(&bytes[..taken]), way, jitter, now);
+        half.send(Bytes::copy_from_slice(&bytes[..taken]), link, jitter, now);
         Ok(Ok(taken))
     }
 
     fn finish(&self) {
-        let way = self.pipes.state().way_of(self.number, self.side);
+        let link = self.pipes.state().link_of(self.number, self.side);
         let mut half = lock(&self.outgoing);
         if !half.ended {
-            half.send(Bytes::new(), way, Duration::ZERO, Instant::now());
+            half.send(Bytes::new(), link, Duration::ZERO, Instant::now());
         }
     }
 }
@@ -123,7 +123,7 @@ fn wait<T>(
     Poll::Pending
 }
 
-impl AsyncRead for End {
+impl AsyncRead for PipeSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -132,17 +132,17 @@ impl AsyncRead for End {
         let this = self.get_mut();
         match this.read(buffer.remaining(), context) {
             Ok(read) => Poll::Ready(read.map(|bytes| buffer.put_slice(&bytes))),
-            Err(at) => wait(&mut this.to_read, at, context),
+            Err(at) => wait(&mut this.read_timer, at, context),
         }
     }
 }
 
-impl AsyncWrite for End {
+impl AsyncWrite for PipeSocket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         match this.write(bytes, context) {
             Ok(written) => Poll::Ready(written),
-            Err(at) => wait(&mut this.to_write, at, context),
+            Err(at) => wait(&mut this.write_timer, at, context),
         }
     }
 
@@ -156,7 +156,7 @@ impl AsyncWrite for End {
     }
 }
 
-impl Drop for End {
+impl Drop for PipeSocket {
     fn drop(&mut self) {
         self.finish();
         self.pipes.state().leave(self.number);

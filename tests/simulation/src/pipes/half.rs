@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{SEND_BUFFER_BYTES, Way};
+use super::{LinkConfig, SEND_BUFFER_BYTES};
 
 /// The bytes of one write. An empty chunk marks the end of the stream.
 #[derive(Debug)]
@@ -42,14 +42,14 @@ impl Half {
 
     /// Marks the connection as unknown to the reader's host. The writer gets a reset at `retransmit_at` if
     /// bytes are in flight, and otherwise after its next write.
-    pub(super) fn is_unknown_there(&mut self, sent_again: Instant) {
+    pub(super) fn mark_reader_restarted(&mut self, retransmit_at: Instant) {
         self.reader_is_gone = true;
         if self.used > 0 {
-            self.reset_at.get_or_insert(sent_again);
+            self.reset_at.get_or_insert(retransmit_at);
         }
     }
 
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn free_space(&self) -> usize {
         SEND_BUFFER_BYTES - self.used
     }
 
@@ -58,7 +58,7 @@ impl Half {
         self.freed.front().map(|(at, _)| *at)
     }
 
-    pub(super) fn settle(&mut self, now: Instant) {
+    pub(super) fn release_acked(&mut self, now: Instant) {
         while let Some((at, bytes)) = self.freed.front().copied()
             && at <= now
         {
@@ -67,11 +67,11 @@ impl Half {
         }
     }
 
-    pub(super) fn send(&mut self, bytes: Bytes, way: Way, jitter: Duration, now: Instant) {
+    pub(super) fn send(&mut self, bytes: Bytes, link: LinkConfig, jitter: Duration, now: Instant) {
         self.used += bytes.len();
-        let sent = self.sent_until.map_or(now, |until| until.max(now)) + took(bytes.len(), way);
+        let sent = self.sent_until.map_or(now, |until| until.max(now)) + transmission_time(bytes.len(), link);
         self.sent_until = Some(sent);
-        let due = self.last_due.map_or(Instant::now(), |last| last).max(sent + way.delay + jitter);
+        let due = self.last_due.map_or(Instant::now(), |last| last).max(sent + link.delay + jitter);
         self.last_due = Some(due);
         self.ended = bytes.is_empty();
         self.chunks.push_back(Chunk { written: now, due, bytes });
@@ -79,20 +79,20 @@ impl Half {
     }
 
     /// Takes up to `max_bytes` from the first chunk. The writer regains the space at `acked_at`.
-    pub(super) fn take(&mut self, most: usize, known: Instant) -> Bytes {
+    pub(super) fn take(&mut self, max_bytes: usize, acked_at: Instant) -> Bytes {
         let Some(chunk) = self.chunks.front_mut() else { return Bytes::new() };
-        let taken = chunk.bytes.split_to(most.min(chunk.bytes.len()));
+        let taken = chunk.bytes.split_to(max_bytes.min(chunk.bytes.len()));
         if chunk.bytes.is_empty() {
             self.chunks.pop_front();
         }
-        self.freed.push_back((known, taken.len()));
+        self.freed.push_back((acked_at, taken.len()));
         self.writer.take().into_iter().for_each(Waker::wake);
         taken
     }
 }
 
-fn took(bytes: usize, way: Way) -> Duration {
-    way.bytes_per_second.map_or(Duration::ZERO, |rate| {
+fn transmission_time(bytes: usize, link: LinkConfig) -> Duration {
+    link.bytes_per_second.map_or(Duration::ZERO, |rate| {
         Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate.max(1))
     })
 }

@@ -15,10 +15,10 @@ use trunkline_wire::v1::AckLevel;
 const TOPICS: usize = 4;
 /// Push interval of each of the three publishers. Together they send 723 messages per second, the required
 /// peak.
-const PACE: Duration = Duration::from_nanos(3_000_000_000 / 723);
-const WARM: Duration = Duration::from_secs(3);
+const PUSH_INTERVAL: Duration = Duration::from_nanos(3_000_000_000 / 723);
+const WARM_UP: Duration = Duration::from_secs(3);
 const MEASURED: Duration = Duration::from_secs(4);
-const PUSH: Duration = Duration::from_secs(5);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on the frames of all nodes for one message that is stored on six disks and popped in three
 /// datacenters.
 const FRAMES_PER_MESSAGE_MAX: f64 = 12.0;
@@ -29,9 +29,9 @@ const IDLE_FRAMES_MAX: f64 = 465.0;
 /// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
 /// and there are too few topics to gain much from batching.
 const POLLED_TOPICS: u32 = 100;
-const POLLED: u32 = 10 * POLLED_TOPICS;
-const POLLED_EVERY: Duration = Duration::from_secs(25);
-const POLLED_PACE: Duration = Duration::from_millis(69);
+const POLLED_SUBSCRIPTIONS: u32 = 10 * POLLED_TOPICS;
+const POLL_INTERVAL: Duration = Duration::from_secs(25);
+const POLLED_PUSH_INTERVAL: Duration = Duration::from_millis(69);
 /// Limit on the frames for one pop of three or four messages, including pushing and ordering them.
 const FRAMES_PER_POP_MAX: f64 = 25.0;
 
@@ -44,12 +44,15 @@ fn polled_topic(number: u32) -> String {
 }
 
 async fn publish(client: Client, process: trunkline_ports::Process) {
-    let mut ticks = interval(PACE);
+    let mut ticks = interval(PUSH_INTERVAL);
     for number in 0.. {
         ticks.tick().await;
         let client = client.clone();
         process.spawn("push", async move {
-            client.push(&topic(number), "a message", AckLevel::Local, PUSH).await.expect("all is well");
+            client
+                .push(&topic(number), "a message", AckLevel::Local, PUSH_TIMEOUT)
+                .await
+                .expect("all is well");
         });
     }
 }
@@ -73,8 +76,8 @@ async fn subscribe(client: Client, topic: String) {
 async fn poll(client: Client, number: u32) {
     let (topic, consumer) = (polled_topic(number), format!("polls-{number}"));
     client.subscribe(&topic, &consumer).await.expect("all is well");
-    sleep(POLLED_EVERY / POLLED * number).await;
-    let mut ticks = interval(POLLED_EVERY);
+    sleep(POLL_INTERVAL / POLLED_SUBSCRIPTIONS * number).await;
+    let mut ticks = interval(POLL_INTERVAL);
     let mut previous = Vec::new();
     loop {
         ticks.tick().await;
@@ -84,25 +87,25 @@ async fn poll(client: Client, number: u32) {
 
 /// Measures the frames per second between nodes, by method and direction.
 async fn rates(world: &World) -> BTreeMap<String, f64> {
-    let before = world.network.tally();
+    let before = world.network.delivery_counts();
     sleep(MEASURED).await;
-    let after = world.network.tally();
+    let after = world.network.delivery_counts();
     let rate = |((path, to_callee), count): (&(&str, bool), &u64)| {
         let count = count - before.get(&(*path, *to_callee)).unwrap_or(&0);
-        let way = if *to_callee { "→" } else { "←" };
+        let direction = if *to_callee { "→" } else { "←" };
         #[allow(clippy::cast_precision_loss, reason = "a few thousand")]
         let rate = count as f64 / MEASURED.as_secs_f64();
-        (format!("{way} {path}"), rate)
+        (format!("{direction} {path}"), rate)
     };
     after.iter().filter(|((path, _), _)| path.contains("internal")).map(rate).collect()
 }
 
 /// Prints the rates divided by `per`, largest first, and returns their sum.
-fn total(what: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
+fn total(label: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
     let total = rates.values().sum::<f64>() / per;
-    eprintln!("{total:8.2}  {what}");
+    eprintln!("{total:8.2}  {label}");
     let mut by_size: Vec<_> = rates.iter().collect();
-    by_size.sort_by(|one, other| other.1.total_cmp(one.1));
+    by_size.sort_by(|a, b| b.1.total_cmp(a.1));
     by_size
         .iter()
         .filter(|(_, rate)| **rate > 0.0)
@@ -114,7 +117,7 @@ fn total(what: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
 async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
     let cluster = Cluster::start(world, &map).await;
-    sleep(WARM).await;
+    sleep(WARM_UP).await;
     let idle = total("frames a second of an idle cluster", &rates(world).await, 1.0);
     (cluster, idle)
 }
@@ -134,7 +137,7 @@ async fn count(world: World) {
     for client in &clients {
         tasks.push(process.spawn("publisher", publish(client.clone(), process.clone())).abort_on_drop());
     }
-    sleep(WARM).await;
+    sleep(WARM_UP).await;
     let busy = rates(&world).await;
     let busy = total("frames for each message", &busy, 723.0);
     assert!(idle <= IDLE_FRAMES_MAX, "{idle:.0} frames per second in an idle cluster");
@@ -148,34 +151,34 @@ async fn count_polled(world: World) {
     for number in 0..POLLED_TOPICS {
         clients[0].create_topic(&polled_topic(number)).await.expect("all is well");
     }
-    let polls = (0..POLLED)
+    let polls = (0..POLLED_SUBSCRIPTIONS)
         .zip(clients.iter().cycle())
         .map(|(number, client)| process.spawn("polled", poll(client.clone(), number)).abort_on_drop());
     let _polls: Vec<_> = polls.collect();
     let publisher = async move {
-        let mut ticks = interval(POLLED_PACE);
+        let mut ticks = interval(POLLED_PUSH_INTERVAL);
         for (number, client) in (0..).zip(clients.iter().cycle()) {
             ticks.tick().await;
             client
-                .push(&polled_topic(number), "a message", AckLevel::Local, PUSH)
+                .push(&polled_topic(number), "a message", AckLevel::Local, PUSH_TIMEOUT)
                 .await
                 .expect("all is well");
         }
     };
     let _publisher = process.spawn("publisher", publisher).abort_on_drop();
-    sleep(3 * POLLED_EVERY).await;
+    sleep(3 * POLL_INTERVAL).await;
     let busy = rates(&world).await;
-    let pops = f64::from(POLLED) / POLLED_EVERY.as_secs_f64();
-    let each = total("frames for each pop, with the idle ones", &busy, pops) - idle / pops;
-    assert!(each <= FRAMES_PER_POP_MAX, "{each:.1} frames for each pop");
+    let pops = f64::from(POLLED_SUBSCRIPTIONS) / POLL_INTERVAL.as_secs_f64();
+    let per_pop = total("frames for each pop, with the idle ones", &busy, pops) - idle / pops;
+    assert!(per_pop <= FRAMES_PER_POP_MAX, "{per_pop:.1} frames for each pop");
 }
 
 #[test]
-fn a_message_costs_a_bounded_number_of_frames_between_nodes() {
+fn frames_per_message_are_bounded() {
     Simulation::check(1, count);
 }
 
 #[test]
-fn a_pop_costs_a_bounded_number_of_frames_between_nodes() {
+fn frames_per_pop_are_bounded() {
     Simulation::check(1, count_polled);
 }

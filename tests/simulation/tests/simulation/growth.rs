@@ -10,12 +10,12 @@ use trunkline_types::Role;
 use trunkline_wire::v1::AckLevel;
 
 /// Interval between the pushes of one publisher.
-const PACE: Duration = Duration::from_millis(100);
+const PUSH_INTERVAL: Duration = Duration::from_millis(100);
 const TOPIC: &str = "growing";
-const PUSH: Duration = Duration::from_secs(5);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the IDs and payloads of all messages of the topic in the client's datacenter.
-async fn everything(client: &Client) -> Vec<(u64, String)> {
+async fn read_all(client: &Client) -> Vec<(u64, String)> {
     let mut all = Vec::new();
     loop {
         let read = client.read(TOPIC, all.len() as u64 + 1).await.expect("it can be read");
@@ -32,43 +32,44 @@ async fn everything(client: &Client) -> Vec<(u64, String)> {
 /// Adds two datacenters under load, then crashes the original one.
 async fn one_becomes_three(world: World) {
     let sized = |builder: MapBuilder| builder.nodes(Role::MessageStore, 1).build();
-    let (one, three) = (sized(MapBuilder::of(&["nyc"])), sized(MapBuilder::three_datacenters()));
+    let (one, three) =
+        (sized(MapBuilder::with_datacenters(&["nyc"])), sized(MapBuilder::three_datacenters()));
     let mut cluster = Cluster::start(&world, &one).await;
-    let teller = world.clone();
-    let tell = Arc::new(move |line: String| teller.tell(line));
+    let log_world = world.clone();
+    let log = Arc::new(move |line: String| log_world.log(line));
     let process = cluster.clients().process();
-    let load = Load::start(&process, TOPIC, &cluster.clients_everywhere(), PACE, tell).await;
+    let load = Load::start(&process, TOPIC, &cluster.clients_everywhere(), PUSH_INTERVAL, log).await;
     load.wait_for_acks(50).await;
     // The restart leaves both closed logs, which will be copied, and open logs, which will be replicated.
     cluster.crash("nyc-message-store-1");
-    cluster.begin("nyc-message-store-1");
+    cluster.start_node("nyc-message-store-1");
     cluster.wait_until_ready().await;
     load.wait_for_acks(50).await;
 
-    cluster.begin_others(&three);
+    cluster.start_new_nodes(&three);
     cluster.add_datacenters(&three).await;
     cluster.wait_until_ready().await;
     load.wait_for_acks(50).await;
-    load.settle().await;
+    load.stop_and_verify().await;
     let clients = cluster.clients_everywhere();
-    let before = everything(&clients[0]).await;
+    let before = read_all(&clients[0]).await;
     assert!(before.len() >= 150 && before.iter().zip(1..).all(|((id, _), number)| *id == number));
 
     let names: Vec<String> =
         cluster.names().filter(|name| name.starts_with("nyc")).map(str::to_owned).collect();
     names.iter().for_each(|name| cluster.crash(name));
-    let pushed = async || clients[1].push(TOPIC, "after", AckLevel::Ordered, PUSH).await.ok();
-    let pushed = trunkline_testkit::eventually(PUSH * 6, "a push without nyc", pushed).await;
+    let pushed = async || clients[1].push(TOPIC, "after", AckLevel::Ordered, PUSH_TIMEOUT).await.ok();
+    let pushed = trunkline_testkit::eventually(PUSH_TIMEOUT * 6, "a push without nyc", pushed).await;
     assert_eq!(pushed.message_id, before.len() as u64 + 1);
     for client in &clients[1..] {
-        let arrived = async || (everything(client).await.len() > before.len()).then_some(());
-        trunkline_testkit::eventually(PUSH, "the last message", arrived).await;
-        assert_eq!(everything(client).await[..before.len()], before, "{}", client.name());
+        let arrived = async || (read_all(client).await.len() > before.len()).then_some(());
+        trunkline_testkit::eventually(PUSH_TIMEOUT, "the last message", arrived).await;
+        assert_eq!(read_all(client).await[..before.len()], before, "{}", client.name());
     }
     cluster.assert_alive();
 }
 
 #[test]
-fn one_datacenter_becomes_three_under_load_and_may_vanish_then() {
+fn grown_cluster_survives_losing_original_datacenter() {
     Simulation::check(3, one_becomes_three);
 }

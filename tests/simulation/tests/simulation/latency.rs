@@ -15,57 +15,57 @@ use trunkline_wire::v1::{AckLevel, ReadRequest, pop_service};
 /// Enough topics to give each group some.
 const TOPICS: u32 = 8;
 /// Interval between the pushes of one publisher. Each topic has one publisher per datacenter.
-const PACE: Duration = Duration::from_millis(97);
+const PUSH_INTERVAL: Duration = Duration::from_millis(97);
 /// Time for every session to move to the nearest voter.
-const WARM: Duration = Duration::from_secs(3);
+const WARM_UP: Duration = Duration::from_secs(3);
 const MEASURED: Duration = Duration::from_secs(5);
-const PUSH: Duration = Duration::from_secs(5);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Budget for a push that waits for no other datacenter: two disk writes and two hops.
 const LOCAL_MS: u128 = 10;
 /// Budget on top of the WAN delay: one batch interval each for the report, the assignment and the order
 /// events, half an interval for the commit notification, and disk writes.
-const TICKS_MS: u128 = 60;
+const BATCHING_MS: u128 = 60;
 
 /// Latency samples in milliseconds, by label.
 #[derive(Clone, Default)]
-struct Figures(Arc<Mutex<BTreeMap<String, Vec<u128>>>>);
+struct Latencies(Arc<Mutex<BTreeMap<String, Vec<u128>>>>);
 
-impl Figures {
-    fn add(&self, what: String, took: Duration) {
-        self.0.lock().expect("the lock is not poisoned").entry(what).or_default().push(took.as_millis());
+impl Latencies {
+    fn add(&self, label: String, took: Duration) {
+        self.0.lock().expect("the lock is not poisoned").entry(label).or_default().push(took.as_millis());
     }
 
     /// Asserts that all samples whose label starts with `label` are within `min..=max`.
-    fn check(&self, what: &str, least: u128, most: u128) {
-        let figures = self.0.lock().expect("the lock is not poisoned");
+    fn check(&self, label: &str, min: u128, max: u128) {
+        let latencies = self.0.lock().expect("the lock is not poisoned");
         let mut found = 0;
-        for (name, all) in figures.iter().filter(|(name, _)| name.starts_with(what)) {
+        for (name, all) in latencies.iter().filter(|(name, _)| name.starts_with(label)) {
             let (low, high) = (all.iter().min().expect("one"), all.iter().max().expect("one"));
-            assert!(*low >= least && *high <= most, "{name}: {low} to {high} ms, allowed {least} to {most}");
+            assert!(*low >= min && *high <= max, "{name}: {low} to {high} ms, allowed {min} to {max}");
             found += 1;
         }
-        assert!(found >= 3, "{what} was measured in every datacenter");
+        assert!(found >= 3, "{label} was measured in every datacenter");
     }
 }
 
 /// Pushes messages whose payloads contain the origin and the send time.
-async fn publish(client: Client, topic: String, level: AckLevel, begun: Instant, figures: Figures) {
-    let mut ticks = interval(PACE);
+async fn publish(client: Client, topic: String, level: AckLevel, start: Instant, latencies: Latencies) {
+    let mut ticks = interval(PUSH_INTERVAL);
     loop {
         ticks.tick().await;
-        let at = begun.elapsed();
+        let at = start.elapsed();
         let payload = format!("{} {}", client.name(), at.as_micros());
-        client.push(&topic, &payload, level, PUSH).await.expect("all is well");
-        if at > WARM {
-            figures.add(format!("{level:?} at {}", client.name()), begun.elapsed() - at);
+        client.push(&topic, &payload, level, PUSH_TIMEOUT).await.expect("all is well");
+        if at > WARM_UP {
+            latencies.add(format!("{level:?} at {}", client.name()), start.elapsed() - at);
         }
     }
 }
 
-async fn read(client: Client, topic: String, begun: Instant, figures: Figures) {
+async fn read(client: Client, topic: String, start: Instant, latencies: Latencies) {
     let mut from = 1;
     loop {
-        let wait = PUSH.try_into().ok();
+        let wait = PUSH_TIMEOUT.try_into().ok();
         let request = ReadRequest { topic: topic.clone(), from, wait, ..ReadRequest::default() };
         let response = client.call(pop_service::READ, &request).await.expect("all is well");
         from = response.next;
@@ -74,34 +74,34 @@ async fn read(client: Client, topic: String, begun: Instant, figures: Figures) {
             let text = String::from_utf8_lossy(&payload).into_owned();
             let (origin, sent) = text.split_once(' ').expect("as it was pushed");
             let sent = Duration::from_micros(sent.parse().expect("a number"));
-            if sent > WARM {
-                figures.add(format!("{origin} to {}", client.name()), begun.elapsed() - sent);
+            if sent > WARM_UP {
+                latencies.add(format!("{origin} to {}", client.name()), start.elapsed() - sent);
             }
         }
     }
 }
 
-async fn measure(world: &World, map: &ClusterMap) -> Figures {
+async fn measure(world: &World, map: &ClusterMap) -> Latencies {
     let cluster = Cluster::start(world, map).await;
     let clients = cluster.clients_everywhere();
-    let (begun, figures) = (Instant::now(), Figures::default());
+    let (start, latencies) = (Instant::now(), Latencies::default());
     let process = cluster.clients().process();
     let mut tasks = Vec::new();
     for number in 0..TOPICS {
         let topic = format!("topic-{number}");
         clients[0].create_topic(&topic).await.expect("all is well");
         // Stagger the publishers over the push interval so that they do not wait for the same batch.
-        sleep(PACE / TOPICS).await;
+        sleep(PUSH_INTERVAL / TOPICS).await;
         let level = if number % 2 == 0 { AckLevel::Local } else { AckLevel::Ordered };
         for client in &clients {
-            let publish = publish(client.clone(), topic.clone(), level, begun, figures.clone());
+            let publish = publish(client.clone(), topic.clone(), level, start, latencies.clone());
             tasks.push(process.spawn("publish", publish).abort_on_drop());
-            let read = read(client.clone(), topic.clone(), begun, figures.clone());
+            let read = read(client.clone(), topic.clone(), start, latencies.clone());
             tasks.push(process.spawn("read", read).abort_on_drop());
         }
     }
-    sleep(WARM + MEASURED).await;
-    figures
+    sleep(WARM_UP + MEASURED).await;
+    latencies
 }
 
 /// Measures with a round trip r of 150 ms. A message is readable 2 r after the push if the leader is outside
@@ -109,16 +109,16 @@ async fn measure(world: &World, map: &ClusterMap) -> Figures {
 /// trip earlier.
 async fn pessimistic(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
-    let figures = measure(&world, &map).await;
-    figures.check("Local", 0, LOCAL_MS);
-    figures.check("Ordered", 300, 300 + TICKS_MS);
+    let latencies = measure(&world, &map).await;
+    latencies.check("Local", 0, LOCAL_MS);
+    latencies.check("Ordered", 300, 300 + BATCHING_MS);
     for datacenter in ["nyc", "mci", "sea"] {
-        figures.check(&format!("{datacenter} to"), 225, 375 + TICKS_MS);
+        latencies.check(&format!("{datacenter} to"), 225, 375 + BATCHING_MS);
     }
 }
 
 #[test]
-fn a_message_waits_for_the_wan_no_more_often_than_it_must_at_150_ms() {
+fn latency_meets_budget_at_150_ms() {
     Simulation::check(1, pessimistic);
 }
 
@@ -126,15 +126,15 @@ fn a_message_waits_for_the_wan_no_more_often_than_it_must_at_150_ms() {
 /// case is a report and a commit between those two (66 ms), plus the longest route to Seattle.
 async fn measured(world: World) {
     let map = MapBuilder::three_datacenters().groups(4, 2).build();
-    let figures = measure(&world, &map).await;
-    figures.check("Local", 0, LOCAL_MS);
+    let latencies = measure(&world, &map).await;
+    latencies.check("Local", 0, LOCAL_MS);
     for datacenter in ["nyc", "mci", "sea"] {
-        figures.check(&format!("{datacenter} to"), 33, 105 + TICKS_MS);
+        latencies.check(&format!("{datacenter} to"), 33, 105 + BATCHING_MS);
     }
 }
 
 #[test]
-fn a_message_waits_for_the_wan_no_more_often_than_it_must_at_the_measured_round_trips() {
+fn latency_meets_budget_on_real_wan() {
     Simulation::check(1, measured);
 }
 
@@ -152,14 +152,14 @@ async fn listed(world: World) {
         let created = Instant::now();
         assert!(lists(creator, topic.clone()).await, "{topic} at {}, where it was created", creator.name());
         for client in &clients {
-            let (within, what) = (Duration::from_secs(1), format!("{topic} at {}", client.name()));
-            eventually(within, &what, async || lists(client, topic.clone()).await.then_some(())).await;
-            assert!(created.elapsed() < within, "{what}");
+            let (within, label) = (Duration::from_secs(1), format!("{topic} at {}", client.name()));
+            eventually(within, &label, async || lists(client, topic.clone()).await.then_some(())).await;
+            assert!(created.elapsed() < within, "{label}");
         }
     }
 }
 
 #[test]
-fn a_topic_is_listed_at_once_where_it_was_created_and_anywhere_within_a_second() {
+fn new_topic_is_listed_promptly_everywhere() {
     Simulation::check(1, listed);
 }

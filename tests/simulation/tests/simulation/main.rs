@@ -6,7 +6,7 @@ mod latency;
 mod metadata;
 mod over_http2;
 mod recovery;
+mod runner;
 mod seeds;
-mod the_runner;
 mod three_raft_nodes;
 mod whole_cluster;

@@ -14,7 +14,7 @@ use trunkline_wire::status::{reason, reason_of};
 use trunkline_wire::v1::{self, AckLevel, pop_service, topic_service};
 use trunkline_wire::{Code, Status};
 
-const PUSH: Duration = Duration::from_secs(10);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE: Duration = Duration::from_secs(4);
 
 /// A cluster with two push servers and two pop servers in sea, which leads no group.
@@ -44,7 +44,7 @@ async fn delete(client: &Client, topic: &str) {
 
 /// Returns the ID of the topic that stored the message.
 async fn push(client: &Client, topic: &str, level: AckLevel) -> u64 {
-    let result = client.push(topic, "message", level, PUSH).await.unwrap();
+    let result = client.push(topic, "message", level, PUSH_TIMEOUT).await.unwrap();
     Receipt::from_text(&result.receipt).unwrap().topic.0
 }
 
@@ -55,7 +55,7 @@ async fn pop(client: &Client, topic: &str, client_id: &str) -> Result<u64, Statu
         consumer: "c".to_owned(),
         client_id: client_id.to_owned(),
         max_messages: 1,
-        wait: PUSH.try_into().ok(),
+        wait: PUSH_TIMEOUT.try_into().ok(),
         ..Default::default()
     };
     let response = client.call(pop_service::POP, &request).await?;
@@ -100,7 +100,7 @@ async fn check_changes(writer: &Client, reader: &Client, topic: &str, delay: Dur
     let request = v1::UpdateTopicRequest { topic: topic.to_owned(), options, update_mask: None };
     writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
     sleep(delay).await;
-    let too_large = reader.push(topic, "message", AckLevel::Local, PUSH).await;
+    let too_large = reader.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await;
     assert_eq!(too_large.unwrap_err().code(), Code::InvalidArgument);
 
     assert_eq!(reader.read(topic, 1).await.unwrap().topic_id, old);
@@ -187,7 +187,7 @@ fn changes_pass_a_voter_that_has_just_been_isolated() {
             let request = v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask: None };
             writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
             sleep(Duration::from_secs(1)).await;
-            let too_large = reader.push(&topic, "message", AckLevel::Local, PUSH).await;
+            let too_large = reader.push(&topic, "message", AckLevel::Local, PUSH_TIMEOUT).await;
             assert_eq!(too_large.unwrap_err().code(), Code::InvalidArgument, "round {round}");
             cluster.heal();
             sleep(2 * SETTLE).await;
@@ -265,7 +265,7 @@ fn paused_server_does_not_use_its_stale_cache() {
     Simulation::check(2, |world: World| async move {
         let (cluster, [first, second]) = start(&world).await;
         create(&first, "t").await;
-        second.push("t", "message", AckLevel::Local, PUSH).await.unwrap();
+        second.push("t", "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
         let paused = cluster.process("sea-push-2").unwrap();
         paused.pause();
         sleep(Duration::from_millis(500)).await;
@@ -276,7 +276,8 @@ fn paused_server_does_not_use_its_stale_cache() {
             sleep(Duration::from_millis(10)).await;
             paused.resume();
         };
-        let (too_large, ()) = futures::join!(second.push("t", "message", AckLevel::Local, PUSH), resume);
+        let (too_large, ()) =
+            futures::join!(second.push("t", "message", AckLevel::Local, PUSH_TIMEOUT), resume);
         assert_eq!(too_large.unwrap_err().code(), Code::InvalidArgument);
     });
 }
@@ -293,7 +294,7 @@ fn cut_off_datacenter_accepts_pushes_to_a_deleted_topic() {
         for _ in 0..50 {
             sleep(Duration::from_millis(100)).await;
             let started = Instant::now();
-            receipt = sea.push("t", "message", AckLevel::Local, PUSH).await.unwrap().receipt;
+            receipt = sea.push("t", "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap().receipt;
             assert!(started.elapsed() < Duration::from_millis(20), "{:?}", started.elapsed());
         }
         cluster.heal();

@@ -2,14 +2,14 @@
 //! connections and flow control. The scenarios use a few hundred seeds in total. Each seed runs twice and
 //! must deliver the same bytes.
 
-mod bed;
 mod calls;
 mod cancelled;
 mod classes;
 mod drained;
 mod half_open;
+mod harness;
 mod services;
-mod silence;
 mod slow_clients;
 mod slow_link;
 mod slow_reader;
+mod unresponsive_peer;

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::parts::{AsTheyAre, Options};
+use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, MapBuilder};
-use trunkline_types::limits::SILENCE_MAX;
+use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_wire::v1::AckLevel;
 
 const TOPIC: &str = "t";
@@ -30,8 +30,8 @@ struct Pair {
 impl Pair {
     async fn start(world: &World, options: Options) -> (Cluster, Self) {
         let map = MapBuilder::three_datacenters().build();
-        let mut cluster = Cluster::of(world, &map, Arc::new(AsTheyAre), options);
-        cluster.begin_all().await;
+        let mut cluster = Cluster::new(world, &map, Arc::new(NoHooks), options);
+        cluster.start_all().await;
         let [producer, consumer] = ["mci", "sea"].map(|name| cluster.client(&name.into(), &name.into()));
         consumer.create_topic(TOPIC).await.unwrap();
         consumer.subscribe(TOPIC, "c").await.unwrap();
@@ -68,37 +68,41 @@ impl Pair {
             return Vec::new();
         };
         self.tokens = popped.deliveries.iter().map(|delivery| delivery.token.clone()).collect();
-        popped.deliveries.into_iter().map(|one| one.message.unwrap().message.unwrap().payload).collect()
+        popped
+            .deliveries
+            .into_iter()
+            .map(|delivery| delivery.message.unwrap().message.unwrap().payload)
+            .collect()
     }
 }
 
 /// The voter still responds to its stores, but receives nothing that is committed.
 #[test]
-fn stores_leave_a_voter_that_is_cut_off_from_the_other_voters() {
+fn stores_leave_isolated_voter() {
     Simulation::check(1, |world| async move {
         let (_cluster, mut pair) = Pair::start(&world, Options::default()).await;
         for other in ["nyc-message-id-1", "mci-message-id-1"] {
             world.network.cut(&Side::node("sea-message-id-1"), &Side::node(other));
         }
         let first = pair.longest_delay(Duration::from_secs(5)).await;
-        assert!(first < 2 * SILENCE_MAX, "{first:?}");
+        assert!(first < 2 * DEFAULT_FAILURE_TIMEOUT, "{first:?}");
         let later = pair.longest_delay(Duration::from_secs(15)).await;
         assert!(later < FRESH, "the stores must not return to the voter: {later:?}");
     });
 }
 
 #[test]
-fn store_that_returns_after_two_minutes_delays_no_consumer() {
+fn returning_store_delays_no_consumer() {
     // If the voters keep few order events, the store has to copy its index.
-    for fact_runs_kept in [Options::default().message_id.fact_runs_kept, 8] {
+    for event_runs_kept in [Options::default().message_id.fact_runs_kept, 8] {
         Simulation::check(1, |world| async move {
             let mut options = Options::default();
-            options.message_id.fact_runs_kept = fact_runs_kept;
+            options.message_id.fact_runs_kept = event_runs_kept;
             let (mut cluster, mut pair) = Pair::start(&world, options).await;
             for store in ["sea-message-store-1", "sea-message-store-2"] {
                 cluster.crash(store);
                 pair.longest_delay(Duration::from_secs(125)).await;
-                cluster.begin(store);
+                cluster.start_node(store);
                 let delay = pair.longest_delay(Duration::from_secs(15)).await;
                 assert!(delay < FRESH, "{store}: {delay:?}");
             }
@@ -118,7 +122,7 @@ fn paused_node_costs_one_failure_timeout() {
             let paused = pair.longest_delay(Duration::from_secs(8)).await;
             process.resume();
             let resumed = pair.longest_delay(Duration::from_secs(6)).await;
-            if paused.max(resumed) >= SILENCE_MAX * 7 / 4 {
+            if paused.max(resumed) >= DEFAULT_FAILURE_TIMEOUT * 7 / 4 {
                 slow.push((name, paused, resumed));
             }
         }

@@ -3,33 +3,27 @@
 use trunkline_simulation::run::explore;
 use trunkline_simulation::{Simulation, World};
 
-async fn nothing_is_wrong(world: World) {
+async fn assert_no_violations(world: World) {
     let outcomes = explore(world).await;
-    assert_eq!(outcomes.wrong, Vec::<String>::new());
+    assert_eq!(outcomes.failures, Vec::<String>::new());
     assert!(outcomes.acked > 0 && !outcomes.faults.is_empty());
 }
 
 #[test]
-fn whatever_fails_every_promise_is_kept_and_a_seed_has_one_history() {
-    Simulation::check(4, nothing_is_wrong);
+fn guarantees_hold_under_random_faults() {
+    Simulation::check(4, assert_no_violations);
 }
 
 /// Reruns seeds that once found a bug. A seed's scenario changes whenever the simulator's random choices do,
 /// so unit and service tests are the lasting regression tests.
 #[test]
-fn seeds_that_found_something_stay_mended() {
+fn regression_seeds_pass() {
     for (seed, found) in [
-        (
-            1,
-            "stores took order events only from the local voter",
-        ),
+        (1, "stores took order events only from the local voter"),
         (81, "an index copied from a store that had itself just copied had a gap"),
-        (
-            113,
-            "an isolated voter still believed in a former leader",
-        ),
+        (113, "an isolated voter still believed in a former leader"),
     ] {
         let (_, outcomes) = Simulation::new(seed).run(explore);
-        assert_eq!(outcomes.wrong, Vec::<String>::new(), "seed {seed}: {found}");
+        assert_eq!(outcomes.failures, Vec::<String>::new(), "seed {seed}: {found}");
     }
 }

@@ -12,22 +12,22 @@ async fn seconds(seconds: u64) {
 
 /// Isolates one node, restarts the second, and cuts the third off in one direction. The seed selects the
 /// first node.
-async fn a_cut_and_a_crash(world: World) {
+async fn partition_and_crash(world: World) {
     let mut cluster = RaftCluster::start(&world).await;
     let voters = cluster.voters();
     let first = usize::try_from(world.random.below(3)).expect("below three");
     seconds(3).await;
     let victim = Side::node(voters[first].name.clone());
-    world.tell(format_args!("{victim:?} is cut off"));
+    world.log(format_args!("{victim:?} is cut off"));
     world.network.cut(&victim, &Side::Others);
     seconds(4).await;
     world.network.heal_all();
-    world.tell("healed");
+    world.log("healed");
     seconds(2).await;
     let other = voters[(first + 1) % 3].clone();
     cluster.crash(&other);
     seconds(3).await;
-    cluster.begin(&other).await;
+    cluster.start_node(&other).await;
     seconds(3).await;
     let last = voters[(first + 2) % 3].clone();
     world.network.cut_one_way(&Side::node(last.name.clone()), &Side::Others);
@@ -37,8 +37,8 @@ async fn a_cut_and_a_crash(world: World) {
 }
 
 #[test]
-fn nothing_committed_is_lost_and_a_seed_has_one_history() {
-    Simulation::check(6, a_cut_and_a_crash);
+fn commits_survive_partition_and_crash() {
+    Simulation::check(6, partition_and_crash);
 }
 
 /// Crashes all nodes at once. They must recover from their synced data.
@@ -50,7 +50,7 @@ async fn power_fails(world: World) {
         voters.iter().for_each(|node| cluster.crash(node));
         seconds(1).await;
         for node in &voters {
-            cluster.begin(node).await;
+            cluster.start_node(node).await;
         }
     }
     seconds(4).await;
@@ -58,6 +58,6 @@ async fn power_fails(world: World) {
 }
 
 #[test]
-fn nothing_committed_is_lost_when_all_power_fails() {
+fn commits_survive_power_failure() {
     Simulation::check(6, power_fails);
 }

@@ -8,51 +8,58 @@ use trunkline_wire::check::size;
 use trunkline_wire::status::is_not_stored;
 use trunkline_wire::v1::PushStreamResponse;
 
-use super::{GRACE, REFUSALS_MAX, Stream, Waiter, Worker, reopening};
-use crate::producer::unname;
-use crate::push::{self, Outcome, is_producer_limit};
-use crate::retry::{Kind, Verdict, verdict};
+use super::{GRACE, OpenStream, PendingMessage, RETRIES_MAX, Worker, reopen_decision};
+use crate::producer::clear_dedup_key;
+use crate::push::{self, PushOutcome, is_producer_limit};
+use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 
 impl Worker {
     /// Processes one response. Returns an error if the worker should abandon this stream for another
     /// endpoint.
-    pub(super) fn tell(&mut self, stream: &mut Stream, answer: PushStreamResponse) -> Option<Status> {
-        let (mut again, mut leaves) = (Vec::new(), None);
-        for result in answer.results {
-            let Some((mut waiter, _)) = stream.sent.remove(&result.index) else { continue };
+    pub(super) fn handle_response(
+        &mut self,
+        stream: &mut OpenStream,
+        response: PushStreamResponse,
+    ) -> Option<Status> {
+        let (mut retries, mut failover_error) = (Vec::new(), None);
+        for result in response.results {
+            let Some((mut pending, _)) = stream.in_flight.remove(&result.index) else { continue };
             if stream.large == Some(result.index) {
                 // The message already has its result, so its remaining chunks need not be sent.
                 (stream.large, stream.sending) = (None, None);
             }
-            let outcome = push::outcome(result.result.unwrap_or_default());
-            if self.goes_without_producer(stream.answered, &mut waiter, &outcome) {
-                again.push((Duration::ZERO, waiter));
+            let outcome = push::to_outcome(result.result.unwrap_or_default());
+            if self.clear_keys_on_producer_limit(stream.has_result, &mut pending, &outcome) {
+                retries.push((Duration::ZERO, pending));
                 continue;
             }
-            stream.answered = true;
-            match (self.pause_before_another(&waiter, &outcome), outcome) {
+            stream.has_result = true;
+            match (self.retry_delay(&pending, &outcome), outcome) {
                 (Some(pause), Err(failure)) => {
-                    waiter.uncertain |= !is_not_stored(&failure.status);
+                    pending.maybe_stored |= !is_not_stored(&failure.status);
                     // Fail over only on a repeated failure: the first time, the server may just not have
                     // noticed yet that a store is down.
-                    let is_cut_off = reopening(&failure.status) == Verdict::Elsewhere { suspect: true };
-                    if waiter.refused > 0 && is_cut_off && self.client.alternatives() {
-                        leaves = Some(failure.status);
+                    let is_cut_off =
+                        reopen_decision(&failure.status) == RetryDecision::FailOver { suspect: true };
+                    if pending.retries > 0 && is_cut_off && self.client.can_fail_over() {
+                        failover_error = Some(failure.status);
                     }
-                    again.push((pause, waiter));
+                    retries.push((pause, pending));
                 }
-                (_, Ok(pushed)) => waiter.tell(Ok(pushed)),
-                (None, Err(failure)) => self.fail(waiter, failure),
+                (_, Ok(pushed)) => pending.complete(Ok(pushed)),
+                (None, Err(failure)) => self.fail(pending, failure),
             }
         }
-        for (pause, mut waiter) in again.into_iter().rev() {
-            waiter.refused += 1;
+        for (pause, mut pending) in retries.into_iter().rev() {
+            pending.retries += 1;
             self.paused_until = self.paused_until.max(Instant::now() + pause);
-            self.batch_bytes += size(&waiter.message);
-            self.batch.push_front(waiter);
+            self.batch_bytes += size(&pending.message);
+            self.batch.push_front(pending);
         }
         // Stay on this stream if an in-flight message has no producer ID, because it could not be sent again.
-        leaves.filter(|_| stream.sent.values().all(|(waiter, _)| waiter.kind() == Kind::Produced))
+        failover_error.filter(|_| {
+            stream.in_flight.values().all(|(pending, _)| pending.kind() == RetrySafety::DeduplicatedPush)
+        })
     }
 
     /// Handles a producer limit error by removing the client-assigned deduplication keys. Returns true if the
@@ -60,39 +67,45 @@ impl Worker {
     ///
     /// That would reorder it behind messages that were already accepted, so after the first result it
     /// requires `reopen`.
-    fn goes_without_producer(&mut self, answered: bool, waiter: &mut Waiter, outcome: &Outcome) -> bool {
+    fn clear_keys_on_producer_limit(
+        &mut self,
+        has_result: bool,
+        pending: &mut PendingMessage,
+        outcome: &PushOutcome,
+    ) -> bool {
         let is_limit = outcome.as_ref().is_err_and(|failure| is_producer_limit(&failure.status));
         // A message that may have been stored under its key must keep the key.
-        let may_lose_name = |one: &Waiter| self.producer.is_own(&one.message) && !one.uncertain;
-        if !is_limit || (answered && !self.options.reopen) || !may_lose_name(waiter) {
+        let may_clear_key =
+            |candidate: &PendingMessage| self.producer.is_own(&candidate.message) && !candidate.maybe_stored;
+        if !is_limit || (has_result && !self.options.reopen) || !may_clear_key(pending) {
             return false;
         }
-        let behind = self.batch.iter_mut().filter(|one| may_lose_name(one));
-        behind.chain([waiter]).for_each(|one| unname(&mut one.message));
-        self.producer.too_many(&self.topic);
+        let unsent = self.batch.iter_mut().filter(|candidate| may_clear_key(candidate));
+        unsent.chain([pending]).for_each(|candidate| clear_dedup_key(&mut candidate.message));
+        self.producer.disable_for_topic(&self.topic);
         true
     }
 
     /// Returns the delay before a failed message is sent again, or `None` if it must not be retried.
-    fn pause_before_another(&self, waiter: &Waiter, outcome: &Outcome) -> Option<Duration> {
+    fn retry_delay(&self, pending: &PendingMessage, outcome: &PushOutcome) -> Option<Duration> {
         let failure = outcome.as_ref().err().filter(|_| self.options.reopen)?;
-        if waiter.refused >= REFUSALS_MAX || !self.is_in_time(waiter) {
+        if pending.retries >= RETRIES_MAX || !self.has_time_to_retry(pending) {
             return None;
         }
-        let pause = self.client.inner.pause(waiter.refused + 1);
-        match verdict(waiter.kind(), &failure.status) {
-            Verdict::Final => None,
-            Verdict::Elsewhere { .. } => Some(pause),
-            Verdict::After(delay) => Some(delay + pause),
+        let pause = self.client.inner.backoff(pending.retries + 1);
+        match retry_decision(pending.kind(), &failure.status) {
+            RetryDecision::Final => None,
+            RetryDecision::FailOver { .. } => Some(pause),
+            RetryDecision::After(delay) => Some(delay + pause),
         }
     }
 
     /// Processes the remaining responses after a send has failed, and returns the stream's final status.
-    pub(super) async fn last_word(&mut self, stream: &mut Stream) -> Status {
+    pub(super) async fn drain_responses(&mut self, stream: &mut OpenStream) -> Status {
         loop {
-            let answer = tokio::time::timeout(GRACE, stream.receiver.next()).await;
-            match answer {
-                Ok(Ok(Some(answer))) => drop(self.tell(stream, answer)),
+            let response = tokio::time::timeout(GRACE, stream.receiver.next()).await;
+            match response {
+                Ok(Ok(Some(response))) => drop(self.handle_response(stream, response)),
                 Ok(Err(status)) => return status,
                 Ok(Ok(None)) | Err(_) => return Status::unavailable("the server closed the stream"),
             }

@@ -15,22 +15,22 @@ use std::collections::BTreeMap;
 
 use trunkline_types::limits::WAITING_POPS_MAX;
 
-use super::{Client, Given, Outstanding};
+use super::{Client, Delivered, Outstanding};
 use crate::dispatcher::policy::Policy;
-use crate::position::Counts;
+use crate::position::AttemptCounts;
 
 /// New delivery counts to commit, by message ID.
-type NewCounts = Vec<(u64, Counts)>;
+type NewCounts = Vec<(u64, AttemptCounts)>;
 
 impl Outstanding {
     /// Fails the deliveries of a client that has disconnected, and schedules their redelivery.
-    pub(in crate::dispatcher) fn leave(
+    pub(in crate::dispatcher) fn disconnect(
         &mut self,
         client: &Client,
         now_ms: u64,
         policy: &Policy,
     ) -> NewCounts {
-        let ids: Vec<u64> = self.of(client).collect();
+        let ids: Vec<u64> = self.held_by(client).collect();
         let counts = self.fail(&ids, now_ms, policy);
         self.stalled.remove(client);
         counts
@@ -41,27 +41,31 @@ impl Outstanding {
         let overdue: Vec<u64> = self.due.range(..=(now_ms, u64::MAX)).map(|&(_, id)| id).collect();
         let counts = self.fail(&overdue, now_ms, policy);
         while let Some(&(_, id)) = self.delayed.first().filter(|(due_ms, _)| *due_ms <= now_ms) {
-            self.release(id);
+            self.resume(id);
         }
         counts
     }
 
     /// Fails the deliveries that a client's Pop did not acknowledge. The client keeps them, because it
     /// receives them again first.
-    pub(in crate::dispatcher) fn not_echoed(&mut self, client: &Client, policy: &Policy) -> NewCounts {
-        let ids: Vec<u64> = self.of(client).collect();
+    pub(in crate::dispatcher) fn fail_unacknowledged(
+        &mut self,
+        client: &Client,
+        policy: &Policy,
+    ) -> NewCounts {
+        let ids: Vec<u64> = self.held_by(client).collect();
         self.count_failures(&ids, policy)
     }
 
     /// Whether the message must be delivered to `client` alone. That is pointless if its failure would not count.
     pub(in crate::dispatcher) fn is_suspect(&self, id: u64, client: &Client) -> bool {
-        self.tale(id).is_some_and(|tale| tale.is_suspect) && !self.is_stalled_on_another(client, id)
+        self.history(id).is_some_and(|history| history.is_suspect) && !self.is_stalled_on_another(client, id)
     }
 
     /// Records that the last receiver of `id` has acknowledged, nacked or released it, and is therefore not hung.
     pub(in crate::dispatcher) fn record_progress(&mut self, id: u64) {
         if !self.stalled.is_empty()
-            && let Some(client) = self.tale(id).and_then(|tale| tale.last.clone())
+            && let Some(client) = self.history(id).and_then(|history| history.last.clone())
         {
             self.stalled.remove(&client);
         }
@@ -85,11 +89,11 @@ impl Outstanding {
     fn fail(&mut self, ids: &[u64], now_ms: u64, policy: &Policy) -> NewCounts {
         let counts = self.count_failures(ids, policy);
         for &id in ids {
-            let Some(Given { tale, .. }) = self.forget_given(id) else { continue };
+            let Some(Delivered { history, .. }) = self.take_delivered(id) else { continue };
             // A message behind another one of its key waits for that one instead.
-            let is_first = self.keys.is_first(tale.key, id);
-            let delay_ms = if is_first { policy.retry_delay_ms(tale.counts()) } else { 0 };
-            self.wait(id, tale, now_ms.saturating_add(delay_ms), delay_ms > 0);
+            let is_first = self.keys.is_first(history.key, id);
+            let delay_ms = if is_first { policy.retry_delay_ms(history.counts()) } else { 0 };
+            self.insert_pending(id, history, now_ms.saturating_add(delay_ms), delay_ms > 0);
         }
         counts
     }
@@ -98,39 +102,39 @@ impl Outstanding {
     fn count_failures(&mut self, ids: &[u64], policy: &Policy) -> NewCounts {
         let mut batches: BTreeMap<_, Vec<u64>> = BTreeMap::new();
         for id in ids {
-            batches.entry(self.given[id].hold.holder.clone()).or_default().push(*id);
+            batches.entry(self.delivered[id].assignment.owner.clone()).or_default().push(*id);
         }
         batches.values().flat_map(|batch| self.count_batch(batch, policy)).collect()
     }
 
     /// Counts the failures of `ids`, which one stream holds or one Pop response contained. The oldest comes first.
     fn count_batch(&mut self, ids: &[u64], policy: &Policy) -> NewCounts {
-        let client = self.given[&ids[0]].hold.to.clone();
+        let client = self.delivered[&ids[0]].assignment.client.clone();
         let (holds_more, failed_before) = match self.by_client.get_mut(&client) {
-            Some(having) if policy.batches_by_client(&client) => {
-                (having.ids.len() > ids.len(), std::mem::replace(&mut having.has_failed, true))
+            Some(deliveries) if policy.batches_by_client(&client) => {
+                (deliveries.ids.len() > ids.len(), std::mem::replace(&mut deliveries.has_failed, true))
             }
             _ => (false, false),
         };
         let mut counts = Vec::new();
         for &id in ids {
             let others_failed = ids.len() > 1 || failed_before || self.is_stalled_on_another(&client, id);
-            let tale = &mut self.given.get_mut(&id).expect("a client holds it").tale;
-            if !tale.record_failure() {
+            let history = &mut self.delivered.get_mut(&id).expect("a client holds it").history;
+            if !history.record_failure() {
                 continue;
             }
-            if !self.keys.is_first(tale.key, id) {
-                tale.spare();
+            if !self.keys.is_first(history.key, id) {
+                history.excuse();
                 continue;
             }
             if others_failed || holds_more {
-                let is_spared = tale.is_suspect || policy.is_spent(tale.counts());
-                tale.is_suspect = is_spared || (others_failed && policy.isolates(tale.counts()));
-                if is_spared {
-                    tale.spare();
+                let is_excused = history.is_suspect || policy.is_out_of_attempts(history.counts());
+                history.is_suspect = is_excused || (others_failed && policy.isolates(history.counts()));
+                if is_excused {
+                    history.excuse();
                 }
             }
-            counts.push((id, tale.counts()));
+            counts.push((id, history.counts()));
         }
         if let Some(&(oldest, _)) = counts.first() {
             self.stall(&client, oldest);

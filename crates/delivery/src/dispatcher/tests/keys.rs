@@ -3,161 +3,166 @@
 use super::*;
 
 /// Returns a harness whose messages 1, 2, ... have these keys. 0 means no key.
-fn keyed(keys: &[Key], mode: AckMode) -> Bench {
-    let policy = Policy { ack_mode: mode, ..lease(1, &[]).policy };
-    let mut bench = Bench::with(Lease { policy, ..lease(1, &[]) }, keys.len() as u64);
-    bench.keys = (1..).zip(keys.iter().copied()).filter(|(_, key)| *key > 0).collect();
-    bench
+fn keyed(keys: &[Key], mode: AckMode) -> Harness {
+    let policy = Policy { ack_mode: mode, ..ownership(1, &[]).policy };
+    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, keys.len() as u64);
+    harness.keys = (1..).zip(keys.iter().copied()).filter(|(_, key)| *key > 0).collect();
+    harness
 }
 
-fn shared(bench: &mut Bench, client: &str, member: u32, messages_max: u64) -> Vec<Handed<Message>> {
-    bench.pops += 1;
-    let (number, now_ms) = (bench.pops, bench.now_ms);
-    bench.step(Event::Pop(Pop {
+fn pop_shard(
+    harness: &mut Harness,
+    client: &str,
+    member: u32,
+    messages_max: u64,
+) -> Vec<DeliveredMessage<Message>> {
+    harness.pops += 1;
+    let (number, now_ms) = (harness.pops, harness.now_ms);
+    harness.step(Event::Pop(Pop {
         number,
         client: named(client),
-        echoed: Vec::new(),
-        share: Some(Share { member, members: 2 }),
+        acked_tokens: Vec::new(),
+        shard: Some(KeyShard { member, members: 2 }),
         round: 0,
         messages_max,
         bytes_max: 1 << 20,
         wait_until_ms: now_ms,
         deadline_ms: now_ms + 9_900,
-        releases: false,
+        requests_handover: false,
     }));
-    bench.outcome(number).expect("answered at once").expect("not refused")
+    harness.outcome(number).expect("answered at once").expect("not refused")
 }
 
 #[test]
-fn a_key_that_one_client_has_is_passed_over_for_others_and_goes_on_when_it_is_acknowledged() {
-    let mut bench = keyed(&[1, 1, 2, 0, 1, 2], AckMode::Explicit);
-    let a = bench.pop(named("a"), &[], 2);
+fn held_key_is_skipped_until_acknowledged() {
+    let mut harness = keyed(&[1, 1, 2, 0, 1, 2], AckMode::Explicit);
+    let a = harness.pop(named("a"), &[], 2);
     assert_eq!(ids(&a), [(1, 1), (2, 1)], "one answer may bring several of a key");
-    let b = bench.pop(named("b"), &[], 9);
+    let b = harness.pop(named("b"), &[], 9);
     assert_eq!(ids(&b), [(3, 1), (4, 1), (6, 1)], "5 is of the key that a has");
-    bench.ack(&tokens(&a)[..1]);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [], "a still has 2");
-    bench.ack(&tokens(&a)[1..]);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(5, 1)]);
+    harness.ack(&tokens(&a)[..1]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "a still has 2");
+    harness.ack(&tokens(&a)[1..]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(5, 1)]);
 }
 
 #[test]
-fn of_a_key_whose_answer_may_be_lost_nothing_later_comes_before_it() {
-    let mut bench = keyed(&[1, 2, 1, 0, 1], AckMode::Explicit);
-    assert_eq!(ids(&bench.pop(named("a"), &[], 1)), [(1, 1)], "lost");
-    bench.advance(20_000);
-    assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(2, 1), (4, 1)]);
-    bench.advance(9_999);
-    assert_eq!(ids(&bench.pop(named("a"), &[], 9)), []);
-    bench.advance(1);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 2), (3, 1), (5, 1)]);
+fn lost_response_keeps_key_order() {
+    let mut harness = keyed(&[1, 2, 1, 0, 1], AckMode::Explicit);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 1)], "lost");
+    harness.advance(20_000);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(2, 1), (4, 1)]);
+    harness.advance(9_999);
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+    harness.advance(1);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(1, 2), (3, 1), (5, 1)]);
 }
 
 #[test]
-fn a_stream_gets_more_of_a_key_that_it_has() {
-    let mut bench = keyed(&[1, 1, 1], AckMode::Explicit);
+fn stream_keeps_receiving_its_key() {
+    let mut harness = keyed(&[1, 1, 1], AckMode::Explicit);
     let stream = Client::Stream("s".into());
-    assert_eq!(ids(&bench.pop(stream.clone(), &[], 1)), [(1, 1)]);
-    assert_eq!(ids(&bench.pop(stream.clone(), &[], 1)), [(2, 1)]);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), []);
-    assert_eq!(ids(&bench.pop(stream, &[], 1)), [(3, 1)]);
+    assert_eq!(ids(&harness.pop(stream.clone(), &[], 1)), [(1, 1)]);
+    assert_eq!(ids(&harness.pop(stream.clone(), &[], 1)), [(2, 1)]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), []);
+    assert_eq!(ids(&harness.pop(stream, &[], 1)), [(3, 1)]);
 }
 
 #[test]
-fn what_a_client_has_of_a_key_stays_its_own_while_a_lower_one_is_to_come_again() {
-    let mut bench = keyed(&[1, 2, 1, 2, 1], AckMode::Explicit);
-    let a = tokens(&bench.pop(named("a"), &[], 3));
+fn client_keeps_later_messages_after_nack() {
+    let mut harness = keyed(&[1, 2, 1, 2, 1], AckMode::Explicit);
+    let a = tokens(&harness.pop(named("a"), &[], 3));
     assert_eq!(a.iter().map(|token| token.id).collect::<Vec<_>>(), [1, 2, 3]);
-    bench.nack(&[(a[0], Some(5_000))]).unwrap();
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [], "both keys are with a");
-    bench.ack(&a[1..2]);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(4, 1)], "another key goes on");
-    bench.advance(10_000);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [], "a works on 3 until its own deadline");
-    let ack = bench.ack(&a[2..]);
-    bench.commit_all();
-    assert_eq!(bench.acked(ack), Some(Ok(())), "and so can acknowledge it");
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 2), (5, 1)]);
+    harness.nack(&[(a[0], Some(5_000))]).unwrap();
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "both keys are with a");
+    harness.ack(&a[1..2]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(4, 1)], "another key goes on");
+    harness.advance(10_000);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "a works on 3 until its own deadline");
+    let ack = harness.ack(&a[2..]);
+    harness.commit_all();
+    assert_eq!(harness.acked(ack), Some(Ok(())), "and so can acknowledge it");
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(1, 2), (5, 1)]);
 }
 
 #[test]
-fn a_stream_that_has_later_ones_of_a_key_gets_the_lower_one_again_itself() {
-    let mut bench = keyed(&[1, 1, 1], AckMode::Explicit);
+fn redelivery_goes_to_key_owner() {
+    let mut harness = keyed(&[1, 1, 1], AckMode::Explicit);
     let stream = Client::Stream("s".into());
-    bench.pop(stream.clone(), &[], 1);
-    bench.advance(10_000);
-    bench.pop(stream.clone(), &[], 1);
-    bench.advance(20_000);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [], "the deadline of 1 has passed, that of 2 has not");
-    assert_eq!(ids(&bench.pop(stream, &[], 1)), [(1, 2)]);
-    bench.advance(30_000);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 3), (2, 2), (3, 1)]);
+    harness.pop(stream.clone(), &[], 1);
+    harness.advance(10_000);
+    harness.pop(stream.clone(), &[], 1);
+    harness.advance(20_000);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "the deadline of 1 has passed, that of 2 has not");
+    assert_eq!(ids(&harness.pop(stream, &[], 1)), [(1, 2)]);
+    harness.advance(30_000);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(1, 3), (2, 2), (3, 1)]);
 }
 
 #[test]
-fn a_nacked_key_waits_with_what_its_client_lets_go_of() {
-    let mut bench = keyed(&[1, 1, 0], AckMode::OnNextPop);
-    let a = tokens(&bench.pop(named("a"), &[], 2));
-    bench.nack(&[(a[0], Some(5_000))]).unwrap();
-    assert_eq!(ids(&bench.pop(named("a"), &[], 9)), [(3, 1)], "2 is unacknowledged, and waits behind 1");
-    bench.advance(5_000);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(1, 2), (2, 2)]);
+fn later_messages_wait_behind_nack() {
+    let mut harness = keyed(&[1, 1, 0], AckMode::OnNextPop);
+    let a = tokens(&harness.pop(named("a"), &[], 2));
+    harness.nack(&[(a[0], Some(5_000))]).unwrap();
+    assert_eq!(ids(&harness.pop(named("a"), &[], 9)), [(3, 1)], "2 is unacknowledged, and waits behind 1");
+    harness.advance(5_000);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(1, 2), (2, 2)]);
 }
 
 #[test]
-fn a_waiting_pop_gets_a_key_as_soon_as_its_client_is_gone() {
-    let mut bench = keyed(&[1, 1], AckMode::OnNextPop);
+fn disconnect_frees_key() {
+    let mut harness = keyed(&[1, 1], AckMode::OnNextPop);
     let stream = Client::Stream("s".into());
-    assert_eq!(ids(&bench.pop(stream.clone(), &[], 1)), [(1, 1)]);
-    let waiting = bench.begin(named("b"), &[], 9, 5_000);
-    assert_eq!(bench.outcome(waiting), None);
-    bench.step(Event::Left { client: stream });
-    assert_eq!(ids(&bench.outcome(waiting).unwrap().unwrap()), [(1, 2), (2, 1)]);
+    assert_eq!(ids(&harness.pop(stream.clone(), &[], 1)), [(1, 1)]);
+    let waiting = harness.start_pop(named("b"), &[], 9, 5_000);
+    assert_eq!(harness.outcome(waiting), None);
+    harness.step(Event::Disconnected { client: stream });
+    assert_eq!(ids(&harness.outcome(waiting).unwrap().unwrap()), [(1, 2), (2, 1)]);
 }
 
 #[test]
-fn a_nameless_client_is_never_the_same_twice() {
-    let mut bench = keyed(&[1, 1, 1, 0], AckMode::Explicit);
-    assert_eq!(ids(&bench.pop(Client::Nameless, &[], 2)), [(1, 1), (2, 1)]);
-    assert_eq!(ids(&bench.pop(Client::Nameless, &[], 9)), [(4, 1)]);
+fn tokens_only_client_owns_no_key() {
+    let mut harness = keyed(&[1, 1, 1, 0], AckMode::Explicit);
+    assert_eq!(ids(&harness.pop(Client::TokensOnly, &[], 2)), [(1, 1), (2, 1)]);
+    assert_eq!(ids(&harness.pop(Client::TokensOnly, &[], 9)), [(4, 1)]);
 }
 
 #[test]
-fn a_slow_key_holds_up_itself_up_to_the_window() {
+fn slow_key_blocks_only_itself() {
     let last = DELIVERY_WINDOW_MAX + 5_000;
     let keys: Vec<Key> = (1..=last).map(|id| if id % 2 == 1 { 7 } else { 100 + id }).collect();
-    let mut bench = keyed(&keys, AckMode::Explicit);
-    assert_eq!(ids(&bench.pop(named("slow"), &[], 1)), [(1, 1)]);
+    let mut harness = keyed(&keys, AckMode::Explicit);
+    assert_eq!(ids(&harness.pop(named("slow"), &[], 1)), [(1, 1)]);
     let mut got = 0;
     loop {
-        let given = bench.pop(named("fast"), &[], 500);
-        if given.is_empty() {
+        let delivered = harness.pop(named("fast"), &[], 500);
+        if delivered.is_empty() {
             break;
         }
-        got += given.len() as u64;
-        assert!(given.iter().all(|handed| handed.token.id % 2 == 0));
-        bench.ack(&tokens(&given));
-        bench.commit_all();
+        got += delivered.len() as u64;
+        assert!(delivered.iter().all(|delivery| delivery.token.id % 2 == 0));
+        harness.ack(&tokens(&delivered));
+        harness.commit_all();
     }
     assert_eq!(got, DELIVERY_WINDOW_MAX / 2, "every other key, until the window is full");
-    let held = bench.dispatcher.outstanding.pending_len() as u64;
+    let held = harness.dispatcher.outstanding.pending_len() as u64;
     assert_eq!(held, DELIVERY_WINDOW_MAX / 2 - 1);
-    assert!(bench.dispatcher.held_bytes() <= trunkline_types::limits::HELD_BYTES_MAX);
+    assert!(harness.dispatcher.cached_bytes() <= trunkline_types::limits::CACHED_BYTES_MAX);
 }
 
 #[test]
-fn a_member_gets_the_keys_of_its_share_and_what_has_none() {
-    let mut bench = keyed(&[2, 3, 0, 2, 5, 4], AckMode::Explicit);
-    assert_eq!(ids(&shared(&mut bench, "odd", 1, 2)), [(2, 1), (3, 1)]);
-    assert_eq!(ids(&shared(&mut bench, "even", 0, 9)), [(1, 1), (4, 1), (6, 1)]);
-    assert_eq!(ids(&shared(&mut bench, "odd", 1, 9)), [(5, 1)]);
+fn shard_gets_own_and_unkeyed_messages() {
+    let mut harness = keyed(&[2, 3, 0, 2, 5, 4], AckMode::Explicit);
+    assert_eq!(ids(&pop_shard(&mut harness, "odd", 1, 2)), [(2, 1), (3, 1)]);
+    assert_eq!(ids(&pop_shard(&mut harness, "even", 0, 9)), [(1, 1), (4, 1), (6, 1)]);
+    assert_eq!(ids(&pop_shard(&mut harness, "odd", 1, 9)), [(5, 1)]);
 }
 
 #[test]
-fn in_on_next_pop_what_is_not_echoed_comes_first_again_with_its_key() {
-    let mut bench = keyed(&[1, 1, 2], AckMode::OnNextPop);
-    let a = tokens(&bench.pop(named("a"), &[], 2));
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(3, 1)]);
-    assert_eq!(ids(&bench.pop(named("a"), &a[1..], 9)), [(1, 2)]);
-    assert_eq!(ids(&bench.pop(named("b"), &[], 9)), [(3, 2)]);
+fn unacknowledged_keyed_message_comes_first() {
+    let mut harness = keyed(&[1, 1, 2], AckMode::OnNextPop);
+    let a = tokens(&harness.pop(named("a"), &[], 2));
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(3, 1)]);
+    assert_eq!(ids(&harness.pop(named("a"), &a[1..], 9)), [(1, 2)]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(3, 2)]);
 }

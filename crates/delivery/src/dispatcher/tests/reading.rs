@@ -5,126 +5,127 @@ use std::collections::BTreeSet;
 use super::*;
 
 #[test]
-fn without_a_store_that_answers_a_pop_fails_at_its_deadline() {
-    let mut dispatcher: Dispatcher<Message> = Dispatcher::new(lease(1, &[]));
+fn pop_fails_without_readable_store() {
+    let mut dispatcher: Dispatcher<Message> = Dispatcher::new(ownership(1, &[]));
     let mut effects = Vec::new();
     let pop = |number, wait_until_ms| Pop {
         number,
-        client: Client::Nameless,
-        echoed: Vec::new(),
-        share: None,
+        client: Client::TokensOnly,
+        acked_tokens: Vec::new(),
+        shard: None,
         round: 0,
         messages_max: 1,
         bytes_max: 1,
         wait_until_ms,
         deadline_ms: 1_000,
-        releases: false,
+        requests_handover: false,
     };
     dispatcher.step(0, Event::Pop(pop(1, 0)), &mut effects);
-    let [Effect::Read(wanted)] = effects[..] else { panic!("{effects:?}") };
+    let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
     effects.clear();
     dispatcher.step(
         5,
-        Event::ReadFailed { number: wanted.number, retry_ms: 100, damaged: None },
+        Event::ReadFailed { number: request.number, retry_ms: 100, corrupt_id: None },
         &mut effects,
     );
     assert_eq!((effects.as_slice(), dispatcher.wake_at()), (&[][..], Some(105)));
     dispatcher.step(105, Event::Time, &mut effects);
-    let [Effect::Read(wanted)] = effects[..] else { panic!("{effects:?}") };
+    let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
     dispatcher.step(1_000, Event::Time, &mut effects);
-    assert_eq!(effects.pop(), Some(Effect::Refuse { pop: 1, why: PopRefusal::Unreadable }));
-    let damaged = |read: Wanted| Event::ReadFailed { number: read.number, retry_ms: 9, damaged: Some(1) };
-    dispatcher.step(1_001, damaged(wanted), &mut effects);
+    assert_eq!(effects.pop(), Some(Effect::PopRejected { pop: 1, reason: PopRejection::Unreadable }));
+    let corrupt =
+        |read: StoreRead| Event::ReadFailed { number: read.number, retry_ms: 9, corrupt_id: Some(1) };
+    dispatcher.step(1_001, corrupt(request), &mut effects);
     dispatcher.step(1_002, Event::Pop(Pop { deadline_ms: 5_000, ..pop(2, 4_000) }), &mut effects);
     assert_eq!(dispatcher.wake_at(), Some(1_010), "it is read again, because it may have been repaired");
     effects.clear();
     dispatcher.step(1_010, Event::Time, &mut effects);
-    let [Effect::Read(wanted)] = effects[..] else { panic!("{effects:?}") };
-    dispatcher.step(1_011, damaged(wanted), &mut effects);
+    let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
+    dispatcher.step(1_011, corrupt(request), &mut effects);
     assert_eq!(
         effects.pop(),
-        Some(Effect::Refuse { pop: 2, why: PopRefusal::Damaged(1) }),
+        Some(Effect::PopRejected { pop: 2, reason: PopRejection::Corrupt(1) }),
         "DATA_LOSS names the ID"
     );
 }
 
 #[test]
-fn what_is_not_in_memory_any_more_is_read_again_before_anything_later_is_given() {
-    let mut bench = Bench::new(1, &[], 5);
-    bench.pop(named("a"), &[], 2);
-    bench.dispatcher.shed();
-    let again = bench.pop(named("a"), &[], 9);
+fn evicted_messages_are_refetched_first() {
+    let mut harness = Harness::new(1, &[], 5);
+    harness.pop(named("a"), &[], 2);
+    harness.dispatcher.evict();
+    let again = harness.pop(named("a"), &[], 9);
     assert_eq!(ids(&again), [(1, 2), (2, 2)]);
-    assert_eq!(ids(&bench.pop(named("a"), &tokens(&again), 9)), [(3, 1), (4, 1), (5, 1)]);
+    assert_eq!(ids(&harness.pop(named("a"), &tokens(&again), 9)), [(3, 1), (4, 1), (5, 1)]);
 }
 
 #[test]
-fn what_was_shed_is_read_anew_when_somebody_asks_and_not_before() {
-    let mut bench = Bench::new(1, &[], 3_000);
-    let first = bench.pop(named("a"), &[], 100);
+fn refetches_only_on_demand() {
+    let mut harness = Harness::new(1, &[], 3_000);
+    let first = harness.pop(named("a"), &[], 100);
     let mut effects = Vec::new();
-    let pop = |number, echoed: &[DeliveryToken]| Pop {
+    let pop = |number, acked_tokens: &[DeliveryToken]| Pop {
         number,
         client: named("a"),
-        echoed: echoed.iter().map(|&token| token.into()).collect(),
-        share: None,
+        acked_tokens: acked_tokens.iter().map(|&token| token.into()).collect(),
+        shard: None,
         round: 0,
         messages_max: 450,
         bytes_max: 1 << 20,
         wait_until_ms: 1_000,
         deadline_ms: 9_000,
-        releases: false,
+        requests_handover: false,
     };
-    bench.dispatcher.step(1_000, Event::Pop(pop(90, &tokens(&first))), &mut effects);
+    harness.dispatcher.step(1_000, Event::Pop(pop(90, &tokens(&first))), &mut effects);
     let Some(Effect::Read(beyond)) = effects.iter().find(|effect| matches!(effect, Effect::Read(_))) else {
         panic!("it reads ahead: {effects:?}")
     };
     let beyond = *beyond;
-    bench.dispatcher.shed();
+    harness.dispatcher.evict();
     effects.clear();
     let messages = vec![Message(beyond.from, None)];
     let read =
-        Event::Read { number: beyond.number, first_id: beyond.from, messages, more: true, earliest: 1 };
-    bench.dispatcher.step(1_000, read, &mut effects);
-    assert_eq!((effects.len(), bench.dispatcher.held_bytes()), (0, 0), "the read was superseded");
-    bench.dispatcher.step(1_000, Event::Pop(pop(91, &[])), &mut effects);
-    let [Effect::Read(wanted)] = effects[..] else { panic!("{effects:?}") };
-    assert_eq!((wanted.from, wanted.wait), (101, false), "it reads the unacknowledged messages again");
+        Event::Read { number: beyond.number, first_id: beyond.from, messages, has_more: true, earliest: 1 };
+    harness.dispatcher.step(1_000, read, &mut effects);
+    assert_eq!((effects.len(), harness.dispatcher.cached_bytes()), (0, 0), "the read was superseded");
+    harness.dispatcher.step(1_000, Event::Pop(pop(91, &[])), &mut effects);
+    let [Effect::Read(request)] = effects[..] else { panic!("{effects:?}") };
+    assert_eq!((request.from, request.wait), (101, false), "it reads the unacknowledged messages again");
 }
 
 #[test]
-fn ahead_is_read_in_large_batches_and_not_at_the_end_of_the_topic() {
-    let mut bench = Bench::new(1, &[], 5_000);
-    let mut echo = Vec::new();
+fn prefetches_in_large_batches() {
+    let mut harness = Harness::new(1, &[], 5_000);
+    let mut previous = Vec::new();
     let mut reads = BTreeSet::new();
     for _ in 0..5_000 {
-        let given = bench.pop(named("a"), &echo, 1);
-        assert_eq!(given.len(), 1);
-        echo = tokens(&given);
-        reads.insert(bench.dispatcher.reading.begun());
-        bench.advance(210);
-        bench.commit_all();
+        let delivered = harness.pop(named("a"), &previous, 1);
+        assert_eq!(delivered.len(), 1);
+        previous = tokens(&delivered);
+        reads.insert(harness.dispatcher.reading.started());
+        harness.advance(210);
+        harness.commit_all();
     }
     assert!(reads.len() <= 12, "{} reads for 5,000 pops", reads.len());
-    let begun = bench.dispatcher.reading.begun();
-    bench.advance(60_000);
+    let started = harness.dispatcher.reading.started();
+    harness.advance(60_000);
     assert_eq!(
-        (bench.dispatcher.reading.begun(), bench.reads.len()),
-        (begun, 0),
+        (harness.dispatcher.reading.started(), harness.reads.len()),
+        (started, 0),
         "nothing is read while no pop waits"
     );
 }
 
 #[test]
-fn a_dispatcher_that_nobody_asks_is_idle_and_reads_when_somebody_does() {
-    let mut bench = Bench::new(1, &[], 1);
-    let given = tokens(&bench.pop(named("a"), &[], 1));
-    assert!(!bench.dispatcher.is_idle());
-    assert_eq!(ids(&bench.pop(named("a"), &given, 1)), []);
-    bench.advance(210);
-    bench.commit();
-    assert!(bench.dispatcher.is_idle());
-    assert_eq!((bench.reads.len(), bench.dispatcher.wake_at()), (0, None));
-    bench.last = 2;
-    assert_eq!(ids(&bench.pop(named("a"), &[], 1)), [(2, 1)]);
+fn idle_dispatcher_reads_on_demand() {
+    let mut harness = Harness::new(1, &[], 1);
+    let delivered = tokens(&harness.pop(named("a"), &[], 1));
+    assert!(!harness.dispatcher.is_idle());
+    assert_eq!(ids(&harness.pop(named("a"), &delivered, 1)), []);
+    harness.advance(210);
+    harness.commit();
+    assert!(harness.dispatcher.is_idle());
+    assert_eq!((harness.reads.len(), harness.dispatcher.wake_at()), (0, None));
+    harness.last = 2;
+    assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(2, 1)]);
 }

@@ -13,9 +13,9 @@
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use trunkline_types::LogName;
+use trunkline_types::LogId;
 
-use super::{Assignment, Kind, LogPart, LogReference, PartRun, Predecessor, ProducerReference, log_name};
+use super::{Assignment, LogPart, LogReference, PartRun, Predecessor, ProducerReference, RunKind, log_name};
 
 const WITH_TIME: u64 = 2;
 const WITH_TRIM: u64 = 1;
@@ -24,31 +24,33 @@ const LAST: u64 = 1;
 
 /// The encoded reference to a log that has no number yet.
 #[derive(Serialize, Deserialize)]
-struct Named {
+struct UnnumberedLog {
     #[serde(with = "log_name")]
-    name: LogName,
+    log_id: LogId,
     predecessor: Option<Predecessor>,
 }
 
-pub(super) fn serialize<S: Serializer>(assignment: &Assignment, to: S) -> Result<S::Ok, S::Error> {
-    let Assignment { map_version, time, facts_trim, logs } = assignment;
-    let with = |is_present: bool, flag: u64| if is_present { flag } else { 0 };
-    let flags = with(time.is_some(), WITH_TIME) | with(*facts_trim > 0, WITH_TRIM);
+pub(super) fn serialize<S: Serializer>(assignment: &Assignment, serializer: S) -> Result<S::Ok, S::Error> {
+    let Assignment { map_version, time, events_trim, logs } = assignment;
+    let flag_if = |is_present: bool, flag: u64| if is_present { flag } else { 0 };
+    let flags = flag_if(time.is_some(), WITH_TIME) | flag_if(*events_trim > 0, WITH_TRIM);
     let mut bytes = time.iter().fold(put(Vec::new(), &(map_version << 2 | flags)), put);
-    if *facts_trim > 0 {
-        bytes = put(bytes, facts_trim);
+    if *events_trim > 0 {
+        bytes = put(bytes, events_trim);
     }
-    to.serialize_bytes(&logs.iter().fold(bytes, put_part))
+    serializer.serialize_bytes(&logs.iter().fold(bytes, put_part))
 }
 
 fn put_part(bytes: Vec<u8>, part: &LogPart) -> Vec<u8> {
     let bytes = match part.log {
         LogReference::Number(number) => put(bytes, &number),
-        LogReference::Name { name, predecessor } => put(bytes, &(0_u8, Named { name, predecessor })),
+        LogReference::Id { log_id, predecessor } => {
+            put(bytes, &(0_u8, UnnumberedLog { log_id, predecessor }))
+        }
     };
     let mut bytes = put(bytes, &part.from);
     let Some((last, others)) = part.runs.split_last() else {
-        return put_word(bytes, 0, LAST, 0);
+        return put_run_header(bytes, 0, LAST, 0);
     };
     for run in others {
         bytes = put_run(bytes, *run, 0);
@@ -58,11 +60,11 @@ fn put_part(bytes: Vec<u8>, part: &LogPart) -> Vec<u8> {
 
 fn put_run(bytes: Vec<u8>, PartRun { kind, count }: PartRun, last: u64) -> Vec<u8> {
     let (topic_counter, producer, sequence) = match kind {
-        Kind::AsBefore => return put_word(bytes, 0, last, count),
-        Kind::Topic(counter) => return put_word(bytes, counter, last, count),
-        Kind::Produced { topic_counter, producer, sequence } => (topic_counter, producer, sequence),
+        RunKind::Continuation => return put_run_header(bytes, 0, last, count),
+        RunKind::Topic(counter) => return put_run_header(bytes, counter, last, count),
+        RunKind::WithProducer { topic_counter, producer, sequence } => (topic_counter, producer, sequence),
     };
-    let mut bytes = put_word(bytes, topic_counter, last, 0);
+    let mut bytes = put_run_header(bytes, topic_counter, last, 0);
     let with_count = u64::from(count != 1);
     bytes = match producer {
         ProducerReference::Number(number) => put(bytes, &(u64::from(number) << 1 | with_count)),
@@ -72,66 +74,66 @@ fn put_run(bytes: Vec<u8>, PartRun { kind, count }: PartRun, last: u64) -> Vec<u
     if count == 1 { bytes } else { put(bytes, &count) }
 }
 
-fn put_word(bytes: Vec<u8>, topic_counter: u64, last: u64, count: u64) -> Vec<u8> {
-    let word = topic_counter << 2 | last;
-    if count == 1 { put(bytes, &word) } else { put(bytes, &(word | WITH_COUNT, count)) }
+fn put_run_header(bytes: Vec<u8>, topic_counter: u64, last: u64, count: u64) -> Vec<u8> {
+    let header = topic_counter << 2 | last;
+    if count == 1 { put(bytes, &header) } else { put(bytes, &(header | WITH_COUNT, count)) }
 }
 
 fn put(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, bytes).expect("writing to memory cannot fail")
 }
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Assignment, D::Error> {
-    let bytes = <&[u8]>::deserialize(from)?;
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Assignment, D::Error> {
+    let bytes = <&[u8]>::deserialize(deserializer)?;
     read(bytes).map_err(D::Error::custom)
 }
 
 fn read(mut bytes: &[u8]) -> postcard::Result<Assignment> {
     let head: u64 = take(&mut bytes)?;
     let time = if head & WITH_TIME > 0 { Some(take(&mut bytes)?) } else { None };
-    let facts_trim = if head & WITH_TRIM > 0 { take(&mut bytes)? } else { 0 };
+    let events_trim = if head & WITH_TRIM > 0 { take(&mut bytes)? } else { 0 };
     let mut logs = Vec::new();
     while !bytes.is_empty() {
         logs.push(take_part(&mut bytes)?);
     }
-    Ok(Assignment { map_version: head >> 2, time, facts_trim, logs })
+    Ok(Assignment { map_version: head >> 2, time, events_trim, logs })
 }
 
 fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {
     let log = match take(bytes)? {
         0 => {
-            let Named { name, predecessor } = take(bytes)?;
-            LogReference::Name { name, predecessor }
+            let UnnumberedLog { log_id, predecessor } = take(bytes)?;
+            LogReference::Id { log_id, predecessor }
         }
         number => LogReference::Number(number),
     };
     let from = take(bytes)?;
     let mut runs = Vec::new();
     loop {
-        let word: u64 = take(bytes)?;
-        let count = if word & WITH_COUNT > 0 { take(bytes)? } else { 1 };
-        match (word >> 2, count) {
+        let header: u64 = take(bytes)?;
+        let count = if header & WITH_COUNT > 0 { take(bytes)? } else { 1 };
+        match (header >> 2, count) {
             (0, 0) => {}
-            (0, count) => runs.push(PartRun { kind: Kind::AsBefore, count }),
-            (topic_counter, 0) => runs.push(take_produced(bytes, topic_counter)?),
-            (topic_counter, count) => runs.push(PartRun { kind: Kind::Topic(topic_counter), count }),
+            (0, count) => runs.push(PartRun { kind: RunKind::Continuation, count }),
+            (topic_counter, 0) => runs.push(take_producer_run(bytes, topic_counter)?),
+            (topic_counter, count) => runs.push(PartRun { kind: RunKind::Topic(topic_counter), count }),
         }
-        if word & LAST > 0 {
+        if header & LAST > 0 {
             return Ok(LogPart { log, from, runs });
         }
     }
 }
 
-fn take_produced(bytes: &mut &[u8], topic_counter: u64) -> postcard::Result<PartRun> {
-    let word: u64 = take(bytes)?;
-    let producer = match u32::try_from(word >> 1) {
+fn take_producer_run(bytes: &mut &[u8], topic_counter: u64) -> postcard::Result<PartRun> {
+    let header: u64 = take(bytes)?;
+    let producer = match u32::try_from(header >> 1) {
         Ok(0) => ProducerReference::Id(take(bytes)?),
         Ok(number) => ProducerReference::Number(number),
         Err(_) => return Err(postcard::Error::DeserializeBadVarint),
     };
     let sequence = take(bytes)?;
-    let count = if word & 1 > 0 { take(bytes)? } else { 1 };
-    Ok(PartRun { kind: Kind::Produced { topic_counter, producer, sequence }, count })
+    let count = if header & 1 > 0 { take(bytes)? } else { 1 };
+    Ok(PartRun { kind: RunKind::WithProducer { topic_counter, producer, sequence }, count })
 }
 
 fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> postcard::Result<T> {

@@ -2,28 +2,28 @@ use proptest::prelude::*;
 
 use super::*;
 
-const KEPT: Retention = Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0 };
-const P: ProducerId = ProducerId([7; 16]);
+const RETENTION: Retention = Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0 };
+const PRODUCER: ProducerId = ProducerId([7; 16]);
 
 fn run(topic_counter: u64, count: u64) -> PartRun {
-    PartRun { kind: Kind::Topic(topic_counter), count }
+    PartRun { kind: RunKind::Topic(topic_counter), count }
 }
 
-fn produced(topic_counter: u64, producer: ProducerReference, sequence: u64, count: u64) -> PartRun {
-    PartRun { kind: Kind::Produced { topic_counter, producer, sequence }, count }
+fn producer_run(topic_counter: u64, producer: ProducerReference, sequence: u64, count: u64) -> PartRun {
+    PartRun { kind: RunKind::WithProducer { topic_counter, producer, sequence }, count }
 }
 
-fn log(ordinal: u32) -> LogName {
-    let boot = Boot { counter: 3, random: 4 };
-    LogName { bucket: Bucket(1), node: NodeId(2), boot, lane: Lane(0), ordinal: Ordinal(ordinal) }
+fn log(ordinal: u32) -> LogId {
+    let incarnation = Incarnation { counter: 3, random: 4 };
+    LogId { bucket: Bucket(1), node: NodeId(2), incarnation, lane: Lane(0), ordinal: Ordinal(ordinal) }
 }
 
 #[test]
 fn golden_bytes() {
-    let create = Entry::CreateTopic { name: "orders".to_owned(), options: vec![9], retention: KEPT };
+    let create = Entry::CreateTopic { name: "orders".to_owned(), options: vec![9], retention: RETENTION };
     let named = LogPart {
-        log: LogReference::Name {
-            name: log(5),
+        log: LogReference::Id {
+            log_id: log(5),
             predecessor: Some(Predecessor { ordinal: 4, end: 300, overtaking: false }),
         },
         from: 1,
@@ -33,17 +33,17 @@ fn golden_bytes() {
     let assign = Assignment {
         map_version: 1,
         time: Some(EntryTime::at(2)),
-        facts_trim: 3,
+        events_trim: 3,
         logs: vec![named, numbered],
     };
     let opening = LogPart { log: LogReference::Number(5), from: 9, runs: Vec::new() };
     let opening = Assignment { map_version: 1, logs: vec![opening], ..Assignment::default() };
     let runs = vec![
-        PartRun { kind: Kind::AsBefore, count: 1 },
-        PartRun { kind: Kind::AsBefore, count: 4 },
-        produced(7, ProducerReference::Number(9), 5, 1),
-        produced(7, ProducerReference::Number(9), 6, 2),
-        produced(7, ProducerReference::Id(P), 300, 1),
+        PartRun { kind: RunKind::Continuation, count: 1 },
+        PartRun { kind: RunKind::Continuation, count: 4 },
+        producer_run(7, ProducerReference::Number(9), 5, 1),
+        producer_run(7, ProducerReference::Number(9), 6, 2),
+        producer_run(7, ProducerReference::Id(PRODUCER), 300, 1),
     ];
     let with_producers = LogPart { log: LogReference::Number(5), from: 9, runs };
     let with_producers = Assignment { map_version: 1, logs: vec![with_producers], ..Assignment::default() };
@@ -62,19 +62,24 @@ fn golden_bytes() {
             ],
         ),
         (Entry::Assign(opening), &[4, 2, 5, 4, 5, 9, 3, 0]),
-        (Entry::EndBoots { node: NodeId(2), counter: 4 }, &[4, 3, 2, 4]),
+        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[4, 3, 2, 4]),
         (Entry::CloseLogs { logs: vec![(6, 301)] }, &[4, 4, 1, 6, 0xad, 2]),
         (Entry::Assign(with_producers), &producer_bytes),
         (forget, &[4, 5, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
         (
-            Entry::ConfigureTopic { topic: TopicId(7), configured: 8, options: vec![9], retention: KEPT },
+            Entry::ConfigureTopic {
+                topic: TopicId(7),
+                config_index: 8,
+                options: vec![9],
+                retention: RETENTION,
+            },
             &[4, 6, 7, 8, 1, 9, 0xac, 2, 5, 0],
         ),
         (
             Entry::Trim(Trim {
                 time: EntryTime::at(2),
-                everywhere: 3,
-                topics: vec![TrimPart { topic: TopicId(7), configured: 8, below: 300 }],
+                durable_everywhere: 3,
+                topics: vec![TrimPart { topic: TopicId(7), config_index: 8, below: 300 }],
             }),
             &[4, 7, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
@@ -87,7 +92,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn an_entry_of_a_later_format_is_named_as_such() {
+fn decode_rejects_unknown_and_malformed_entries() {
     assert_eq!(Entry::decode(&[5, 0, 0]), Err(InvalidEntry::Format(5)));
     assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));
     assert!(matches!(Entry::decode(&[4, 99]), Err(InvalidEntry::Malformed(_))));
@@ -98,9 +103,9 @@ fn an_entry_of_a_later_format_is_named_as_such() {
 /// 4 ms (the default is 16 ms). It includes the byte that the consensus layer adds to each entry. It covers
 /// pushes without a producer, and pushes from the Rust client with one producer per datacenter.
 #[test]
-fn a_message_costs_a_few_bytes_of_consensus() {
+fn bytes_per_message_stay_small() {
     const NOW: u64 = 1_800_000_000_000;
-    struct Shape {
+    struct Workload {
         name: &'static str,
         entries_per_second: usize,
         messages: usize,
@@ -109,56 +114,57 @@ fn a_message_costs_a_few_bytes_of_consensus() {
         /// The highest topic counter, the highest log number, and a typical sequence.
         last: (u64, u32, u64),
         /// Whether consecutive records of a log belong to the same topic.
-        alone: bool,
+        single_topic: bool,
         bytes_max: f64,
     }
-    let shapes = [
-        Shape {
+    let workloads = [
+        Workload {
             name: "one topic, three datacenters",
             entries_per_second: 250,
             messages: 12,
             logs: 3,
             last: (1, 600, 300_000_000),
-            alone: true,
+            single_topic: true,
             bytes_max: 4.0,
         },
-        Shape {
+        Workload {
             name: "5,000 topics over 4 groups",
             entries_per_second: 250,
             messages: 3,
             logs: 3,
             last: (1_250, 1_000, 2_000_000),
-            alone: false,
+            single_topic: false,
             bytes_max: 16.0,
         },
-        Shape {
+        Workload {
             name: "5,000 topics over 64 groups, after many restarts",
             entries_per_second: 47,
             messages: 1,
             logs: 1,
             last: (80, 100_000, 2_000_000),
-            alone: true,
+            single_topic: true,
             bytes_max: 16.0,
         },
     ];
-    for shape in shapes {
-        let Shape { name, entries_per_second, messages, logs, last: (topic_counter, number, from), .. } =
-            shape;
-        let plain = Kind::Topic(topic_counter);
+    for workload in workloads {
+        let Workload {
+            name, entries_per_second, messages, logs, last: (topic_counter, number, from), ..
+        } = workload;
+        let plain = RunKind::Topic(topic_counter);
         let numbered = ProducerReference::Number(60);
-        let produced = Kind::Produced { topic_counter, producer: numbered, sequence: 20_000 };
-        for kind in [plain, if shape.alone { Kind::AsBefore } else { produced }] {
+        let producer_run = RunKind::WithProducer { topic_counter, producer: numbered, sequence: 20_000 };
+        for kind in [plain, if workload.single_topic { RunKind::Continuation } else { producer_run }] {
             let run = PartRun { kind, count: (messages / logs) as u64 };
             let part = LogPart { log: LogReference::Number(number), from, runs: vec![run] };
             let entry = |time| {
                 let logs = vec![part.clone(); logs];
-                let assignment = Assignment { map_version: 3, time, facts_trim: 0, logs };
+                let assignment = Assignment { map_version: 3, time, events_trim: 0, logs };
                 1 + Entry::Assign(assignment).encode().len()
             };
             // Ten entries per second carry a commit time.
             let bytes = 10 * entry(Some(EntryTime::at(NOW))) + (entries_per_second - 10) * entry(None);
             let per_message = bytes as f64 / (entries_per_second * messages) as f64;
-            assert!(per_message <= shape.bytes_max, "{name}, {kind:?}: {per_message}");
+            assert!(per_message <= workload.bytes_max, "{name}, {kind:?}: {per_message}");
         }
     }
 }
@@ -172,21 +178,21 @@ proptest! {
         ordinal: u32, end: u64, overtaking: bool,
     ) {
         let runs = runs.into_iter().map(|(topic, count, kind, sequence, number)| match kind {
-            0 => PartRun { kind: Kind::AsBefore, count },
+            0 => PartRun { kind: RunKind::Continuation, count },
             1 => run(topic, count),
-            2 => produced(topic, ProducerReference::Number(number), sequence, count),
-            _ => produced(topic, ProducerReference::Id(P), sequence, count),
+            2 => producer_run(topic, ProducerReference::Number(number), sequence, count),
+            _ => producer_run(topic, ProducerReference::Id(PRODUCER), sequence, count),
         });
         let runs: Vec<PartRun> = runs.collect();
         let predecessor = Some(Predecessor { ordinal, end, overtaking });
         let mut logs = vec![LogPart {
-            log: LogReference::Name { name: log(ordinal), predecessor }, from: end, runs: runs.clone(),
+            log: LogReference::Id { log_id: log(ordinal), predecessor }, from: end, runs: runs.clone(),
         }];
         for (number, from) in numbers {
             logs.push(LogPart { log: LogReference::Number(number), from, runs: runs.clone() });
         }
         let entry = Entry::Assign(Assignment {
-            map_version: times.0, time: times.1.map(EntryTime::at), facts_trim: times.2, logs,
+            map_version: times.0, time: times.1.map(EntryTime::at), events_trim: times.2, logs,
         });
         prop_assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
     }

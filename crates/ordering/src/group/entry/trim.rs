@@ -13,7 +13,7 @@ pub struct Trim {
     /// Events up to and including this Raft index are durable in every datacenter. Stores may delete the
     /// records that those events discarded and the remains of the topics that they deleted. 0 means no
     /// change.
-    pub everywhere: u64,
+    pub durable_everywhere: u64,
     /// The topics to trim.
     pub topics: Vec<TrimPart>,
 }
@@ -25,7 +25,7 @@ pub struct TrimPart {
     pub topic: TopicId,
     /// The topic's `config_index` when the trim was proposed. The trim is rejected if the options have
     /// changed since.
-    pub configured: u64,
+    pub config_index: u64,
     /// Messages with lower IDs are removed.
     pub below: u64,
 }

@@ -1,7 +1,7 @@
 //! Tests of the leader together with a state that applies its proposals.
 
 mod closing;
-mod facts;
+mod events;
 mod fence;
 mod histories;
 mod producers;
@@ -9,47 +9,47 @@ mod proposals;
 mod reports;
 mod trims;
 
-use trunkline_types::{Boot, Bucket, Lane, Ordinal, TopicId};
+use trunkline_types::{Bucket, Incarnation, Lane, Ordinal, TopicId};
 
 use super::super::digest::digest;
 use super::super::replicas::Replica;
 use super::super::retention::Retention;
-use super::super::sessions::SILENT_TICKS_MAX;
-use super::super::state::{Answer, Shape};
+use super::super::sessions::IDLE_TICKS_MAX;
+use super::super::state::{ApplyResult, GroupLayout};
 use super::*;
 
-const SHAPE: Shape = Shape { group: 0, groups: 1, buckets: 1 };
+const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 1 };
 
 const BUCKET: Bucket = Bucket(0);
 
 /// Two stores in each of two datacenters: 1 and 2 in the first, 3 and 4 in the second.
 const STORES: [u64; 4] = [1, 2, 3, 4];
 
-fn log(node: u64, counter: u32, ordinal: u32) -> LogName {
-    let boot = Boot { counter, random: 7 };
-    LogName { bucket: BUCKET, node: NodeId(node), boot, lane: Lane(0), ordinal: Ordinal(ordinal) }
+fn log(node: u64, counter: u32, ordinal: u32) -> LogId {
+    let incarnation = Incarnation { counter, random: 7 };
+    LogId { bucket: BUCKET, node: NodeId(node), incarnation, lane: Lane(0), ordinal: Ordinal(ordinal) }
 }
 
 fn run(topic: u64, count: u64) -> Run {
-    Run { topic: TopicId::new(topic, BUCKET), count, produced: None }
+    Run { topic: TopicId::new(topic, BUCKET), count, producer_seq: None }
 }
 
-fn says(log: LogName, from: u64, held: u64, runs: &[(u64, u64)]) -> LogReport {
+fn log_report(log: LogId, from: u64, durable_end: u64, runs: &[(u64, u64)]) -> LogReport {
     let runs = runs.iter().map(|&(topic, count)| run(topic, count)).collect();
-    LogReport { log, predecessor: None, from, held, runs }
+    LogReport { log, predecessor: None, from, durable_end, runs }
 }
 
-fn source(store: u64) -> Source {
-    booted(store, 1)
+fn source(store: u64) -> ReportSource {
+    source_at(store, 1)
 }
 
-fn booted(store: u64, counter: u32) -> Source {
-    Source { store: NodeId(store), boot: Boot { counter, random: 7 } }
+fn source_at(store: u64, counter: u32) -> ReportSource {
+    ReportSource { store: NodeId(store), incarnation: Incarnation { counter, random: 7 } }
 }
 
 /// A leader and the state that results from its proposals.
 struct Group {
-    state: State,
+    state: GroupState,
     leader: Leader,
     index: u64,
 }
@@ -58,31 +58,31 @@ impl Group {
     fn new() -> Self {
         let replica = |store| Replica { store: NodeId(store), datacenter: usize::from(store > 2) };
         let replicas = Replicas::new(2, BTreeMap::from([(BUCKET, STORES.map(replica).to_vec())]));
-        let mut group = Self { state: State::new(SHAPE), leader: Leader::new(replicas), index: 0 };
+        let mut group = Self { state: GroupState::new(LAYOUT), leader: Leader::new(replicas), index: 0 };
         group.create("one");
         group
     }
 
     fn create(&mut self, name: &str) {
-        self.create_keeping(name, Retention::default());
+        self.create_with_retention(name, Retention::default());
     }
 
-    fn create_keeping(&mut self, name: &str, retention: Retention) {
+    fn create_with_retention(&mut self, name: &str, retention: Retention) {
         self.apply(&Entry::CreateTopic { name: name.to_owned(), options: Vec::new(), retention });
     }
 
-    fn apply(&mut self, entry: &Entry) -> Answer {
+    fn apply(&mut self, entry: &Entry) -> ApplyResult {
         self.index += 1;
-        let answer = self.state.apply(self.index, entry);
-        self.leader.advanced();
-        answer
+        let result = self.state.apply(self.index, entry);
+        self.leader.state_advanced();
+        result
     }
 
-    fn first(&mut self, store: u64, session: u64, logs: Vec<LogReport>) -> Verdict {
+    fn first_report(&mut self, store: u64, session: u64, logs: Vec<LogReport>) -> ReportOutcome {
         self.leader.report(&self.state, source(store), Report { session, first: true, logs })
     }
 
-    fn then(&mut self, store: u64, session: u64, logs: Vec<LogReport>) -> Verdict {
+    fn next_report(&mut self, store: u64, session: u64, logs: Vec<LogReport>) -> ReportOutcome {
         self.leader.report(&self.state, source(store), Report { session, first: false, logs })
     }
 
@@ -91,7 +91,7 @@ impl Group {
     }
 
     /// Commits assignments until the leader has no more.
-    fn settle(&mut self) {
+    fn assign_all(&mut self) {
         while let Some(proposal) = self.assign() {
             self.commit(&proposal);
         }
@@ -102,24 +102,30 @@ impl Group {
         self.leader.completed(&self.state, proposal.id, true);
     }
 
-    fn duties(&mut self) -> Vec<Entry> {
-        let duties = self.leader.duties(&self.state, 1, || None);
-        duties.iter().for_each(|proposal| self.commit(proposal));
-        duties.into_iter().map(|proposal| proposal.entry).collect()
+    fn periodic_tasks(&mut self) -> Vec<Entry> {
+        let proposals = self.leader.periodic_tasks(&self.state, 1, || None);
+        proposals.iter().for_each(|proposal| self.commit(proposal));
+        proposals.into_iter().map(|proposal| proposal.entry).collect()
     }
 
-    fn ordered(&self, log: LogName) -> u64 {
+    fn ordered(&self, log: LogId) -> u64 {
         self.state.logs().ordered(&log).unwrap_or(0)
     }
 
-    fn held(&mut self, store: u64, facts_index: u64, ended: &[(LogName, u64)]) {
-        self.lacks(store, facts_index, ended, &[]);
+    fn progress(&mut self, store: u64, event_index: u64, ended: &[(LogId, u64)]) {
+        self.progress_with_incomplete(store, event_index, ended, &[]);
     }
 
-    fn lacks(&mut self, store: u64, facts_index: u64, ended: &[(LogName, u64)], lacking: &[LogName]) {
-        let (ended, lacking) = (ended.iter().copied().collect(), lacking.iter().copied().collect());
-        let held = HeldVector { facts_index, ended, lacking, topics: Vec::new() };
-        assert_eq!(self.leader.held(source(store), held), Verdict::Taken);
+    fn progress_with_incomplete(
+        &mut self,
+        store: u64,
+        event_index: u64,
+        ended: &[(LogId, u64)],
+        incomplete: &[LogId],
+    ) {
+        let (ended, incomplete) = (ended.iter().copied().collect(), incomplete.iter().copied().collect());
+        let progress = StoreProgress { event_index, ended, incomplete, topics: Vec::new() };
+        assert_eq!(self.leader.progress(source(store), progress), ReportOutcome::Accepted);
     }
 }
 

@@ -10,7 +10,7 @@ enum Step {
     Accept { log: u64, topic: u64, count: usize },
     Write { log: u64, back: u64 },
     Order { log: u64, count: u64 },
-    Settle,
+    Publish,
     Report,
 }
 
@@ -19,7 +19,7 @@ fn step() -> impl Strategy<Value = Step> {
         (1u64..3, 1u64..4, 1usize..5).prop_map(|(log, topic, count)| Step::Accept { log, topic, count }),
         (1u64..3, 0u64..3).prop_map(|(log, back)| Step::Write { log, back }),
         (1u64..3, 1u64..7).prop_map(|(log, count)| Step::Order { log, count }),
-        Just(Step::Settle),
+        Just(Step::Publish),
         Just(Step::Report),
     ]
 }
@@ -27,14 +27,14 @@ fn step() -> impl Strategy<Value = Step> {
 /// A model of the state that a voter builds from reports.
 #[derive(Default)]
 struct Voter {
-    held: BTreeMap<LogName, u64>,
-    topics: BTreeMap<(LogName, u64), TopicId>,
+    durable_ends: BTreeMap<LogId, u64>,
+    topics: BTreeMap<(LogId, u64), TopicId>,
 }
 
 impl Voter {
-    fn hear(&mut self, report: Report) {
+    fn receive(&mut self, report: Report) {
         for log in report.logs {
-            self.held.insert(log.log, log.held);
+            self.durable_ends.insert(log.log, log.durable_end);
             let mut seq = log.from;
             for run in log.runs {
                 for _ in 0..run.count {
@@ -42,7 +42,7 @@ impl Voter {
                     seq += 1;
                 }
             }
-            assert!(seq <= log.held, "a run extends beyond the durable end");
+            assert!(seq <= log.durable_end, "a run extends beyond the durable end");
         }
     }
 }
@@ -53,24 +53,24 @@ proptest! {
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let mut store = Store::new();
-        store.facts(vec![created(1), created(2), created(3), opened(1, name(1, 1)), opened(2, name(2, 1))]).unwrap();
+        store.stage_events(vec![created(1), created(2), created(3), opened(1, log_id(1, 1)), opened(2, log_id(2, 1))]).unwrap();
         // The records that the group has sequenced, and how many of them this store has published.
         let (mut next_id, mut ordered) = (BTreeMap::new(), BTreeMap::from([(1, 1), (2, 1)]));
-        let (mut decided, mut settled): (Vec<(TopicId, u64, u64, u64)>, usize) = (Vec::new(), 0);
-        let (mut reports, mut voter) = (Reports::new(GROUP), Voter::default());
+        let (mut sequenced, mut published): (Vec<(TopicId, u64, u64, u64)>, usize) = (Vec::new(), 0);
+        let (mut reports, mut voter) = (Reporter::new(GROUP), Voter::default());
         reports.restart(&store.catalog);
         for step in steps {
             match step {
                 Step::Accept { log, topic: counter, count } => {
-                    store.accept(name(log, 1), &vec![topic(counter); count]);
+                    store.accept(log_id(log, 1), &vec![topic(counter); count]);
                 }
-                Step::Write { log, back } => if let Some(no) = store.catalog.find_log(&name(log, 1)) {
-                    let end = store.catalog.log(no).accepted().saturating_sub(back).max(1);
+                Step::Write { log, back } => if let Some(no) = store.catalog.find_log(&log_id(log, 1)) {
+                    let end = store.catalog.log(no).accepted_end().saturating_sub(back).max(1);
                     store.written(no, end);
                     reports.touch(no);
                 },
                 Step::Order { log, count } => {
-                    let no = store.catalog.find_log(&name(log, 1)).unwrap();
+                    let no = store.catalog.find_log(&log_id(log, 1)).unwrap();
                     // Only records that this store has accepted are ordered, but they may not be durable yet.
                     let from = ordered[&log];
                     let known = store.records.get(&no).cloned().unwrap_or_default();
@@ -78,46 +78,46 @@ proptest! {
                     let mut runs: Vec<OrderedRun> = Vec::new();
                     for (seq, id) in (from..).zip(&of) {
                         let next = next_id.entry(*id).or_insert(1);
-                        decided.push((*id, *next, log, seq));
-                        runs.push(OrderedRun { topic: *id, first_id: *next, count: 1, produced: None });
+                        sequenced.push((*id, *next, log, seq));
+                        runs.push(OrderedRun { topic: *id, first_id: *next, count: 1, producer_seq: None });
                         *next += 1;
                     }
                     ordered.insert(log, from + of.len() as u64);
                     if !of.is_empty() {
                         let number = u32::try_from(log).unwrap();
-                        store.facts(vec![Fact::Ordered { number, from, runs }]).unwrap();
+                        store.stage_events(vec![OrderEvent::Ordered { number, from, runs }]).unwrap();
                     }
                 }
-                Step::Settle => {
-                    store.settle();
-                    settled = decided.len();
+                Step::Publish => {
+                    store.publish();
+                    published = sequenced.len();
                     for log in 1..3 {
-                        reports.touch(store.catalog.find_log(&name(log, 1)).unwrap());
+                        reports.touch(store.catalog.find_log(&log_id(log, 1)).unwrap());
                     }
                 }
                 Step::Report => while let Some(report) = reports.next(&store.catalog) {
-                    voter.hear(report);
+                    voter.receive(report);
                 },
             }
             for counter in 1..4 {
-                let durable = |log: u64| store.catalog.log(store.catalog.find_log(&name(log, 1)).unwrap()).durable();
-                let ids = decided[..settled].iter().filter(|(id, ..)| *id == topic(counter));
+                let durable = |log: u64| store.catalog.log(store.catalog.find_log(&log_id(log, 1)).unwrap()).durable_end();
+                let ids = sequenced[..published].iter().filter(|(id, ..)| *id == topic(counter));
                 let readable = ids.take_while(|&&(_, _, log, seq)| seq < durable(log)).count() as u64;
                 prop_assert_eq!(store.watermark(counter), readable);
             }
         }
         while let Some(report) = reports.next(&store.catalog) {
-            voter.hear(report);
+            voter.receive(report);
         }
         for log in 1..3 {
-            let no = store.catalog.find_log(&name(log, 1)).unwrap();
+            let no = store.catalog.find_log(&log_id(log, 1)).unwrap();
             let known = store.catalog.log(no);
-            for seq in known.ordered()..known.durable() {
-                prop_assert_eq!(voter.topics.get(&(known.name, seq)), Some(&store.records[&no][index(seq - 1)]));
+            for seq in known.ordered_end()..known.durable_end() {
+                prop_assert_eq!(voter.topics.get(&(known.log_id, seq)), Some(&store.records[&no][index(seq - 1)]));
             }
         }
-        let (_, said, logs) = reports.digest();
-        prop_assert_eq!(said, digest(voter.held.iter().map(|(&log, &held)| (log, held))));
-        prop_assert_eq!(logs, voter.held.len());
+        let (_, store_digest, logs) = reports.digest();
+        prop_assert_eq!(store_digest, digest(voter.durable_ends.iter().map(|(&log, &held)| (log, held))));
+        prop_assert_eq!(logs, voter.durable_ends.len());
     }
 }

@@ -1,85 +1,95 @@
 //! Tests of how order events update the producer rows and the in-memory state.
 #![allow(clippy::single_range_in_vec_init, reason = "the sets have a single range")]
 
-use trunkline_types::{IntervalSet, Produced, ProducerId};
+use trunkline_types::{IntervalSet, ProducerId, ProducerSeq};
 
 use super::*;
 
-fn of(producer: u8, sequence: u64) -> Produced {
-    Produced { producer: ProducerId([producer; 16]), sequence }
+fn key(producer: u8, sequence: u64) -> ProducerSeq {
+    ProducerSeq { producer: ProducerId([producer; 16]), sequence }
 }
 
-fn produced(first_id: u64, count: u64, first: Produced) -> OrderedRun {
-    OrderedRun { produced: Some(first), ..run(1, first_id, count) }
+fn producer_run(first_id: u64, count: u64, first: ProducerSeq) -> OrderedRun {
+    OrderedRun { producer_seq: Some(first), ..run(1, first_id, count) }
 }
 
 /// Stages the events of the next index, and returns the resulting producer rows.
-fn stage(store: &mut Store, facts: Vec<Fact>) -> Vec<Row> {
-    store.facts += 1;
-    let (mut rows, at) = (Vec::new(), FactsAt { index: store.facts, order_time_ms: 0, facts });
-    store.catalog.stage(GROUP, at, &mut rows, &mut store.unsettled).unwrap();
-    let is_of_producers = |row: &Row| {
-        let forgets = matches!(row, Row::ForgetProducer { .. } | Row::ForgetProducers(_));
-        forgets || matches!(row, Row::Sequences { .. } | Row::Producer { .. })
+fn stage(store: &mut Store, events: Vec<OrderEvent>) -> Vec<RowWrite> {
+    store.event_index += 1;
+    let (mut rows, at) = (Vec::new(), EntryEvents { index: store.event_index, commit_time_ms: 0, events });
+    store.catalog.stage(GROUP, at, &mut rows, &mut store.unpublished).unwrap();
+    let is_producer_row = |row: &RowWrite| {
+        let forgets = matches!(row, RowWrite::ForgetProducer { .. } | RowWrite::ForgetProducers(_));
+        forgets || matches!(row, RowWrite::Sequences { .. } | RowWrite::Producer { .. })
     };
-    rows.into_iter().filter(is_of_producers).collect()
+    rows.into_iter().filter(is_producer_row).collect()
 }
 
 fn ranges(store: &Store, producer: u8) -> Vec<std::ops::Range<u64>> {
-    let known = store.catalog.producers().sequences(topic(1), &of(producer, 1).producer);
-    known.into_iter().flat_map(IntervalSet::iter).collect()
+    let sequences = store.catalog.producers().sequences(topic(1), &key(producer, 1).producer);
+    sequences.into_iter().flat_map(IntervalSet::iter).collect()
 }
 
-fn sequences(first: Produced, first_id: u64, count: u64) -> [Row; 2] {
+fn sequences(first: ProducerSeq, first_id: u64, count: u64) -> [RowWrite; 2] {
     let producer = first.producer;
-    [Row::Sequences { topic: topic(1), first, first_id, count }, Row::Producer { topic: topic(1), producer }]
+    [
+        RowWrite::Sequences { topic: topic(1), first, first_id, count },
+        RowWrite::Producer { topic: topic(1), producer },
+    ]
 }
 
 fn store() -> Store {
     let mut store = Store::new();
-    store.accept(name(1, 1), &[topic(1); 9]);
-    store.facts(vec![created(1), opened(5, name(1, 1))]).unwrap();
+    store.accept(log_id(1, 1), &[topic(1); 9]);
+    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
     store
 }
 
 #[test]
-fn sequences_are_found_by_their_first_id_and_duplicates_leave_no_row() {
+fn duplicates_write_no_sequence_rows() {
     let mut store = store();
-    let runs =
-        vec![produced(1, 2, of(1, 4)), produced(0, 1, of(1, 5)), run(1, 3, 1), produced(4, 1, of(2, 5))];
-    let rows = stage(&mut store, vec![Fact::Ordered { number: 5, from: 1, runs }]);
-    assert_eq!(rows, [sequences(of(1, 4), 1, 2), sequences(of(2, 5), 4, 1)].concat());
+    let runs = vec![
+        producer_run(1, 2, key(1, 4)),
+        producer_run(0, 1, key(1, 5)),
+        run(1, 3, 1),
+        producer_run(4, 1, key(2, 5)),
+    ];
+    let rows = stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 1, runs }]);
+    assert_eq!(rows, [sequences(key(1, 4), 1, 2), sequences(key(2, 5), 4, 1)].concat());
     assert_eq!((ranges(&store, 1), ranges(&store, 2)), (vec![4..6], vec![5..6]));
-    let again = produced(5, 1, of(1, 1));
-    let rows = stage(&mut store, vec![Fact::Ordered { number: 5, from: 6, runs: vec![again] }]);
-    assert_eq!(rows, sequences(of(1, 1), 5, 1));
+    let again = producer_run(5, 1, key(1, 1));
+    let rows = stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 6, runs: vec![again] }]);
+    assert_eq!(rows, sequences(key(1, 1), 5, 1));
     assert_eq!(ranges(&store, 1), [1..2, 4..6], "a late, lower sequence number is not a duplicate");
 }
 
 #[test]
-fn a_producer_goes_with_the_fact_that_says_so_or_with_its_topic() {
+fn forget_and_delete_remove_producers() {
     let mut store = store();
-    let runs = vec![produced(1, 2, of(1, 4)), produced(3, 1, of(2, 5)), produced(4, 1, of(3, 5))];
-    stage(&mut store, vec![Fact::Ordered { number: 5, from: 1, runs }]);
-    let producers = vec![of(1, 1).producer, of(9, 1).producer];
-    let forgotten = |producer| Row::ForgetProducer { topic: topic(1), producer };
-    let rows =
-        stage(&mut store, vec![Fact::ProducersForgotten { topic: topic(1), producers: producers.clone() }]);
+    let runs =
+        vec![producer_run(1, 2, key(1, 4)), producer_run(3, 1, key(2, 5)), producer_run(4, 1, key(3, 5))];
+    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 1, runs }]);
+    let producers = vec![key(1, 1).producer, key(9, 1).producer];
+    let forgotten = |producer| RowWrite::ForgetProducer { topic: topic(1), producer };
+    let rows = stage(
+        &mut store,
+        vec![OrderEvent::ProducersForgotten { topic: topic(1), producers: producers.clone() }],
+    );
     assert_eq!(rows, [forgotten(producers[0]), forgotten(producers[1])]);
     assert_eq!(
         (ranges(&store, 1), ranges(&store, 2), store.catalog.producers().count()),
         (vec![], vec![5..6], 2)
     );
-    let rows = stage(&mut store, vec![Fact::TopicDeleted { topic: topic(1) }]);
-    assert_eq!((rows, store.catalog.producers().count()), (vec![Row::ForgetProducers(topic(1))], 0));
+    let rows = stage(&mut store, vec![OrderEvent::TopicDeleted { topic: topic(1) }]);
+    assert_eq!((rows, store.catalog.producers().count()), (vec![RowWrite::ForgetProducers(topic(1))], 0));
 }
 
 #[test]
-fn a_copy_replaces_what_was_known_of_a_topics_producers() {
+fn copy_replaces_producers() {
     let mut store = store();
-    let runs = vec![produced(1, 2, of(1, 4)), produced(3, 1, of(2, 5))];
-    stage(&mut store, vec![Fact::Ordered { number: 5, from: 1, runs }]);
-    let there = CopiedTopic {
+    let runs = vec![producer_run(1, 2, key(1, 4)), producer_run(3, 1, key(2, 5))];
+    stage(&mut store, vec![OrderEvent::Ordered { number: 5, from: 1, runs }]);
+    let copied_topic = CopiedTopic {
         topic: topic(1),
         name: "t1".to_owned(),
         options: vec![],
@@ -87,9 +97,9 @@ fn a_copy_replaces_what_was_known_of_a_topics_producers() {
         next: 9,
         trimmed: 1,
     };
-    let known = [((topic(1), of(1, 1).producer), IntervalSet::from_iter([1..8]))].into();
-    let copied = Copied { topics: vec![there], producers: known, ..Copied::default() };
-    store.catalog.stage_copy(GROUP, copied, &mut Vec::new(), &mut store.unsettled);
+    let sequences = [((topic(1), key(1, 1).producer), IntervalSet::from_iter([1..8]))].into();
+    let copied = CopiedIndex { topics: vec![copied_topic], producers: sequences, ..CopiedIndex::default() };
+    store.catalog.stage_copy(GROUP, copied, &mut Vec::new(), &mut store.unpublished);
     assert_eq!(
         (ranges(&store, 1), ranges(&store, 2)),
         (vec![1..8], vec![]),
@@ -98,15 +108,16 @@ fn a_copy_replaces_what_was_known_of_a_topics_producers() {
 }
 
 #[test]
-fn reports_say_what_records_are_called() {
+fn reports_include_deduplication_keys() {
     let mut store = Store::new();
-    let no = store.catalog.open_log(name(1, 1), None, &mut Vec::new());
-    let kinds = [Some(of(1, 1)), Some(of(1, 2)), None, Some(of(1, 4))].map(|of| Run::of(topic(1), of));
-    assert_eq!(store.catalog.accept(no, 1, &kinds), Accepted::New(1..5));
+    let no = store.catalog.open_log(log_id(1, 1), None, &mut Vec::new());
+    let records =
+        [Some(key(1, 1)), Some(key(1, 2)), None, Some(key(1, 4))].map(|key| Run::single(topic(1), key));
+    assert_eq!(store.catalog.accept(no, 1, &records), AcceptResult::New(1..5));
     store.written(no, 5);
-    let mut reports = Reports::new(GROUP);
+    let mut reports = Reporter::new(GROUP);
     reports.restart(&store.catalog);
     let report = reports.next(&store.catalog).unwrap();
-    let run = |count, produced| Run { topic: topic(1), count, produced };
-    assert_eq!(report.logs[0].runs, [run(2, Some(of(1, 1))), run(1, None), run(1, Some(of(1, 4)))]);
+    let run = |count, produced| Run { topic: topic(1), count, producer_seq: produced };
+    assert_eq!(report.logs[0].runs, [run(2, Some(key(1, 1))), run(1, None), run(1, Some(key(1, 4)))]);
 }

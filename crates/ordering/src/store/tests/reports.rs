@@ -5,46 +5,53 @@ use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 use super::*;
 
 #[test]
-fn a_record_of_a_topic_that_was_never_created_is_told_once_after_a_while() {
+fn unknown_topic_is_reported_once() {
     let mut store = Store::new();
-    let log = store.accept(name(1, 1), &[topic(1), topic(2), topic(2)]);
+    let log = store.accept(log_id(1, 1), &[topic(1), topic(2), topic(2)]);
     store.written(log, 4);
     let mut unknown = UnknownTopics::default();
     let at = Duration::from_secs;
-    assert_eq!(unknown.look(&store.catalog, at(0)), (1, vec![]));
-    store.facts(vec![created(1), opened(5, name(1, 1))]).unwrap();
-    store.facts(vec![Fact::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 1)] }]).unwrap();
-    store.settle();
-    assert_eq!(unknown.look(&store.catalog, at(10)), (2, vec![]), "topic 1 was created, topic 2 was not");
-    assert_eq!(unknown.look(&store.catalog, at(39)), (2, vec![]));
-    assert_eq!(unknown.look(&store.catalog, at(40)), (2, vec![(name(1, 1), topic(2))]));
-    assert_eq!(unknown.look(&store.catalog, at(99)), (2, vec![]), "once");
-    store.facts(vec![created(2)]).unwrap();
-    assert_eq!(unknown.look(&store.catalog, at(100)), (0, vec![]));
+    assert_eq!(unknown.check(&store.catalog, at(0)), (1, vec![]));
+    store.stage_events(vec![created(1), opened(5, log_id(1, 1))]).unwrap();
+    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: 1, runs: vec![run(1, 1, 1)] }]).unwrap();
+    store.publish();
+    assert_eq!(unknown.check(&store.catalog, at(10)), (2, vec![]), "topic 1 was created, topic 2 was not");
+    assert_eq!(unknown.check(&store.catalog, at(39)), (2, vec![]));
+    assert_eq!(unknown.check(&store.catalog, at(40)), (2, vec![(log_id(1, 1), topic(2))]));
+    assert_eq!(unknown.check(&store.catalog, at(99)), (2, vec![]), "once");
+    store.stage_events(vec![created(2)]).unwrap();
+    assert_eq!(unknown.check(&store.catalog, at(100)), (0, vec![]));
 }
 
 #[test]
-fn a_session_is_told_all_then_changes_bounded_by_what_is_not_ordered() {
+fn session_reports_bounded_increments() {
     let mut store = Store::new();
     let many = REPORT_RUNS_PER_LOG_MAX as u64 + 100;
     let topics: Vec<TopicId> = (0..many).map(|n| topic(1 + n % 2)).collect();
-    let log = store.accept(name(1, 1), &topics);
+    let log = store.accept(log_id(1, 1), &topics);
     store.written(log, 11);
-    let mut reports = Reports::new(GROUP);
+    let mut reports = Reporter::new(GROUP);
     reports.restart(&store.catalog);
     let first = reports.next(&store.catalog).unwrap();
-    assert_eq!((first.session, first.first, first.logs[0].held, first.logs[0].runs.len()), (1, true, 11, 10));
+    assert_eq!(
+        (first.session, first.first, first.logs[0].durable_end, first.logs[0].runs.len()),
+        (1, true, 11, 10)
+    );
     assert_eq!(reports.next(&store.catalog), None);
-    assert_eq!(reports.digest(), (1, digest([(name(1, 1), 11)]), 1));
+    assert_eq!(reports.digest(), (1, digest([(log_id(1, 1), 11)]), 1));
     store.written(log, many + 1);
     reports.touch(log);
     let more = reports.next(&store.catalog).unwrap();
-    assert_eq!((more.first, more.logs[0].from, more.logs[0].held), (false, 11, many + 1));
-    assert_eq!(more.logs[0].runs.len(), REPORT_RUNS_PER_LOG_MAX - 10, "the rest follows once these are ordered");
-    store.facts(vec![created(1), created(2), opened(5, name(1, 1))]).unwrap();
+    assert_eq!((more.first, more.logs[0].from, more.logs[0].durable_end), (false, 11, many + 1));
+    assert_eq!(
+        more.logs[0].runs.len(),
+        REPORT_RUNS_PER_LOG_MAX - 10,
+        "the rest follows once these are ordered"
+    );
+    store.stage_events(vec![created(1), created(2), opened(5, log_id(1, 1))]).unwrap();
     let runs = (0..50).flat_map(|n| [run(1, n + 1, 1), run(2, n + 1, 1)]).collect();
-    store.facts(vec![Fact::Ordered { number: 5, from: 1, runs }]).unwrap();
-    store.settle();
+    store.stage_events(vec![OrderEvent::Ordered { number: 5, from: 1, runs }]).unwrap();
+    store.publish();
     reports.touch(log);
     let rest = reports.next(&store.catalog).unwrap();
     assert_eq!((rest.logs[0].from, rest.logs[0].runs.len()), (REPORT_RUNS_PER_LOG_MAX as u64 + 1, 100));

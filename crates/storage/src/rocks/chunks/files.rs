@@ -13,13 +13,13 @@ use trunkline_types::checksum;
 
 /// A chunk's position in its payload's file, as stored in its row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ChunkLocation {
     offset: u64,
     length: u32,
     checksum: u64,
 }
 
-impl Place {
+impl ChunkLocation {
     pub(super) fn encode(self) -> Bytes {
         let Self { offset, length, checksum } = self;
         [&offset.to_be_bytes()[..], &length.to_be_bytes(), &checksum.to_be_bytes()].concat().into()
@@ -42,11 +42,11 @@ pub(super) struct Unsynced {
 }
 
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct ChunkFiles {
     folder: PathBuf,
 }
 
-impl Files {
+impl ChunkFiles {
     pub(super) fn new(database: &Path) -> Self {
         Self { folder: database.join("chunks") }
     }
@@ -64,35 +64,36 @@ impl Files {
         &self,
         payload: u64,
         chunk: &[u8],
-        written: &mut Unsynced,
-    ) -> std::io::Result<Place> {
-        let file = match written.files.entry(payload) {
+        unsynced: &mut Unsynced,
+    ) -> std::io::Result<ChunkLocation> {
+        let file = match unsynced.files.entry(payload) {
             Entry::Occupied(file) => file.into_mut(),
             Entry::Vacant(entry) => {
                 let path = self.path(payload);
-                written.has_new |= !path.exists();
+                unsynced.has_new |= !path.exists();
                 entry.insert(File::options().append(true).create(true).open(path)?)
             }
         };
         let offset = file.metadata()?.len();
         file.write_all(chunk)?;
         let length = u32::try_from(chunk.len()).map_err(std::io::Error::other)?;
-        Ok(Place { offset, length, checksum: checksum(chunk) })
+        Ok(ChunkLocation { offset, length, checksum: checksum(chunk) })
     }
 
-    pub(super) fn sync(&self, written: Unsynced) -> std::io::Result<()> {
-        written.files.values().try_for_each(File::sync_data)?;
-        if written.has_new { File::open(&self.folder)?.sync_all() } else { Ok(()) }
+    pub(super) fn sync(&self, unsynced: Unsynced) -> std::io::Result<()> {
+        unsynced.files.values().try_for_each(File::sync_data)?;
+        if unsynced.has_new { File::open(&self.folder)?.sync_all() } else { Ok(()) }
     }
 
     /// Reads the chunk that the location `row` points to into `buffer`, and verifies its checksum.
-    pub(super) fn read(&self, payload: u64, row: &[u8], mut room: BytesMut) -> Result<Bytes, StorageError> {
+    pub(super) fn read(&self, payload: u64, row: &[u8], mut buffer: BytesMut) -> Result<Bytes, StorageError> {
         let path = self.path(payload);
-        let corrupt = |why: &str| StorageError::Corrupt(format!("{}: {why}", path.display()));
-        let place = Place::decode(row).ok_or_else(|| corrupt("a chunk's location row is invalid"))?;
-        room.resize(place.length as usize, 0);
-        match File::open(&path).and_then(|file| file.read_exact_at(&mut room, place.offset)) {
-            Ok(()) if checksum(&room) == place.checksum => Ok(room.freeze()),
+        let corrupt = |problem: &str| StorageError::Corrupt(format!("{}: {problem}", path.display()));
+        let location =
+            ChunkLocation::decode(row).ok_or_else(|| corrupt("a chunk's location row is invalid"))?;
+        buffer.resize(location.length as usize, 0);
+        match File::open(&path).and_then(|file| file.read_exact_at(&mut buffer, location.offset)) {
+            Ok(()) if checksum(&buffer) == location.checksum => Ok(buffer.freeze()),
             Ok(()) => Err(corrupt("a chunk does not fit its checksum")),
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
                 Err(corrupt("a chunk is missing"))

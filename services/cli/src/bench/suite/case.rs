@@ -12,21 +12,21 @@ use tokio::time::{Instant, sleep};
 use trunkline_ports::Network;
 use trunkline_wire::internal::{NodeStatus, StartNodeRequest, StatusRequest, StopNodeRequest, admin_service};
 
-use super::cases::{Case, FILL, Shape, Work};
+use super::cases::{Case, FILL, Scenario, Workload};
 use super::cluster::{Caches, Cluster, Site};
 use super::{large, remove, replay, start};
 use crate::admin;
-use crate::bench::figures::Figures;
-use crate::bench::load::{self, Interrupted, Load};
-use crate::bench::payload::Sizes;
+use crate::bench::load::{self, Interrupted, LoadSpec};
+use crate::bench::payload::PayloadSizes;
 use crate::bench::report::{Report, cores, ms};
 use crate::bench::subscribers::Subscribers;
+use crate::bench::usage::ClusterUsage;
 use crate::context::Context;
 use crate::failure::Failure;
 
 /// How long a new cluster settles before its idle usage is measured.
-const QUIET: Duration = Duration::from_secs(10);
-const STRAGGLERS: Duration = Duration::from_secs(120);
+const IDLE_SETTLE_TIME: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of copies of each payload on disk.
 pub(super) const REPLICAS: f64 = 6.0;
 
@@ -51,10 +51,10 @@ pub(super) struct Outcome {
 
 impl Outcome {
     pub(super) fn failed(case: &Case, context: &Context, failure: &Failure) -> Self {
-        Self { error: Some(failure.to_string()), ..Self::begun(case.duration, context) }
+        Self { error: Some(failure.to_string()), ..Self::new(case.duration, context) }
     }
 
-    pub(super) fn begun(duration: Duration, context: &Context) -> Self {
+    pub(super) fn new(duration: Duration, context: &Context) -> Self {
         let seconds = i64::try_from(context.process.wall_clock_ms() / 1_000).unwrap_or_default();
         let date = OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH);
         Self {
@@ -66,14 +66,14 @@ impl Outcome {
         }
     }
 
-    pub(super) fn take(&mut self, report: &Report, sizes: Sizes) -> Result<(), Failure> {
+    pub(super) fn record_report(&mut self, report: &Report, sizes: PayloadSizes) -> Result<(), Failure> {
         self.values.extend(values(report, sizes.mean()));
         self.bench = serde_json::to_value(report.line(self.cores)).map_err(std::io::Error::from)?;
-        let mut complaints = report.complaints();
+        let mut problems = report.problems();
         if report.replicated_rate.is_none() {
-            complaints.push("not every store reported that it has all messages on disk".to_owned());
+            problems.push("not every store reported that it has all messages on disk".to_owned());
         }
-        self.error = (!complaints.is_empty()).then(|| complaints.join("; "));
+        self.error = (!problems.is_empty()).then(|| problems.join("; "));
         Ok(())
     }
 
@@ -93,55 +93,56 @@ pub(super) async fn run(
 ) -> Result<Outcome, Failure> {
     remove(site.data())?;
     let duration = trial.unwrap_or(case.duration);
-    let mut outcome = Outcome::begun(duration, context);
-    let cluster = unless(interrupted, Cluster::start(site, case.wan, caches(case.work))).await??;
-    match case.work {
-        Work::Load(shape) => {
-            let report = load::run(&load_of(shape, site, duration), context, interrupted).await?;
-            outcome.take(&report, shape.sizes)?;
+    let mut outcome = Outcome::new(duration, context);
+    let cluster =
+        unless_interrupted(interrupted, Cluster::start(site, case.wan, caches(case.scenario))).await??;
+    match case.scenario {
+        Scenario::Load(shape) => {
+            let report = load::run(&load_spec(shape, site, duration), context, interrupted).await?;
+            outcome.record_report(&report, shape.sizes)?;
             cluster.stop().await?;
         }
-        Work::Restart(shape, store) => {
-            let load = load_of(shape, site, duration);
+        Scenario::Restart(shape, store) => {
+            let load = load_spec(shape, site, duration);
             let network = context.network.clone();
-            let restart = away(&network, site, vec![store.to_owned()], duration / 3..duration * 2 / 3);
-            let report = load::run_beside(&load, context, interrupted, restart).await?;
-            outcome.take(&report, shape.sizes)?;
+            let restart = stop_during(&network, site, vec![store.to_owned()], duration / 3..duration * 2 / 3);
+            let report = load::run_with(&load, context, interrupted, restart).await?;
+            outcome.record_report(&report, shape.sizes)?;
             cluster.stop().await?;
         }
-        Work::Outage(shape, datacenter) => {
-            let load = Load { failover: true, ..load_of(shape, site, duration) };
+        Scenario::Outage(shape, datacenter) => {
+            let load = LoadSpec { failover: true, ..load_spec(shape, site, duration) };
             let network = context.network.clone();
             let nodes = nodes(&network, site, datacenter).await?;
-            let outage = away(&network, site, nodes, duration / 2..duration);
-            let report = load::run_beside(&load, context, interrupted, outage).await?;
-            outcome.take(&report, shape.sizes)?;
+            let outage = stop_during(&network, site, nodes, duration / 2..duration);
+            let report = load::run_with(&load, context, interrupted, outage).await?;
+            outcome.record_report(&report, shape.sizes)?;
             let others = report.visible_by_pair.iter().filter(|pair| pair.to != datacenter);
             if let Some(ms) = others.map(|pair| pair.latency.p99_ms).reduce(f64::max) {
                 outcome.put("visible_in_the_others_p99_ms", ms);
             }
             cluster.stop().await?;
         }
-        Work::Idle => {
+        Scenario::Idle => {
             idle(&mut outcome, site, duration, context, interrupted).await?;
             cluster.stop().await?;
         }
-        Work::Start { bytes } => {
-            let fill = Load {
+        Scenario::Start { bytes } => {
+            let fill = LoadSpec {
                 acked_max: Some(bytes / FILL.sizes.mean() as u64),
                 keep_topics: true,
-                ..load_of(FILL, site, duration)
+                ..load_spec(FILL, site, duration)
             };
             start::run(&mut outcome, cluster, &fill, (site, case.wan), context, interrupted).await?;
         }
-        Work::Replay { bytes, fresh } => {
-            let fill = Load { topics: replay::TOPICS, ..load_of(FILL, site, replay::FILL_MAX) };
-            let fresh = load_of(fresh, site, duration);
+        Scenario::Replay { bytes, fresh } => {
+            let fill = LoadSpec { topics: replay::TOPICS, ..load_spec(FILL, site, replay::FILL_MAX) };
+            let fresh = load_spec(fresh, site, duration);
             replay::run(&mut outcome, bytes, fill, &fresh, context, interrupted).await?;
             cluster.stop().await?;
         }
-        Work::Large(small) => {
-            large::run(&mut outcome, &load_of(small, site, duration), context, interrupted).await?;
+        Scenario::Large(small) => {
+            large::run(&mut outcome, &load_spec(small, site, duration), context, interrupted).await?;
             cluster.stop().await?;
         }
     }
@@ -149,10 +150,10 @@ pub(super) async fn run(
     Ok(outcome)
 }
 
-fn caches(work: Work) -> Caches {
+fn caches(work: Scenario) -> Caches {
     match work {
-        Work::Replay { .. } => Caches::Small,
-        Work::Load(shape) | Work::Outage(shape, _) => match (shape.subscribers, shape.rate) {
+        Scenario::Replay { .. } => Caches::Small,
+        Scenario::Load(shape) | Scenario::Outage(shape, _) => match (shape.subscribers, shape.rate) {
             (Subscribers::Polling { every, .. }, Some(rate)) => {
                 let bytes_per_second = rate * shape.sizes.mean() as u64;
                 Caches::Planned {
@@ -162,32 +163,32 @@ fn caches(work: Work) -> Caches {
                     flushed_per_second: bytes_per_second.max(1 << 20) * 6 * 3,
                 }
             }
-            _ => Caches::Usual,
+            _ => Caches::Standard,
         },
-        _ => Caches::Usual,
+        _ => Caches::Standard,
     }
 }
 
-pub(super) async fn unless<T>(
+pub(super) async fn unless_interrupted<T>(
     interrupted: &mut Interrupted,
     work: impl Future<Output = T>,
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
         () = &mut *interrupted => Err(Failure::Interrupted),
-        done = work => Ok(done),
+        result = work => Ok(result),
     }
 }
 
-pub(super) fn load_of(shape: Shape, site: &Site, duration: Duration) -> Load {
-    Load {
+pub(super) fn load_spec(shape: Workload, site: &Site, duration: Duration) -> LoadSpec {
+    LoadSpec {
         rate: shape.rate,
         sizes: shape.sizes,
         duration,
         level: shape.level,
         topics: shape.topics,
         subscribers: shape.subscribers,
-        stragglers: STRAGGLERS,
+        settle_timeout: SETTLE_TIMEOUT,
         probe_dir: site.data().to_owned(),
         connection: site.connection(),
         failover: false,
@@ -198,7 +199,7 @@ pub(super) fn load_of(shape: Shape, site: &Site, duration: Duration) -> Load {
 }
 
 /// Stops `nodes` at `when.start` and restarts them at `when.end`.
-async fn away(
+async fn stop_during(
     network: &Network,
     site: &Site,
     nodes: Vec<String>,
@@ -219,10 +220,10 @@ async fn away(
 
 /// Returns the names of all nodes of a datacenter.
 async fn nodes(network: &Network, site: &Site, datacenter: &str) -> Result<Vec<String>, Failure> {
-    let answer = admin::call_first(network, &site.admin, admin_service::STATUS, &StatusRequest {}).await?;
-    let there =
+    let response = admin::call_first(network, &site.admin, admin_service::STATUS, &StatusRequest {}).await?;
+    let is_in_datacenter =
         |node: &NodeStatus| node.status.as_ref().is_some_and(|status| status.datacenter == datacenter);
-    Ok(answer.nodes.into_iter().filter(there).map(|node| node.name).collect())
+    Ok(response.nodes.into_iter().filter(is_in_datacenter).map(|node| node.name).collect())
 }
 
 async fn idle(
@@ -232,11 +233,11 @@ async fn idle(
     context: &Context,
     interrupted: &mut Interrupted,
 ) -> Result<(), Failure> {
-    unless(interrupted, sleep(QUIET)).await?;
-    let (begun, before) = (Instant::now(), Figures::read(&context.network, &site.admin).await);
-    unless(interrupted, sleep(duration)).await?;
-    let used = Figures::between(before, Figures::read(&context.network, &site.admin).await);
-    let seconds = begun.elapsed().as_secs_f64();
+    unless_interrupted(interrupted, sleep(IDLE_SETTLE_TIME)).await?;
+    let (started, before) = (Instant::now(), ClusterUsage::read(&context.network, &site.admin).await);
+    unless_interrupted(interrupted, sleep(duration)).await?;
+    let used = ClusterUsage::between(before, ClusterUsage::read(&context.network, &site.admin).await);
+    let seconds = started.elapsed().as_secs_f64();
     if let Some(cpu) = used.cpu_seconds {
         outcome.put("cpu_percent", cpu / seconds * 100.0);
     }
@@ -250,10 +251,10 @@ async fn idle(
 #[allow(clippy::cast_precision_loss, reason = "informational value")]
 fn values(report: &Report, size: usize) -> impl Iterator<Item = (String, f64)> {
     let pairs = || report.visible_by_pair.iter().filter(|pair| pair.latency.rate > 0.0);
-    let figures = &report.surroundings.figures;
-    let memory = &report.surroundings.memory;
+    let usage = &report.env.usage;
+    let memory = &report.env.memory;
     let (acked, size) = (report.acked as f64, size as f64);
-    let speed = &report.surroundings.disk;
+    let speed = &report.env.disk;
     let disk = speed.bytes_per_second;
     let f = report.append_fsync_p50_ms();
     let values = [
@@ -264,44 +265,44 @@ fn values(report: &Report, size: usize) -> impl Iterator<Item = (String, f64)> {
         ("pop_p99_ms", Some(report.pop.p99_ms).filter(|_| report.pop.rate > 0.0)),
         ("visible_p50_min_ms", pairs().map(|pair| pair.latency.p50_ms).reduce(f64::min)),
         ("visible_p99_ms", pairs().map(|pair| pair.latency.p99_ms).reduce(f64::max)),
-        ("wan_per_payload", figures.wan_bytes.map(|bytes| bytes / (acked * size))),
-        ("raft_per_message", figures.raft_bytes.map(|bytes| bytes / acked)),
-        ("positions_per_pop", figures.position_bytes.map(|bytes| bytes / report.popped as f64)),
-        ("cpu_us_per_message", figures.cpu_seconds.map(|seconds| seconds * 1e6 / acked)),
+        ("wan_per_payload", usage.wan_bytes.map(|bytes| bytes / (acked * size))),
+        ("raft_per_message", usage.raft_bytes.map(|bytes| bytes / acked)),
+        ("positions_per_pop", usage.position_bytes.map(|bytes| bytes / report.popped as f64)),
+        ("cpu_us_per_message", usage.cpu_seconds.map(|seconds| seconds * 1e6 / acked)),
         ("replicated_rate", report.replicated_rate),
         ("popped_rate", Some(report.popped_rate)),
-        ("failed_percent", Some(report.failed_share * 100.0)),
+        ("failed_percent", Some(report.failure_ratio * 100.0)),
         ("memory_mb_per_min", memory.slope().map(|slope| slope / 1e6)),
         ("memory_peak_mb", memory.by_minute().into_iter().reduce(f64::max).map(|bytes| bytes / 1e6)),
         ("lost", Some(report.lost as f64)),
         ("duplicated", Some(report.duplicated as f64)),
         ("redelivered", Some(report.redelivered as f64)),
-        ("processor_busy_percent", report.surroundings.processor.map(|shares| shares.busy)),
-        ("processor_withheld_percent", report.surroundings.processor.map(|shares| shares.withheld)),
+        ("processor_busy_percent", report.env.processor.map(|shares| shares.busy)),
+        ("processor_withheld_percent", report.env.processor.map(|shares| shares.withheld)),
         ("disk_append_fsync_p50_ms", f),
-        ("disk_six_files_p50_ms", speed.together_p50.map(ms)),
-        ("disk_six_files_p99_ms", speed.together_p99.map(ms)),
+        ("disk_six_files_p50_ms", speed.concurrent_p50.map(ms)),
+        ("disk_six_files_p99_ms", speed.concurrent_p99.map(ms)),
         ("disk_mb_per_s", disk.map(|bytes| bytes / 1e6)),
         (
             "disk_share_percent",
             report.replicated_rate.zip(disk).map(|(rate, disk)| rate * size * REPLICAS / disk * 100.0),
         ),
     ];
-    let said = values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    said.filter(|(_, value)| value.is_finite())
+    let measured = values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    measured.filter(|(_, value)| value.is_finite())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::disk::Speed;
+    use crate::bench::disk::DiskStats;
     use crate::bench::report::tests::report;
 
     #[test]
-    fn a_case_fails_unless_every_store_has_everything_in_the_end() {
+    fn incomplete_replication_fails_case() {
         let error = |replicated_rate| {
             let mut outcome = Outcome::default();
-            outcome.take(&Report { replicated_rate, ..report() }, FILL.sizes).expect("serializable");
+            outcome.record_report(&Report { replicated_rate, ..report() }, FILL.sizes).expect("serializable");
             outcome.error
         };
         assert_eq!(error(Some(100.0)), None);
@@ -311,16 +312,16 @@ mod tests {
     #[test]
     fn values_follow_from_the_report() {
         let mut report = report();
-        report.surroundings.figures = Figures {
+        report.env.usage = ClusterUsage {
             wan_bytes: Some(84_000.0),
             raft_bytes: Some(64.0),
             position_bytes: Some(40.0),
-            ..Figures::default()
+            ..ClusterUsage::default()
         };
-        report.surroundings.disk = Speed {
+        report.env.disk = DiskStats {
             append_fsync_p50: Some(Duration::from_micros(250)),
             bytes_per_second: Some(12_000_000.0),
-            ..Speed::default()
+            ..DiskStats::default()
         };
         report.replicated_rate = Some(100.0);
         let values: BTreeMap<_, _> = values(&report, 10_000).collect();

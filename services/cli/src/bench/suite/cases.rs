@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trunkline_client::api::AckLevel;
 
-use crate::bench::payload::Sizes;
+use crate::bench::payload::PayloadSizes;
 use crate::bench::subscribers::Subscribers;
 
 /// One benchmark run on its own cluster.
@@ -12,37 +12,37 @@ use crate::bench::subscribers::Subscribers;
 pub(super) struct Case {
     pub(super) name: &'static str,
     /// The description in the results table.
-    pub(super) what: &'static str,
+    pub(super) description: &'static str,
     /// The value of `trunkline dev --wan`.
     pub(super) wan: &'static str,
     pub(super) duration: Duration,
-    pub(super) work: Work,
+    pub(super) scenario: Scenario,
 }
 
 impl Case {
     /// Returns the case with `rate` pushes per second. Closed-loop cases are unchanged.
-    pub(super) fn at(self, rate: u64) -> Self {
-        let at = |shape: Shape| Shape { rate: shape.rate.map(|_| rate), ..shape };
-        let work = match self.work {
-            Work::Load(shape) => Work::Load(at(shape)),
-            Work::Restart(shape, node) => Work::Restart(at(shape), node),
-            Work::Outage(shape, datacenter) => Work::Outage(at(shape), datacenter),
-            Work::Replay { bytes, fresh } => Work::Replay { bytes, fresh: at(fresh) },
-            Work::Large(shape) => Work::Large(at(shape)),
-            work @ (Work::Idle | Work::Start { .. }) => work,
+    pub(super) fn with_rate(self, rate: u64) -> Self {
+        let at = |workload: Workload| Workload { rate: workload.rate.map(|_| rate), ..workload };
+        let scenario = match self.scenario {
+            Scenario::Load(workload) => Scenario::Load(at(workload)),
+            Scenario::Restart(workload, node) => Scenario::Restart(at(workload), node),
+            Scenario::Outage(workload, datacenter) => Scenario::Outage(at(workload), datacenter),
+            Scenario::Replay { bytes, fresh } => Scenario::Replay { bytes, fresh: at(fresh) },
+            Scenario::Large(workload) => Scenario::Large(at(workload)),
+            scenario @ (Scenario::Idle | Scenario::Start { .. }) => scenario,
         };
-        Self { work, ..self }
+        Self { scenario, ..self }
     }
 }
 
 /// The scenario that a case runs.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Work {
-    Load(Shape),
+pub(super) enum Scenario {
+    Load(Workload),
     /// Stops the named store under load after a third of the duration, and restarts it after two thirds.
-    Restart(Shape, &'static str),
+    Restart(Workload, &'static str),
     /// Stops all nodes of the named datacenter for the second half of the duration.
-    Outage(Shape, &'static str),
+    Outage(Workload, &'static str),
     Idle,
     /// Fills each store with `bytes` of payload, then measures a restart after a clean stop and after a kill.
     Start {
@@ -52,37 +52,37 @@ pub(super) enum Work {
     /// while readers replay the old messages.
     Replay {
         bytes: u64,
-        fresh: Shape,
+        fresh: Workload,
     },
     /// Runs the load twice: alone, and alongside four concurrent pushes of 100 MB.
-    Large(Shape),
+    Large(Workload),
 }
 
 /// The traffic pattern of a case.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shape {
+pub(super) struct Workload {
     /// Pushes per second. `None` selects a closed loop.
     pub(super) rate: Option<u64>,
-    pub(super) sizes: Sizes,
+    pub(super) sizes: PayloadSizes,
     pub(super) level: AckLevel,
     pub(super) topics: u32,
     pub(super) subscribers: Subscribers,
 }
 
 /// The required peak load: 5,000 topics × 10,000 messages per day × 1.25.
-const PEAK: Shape = Shape {
+const PEAK: Workload = Workload {
     rate: Some(723),
-    sizes: Sizes::All(5_000),
+    sizes: PayloadSizes::Fixed(5_000),
     level: AckLevel::Local,
     topics: 4,
-    subscribers: Subscribers::Prompt(1),
+    subscribers: Subscribers::Eager(1),
 };
 /// A load that does not saturate a small machine, so latencies include no queueing.
-const LIGHT: Shape = Shape { rate: Some(200), ..PEAK };
+const LIGHT: Workload = Workload { rate: Some(200), ..PEAK };
 /// The peak load with the planned topics and subscriptions: 7,230 messages popped per second, about nine per
 /// pop.
-const PLANNED: Shape = Shape {
-    sizes: Sizes::Around(5_000),
+const PLANNED: Workload = Workload {
+    sizes: PayloadSizes::Uniform(5_000),
     topics: 5_000,
     subscribers: Subscribers::Polling { count: 10_000, topics_each: 5, every: MINUTE },
     ..PEAK
@@ -90,63 +90,69 @@ const PLANNED: Shape = Shape {
 /// The polling interval of the scaled load. A pop returns three messages on average.
 pub(super) const POLLED_EVERY: Duration = Duration::from_secs(20);
 /// The planned load scaled to a small machine, with the same messages and subscriptions per topic.
-const SCALED: Shape = Shape {
+const SCALED: Workload = Workload {
     rate: Some(100),
     topics: 690,
     subscribers: Subscribers::Polling { count: 1_380, topics_each: 5, every: POLLED_EVERY },
     ..PLANNED
 };
 /// A load without subscribers, so that Raft traffic consists of ordering only.
-const ORDER: Shape = Shape {
+const ORDER: Workload = Workload {
     rate: Some(3_000),
-    sizes: Sizes::All(1_000),
+    sizes: PayloadSizes::Fixed(1_000),
     topics: 1,
-    subscribers: Subscribers::Prompt(0),
+    subscribers: Subscribers::Eager(0),
     ..PEAK
 };
 const MIB: usize = 1 << 20;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const HALF: Duration = Duration::from_secs(30);
+const HALF_MINUTE: Duration = Duration::from_secs(30);
 const LONG: Duration = Duration::from_secs(600);
 
 const fn load(
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     wan: &'static str,
     duration: Duration,
-    shape: Shape,
+    workload: Workload,
 ) -> Case {
-    Case { name, what, wan, duration, work: Work::Load(shape) }
+    Case { name, description, wan, duration, scenario: Scenario::Load(workload) }
 }
 
 pub(super) const CASES: &[Case] = &[
     load("local-real", "723 push/s × 5 kB, LOCAL, 3 subscribers, real distances", "real", MINUTE, PEAK),
     load("local-150ms", "723 push/s × 5 kB, LOCAL, 3 subscribers, 150 ms", "150ms", MINUTE, PEAK),
     load("local-none", "723 push/s × 5 kB, LOCAL, 3 subscribers, no distance", "none", MINUTE, PEAK),
-    load("light", "200 push/s × 5 kB, LOCAL, 3 subscribers, real distances", "real", HALF, LIGHT),
+    load("light", "200 push/s × 5 kB, LOCAL, 3 subscribers, real distances", "real", HALF_MINUTE, LIGHT),
     load(
         "light-unpopped",
         "200 push/s × 5 kB, LOCAL, no subscriber, real distances",
         "real",
-        HALF,
-        Shape { subscribers: Subscribers::Prompt(0), ..LIGHT },
+        HALF_MINUTE,
+        Workload { subscribers: Subscribers::Eager(0), ..LIGHT },
     ),
     load(
         "ordered-150ms",
         "723 push/s × 5 kB, ORDERED, 3 subscribers, 150 ms",
         "150ms",
         MINUTE,
-        Shape { level: AckLevel::Ordered, ..PEAK },
+        Workload { level: AckLevel::Ordered, ..PEAK },
     ),
     load(
         "unthrottled",
         "as fast as it goes, 5 kB, LOCAL, real distances",
         "real",
-        HALF,
-        Shape { rate: None, subscribers: Subscribers::Prompt(0), ..PEAK },
+        HALF_MINUTE,
+        Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK },
     ),
-    load("unthrottled-popped", "the same with 3 subscribers", "real", HALF, Shape { rate: None, ..PEAK }),
+    load(
+        "unthrottled-popped",
+        "the same with 3 subscribers",
+        "real",
+        HALF_MINUTE,
+        Workload { rate: None, ..PEAK },
+    ),
     load(
         "subscriptions",
         "100 push/s × 5 kB, LOCAL, 690 topics, 6,900 subscriptions, real distances",
@@ -156,59 +162,65 @@ pub(super) const CASES: &[Case] = &[
     ),
     Case {
         name: "relay",
-        what: "723 push/s × 5 kB, LOCAL, 3 subscribers; a relay is stopped and started",
+        description: "723 push/s × 5 kB, LOCAL, 3 subscribers; a relay is stopped and started",
         wan: "real",
         duration: MINUTE,
-        work: Work::Restart(PEAK, "mci-store-1"),
+        scenario: Scenario::Restart(PEAK, "mci-store-1"),
     },
-    load("raft-one-topic", "3,000 push/s × 1 kB, one topic", "real", HALF, ORDER),
+    load("raft-one-topic", "3,000 push/s × 1 kB, one topic", "real", HALF_MINUTE, ORDER),
     load(
         "raft-5000-topics",
         "3,000 push/s × 1 kB, 5,000 topics",
         "real",
-        HALF,
-        Shape { topics: 5_000, ..ORDER },
+        HALF_MINUTE,
+        Workload { topics: 5_000, ..ORDER },
     ),
     load(
         "raft-1mib",
         "20 push/s × 1 MiB, one topic",
         "real",
-        HALF,
-        Shape { rate: Some(20), sizes: Sizes::All(MIB), ..ORDER },
+        HALF_MINUTE,
+        Workload { rate: Some(20), sizes: PayloadSizes::Fixed(MIB), ..ORDER },
     ),
     load(
         "raft-1kb",
         "20 push/s × 1 kB, one topic, to compare",
         "real",
-        HALF,
-        Shape { rate: Some(20), ..ORDER },
+        HALF_MINUTE,
+        Workload { rate: Some(20), ..ORDER },
     ),
-    Case { name: "idle", what: "nothing is pushed", wan: "real", duration: MINUTE, work: Work::Idle },
+    Case {
+        name: "idle",
+        description: "nothing is pushed",
+        wan: "real",
+        duration: MINUTE,
+        scenario: Scenario::Idle,
+    },
     Case {
         name: "start",
-        what: "start with 2 GB in each store",
+        description: "start with 2 GB in each store",
         wan: "real",
         duration: Duration::from_secs(900),
-        work: Work::Start { bytes: 2_000_000_000 },
+        scenario: Scenario::Start { bytes: 2_000_000_000 },
     },
     Case {
         name: "replay",
-        what: "200 push/s × 5 kB beside replays of 400 MB, caches of 16 MB",
+        description: "200 push/s × 5 kB beside replays of 400 MB, caches of 16 MB",
         wan: "none",
-        duration: HALF,
-        work: Work::Replay { bytes: 400_000_000, fresh: LIGHT },
+        duration: HALF_MINUTE,
+        scenario: Scenario::Replay { bytes: 400_000_000, fresh: LIGHT },
     },
     Case {
         name: "large",
-        what: "200 push/s × 5 kB beside four payloads of 100 MB at a time, real distances",
+        description: "200 push/s × 5 kB beside four payloads of 100 MB at a time, real distances",
         wan: "real",
-        duration: HALF,
-        work: Work::Large(Shape { rate: Some(200), ..PEAK }),
+        duration: HALF_MINUTE,
+        scenario: Scenario::Large(Workload { rate: Some(200), ..PEAK }),
     },
 ];
 
 /// The cases that run the full planned load.
-pub(super) const PLANET: &[Case] = &[
+pub(super) const FULL_LOAD: &[Case] = &[
     load(
         "planet-real",
         "5,000 topics, 50,000 subscriptions, 723 push/s, real distances",
@@ -219,10 +231,10 @@ pub(super) const PLANET: &[Case] = &[
     load("planet-150ms", "the same, 150 ms", "150ms", LONG, PLANNED),
     Case {
         name: "planet-outage",
-        what: "the same, real distances; sea is gone for the second half",
+        description: "the same, real distances; sea is gone for the second half",
         wan: "real",
         duration: LONG,
-        work: Work::Outage(PLANNED, "sea"),
+        scenario: Scenario::Outage(PLANNED, "sea"),
     },
     load(
         "planet-unpopped",
@@ -230,26 +242,26 @@ pub(super) const PLANET: &[Case] = &[
         "real",
         MINUTE,
         // Configure the cluster as if it had subscribers, so that the difference is the cost of pops.
-        Shape { subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: MINUTE }, ..PLANNED },
+        Workload { subscribers: Subscribers::Polling { count: 0, topics_each: 5, every: MINUTE }, ..PLANNED },
     ),
 ];
 
 pub(super) fn all() -> impl Iterator<Item = &'static Case> {
-    CASES.iter().chain(PLANET)
+    CASES.iter().chain(FULL_LOAD)
 }
 
 /// The load that fills the stores.
-pub(super) const FILL: Shape = Shape { rate: None, subscribers: Subscribers::Prompt(0), ..PEAK };
+pub(super) const FILL: Workload = Workload { rate: None, subscribers: Subscribers::Eager(0), ..PEAK };
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn names_are_different_and_times_are_not_nothing() {
-        for (place, case) in all().enumerate() {
-            assert!(all().take(place).all(|other| other.name != case.name), "{}", case.name);
-            assert!(case.duration >= HALF, "{}", case.name);
+    fn cases_are_unique_and_long_enough() {
+        for (index, case) in all().enumerate() {
+            assert!(all().take(index).all(|other| other.name != case.name), "{}", case.name);
+            assert!(case.duration >= HALF_MINUTE, "{}", case.name);
         }
     }
 }

@@ -14,16 +14,16 @@ use crate::args::Connection;
 use crate::failure::Failure;
 use crate::input;
 
-const START_MAX: Duration = Duration::from_secs(60);
-const STOP_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The prefix of the line that `trunkline dev` prints when it is ready.
 const READY: &str = "Trunkline runs";
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 /// The port layout of `trunkline dev`: the distance between datacenters, and the offsets of the client and
 /// admin ports.
-const STEP: u16 = 100;
-const CLIENTS: u16 = 1;
-const ADMIN: u16 = 20;
+const PORTS_PER_DATACENTER: u16 = 100;
+const CLIENT_PORT_OFFSET: u16 = 1;
+const ADMIN_PORT_OFFSET: u16 = 20;
 
 /// The addresses and data directory that successive benchmark clusters use.
 #[derive(Clone, Debug)]
@@ -36,17 +36,23 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) fn new(base_port: u16, data: &Path) -> Result<Self, Failure> {
-        if base_port.checked_add(STEP * 3).is_none() {
-            return Err(Failure::Usage(format!("--base-port {base_port}: too high; the next 300 ports must also be valid")));
+        if base_port.checked_add(PORTS_PER_DATACENTER * 3).is_none() {
+            return Err(Failure::Usage(format!(
+                "--base-port {base_port}: too high; the next 300 ports must also be valid"
+            )));
         }
-        let address = |place: usize, port: u16| {
-            format!("127.0.0.1:{}", base_port + STEP * u16::try_from(place).unwrap_or_default() + port)
+        let address = |index: usize, port: u16| {
+            format!(
+                "127.0.0.1:{}",
+                base_port + PORTS_PER_DATACENTER * u16::try_from(index).unwrap_or_default() + port
+            )
         };
         let endpoints = DATACENTERS.iter().enumerate();
-        let endpoints = endpoints.map(|(place, name)| format!("{name}={}", address(place, CLIENTS)));
+        let endpoints =
+            endpoints.map(|(index, name)| format!("{name}={}", address(index, CLIENT_PORT_OFFSET)));
         let endpoints =
             endpoints.collect::<Vec<_>>().join(",").parse().expect("three addresses are endpoints");
-        let admin = (0..DATACENTERS.len()).map(|place| address(place, ADMIN)).collect();
+        let admin = (0..DATACENTERS.len()).map(|index| address(index, ADMIN_PORT_OFFSET)).collect();
         // Use a subdirectory, because it is deleted with all its contents.
         Ok(Self { base_port, data: data.join("bench-cluster"), endpoints, admin })
     }
@@ -77,7 +83,7 @@ const HUGE_PAGES: [(&str, &str); 2] =
 /// The cache configuration of the stores.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Caches {
-    Usual,
+    Standard,
     /// Small caches, which simulate data that is far larger than memory.
     Small,
     /// Caches sized for a known load. See docs/planet.md.
@@ -111,7 +117,7 @@ impl Cluster {
             .args(["dev", "--wan", wan, "--base-port", &site.base_port.to_string(), "--data"])
             .arg(&site.data);
         match caches {
-            Caches::Usual => {}
+            Caches::Standard => {}
             Caches::Small => drop(command.arg("--small-caches")),
             Caches::Planned { recent_bytes, flushed_per_second } => {
                 command.args(["--recent-records", &recent_bytes.to_string()]);
@@ -120,7 +126,7 @@ impl Cluster {
             }
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut child = command.spawn()?;
         let stdout = child.stdout.take().expect("it is piped");
         let output = input::lines(Box::new(BufReader::new(stdout)));
@@ -129,22 +135,24 @@ impl Cluster {
         let ready = async {
             while let Some(line) = cluster.output.recv().await {
                 if line?.starts_with(READY.as_bytes()) {
-                    return Ok(begun.elapsed());
+                    return Ok(started.elapsed());
                 }
             }
             let log = fs::read_to_string(site.log()).unwrap_or_default();
             let last = log.lines().next_back().unwrap_or("its log is empty");
             Err(Failure::Failed(format!("trunkline dev exited early: {last}")))
         };
-        let late =
-            |_| Err(Failure::Failed(format!("trunkline dev is not ready after {} s", START_MAX.as_secs())));
-        cluster.ready_after = timeout(START_MAX, ready).await.unwrap_or_else(late)?;
+        let timed_out = |_| {
+            Err(Failure::Failed(format!("trunkline dev is not ready after {} s", START_TIMEOUT.as_secs())))
+        };
+        cluster.ready_after = timeout(START_TIMEOUT, ready).await.unwrap_or_else(timed_out)?;
         Ok(cluster)
     }
 
     /// Sends SIGINT and waits for a successful exit.
     pub(super) async fn stop(mut self) -> Result<(), Failure> {
-        let told = Command::new("sh").arg("-c").arg(format!("kill -INT {}", self.child.id())).status()?;
+        let kill_status =
+            Command::new("sh").arg("-c").arg(format!("kill -INT {}", self.child.id())).status()?;
         let mut ticks = interval(Duration::from_millis(20));
         let ended = async {
             loop {
@@ -154,8 +162,8 @@ impl Cluster {
                 }
             }
         };
-        match timeout(STOP_MAX, ended).await {
-            Ok(Ok(status)) if status.success() && told.success() => Ok(()),
+        match timeout(STOP_TIMEOUT, ended).await {
+            Ok(Ok(status)) if status.success() && kill_status.success() => Ok(()),
             _ => Err(Failure::Failed("trunkline dev did not exit cleanly".to_owned())),
         }
     }
@@ -197,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_where_dev_listens() {
+    fn addresses_match_dev_layout() {
         let site = Site::new(17_100, Path::new("data")).expect("there is room");
         assert_eq!(site.data(), Path::new("data/bench-cluster"), "what else is in data stays");
         assert_eq!(site.admin, ["127.0.0.1:17120", "127.0.0.1:17220", "127.0.0.1:17320"]);
@@ -209,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_are_tables_and_payloads_wherever_they_lie() {
+    fn stored_bytes_counts_tables_and_blobs() {
         let directory = std::env::temp_dir().join(format!("trunkline-stored-{}", std::process::id()));
         let store = directory.join("nyc-store-1/store");
         fs::create_dir_all(&store).expect("created");

@@ -12,50 +12,50 @@ use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
 use super::case::Outcome;
-use crate::bench::load::{self, Interrupted, Load};
+use crate::bench::load::{self, Interrupted, LoadSpec};
 use crate::context::Context;
 use crate::failure::Failure;
 
 /// Number of concurrent large pushes, all to the first datacenter.
-const AT_ONCE: usize = 4;
+const CONCURRENT_PUSHES: usize = 4;
 const TOPIC: &str = "bench-large";
 /// Delay after a failed push. The client has already retried by then.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the load `small` without and then with concurrent large pushes.
 pub(super) async fn run(
     outcome: &mut Outcome,
-    small: &Load,
+    small: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<(), Failure> {
-    let alone = load::run(small, context, interrupted).await?;
-    let (begun, pushed) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+    let baseline = load::run(small, context, interrupted).await?;
+    let (started, pushed) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let payloads = payloads(context, small, &pushed)?;
-    let beside = load::run(small, context, interrupted).await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let contended = load::run(small, context, interrupted).await?;
+    let seconds = started.elapsed().as_secs_f64();
     drop::<Vec<TaskGuard>>(payloads);
-    outcome.take(&beside, small.sizes)?;
+    outcome.record_report(&contended, small.sizes)?;
     #[allow(clippy::cast_precision_loss, reason = "informational value")]
     for (name, value) in [
         ("large_mb_per_s", pushed.load(Ordering::Relaxed) as f64 / 1e6 / seconds),
-        ("push_p99_alone_ms", alone.push.p99_ms),
-        ("push_p99_slowdown", beside.push.p99_ms / alone.push.p99_ms),
-        ("visible_p99_alone_ms", alone.visible.p99_ms),
-        ("visible_p99_slowdown", beside.visible.p99_ms / alone.visible.p99_ms),
+        ("push_p99_alone_ms", baseline.push.p99_ms),
+        ("push_p99_slowdown", contended.push.p99_ms / baseline.push.p99_ms),
+        ("visible_p99_alone_ms", baseline.visible.p99_ms),
+        ("visible_p99_slowdown", contended.visible.p99_ms / baseline.visible.p99_ms),
     ] {
         outcome.put(name, value);
     }
     Ok(())
 }
 
-fn payloads(context: &Context, small: &Load, pushed: &Arc<AtomicU64>) -> Result<Vec<TaskGuard>, Failure> {
+fn payloads(context: &Context, small: &LoadSpec, pushed: &Arc<AtomicU64>) -> Result<Vec<TaskGuard>, Failure> {
     let all = context.client(&small.connection)?;
     let first = all.datacenters().into_iter().next().unwrap_or_default();
     let client = all.only(&first)?;
     // A constant payload is fine, because payloads are never compressed.
     let payload = Bytes::from(vec![7; usize::try_from(PAYLOAD_BYTES_MAX).unwrap_or(0)]);
-    let pushes = (0..AT_ONCE).map(|_| {
+    let pushes = (0..CONCURRENT_PUSHES).map(|_| {
         let pushing = push(client.clone(), payload.clone(), pushed.clone());
         context.process.spawn("bench-large", pushing).abort_on_drop()
     });
@@ -73,7 +73,7 @@ async fn push(client: Client, payload: Bytes, pushed: Arc<AtomicU64>) {
             }
             Err(why) => {
                 tracing::debug!(why = %why.status, "a large push failed");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

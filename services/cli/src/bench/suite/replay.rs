@@ -12,7 +12,7 @@ use trunkline_ports::process::TaskGuard;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
 use super::case::Outcome;
-use crate::bench::load::{self, Interrupted, Load};
+use crate::bench::load::{self, Interrupted, LoadSpec};
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -22,37 +22,37 @@ pub(super) const FILL_MAX: Duration = Duration::from_secs(900);
 /// Number of concurrent replays in each datacenter.
 const REPLAYS: usize = 2;
 /// Delay after a failed read. The client has already retried by then.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Writes `bytes` of old messages with the load `fill`, then runs the load `fresh` without and with replays.
 pub(super) async fn run(
     outcome: &mut Outcome,
     bytes: u64,
-    fill: Load,
-    fresh: &Load,
+    fill: LoadSpec,
+    fresh: &LoadSpec,
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<(), Failure> {
     let size = fill.sizes.mean();
-    let fill = Load { acked_max: Some(bytes / size as u64), keep_topics: true, ..fill };
+    let fill = LoadSpec { acked_max: Some(bytes / size as u64), keep_topics: true, ..fill };
     let filled = load::run(&fill, context, interrupted).await?;
-    let old = old(&context.client(&fill.connection)?).await?;
-    let alone = load::run(fresh, context, interrupted).await?;
-    let (begun, read) = (Instant::now(), Arc::new(AtomicU64::new(0)));
-    let replays = replays(context, fresh, &old, &read)?;
-    let beside = load::run(fresh, context, interrupted).await?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let old_topics = existing_topics(&context.client(&fill.connection)?).await?;
+    let baseline = load::run(fresh, context, interrupted).await?;
+    let (started, read) = (Instant::now(), Arc::new(AtomicU64::new(0)));
+    let replays = replays(context, fresh, &old_topics, &read)?;
+    let contended = load::run(fresh, context, interrupted).await?;
+    let seconds = started.elapsed().as_secs_f64();
     drop::<Vec<TaskGuard>>(replays);
-    outcome.take(&beside, fresh.sizes)?;
+    outcome.record_report(&contended, fresh.sizes)?;
     #[allow(clippy::cast_precision_loss, reason = "informational value")]
     for (name, value) in [
         ("filled_gb", filled.acked as f64 * size as f64 / 1e9),
         ("replayed_mb_per_s", read.load(Ordering::Relaxed) as f64 / 1e6 / seconds),
-        ("visible_p99_alone_ms", alone.visible.p99_ms),
-        ("visible_p99_beside_ms", beside.visible.p99_ms),
-        ("visible_p99_slowdown", beside.visible.p99_ms / alone.visible.p99_ms),
-        ("pop_p99_alone_ms", alone.pop.p99_ms),
-        ("pop_p99_slowdown", beside.pop.p99_ms / alone.pop.p99_ms),
+        ("visible_p99_alone_ms", baseline.visible.p99_ms),
+        ("visible_p99_beside_ms", contended.visible.p99_ms),
+        ("visible_p99_slowdown", contended.visible.p99_ms / baseline.visible.p99_ms),
+        ("pop_p99_alone_ms", baseline.pop.p99_ms),
+        ("pop_p99_slowdown", contended.pop.p99_ms / baseline.pop.p99_ms),
     ] {
         outcome.put(name, value);
     }
@@ -60,7 +60,7 @@ pub(super) async fn run(
 }
 
 /// Returns the names of up to `TOPICS` existing topics.
-pub(super) async fn old(client: &Client) -> Result<Arc<Vec<String>>, Failure> {
+pub(super) async fn existing_topics(client: &Client) -> Result<Arc<Vec<String>>, Failure> {
     let request = ListTopicsRequest { page_size: TOPICS, ..ListTopicsRequest::default() };
     let listed = client.list_topics(&request).await?;
     Ok(Arc::new(listed.topics.into_iter().map(|topic| topic.name).collect()))
@@ -68,18 +68,18 @@ pub(super) async fn old(client: &Client) -> Result<Arc<Vec<String>>, Failure> {
 
 fn replays(
     context: &Context,
-    fresh: &Load,
-    old: &Arc<Vec<String>>,
+    fresh: &LoadSpec,
+    old_topics: &Arc<Vec<String>>,
     read: &Arc<AtomicU64>,
 ) -> Result<Vec<TaskGuard>, Failure> {
     let all = context.client(&fresh.connection)?;
     let mut replays = Vec::new();
     for datacenter in all.datacenters() {
         for number in 0..REPLAYS {
-            let (client, old, read) = (all.only(&datacenter)?, old.clone(), read.clone());
+            let (client, old_topics, read) = (all.only(&datacenter)?, old_topics.clone(), read.clone());
             let replay = async move {
                 // Start each replay at a different topic.
-                for topic in old.iter().cycle().skip(number * old.len() / REPLAYS) {
+                for topic in old_topics.iter().cycle().skip(number * old_topics.len() / REPLAYS) {
                     replay(&client, topic, &read).await;
                 }
             };
@@ -91,20 +91,22 @@ fn replays(
 
 /// Reads a topic from its first message to its last.
 async fn replay(client: &Client, topic: &str, read: &AtomicU64) {
-    let most = u32::try_from(READ_MESSAGES_MAX).unwrap_or(u32::MAX);
+    let batch_max = u32::try_from(READ_MESSAGES_MAX).unwrap_or(u32::MAX);
     let mut next = 1;
     loop {
-        match client.read(topic, next, most, Duration::ZERO).await {
+        match client.read(topic, next, batch_max, Duration::ZERO).await {
             Ok(page) if page.messages.is_empty() => return,
             Ok(page) => {
-                let payloads =
-                    page.messages.iter().filter_map(|one| Some(one.message.as_ref()?.payload.len()));
+                let payloads = page
+                    .messages
+                    .iter()
+                    .filter_map(|received| Some(received.message.as_ref()?.payload.len()));
                 read.fetch_add(payloads.sum::<usize>() as u64, Ordering::Relaxed);
                 next = page.next.max(next);
             }
             Err(why) => {
                 tracing::debug!(%why, "a replay's read failed");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

@@ -1,8 +1,8 @@
 //! The `start` case: measures the disk usage and restart time of filled stores.
 
-use super::case::{Outcome, REPLICAS, unless};
+use super::case::{Outcome, REPLICAS, unless_interrupted};
 use super::cluster::{Caches, Cluster, Site};
-use crate::bench::load::{self, Interrupted, Load};
+use crate::bench::load::{self, Interrupted, LoadSpec};
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -11,21 +11,21 @@ use crate::failure::Failure;
 pub(super) async fn run(
     outcome: &mut Outcome,
     cluster: Cluster,
-    fill: &Load,
+    fill: &LoadSpec,
     (site, wan): (&Site, &str),
     context: &mut Context,
     interrupted: &mut Interrupted,
 ) -> Result<(), Failure> {
     let report = load::run(fill, context, interrupted).await?;
-    outcome.take(&report, fill.sizes)?;
+    outcome.record_report(&report, fill.sizes)?;
     #[allow(clippy::cast_precision_loss, reason = "informational value")]
     let filled = report.acked as f64 * fill.sizes.mean() as f64;
     outcome.put("filled_gb", filled / 1e9);
     cluster.stop().await?;
-    let cluster = unless(interrupted, Cluster::start(site, wan, Caches::Usual)).await??;
+    let cluster = unless_interrupted(interrupted, Cluster::start(site, wan, Caches::Standard)).await??;
     outcome.put("ready_s", cluster.ready_after.as_secs_f64());
     cluster.kill()?;
-    let cluster = unless(interrupted, Cluster::start(site, wan, Caches::Usual)).await??;
+    let cluster = unless_interrupted(interrupted, Cluster::start(site, wan, Caches::Standard)).await??;
     outcome.put("ready_after_kill_s", cluster.ready_after.as_secs_f64());
     cluster.stop().await?;
     // Measure only now, because reopening the stores has flushed their write-ahead logs into table and blob

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use super::bars::Row;
 use super::case::Outcome;
 use super::cases::all;
+use super::targets::Row;
 
 const END: &str = "<!-- … to here -->\n";
 /// The marker lines around the suite's table in the README.
 pub(super) const MEASURED: [&str; 2] = ["<!-- `make bench` writes from here … -->\n", END];
 /// The marker lines around the full-load table in docs/planet.md.
-pub(super) const PLANET: [&str; 2] = ["<!-- `make planet` writes from here … -->\n", END];
+pub(super) const FULL_LOAD: [&str; 2] = ["<!-- `make planet` writes from here … -->\n", END];
 /// The marker lines around the `verify-plan` table in docs/capacity.md.
 pub(super) const VERIFIED: [&str; 2] = ["<!-- `make verify-plan` writes from here … -->\n", END];
 
@@ -22,7 +22,8 @@ pub(super) fn table(outcomes: &BTreeMap<String, Outcome>, rows: &[Row]) -> Strin
     let mut last = "";
     for row in rows {
         let case = all().find(|case| case.name == row.case);
-        let what = case.filter(|_| last != row.case).map_or_else(String::new, |case| case.what.to_owned());
+        let description =
+            case.filter(|_| last != row.case).map_or_else(String::new, |case| case.description.to_owned());
         last = row.case;
         let error = outcomes.get(row.case).and_then(|outcome| outcome.error.as_deref());
         let measured =
@@ -34,7 +35,7 @@ pub(super) fn table(outcomes: &BTreeMap<String, Outcome>, rows: &[Row]) -> Strin
             (None, ..) if row.bar.is_empty() => String::new(),
             (None, ..) => "met".to_owned(),
         };
-        let cells = [what.as_str(), row.figure, measured.trim_end(), row.bar.as_str(), &verdict];
+        let cells = [description.as_str(), row.figure, measured.trim_end(), row.bar.as_str(), &verdict];
         let _ = writeln!(text, "| {} |", cells.join(" | "));
     }
     text
@@ -52,11 +53,11 @@ fn caption(outcomes: &BTreeMap<String, Outcome>) -> String {
     let (least, most) = disk.iter().fold((f64::MAX, 0.0_f64), |(a, b), &f| (a.min(f), b.max(f)));
     let f = if disk.is_empty() { String::new() } else { format!("; f = {least:.2}–{most:.2} ms") };
     let sum = |name: &str| {
-        let said = outcomes.values().filter_map(|outcome| outcome.values.get(name));
+        let values = outcomes.values().filter_map(|outcome| outcome.values.get(name));
         // `Iterator::sum` would return negative zero for an empty iterator.
-        said.fold(0.0, |sum, value| sum + value)
+        values.fold(0.0, |sum, value| sum + value)
     };
-    let (lost, twice) = (sum("lost"), sum("duplicated"));
+    let (lost, duplicated) = (sum("lost"), sum("duplicated"));
     let reported = |name: &str| -> u64 {
         outcomes.values().filter_map(|outcome| outcome.bench.get(name)?.as_u64()).sum()
     };
@@ -65,7 +66,7 @@ fn caption(outcomes: &BTreeMap<String, Outcome>) -> String {
     let commits = all(|outcome| outcome.commit.chars().take(12).collect());
     format!(
         "{days}, commit {commits}, {} cores for cluster and load together{f}; \
-         of {sent} pushes {failed} failed, {lost} were lost, {twice} duplicated.\n\n",
+         of {sent} pushes {failed} failed, {lost} were lost, {duplicated} duplicated.\n\n",
         all(|outcome| outcome.cores.to_string())
     )
 }
@@ -81,7 +82,7 @@ fn number(value: f64) -> String {
 }
 
 /// Returns `text` with the part between the markers replaced by `table`, or `None` if a marker is missing.
-pub(super) fn put(text: &str, [begin, end]: &[&str; 2], table: &str) -> Option<String> {
+pub(super) fn replace_between(text: &str, [begin, end]: &[&str; 2], table: &str) -> Option<String> {
     let (before, rest) = text.split_once(begin)?;
     let (_, after) = rest.split_once(end)?;
     Some(format!("{before}{begin}{table}{end}{after}"))
@@ -89,11 +90,11 @@ pub(super) fn put(text: &str, [begin, end]: &[&str; 2], table: &str) -> Option<S
 
 #[cfg(test)]
 mod tests {
-    use super::super::bars::rows;
+    use super::super::targets::rows;
     use super::*;
 
     #[test]
-    fn a_table_says_what_was_met_and_by_how_much_it_was_missed() {
+    fn table_shows_met_and_missed_targets() {
         let outcome = |values: &[(&str, f64)], error: Option<&str>| Outcome {
             date: "2026-11-21T10:00:00Z".to_owned(),
             commit: "0123456789abcdef".to_owned(),
@@ -126,18 +127,18 @@ mod tests {
     }
 
     #[test]
-    fn only_what_stands_between_the_markers_is_replaced() {
+    fn only_marked_section_is_replaced() {
         let [begin, end] = MEASURED;
         let text = format!("above\n{begin}old\n{end}below\n");
-        let new = put(&text, &MEASURED, "new\n").expect("it has markers");
+        let new = replace_between(&text, &MEASURED, "new\n").expect("it has markers");
         assert_eq!(new, format!("above\n{begin}new\n{end}below\n"));
-        assert_eq!(put(&new, &MEASURED, "old\n").as_deref(), Some(text.as_str()));
-        assert_eq!(put(&text, &VERIFIED, "new"), None);
+        assert_eq!(replace_between(&new, &MEASURED, "old\n").as_deref(), Some(text.as_str()));
+        assert_eq!(replace_between(&text, &VERIFIED, "new"), None);
         let readme = include_str!("../../../../../README.md");
-        assert!(put(readme, &MEASURED, "").is_some(), "README.md has its markers");
+        assert!(replace_between(readme, &MEASURED, "").is_some(), "README.md has its markers");
         let planet = include_str!("../../../../../docs/planet.md");
-        assert!(put(planet, &PLANET, "").is_some(), "docs/planet.md has its markers");
+        assert!(replace_between(planet, &FULL_LOAD, "").is_some(), "docs/planet.md has its markers");
         let plan = include_str!("../../../../../docs/capacity.md");
-        assert!(put(plan, &VERIFIED, "").is_some(), "docs/capacity.md has its markers");
+        assert!(replace_between(plan, &VERIFIED, "").is_some(), "docs/capacity.md has its markers");
     }
 }

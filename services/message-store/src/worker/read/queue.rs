@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use trunkline_types::TopicId;
 
-use super::streams::Asked;
+use super::streams::PendingRead;
 
 /// Reads in round-robin order by topic, so that one topic's backlog does not delay the others. The reads of one topic
 /// keep their order.
 #[derive(Debug, Default)]
 pub(super) struct ReadQueue {
     /// No queue in here is empty.
-    topics: BTreeMap<TopicId, VecDeque<Asked>>,
+    topics: BTreeMap<TopicId, VecDeque<PendingRead>>,
     /// The keys of `topics`, in the order of their next turns.
-    turns: VecDeque<TopicId>,
+    rotation: VecDeque<TopicId>,
     len: usize,
 }
 
@@ -26,35 +26,35 @@ impl ReadQueue {
         self.len == 0
     }
 
-    pub(super) fn push_back(&mut self, asked: Asked) {
-        let topic = TopicId(asked.request.topic_id);
+    pub(super) fn push_back(&mut self, read: PendingRead) {
+        let topic = TopicId(read.request.topic_id);
         let reads = self.topics.entry(topic).or_default();
         if reads.is_empty() {
-            self.turns.push_back(topic);
+            self.rotation.push_back(topic);
         }
-        reads.push_back(asked);
+        reads.push_back(read);
         self.len += 1;
     }
 
-    pub(super) fn pop_front(&mut self) -> Option<Asked> {
-        let topic = self.turns.pop_front()?;
+    pub(super) fn pop_front(&mut self) -> Option<PendingRead> {
+        let topic = self.rotation.pop_front()?;
         let reads = self.topics.get_mut(&topic).expect("a topic with a turn has reads");
-        let asked = reads.pop_front();
+        let read = reads.pop_front();
         if reads.is_empty() {
             self.topics.remove(&topic);
         } else {
-            self.turns.push_back(topic);
+            self.rotation.push_back(topic);
         }
         self.len -= 1;
-        asked
+        read
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(&Asked) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl Fn(&PendingRead) -> bool) {
         self.topics.retain(|_, reads| {
             reads.retain(&keep);
             !reads.is_empty()
         });
-        self.turns.retain(|topic| self.topics.contains_key(topic));
+        self.rotation.retain(|topic| self.topics.contains_key(topic));
         self.len = self.topics.values().map(VecDeque::len).sum();
     }
 }

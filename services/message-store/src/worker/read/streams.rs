@@ -4,75 +4,77 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ordering::store::Topic;
+use trunkline_ordering::store::TopicIndex;
 use trunkline_ports::Span;
 use trunkline_types::TopicId;
-use trunkline_types::limits::{READ_ANSWER_BYTES_MAX, READ_WAITERS_MAX, READS_UNDER_WAY_BYTES_MAX};
+use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{ReadAsked, ReadRequest};
+use trunkline_wire::internal::{ReadRequest, TaggedRead};
 use trunkline_wire::status::{self, reason};
 
+use super::disk_permits::DiskReadPermits;
 use super::queue::ReadQueue;
-use super::turns::Turns;
-use super::waiting::Waiting;
-use super::{Worker, bounds};
-use crate::handle::{ReadAnswer, ReadReady};
-use crate::outlet::Outlet;
+use super::waiting::WaitingReads;
+use super::{Worker, read_limits};
+use crate::handle::{PreparedRead, ReadLookup};
+use crate::stream_queue::StreamTx;
 
 /// The retry delay suggested to a read that was rejected because too many reads are queued.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
 /// reads from memory.
-const FROM_DISK_BYTES_MAX: u64 = READS_UNDER_WAY_BYTES_MAX / 2;
+const FROM_DISK_BYTES_MAX: u64 = READS_IN_FLIGHT_BYTES_MAX / 2;
 
 /// A read that has no result yet.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct PendingRead {
     pub(super) tag: u64,
     pub(super) request: ReadRequest,
     /// The error to return instead of a result.
-    refused: Option<Status>,
+    rejection: Option<Status>,
     /// The read's tracing span, if its call is traced.
     span: Option<Span>,
 }
 
 #[derive(Debug)]
 struct ReadStream {
-    outlet: Outlet<Vec<ReadReady>>,
+    tx: StreamTx<Vec<PreparedRead>>,
     /// Reads that are ready to be looked up.
     ready: ReadQueue,
     /// Ready reads that are waiting for a disk permit. They are queued separately so that they do not block
     /// reads from memory.
-    behind: ReadQueue,
-    turns: Turns,
+    disk_queue: ReadQueue,
+    disk_permits: DiskReadPermits,
     /// The topic and the message ID of each waiting read, by tag.
     waits: BTreeMap<u64, (TopicId, u64)>,
     /// The total counted bytes of the results sent.
-    given_bytes: u64,
+    sent_bytes: u64,
     /// The total counted bytes that the pop server has confirmed.
-    taken_bytes: u64,
+    received_bytes: u64,
 }
 
 impl ReadStream {
-    fn under_way_bytes(&self) -> u64 {
-        self.given_bytes.saturating_sub(self.taken_bytes)
+    fn in_flight_bytes(&self) -> u64 {
+        self.sent_bytes.saturating_sub(self.received_bytes)
     }
 
-    fn may_answer(&self) -> bool {
-        (!self.ready.is_empty() || self.has_turn())
-            && self.under_way_bytes() < READS_UNDER_WAY_BYTES_MAX
-            && self.outlet.has_room()
+    fn can_send(&self) -> bool {
+        (!self.ready.is_empty() || self.can_read_disk())
+            && self.in_flight_bytes() < READS_IN_FLIGHT_BYTES_MAX
+            && self.tx.has_capacity()
     }
 
     /// Returns whether a read in the disk queue can start.
-    fn has_turn(&self) -> bool {
-        !self.behind.is_empty() && self.turns.is_free() && self.under_way_bytes() < FROM_DISK_BYTES_MAX
+    fn can_read_disk(&self) -> bool {
+        !self.disk_queue.is_empty()
+            && self.disk_permits.is_available()
+            && self.in_flight_bytes() < FROM_DISK_BYTES_MAX
     }
 
-    fn is_ready(&mut self, asked: Asked) {
-        self.waits.remove(&asked.tag);
-        self.ready.push_back(asked);
+    fn mark_ready(&mut self, pending: PendingRead) {
+        self.waits.remove(&pending.tag);
+        self.ready.push_back(pending);
     }
 }
 
@@ -80,19 +82,19 @@ impl ReadStream {
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
     streams: BTreeMap<u64, ReadStream>,
-    waiting: Waiting,
+    waiting: WaitingReads,
 }
 
 impl Readers {
     /// Returns the number of reads that are ready and still queued.
     fn queued(&self) -> usize {
-        self.streams.values().map(|stream| stream.ready.len() + stream.behind.len()).sum()
+        self.streams.values().map(|stream| stream.ready.len() + stream.disk_queue.len()).sum()
     }
 
-    fn are_ready(&mut self, reads: Vec<(u64, Asked)>) {
-        for (stream, asked) in reads {
+    fn mark_ready(&mut self, reads: Vec<(u64, PendingRead)>) {
+        for (stream, pending) in reads {
             if let Some(stream) = self.streams.get_mut(&stream) {
-                stream.is_ready(asked);
+                stream.mark_ready(pending);
             }
         }
     }
@@ -104,77 +106,77 @@ impl Readers {
 }
 
 impl Worker {
-    pub(in crate::worker) fn reads_up(&mut self, stream: u64, outlet: Outlet<Vec<ReadReady>>) {
+    pub(in crate::worker) fn on_reads_opened(&mut self, stream: u64, tx: StreamTx<Vec<PreparedRead>>) {
         let reads = ReadStream {
-            outlet,
+            tx,
             ready: ReadQueue::default(),
-            behind: ReadQueue::default(),
-            turns: Turns::new(self.wake.clone()),
+            disk_queue: ReadQueue::default(),
+            disk_permits: DiskReadPermits::new(self.wake.clone()),
             waits: BTreeMap::new(),
-            given_bytes: 0,
-            taken_bytes: 0,
+            sent_bytes: 0,
+            received_bytes: 0,
         };
         self.readers.streams.insert(stream, reads);
     }
 
-    pub(in crate::worker) fn reads(
+    pub(in crate::worker) fn on_reads(
         &mut self,
-        number: u64,
-        asked: Vec<ReadAsked>,
-        abandoned: &[u64],
-        taken_bytes: u64,
+        stream_id: u64,
+        reads: Vec<TaggedRead>,
+        cancelled: &[u64],
+        received_bytes: u64,
     ) {
         let Readers { streams, waiting } = &mut self.readers;
-        let Some(stream) = streams.get_mut(&number) else { return };
-        stream.taken_bytes = stream.taken_bytes.max(taken_bytes);
-        for tag in abandoned {
+        let Some(stream) = streams.get_mut(&stream_id) else { return };
+        stream.received_bytes = stream.received_bytes.max(received_bytes);
+        for tag in cancelled {
             if let Some((topic, from)) = stream.waits.remove(tag) {
-                waiting.abandon(topic, from, number, *tag);
+                waiting.cancel(topic, from, stream_id, *tag);
             }
         }
-        if !abandoned.is_empty() {
-            let abandoned: BTreeSet<u64> = abandoned.iter().copied().collect();
-            stream.ready.retain(|asked| !abandoned.contains(&asked.tag));
-            stream.behind.retain(|asked| !abandoned.contains(&asked.tag));
+        if !cancelled.is_empty() {
+            let cancelled: BTreeSet<u64> = cancelled.iter().copied().collect();
+            stream.ready.retain(|pending| !cancelled.contains(&pending.tag));
+            stream.disk_queue.retain(|pending| !cancelled.contains(&pending.tag));
         }
-        for asked in asked {
-            self.read_asked(number, asked);
+        for pending in reads {
+            self.add_read(stream_id, pending);
         }
     }
 
     /// Validates a new read, and queues it as ready or waiting.
-    fn read_asked(&mut self, number: u64, ReadAsked { tag, read, wait, traceparent }: ReadAsked) {
+    fn add_read(&mut self, stream_id: u64, TaggedRead { tag, read, wait, traceparent }: TaggedRead) {
         let mut request = read.unwrap_or_default();
-        let (_, bytes) = bounds(&request);
-        request.max_bytes = (bytes as u64).min(READ_ANSWER_BYTES_MAX);
+        let (_, bytes) = read_limits(&request);
+        request.max_bytes = (bytes as u64).min(READ_RESPONSE_BYTES_MAX);
         let topic = TopicId(request.topic_id);
-        let waits_for = |topic: &&Topic| {
+        let waits_for = |topic: &&TopicIndex| {
             !topic.deleted && request.from > topic.watermark() && request.from >= topic.earliest()
         };
-        let known = self.catalog.topic(topic).filter(waits_for);
+        let state = self.catalog.topic(topic).filter(waits_for);
         let (waits, indexed) =
-            (wait && known.is_some(), known.is_some_and(|topic| request.from < topic.next()));
+            (wait && state.is_some(), state.is_some_and(|topic| request.from < topic.next_id()));
         let slot = waits.then(|| self.readers.waiting.reserve(topic)).flatten();
         let is_full = if waits { slot.is_none() } else { self.readers.queued() >= READ_WAITERS_MAX };
-        let refused = if request.from == 0 {
+        let rejection = if request.from == 0 {
             Some(status::invalid("from", "must be at least 1"))
-        } else if let Err(refused) = self.check_readable(&request) {
-            Some(refused)
+        } else if let Err(rejection) = self.check_readable(&request) {
+            Some(rejection)
         } else if is_full {
             Some(status::overloaded("too many reads are waiting", RETRY_AFTER))
         } else {
             None
         };
-        let span = self.host.traces.under(Some(&traceparent), "read");
+        let span = self.ctx.traces.child_span(Some(&traceparent), "read");
         let Readers { streams, waiting } = &mut self.readers;
-        let Some(stream) = streams.get_mut(&number) else { return };
-        let slot = slot.filter(|_| refused.is_none());
-        let asked = Asked { tag, request, refused, span };
+        let Some(stream) = streams.get_mut(&stream_id) else { return };
+        let slot = slot.filter(|_| rejection.is_none());
+        let pending = PendingRead { tag, request, rejection, span };
         if let Some(slot) = slot {
-            stream.waits.insert(tag, (topic, asked.request.from));
-            waiting.add(topic, number, asked, indexed, slot);
+            stream.waits.insert(tag, (topic, pending.request.from));
+            waiting.add(topic, stream_id, pending, indexed, slot);
         } else {
-            stream.is_ready(asked);
+            stream.mark_ready(pending);
         }
     }
 
@@ -183,7 +185,7 @@ impl Worker {
     fn check_readable(&self, request: &ReadRequest) -> Result<(), Status> {
         let topic = TopicId(request.topic_id);
         self.diverged.check(topic.bucket())?;
-        if self.copying.contains_key(&self.catalog.group_of(topic.bucket()))
+        if self.index_copies.contains_key(&self.catalog.group_of(topic.bucket()))
             && self.catalog.topic(topic).is_none_or(|topic| request.from > topic.watermark())
         {
             return Err(status::unavailable(
@@ -198,98 +200,105 @@ impl Worker {
     /// another store.
     pub(crate) fn release_readers(&mut self, group: u16) {
         let mut released =
-            self.readers.waiting.all_where(|topic| self.catalog.group_of(topic.bucket()) == group);
-        for (_, asked) in &mut released {
-            asked.refused = self.check_readable(&asked.request).err();
+            self.readers.waiting.take_topics(|topic| self.catalog.group_of(topic.bucket()) == group);
+        for (_, pending) in &mut released {
+            pending.rejection = self.check_readable(&pending.request).err();
         }
-        self.readers.are_ready(released);
+        self.readers.mark_ready(released);
     }
 
     /// Wakes the reads that a topic's new watermark satisfies.
-    pub(in crate::worker) fn readable(&mut self, topic: TopicId) {
-        let Some(watermark) = self.catalog.topic(topic).map(Topic::watermark) else { return };
-        let readable = self.readers.waiting.readable(topic, watermark);
-        self.readers.are_ready(readable);
+    pub(in crate::worker) fn on_readable(&mut self, topic: TopicId) {
+        let Some(watermark) = self.catalog.topic(topic).map(TopicIndex::watermark) else { return };
+        let readable = self.readers.waiting.take_readable(topic, watermark);
+        self.readers.mark_ready(readable);
     }
 
     /// Starts the timeout of reads whose message is now ordered but not yet readable here.
-    pub(in crate::worker) fn indexed(&mut self, topic: TopicId) {
-        if let Some(known) = self.catalog.topic(topic).filter(|known| known.watermark() + 1 < known.next()) {
-            self.readers.waiting.indexed(topic, &(known.watermark() + 1..known.next()));
+    pub(in crate::worker) fn on_indexed(&mut self, topic: TopicId) {
+        if let Some(state) = self.catalog.topic(topic).filter(|state| state.watermark() + 1 < state.next_id())
+        {
+            self.readers.waiting.on_indexed(topic, &(state.watermark() + 1..state.next_id()));
         }
     }
 
     /// Releases the reads whose message has been ordered but unreadable for too long.
-    pub(in crate::worker) fn answer_late_reads(&mut self, now: Instant) {
-        let late = self.readers.waiting.late(now);
-        self.readers.are_ready(late);
+    pub(in crate::worker) fn release_late_reads(&mut self, now: Instant) {
+        let late = self.readers.waiting.take_late(now);
+        self.readers.mark_ready(late);
     }
 
     /// Removes closed streams, and releases the waiting reads of deleted topics. Called once a second.
     pub(in crate::worker) fn sweep_readers(&mut self) {
         let Readers { streams, waiting } = &mut self.readers;
-        streams.retain(|_, stream| !stream.outlet.is_closed());
+        streams.retain(|_, stream| !stream.tx.is_closed());
         waiting.retain_streams(|stream| streams.contains_key(&stream));
-        let over = |topic: TopicId| self.catalog.topic(topic).is_none_or(|topic| topic.deleted);
-        let over = waiting.all_where(over);
-        self.readers.are_ready(over);
+        let is_deleted = |topic: TopicId| self.catalog.topic(topic).is_none_or(|topic| topic.deleted);
+        let released = waiting.take_topics(is_deleted);
+        self.readers.mark_ready(released);
     }
 
     /// Sends the results of ready reads on all streams that have capacity. This does not wait for a tick,
     /// because the order events that make messages readable are already batched.
-    pub(in crate::worker) fn fill_readers(&mut self) {
-        let due = self.readers.streams.iter().filter(|(_, stream)| stream.may_answer());
-        let due: Vec<u64> = due.map(|(&number, _)| number).collect();
-        for number in due {
-            while self.fill_reader(number) {}
+    pub(in crate::worker) fn flush_readers(&mut self) {
+        let due = self.readers.streams.iter().filter(|(_, stream)| stream.can_send());
+        let due: Vec<u64> = due.map(|(&stream_id, _)| stream_id).collect();
+        for stream_id in due {
+            while self.send_to_reader(stream_id) {}
         }
     }
 
-    fn fill_reader(&mut self, number: u64) -> bool {
-        let Some(stream) = self.readers.streams.get_mut(&number).filter(|stream| stream.may_answer()) else {
+    fn send_to_reader(&mut self, stream_id: u64) -> bool {
+        let Some(stream) = self.readers.streams.get_mut(&stream_id).filter(|stream| stream.can_send()) else {
             return false;
         };
-        let (mut ready, mut behind) = (std::mem::take(&mut stream.ready), std::mem::take(&mut stream.behind));
-        let (turns, under_way) = (stream.turns.clone(), stream.under_way_bytes());
-        let (mut answers, mut bytes) = (Vec::new(), 0);
-        while bytes < READ_ANSWER_BYTES_MAX {
-            let turns =
-                Some(&turns).filter(|turns| turns.is_free() && under_way + bytes < FROM_DISK_BYTES_MAX);
-            let next = ready.pop_front().or_else(|| turns.and_then(|_| behind.pop_front()));
-            let Some(asked) = next else { break };
-            match self.answer_asked(asked, turns) {
-                Ok(answer) => {
-                    bytes += answer.counted_bytes;
-                    answers.push(answer);
+        let (mut ready, mut disk_queue) =
+            (std::mem::take(&mut stream.ready), std::mem::take(&mut stream.disk_queue));
+        let (disk_permits, in_flight) = (stream.disk_permits.clone(), stream.in_flight_bytes());
+        let (mut results, mut bytes) = (Vec::new(), 0);
+        while bytes < READ_RESPONSE_BYTES_MAX {
+            let disk_permits = Some(&disk_permits).filter(|disk_permits| {
+                disk_permits.is_available() && in_flight + bytes < FROM_DISK_BYTES_MAX
+            });
+            let next = ready.pop_front().or_else(|| disk_permits.and_then(|_| disk_queue.pop_front()));
+            let Some(pending) = next else { break };
+            match self.prepare_read(pending, disk_permits) {
+                Ok(prepared) => {
+                    bytes += prepared.counted_bytes;
+                    results.push(prepared);
                 }
-                Err(asked) => behind.push_back(asked),
+                Err(pending) => disk_queue.push_back(pending),
             }
         }
-        if let Some(stream) = self.readers.streams.get_mut(&number) {
-            (stream.ready, stream.behind) = (ready, behind);
-            stream.given_bytes += bytes;
-            if !answers.is_empty() {
-                stream.outlet.send(answers);
+        if let Some(stream) = self.readers.streams.get_mut(&stream_id) {
+            (stream.ready, stream.disk_queue) = (ready, disk_queue);
+            stream.sent_bytes += bytes;
+            if !results.is_empty() {
+                stream.tx.send(results);
             }
         }
         true
     }
 
     /// Looks up a read. Returns it as the error if it needs the disk and no permit is available.
-    fn answer_asked(&self, asked: Asked, turns: Option<&Turns>) -> Result<ReadReady, Asked> {
-        let Asked { tag, request, refused, span } = asked;
-        let answer = refused.map_or_else(|| Ok(self.answer_read(&request)), Err);
-        let (counted_bytes, turn) = match &answer {
-            Ok(ReadAnswer::Ready(found)) => {
+    fn prepare_read(
+        &self,
+        pending: PendingRead,
+        disk_permits: Option<&DiskReadPermits>,
+    ) -> Result<PreparedRead, PendingRead> {
+        let PendingRead { tag, request, rejection, span } = pending;
+        let lookup = rejection.map_or_else(|| Ok(self.look_up_read(&request)), Err);
+        let (counted_bytes, disk_permit) = match &lookup {
+            Ok(ReadLookup::Ready(found)) => {
                 (found.records.iter().map(|record| record.body.len() as u64).sum(), None)
             }
-            Ok(ReadAnswer::Cold { .. }) => match turns.and_then(Turns::take) {
+            Ok(ReadLookup::Cold { .. }) => match disk_permits.and_then(DiskReadPermits::try_acquire) {
                 // Count the maximum size, because the actual size is not known yet.
-                Some(turn) => (request.max_bytes, Some(turn)),
-                None => return Err(Asked { tag, request, refused: None, span }),
+                Some(disk_permit) => (request.max_bytes, Some(disk_permit)),
+                None => return Err(PendingRead { tag, request, rejection: None, span }),
             },
             Err(_) => (0, None),
         };
-        Ok(ReadReady { tag, request, answer, counted_bytes, turn, span })
+        Ok(PreparedRead { tag, request, lookup, counted_bytes, disk_permit, span })
     }
 }

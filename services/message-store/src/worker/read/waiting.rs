@@ -8,14 +8,14 @@ use trunkline_ports::{Budget, Reservation};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_THROUGH_AFTER, READ_WAITERS_MAX};
 
-use super::streams::Asked;
+use super::streams::PendingRead;
 
 /// The topic, the awaited message ID, the stream and the tag of a read.
 type Key = (TopicId, u64, u64, u64);
 
 #[derive(Debug)]
 struct Waiter {
-    asked: Asked,
+    read: PendingRead,
     /// Set if the awaited message is ordered but not readable here. At this time the read returns empty, so
     /// that the pop server tries another store.
     late_at: Option<Instant>,
@@ -24,7 +24,7 @@ struct Waiter {
 
 /// All waiting reads, ordered by topic and awaited ID.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitingReads {
     waiters: BTreeMap<Key, Waiter>,
     slots: Budget,
     /// The deadlines of late reads with their topics, earliest first. Only reads that arrived, or whose
@@ -32,7 +32,7 @@ pub(super) struct Waiting {
     late: VecDeque<(Instant, TopicId)>,
 }
 
-impl Default for Waiting {
+impl Default for WaitingReads {
     fn default() -> Self {
         Self { waiters: BTreeMap::new(), slots: Budget::new(READ_WAITERS_MAX), late: VecDeque::new() }
     }
@@ -43,7 +43,7 @@ fn keys(topic: TopicId, ids: RangeInclusive<u64>) -> RangeInclusive<Key> {
     (topic, *ids.start(), 0, 0)..=(topic, *ids.end(), u64::MAX, u64::MAX)
 }
 
-impl Waiting {
+impl WaitingReads {
     /// Reserves a slot for one more waiting read, or returns `None` if `topic` has used up its share.
     pub(super) fn reserve(&self, topic: TopicId) -> Option<Reservation> {
         self.slots.try_reserve(topic.0, 1)
@@ -54,47 +54,51 @@ impl Waiting {
         &mut self,
         topic: TopicId,
         stream: u64,
-        asked: Asked,
+        read: PendingRead,
         indexed: bool,
         _slot: Reservation,
     ) {
         let late_at = indexed.then(|| Instant::now() + READ_THROUGH_AFTER);
         self.late.extend(late_at.map(|at| (at, topic)));
-        self.waiters.insert((topic, asked.request.from, stream, asked.tag), Waiter { asked, late_at, _slot });
+        self.waiters.insert((topic, read.request.from, stream, read.tag), Waiter { read, late_at, _slot });
     }
 
     /// Removes the waiters in `keys` for which `which` is true, and returns them with their streams.
-    fn take(&mut self, keys: RangeInclusive<Key>, which: impl Fn(&Waiter) -> bool) -> Vec<(u64, Asked)> {
+    fn take(
+        &mut self,
+        keys: RangeInclusive<Key>,
+        which: impl Fn(&Waiter) -> bool,
+    ) -> Vec<(u64, PendingRead)> {
         let taken = self.waiters.extract_if(keys, |_, waiter| which(waiter));
-        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.asked)).collect()
+        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.read)).collect()
     }
 
     /// Removes and returns the reads that wait for an ID up to `watermark`.
-    pub(super) fn readable(&mut self, topic: TopicId, watermark: u64) -> Vec<(u64, Asked)> {
+    pub(super) fn take_readable(&mut self, topic: TopicId, watermark: u64) -> Vec<(u64, PendingRead)> {
         self.take(keys(topic, 0..=watermark), |_| true)
     }
 
     /// Removes and returns all reads of the topics that match `predicate`.
-    pub(super) fn all_where(&mut self, over: impl Fn(TopicId) -> bool) -> Vec<(u64, Asked)> {
-        let taken = self.waiters.extract_if(.., |&(topic, ..), _| over(topic));
-        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.asked)).collect()
+    pub(super) fn take_topics(&mut self, predicate: impl Fn(TopicId) -> bool) -> Vec<(u64, PendingRead)> {
+        let taken = self.waiters.extract_if(.., |&(topic, ..), _| predicate(topic));
+        taken.map(|((_, _, stream, _), waiter)| (stream, waiter.read)).collect()
     }
 
-    pub(super) fn abandon(&mut self, topic: TopicId, from: u64, stream: u64, tag: u64) {
+    pub(super) fn cancel(&mut self, topic: TopicId, from: u64, stream: u64, tag: u64) {
         self.waiters.remove(&(topic, from, stream, tag));
     }
 
     /// Drops the reads of closed streams.
-    pub(super) fn retain_streams(&mut self, is_there: impl Fn(u64) -> bool) {
-        self.waiters.retain(|&(_, _, stream, _), _| is_there(stream));
+    pub(super) fn retain_streams(&mut self, is_open: impl Fn(u64) -> bool) {
+        self.waiters.retain(|&(_, _, stream, _), _| is_open(stream));
     }
 
     /// Starts the timeout of the reads that wait for `ids`, which are ordered but not readable here.
-    pub(super) fn indexed(&mut self, topic: TopicId, ids: &Range<u64>) {
+    pub(super) fn on_indexed(&mut self, topic: TopicId, ids: &Range<u64>) {
         let late_at = Instant::now() + READ_THROUGH_AFTER;
         let mut any = false;
         for (_, waiter) in self.waiters.range_mut(keys(topic, ids.start..=ids.end)) {
-            if waiter.late_at.is_none() && ids.contains(&waiter.asked.request.from) {
+            if waiter.late_at.is_none() && ids.contains(&waiter.read.request.from) {
                 waiter.late_at = Some(late_at);
                 any = true;
             }
@@ -110,7 +114,7 @@ impl Waiting {
     }
 
     /// Removes and returns the reads whose timeout has passed.
-    pub(super) fn late(&mut self, now: Instant) -> Vec<(u64, Asked)> {
+    pub(super) fn take_late(&mut self, now: Instant) -> Vec<(u64, PendingRead)> {
         let mut late = Vec::new();
         while let Some((_, topic)) = self.late.pop_front_if(|(at, _)| *at <= now) {
             late.extend(

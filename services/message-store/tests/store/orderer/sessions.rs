@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use trunkline_ports::{Receiver, Responder};
-use trunkline_types::{GroupId, LogName, NodeId};
+use trunkline_types::{GroupId, LogId, NodeId};
 use trunkline_wire::Status;
-use trunkline_wire::convert::produced;
+use trunkline_wire::alias::AliasDecoder;
+use trunkline_wire::convert::producer_seq;
 use trunkline_wire::internal::{
-    Behind, CheckpointCompared, Fact, Facts, FactsAt, Heartbeat, Held, Report, SessionRequest,
-    SessionRequests, SessionResponse, SessionResponses, SessionWelcome, fact, session_request,
-    session_response,
+    CheckpointCompared, EntryEvents, EventsUnavailable, Heartbeat, OrderEvent, OrderEvents, Report,
+    SessionRequest, SessionRequests, SessionResponse, SessionResponses, SessionWelcome, StoreProgress,
+    order_event, session_request, session_response,
 };
-use trunkline_wire::short::Restoring;
 
 use super::{Log, Orderer, State};
 
@@ -24,64 +24,68 @@ impl Orderer {
         responses: Responder<SessionResponses>,
     ) -> Result<(), Status> {
         let mut first = requests.next().await?.unwrap_or_default().requests.into_iter();
-        let Some(SessionRequest { what: Some(session_request::What::Hello(hello)) }) = first.next() else {
+        let Some(SessionRequest { kind: Some(session_request::Kind::Hello(hello)) }) = first.next() else {
             return Err(Status::invalid_argument("hello"));
         };
-        let (store, boot) = (NodeId(hello.envelope.unwrap().node), hello.envelope.unwrap().boot());
-        let welcome = session_response::What::Welcome(SessionWelcome { envelope: hello.envelope });
-        send(&responses, welcome).await?;
-        let mut next: BTreeMap<u16, u64> =
-            hello.groups.iter().map(|g| (GroupId::from_u32(g.group).unwrap().number, g.facts_from)).collect();
+        let (store, incarnation) =
+            (NodeId(hello.envelope.unwrap().node), hello.envelope.unwrap().incarnation());
+        let hello_response = session_response::Kind::Welcome(SessionWelcome { envelope: hello.envelope });
+        send(&responses, hello_response).await?;
+        let mut next: BTreeMap<u16, u64> = hello
+            .groups
+            .iter()
+            .map(|g| (GroupId::from_u32(g.group).unwrap().number, g.events_from))
+            .collect();
         self.with(|state| {
             state.sessions += 1;
             // A new session reports everything again.
-            state.topics_held.retain(|(said_by, _), _| *said_by != store);
+            state.topic_progress.retain(|(reporter, _), _| *reporter != store);
             for group in next.keys() {
-                state.groups.entry(*group).or_default().end_boots(store, boot.counter);
+                state.groups.entry(*group).or_default().end_incarnations(store, incarnation.counter);
             }
         });
         let hash = self.state.lock().unwrap().hash;
         for cursor in &hello.groups {
             if let Some(checkpoint) = cursor.checkpoint.filter(|_| hash != 0) {
                 let compared = CheckpointCompared { group: cursor.group, matches: checkpoint.hash == hash };
-                send(&responses, session_response::What::Compared(compared)).await?;
+                send(&responses, session_response::Kind::Compared(compared)).await?;
             }
         }
-        let mut names = Restoring::default();
-        self.said(store, first, &mut names)?;
+        let mut aliases = AliasDecoder::default();
+        self.handle_requests(store, first, &mut aliases)?;
         let mut behind = BTreeSet::new();
         let mut changed = self.changed.subscribe();
         for (&group, &from) in &next {
-            self.tell_numbers(group, from, &responses).await?;
+            self.send_log_numbers(group, from, &responses).await?;
         }
         loop {
             for (&group, next) in &mut next {
-                self.tell_facts(group, next, &mut behind, &responses).await?;
+                self.send_events(group, next, &mut behind, &responses).await?;
             }
             tokio::select! {
                 biased;
                 message = requests.next() => match message? {
-                    Some(message) => self.said(store, message.requests.into_iter(), &mut names)?,
+                    Some(message) => self.handle_requests(store, message.requests.into_iter(), &mut aliases)?,
                     None => return Ok(()),
                 },
                 waited = timeout(Duration::from_millis(500), changed.changed()) => if waited.is_err() {
-                    send(&responses, session_response::What::Heartbeat(Heartbeat {})).await?;
+                    send(&responses, session_response::Kind::Heartbeat(Heartbeat {})).await?;
                 }
             }
         }
     }
 
-    fn said(
+    fn handle_requests(
         &self,
         store: NodeId,
         requests: impl Iterator<Item = SessionRequest>,
-        names: &mut Restoring,
+        aliases: &mut AliasDecoder,
     ) -> Result<(), Status> {
         for mut request in requests {
-            names.restore(&mut request)?;
-            match request.what {
-                Some(session_request::What::Report(report)) => self.report(store, report),
-                Some(session_request::What::Held(held)) => self.take_held(store, held),
+            aliases.decode(&mut request)?;
+            match request.kind {
+                Some(session_request::Kind::Report(report)) => self.report(store, report),
+                Some(session_request::Kind::Progress(progress)) => self.handle_progress(store, progress),
                 _ => {}
             }
         }
@@ -89,37 +93,37 @@ impl Orderer {
     }
 
     /// Sends the log numbers that were assigned by events before the store's first requested one.
-    async fn tell_numbers(
+    async fn send_log_numbers(
         &self,
         group: u16,
         from: u64,
         to: &Responder<SessionResponses>,
     ) -> Result<(), Status> {
-        let facts = self.state.lock().unwrap().groups.get(&group).map_or(Vec::new(), |known| {
-            let early = known.facts.iter().filter(|at| at.index < from.max(known.kept_from));
-            let before = known.facts.iter().filter(|at| at.index < from).flat_map(|at| &at.facts);
+        let events = self.state.lock().unwrap().groups.get(&group).map_or(Vec::new(), |state| {
+            let early = state.events.iter().filter(|at| at.index < from.max(state.kept_from));
+            let before = state.events.iter().filter(|at| at.index < from).flat_map(|at| &at.events);
             let closed: BTreeSet<u32> = before
-                .filter_map(|fact| match &fact.what {
-                    Some(fact::What::LogClosed(closed)) => Some(closed.number),
+                .filter_map(|fact| match &fact.kind {
+                    Some(order_event::Kind::LogClosed(closed)) => Some(closed.number),
                     _ => None,
                 })
                 .collect();
-            let opened = |fact: &&Fact| match &fact.what {
-                Some(fact::What::LogOpened(opened)) => !closed.contains(&opened.number),
+            let opened = |fact: &&OrderEvent| match &fact.kind {
+                Some(order_event::Kind::LogOpened(opened)) => !closed.contains(&opened.number),
                 _ => false,
             };
-            early.flat_map(|at| at.facts.iter().filter(opened).cloned()).collect()
+            early.flat_map(|at| at.events.iter().filter(opened).cloned()).collect()
         });
-        let facts = Facts {
+        let events = OrderEvents {
             group: packed(group),
-            at: vec![FactsAt { index: 0, facts, order_time_ms: 0 }],
+            entries: vec![EntryEvents { index: 0, events, commit_time_ms: 0 }],
             applied: from - 1,
             hash: 0,
         };
-        send(to, session_response::What::Facts(facts)).await
+        send(to, session_response::Kind::Events(events)).await
     }
 
-    async fn tell_facts(
+    async fn send_events(
         &self,
         group: u16,
         next: &mut u64,
@@ -127,65 +131,75 @@ impl Orderer {
         to: &Responder<SessionResponses>,
     ) -> Result<(), Status> {
         let (at, kept_from) =
-            self.state.lock().unwrap().groups.get(&group).map_or((Vec::new(), 0), |known| {
-                let told = usize::try_from(*next - 1).unwrap().min(known.facts.len());
-                (known.facts[told..].to_vec(), known.kept_from)
+            self.state.lock().unwrap().groups.get(&group).map_or((Vec::new(), 0), |state| {
+                let sent = usize::try_from(*next - 1).unwrap().min(state.events.len());
+                (state.events[sent..].to_vec(), state.kept_from)
             });
         if *next < kept_from {
             if behind.insert(group) {
-                let told = Behind { group: packed(group), facts_from: kept_from };
-                send(to, session_response::What::Behind(told)).await?;
+                let notice = EventsUnavailable { group: packed(group), events_from: kept_from };
+                send(to, session_response::Kind::EventsUnavailable(notice)).await?;
             }
             return Ok(());
         }
         let Some(last) = at.last().map(|at| at.index) else { return Ok(()) };
         *next = last + 1;
         let hash = self.state.lock().unwrap().hash;
-        send(to, session_response::What::Facts(Facts { group: packed(group), at, applied: last, hash })).await
+        send(
+            to,
+            session_response::Kind::Events(OrderEvents {
+                group: packed(group),
+                entries: at,
+                applied: last,
+                hash,
+            }),
+        )
+        .await
     }
 
     fn report(&self, store: NodeId, report: Report) {
         let number = GroupId::from_u32(report.group).unwrap().number;
         self.with(|state| {
             let group = state.groups.entry(number).or_default();
-            let named: Vec<LogName> =
-                report.logs.iter().map(|said| LogName::try_from(said.log.unwrap()).unwrap()).collect();
+            let log_ids: Vec<LogId> =
+                report.logs.iter().map(|reported| LogId::try_from(reported.log.unwrap()).unwrap()).collect();
             if report.first {
-                group.logs.values_mut().for_each(|log| log.held.retain(|&other, _| other != store));
+                group.logs.values_mut().for_each(|log| log.durable_ends.retain(|&other, _| other != store));
             }
-            for said in report.logs {
-                let name = LogName::try_from(said.log.unwrap()).unwrap();
+            for reported in report.logs {
+                let name = LogId::try_from(reported.log.unwrap()).unwrap();
                 if group.closed.contains(&name) {
                     continue;
                 }
                 let log = group.logs.entry(name).or_insert(Log { ordered: 1, ..Log::default() });
-                log.predecessor = log.predecessor.or(said.predecessor);
-                log.held.insert(store, said.held);
-                let mut seq = said.from;
-                for run in said.runs {
+                log.predecessor = log.predecessor.or(reported.predecessor);
+                log.durable_ends.insert(store, reported.durable_end);
+                let mut seq = reported.from;
+                for run in reported.runs {
                     let first = seq;
                     for _ in 0..run.count {
-                        let of = produced(&run.producer_id, run.producer_sequence).unwrap();
-                        log.kinds.insert(seq, (run.topic_id, of.map(|of| of.plus(seq - first))));
+                        let key = producer_seq(&run.producer_id, run.producer_sequence).unwrap();
+                        log.records.insert(seq, (run.topic_id, key.map(|key| key.plus(seq - first))));
                         seq += 1;
                     }
                 }
-                assert!(seq <= said.held, "a run reaches beyond what is on disk");
+                assert!(seq <= reported.durable_end, "a run reaches beyond what is on disk");
             }
-            if !state.stopped {
-                group.order(&state.map, named);
+            if !state.paused {
+                group.order(&state.map, log_ids);
             }
         });
     }
 
-    fn take_held(&self, store: NodeId, held: Held) {
-        let number = GroupId::from_u32(held.group).unwrap().number;
+    fn handle_progress(&self, store: NodeId, progress: StoreProgress) {
+        let number = GroupId::from_u32(progress.group).unwrap().number;
         let closed = {
             let mut state = self.state.lock().unwrap();
-            let State { map, groups, closing, topics_held, .. } = &mut *state;
-            topics_held.extend(held.topics.iter().map(|held| ((store, held.topic_id), *held)));
+            let State { map, groups, closing, topic_progress: topics_held, .. } = &mut *state;
+            topics_held
+                .extend(progress.topics.iter().map(|progress| ((store, progress.topic_id), *progress)));
             let group = groups.entry(number).or_default();
-            group.helds.insert(store, held);
+            group.progress.insert(store, progress);
             *closing && group.close(map)
         };
         if closed {
@@ -198,8 +212,8 @@ fn packed(group: u16) -> u32 {
     GroupId::ordering(group).to_u32()
 }
 
-async fn send(to: &Responder<SessionResponses>, what: session_response::What) -> Result<(), Status> {
-    to.send(&SessionResponses { responses: vec![SessionResponse { what: Some(what) }] })
+async fn send(to: &Responder<SessionResponses>, kind: session_response::Kind) -> Result<(), Status> {
+    to.send(&SessionResponses { responses: vec![SessionResponse { kind: Some(kind) }] })
         .await
         .map_err(|_| Status::unavailable("gone"))
 }

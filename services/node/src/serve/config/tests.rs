@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-fn read(text: &str) -> Result<Config, Refusal> {
+fn read(text: &str) -> Result<Config, StartupError> {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("nyc.toml");
     std::fs::write(&path, text).expect("written");
@@ -23,20 +23,20 @@ const NYC: &str = r#"
 "#;
 
 #[test]
-fn a_role_is_planned_from_its_sections() {
+fn node_spec_follows_config() {
     let config = read(NYC).expect("valid");
     assert_eq!(config.validate(&[Role::Push, Role::MessageStore]), Ok(()));
-    let push = config.plan(Role::Push, true);
+    let push = config.node_spec(Role::Push, true);
     assert_eq!((push.name.as_str(), push.listen.as_str()), ("nyc-push", "127.0.0.1:7102"));
     assert_eq!((push.advertise.as_str(), push.data), ("push.nyc:7102", None));
-    assert_eq!(config.plan(Role::MessageStore, true).data, Some("/disk".into()));
+    assert_eq!(config.node_spec(Role::MessageStore, true).data, Some("/disk".into()));
     let named =
         Config { node: NodeSection { name: Some("a".to_owned()), ..config.node.clone() }, ..config.clone() };
     assert_eq!(
-        (named.plan(Role::Pop, true).name, named.plan(Role::Pop, false).name),
+        (named.node_spec(Role::Pop, true).name, named.node_spec(Role::Pop, false).name),
         ("a".into(), "a-pop".into())
     );
-    assert_eq!(config.plan(Role::MessageId, true).data, Some("/var/lib/trunkline/message-id".into()));
+    assert_eq!(config.node_spec(Role::MessageId, true).data, Some("/var/lib/trunkline/message-id".into()));
 }
 
 #[test]
@@ -49,12 +49,12 @@ fn flags_win_over_the_file() {
     let config = Config::read(&path, &set).expect("valid");
     assert_eq!((config.listen.admin.as_str(), config.node.insecure), ("127.0.0.1:9", true));
     assert_eq!(config.cluster.seeds, ["a:1"]);
-    let refusal = Config::read(&path, &["insecure".to_owned()]).expect_err("refused");
-    assert_eq!(refusal.to_string(), "--set insecure: is not SECTION.KEY=VALUE");
+    let error = Config::read(&path, &["insecure".to_owned()]).expect_err("refused");
+    assert_eq!(error.to_string(), "--set insecure: is not SECTION.KEY=VALUE");
 }
 
 #[test]
-fn what_is_not_known_is_refused_with_its_file_and_key() {
+fn unknown_keys_are_rejected() {
     for (text, words) in [
         ("[node]\ndata-centre = \"nyc\"", ["nyc.toml", "data-centre"]),
         ("[nodes]\n", ["nyc.toml", "nodes"]),
@@ -62,27 +62,30 @@ fn what_is_not_known_is_refused_with_its_file_and_key() {
         ("[push]\nnot-there = 1", ["nyc.toml", "not-there"]),
         ("[node]\ninsecure = 7", ["nyc.toml", "insecure"]),
     ] {
-        let refusal = read(text).expect_err("refused").to_string();
-        assert!(words.iter().all(|word| refusal.contains(word)) && !refusal.contains('\n'), "{refusal}");
+        let error = read(text).expect_err("refused").to_string();
+        assert!(words.iter().all(|word| error.contains(word)) && !error.contains('\n'), "{error}");
     }
 }
 
 #[test]
-fn what_cannot_work_is_refused_in_the_words_of_the_file() {
-    let refused = |text: &str, roles: &[Role]| {
+fn validation_errors_name_the_key() {
+    let rejection = |text: &str, roles: &[Role]| {
         read(text).expect("readable").validate(roles).expect_err("refused").to_string()
     };
     let elsewhere = format!("{NYC}[listen]\nmessage-id = \"0.0.0.0:7104\"");
     assert!(
-        refused(&elsewhere, &[Role::MessageId])
+        rejection(&elsewhere, &[Role::MessageId])
             .starts_with("listen.message-id: 0.0.0.0:7104 is not loopback")
     );
     let insecure = elsewhere.replace("[node]", "[node]\ninsecure = true");
-    assert!(refused(&insecure, &[Role::MessageId]).starts_with("advertise.message-id: must be set"));
-    assert_eq!(refused(&insecure, &[]), "no role is named");
-    assert_eq!(refused(&insecure, &[Role::Pop, Role::Pop]), "pop is named twice");
-    assert_eq!(refused("", &[Role::Pop]), "node.datacenter: must be set");
-    assert_eq!(refused("[node]\ndatacenter = \"x\"", &[Role::Pop]), "cluster.seeds: at least one is needed");
+    assert!(rejection(&insecure, &[Role::MessageId]).starts_with("advertise.message-id: must be set"));
+    assert_eq!(rejection(&insecure, &[]), "no role is named");
+    assert_eq!(rejection(&insecure, &[Role::Pop, Role::Pop]), "pop is named twice");
+    assert_eq!(rejection("", &[Role::Pop]), "node.datacenter: must be set");
+    assert_eq!(
+        rejection("[node]\ndatacenter = \"x\"", &[Role::Pop]),
+        "cluster.seeds: at least one is needed"
+    );
 }
 
 #[test]
@@ -90,8 +93,8 @@ fn failure_timeout_is_read_and_bounded() {
     let config = |value: &str| read(&format!("{NYC}[timeouts]\nfailure = \"{value}\"")).expect("readable");
     assert_eq!(config("5s").options().timeouts.failure.as_secs(), 5);
     assert_eq!(config("5s").validate(&[Role::Pop]), Ok(()));
-    let refusal = config("1s").validate(&[Role::Pop]).expect_err("refused");
-    assert_eq!(refusal.to_string(), "[timeouts] failure: must be from 2s to 20s");
+    let error = config("1s").validate(&[Role::Pop]).expect_err("refused");
+    assert_eq!(error.to_string(), "[timeouts] failure: must be from 2s to 20s");
 }
 
 #[test]
@@ -112,7 +115,7 @@ fn every_example_is_valid() {
 }
 
 #[test]
-fn datacenters_of_one_machine_are_reached_where_their_maps_say() {
+fn systemd_configs_match_maps() {
     let folder = Path::new("../../deploy/systemd");
     let unit = std::fs::read_to_string(folder.join("trunkline@.service")).expect("a unit");
     let (_, roles) = unit.split_once("trunkline serve ").expect("it runs trunkline");
@@ -125,7 +128,7 @@ fn datacenters_of_one_machine_are_reached_where_their_maps_say() {
             let path = folder.join(format!("{}.toml", node.datacenter));
             let config = Config::read(&path, &[]).expect("a valid file");
             assert_eq!(config.validate(&roles), Ok(()), "{}", path.display());
-            let plan = config.plan(node.role, false);
+            let plan = config.node_spec(node.role, false);
             assert_eq!((plan.name, plan.advertise), (node.name, node.address));
         }
     }
@@ -139,14 +142,14 @@ fn compose(role: Role) -> Config {
 }
 
 #[test]
-fn the_files_of_compose_are_valid() {
+fn compose_configs_are_valid() {
     for role in Role::ALL {
         assert_eq!(compose(role).validate(&[role]), Ok(()), "{role}");
     }
 }
 
 #[test]
-fn every_node_of_the_maps_of_compose_is_started_and_listens_where_the_map_says() {
+fn compose_services_match_maps() {
     let folder = Path::new("../../deploy/compose");
     for (size, nodes) in [("small", 9), ("full", 24)] {
         let map = folder.join(format!("config/map-{size}.toml"));
@@ -155,8 +158,8 @@ fn every_node_of_the_maps_of_compose_is_started_and_listens_where_the_map_says()
         for node in map.nodes {
             let services = std::fs::read_to_string(folder.join(format!("{}.yml", node.datacenter)));
             let key = node.role.as_str().replace('-', "_").to_uppercase();
-            let told = format!("TRUNKLINE_ADVERTISE__{key}: \"{}\"", node.address);
-            assert!(services.expect("a file per datacenter").contains(&told), "{told}");
+            let setting = format!("TRUNKLINE_ADVERTISE__{key}: \"{}\"", node.address);
+            assert!(services.expect("a file per datacenter").contains(&setting), "{setting}");
             let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
             assert_eq!(port(&node.address), port(compose(node.role).listen.of(node.role)), "{}", node.name);
         }
@@ -164,7 +167,7 @@ fn every_node_of_the_maps_of_compose_is_started_and_listens_where_the_map_says()
 }
 
 /// Parses a `trunkline serve` command from an example file. Returns its roles and listen addresses.
-fn started(command: &str) -> (Vec<Role>, Vec<String>) {
+fn parse_command(command: &str) -> (Vec<Role>, Vec<String>) {
     let mut words = command.split_whitespace().peekable();
     let mut set = Vec::new();
     while let Some((key, value)) = words.peek().and_then(|word| word.split_once('=')) {
@@ -190,7 +193,7 @@ fn commands(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn the_commands_of_the_examples_run_beside_each_other_and_serve_the_whole_api() {
+fn examples_cover_roles_without_conflicts() {
     let root = Path::new("../..");
     let read = |file: &str| std::fs::read_to_string(root.join(file)).expect(file);
     let mut all = BTreeSet::new();
@@ -199,7 +202,7 @@ fn the_commands_of_the_examples_run_beside_each_other_and_serve_the_whole_api() 
         let mut roles = Vec::new();
         for command in commands(&text) {
             assert!(command.ends_with(&format!("deploy/examples/{datacenter}.toml")), "{command}");
-            let (named, listeners) = started(command);
+            let (named, listeners) = parse_command(command);
             assert_eq!(
                 named.contains(&Role::Push),
                 named.contains(&Role::Pop),

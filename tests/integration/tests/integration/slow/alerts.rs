@@ -7,32 +7,32 @@ use std::time::Duration;
 
 use tokio::time::{Instant, interval};
 use trunkline_integration::child::Child;
-use trunkline_integration::prometheus::hastened;
-use trunkline_integration::{Dev, Meddler, Prometheus, Trouble, eventually, ports, skip};
+use trunkline_integration::prometheus::speed_up_rules;
+use trunkline_integration::{Dev, Fault, FaultProxy, Prometheus, eventually, ports, skip};
 
 const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
 /// Sized for a machine with two busy cores.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 type Labels = &'static [(&'static str, &'static str)];
 
 /// Faults that last until they are cleared, each with its alert and labels.
-const LASTING: [(Trouble, &str, Labels); 3] = [
-    (Trouble::SlowLink, "TrunklineMessagesLate", &[("from", "nyc"), ("to", "sea")]),
-    (Trouble::SlowStore, "TrunklineOperationsFail", &[("at", "nyc"), ("operation", "push_local")]),
-    (Trouble::Refuses, "TrunklineOperationsFail", &[("at", "nyc"), ("operation", "push_local")]),
+const PERSISTENT_FAULTS: [(Fault, &str, Labels); 3] = [
+    (Fault::SlowLink, "TrunklineMessagesLate", &[("from", "nyc"), ("to", "sea")]),
+    (Fault::SlowStore, "TrunklineOperationsFail", &[("at", "nyc"), ("operation", "push_local")]),
+    (Fault::Reject, "TrunklineOperationsFail", &[("at", "nyc"), ("operation", "push_local")]),
 ];
 /// Faults that affect one message, each with its `kind` label.
-const ONCE: [(Trouble, &str); 5] = [
-    (Trouble::Loses, "lost"),
-    (Trouble::Doubles, "doubled"),
-    (Trouble::Swaps, "reordered"),
-    (Trouble::Flips, "altered"),
-    (Trouble::GoesBack, "went_back"),
+const ONE_SHOT_FAULTS: [(Fault, &str); 5] = [
+    (Fault::Lose, "lost"),
+    (Fault::Duplicate, "doubled"),
+    (Fault::Reorder, "reordered"),
+    (Fault::Corrupt, "altered"),
+    (Fault::Redeliver, "went_back"),
 ];
 
 /// Starts a probe in its own process. Returns the process and its admin address.
-fn probe(dev: &Dev, meddler: &Meddler) -> (Child, String) {
+fn probe(dev: &Dev, proxy: &FaultProxy) -> (Child, String) {
     let port = ports::free(2);
     let admin = format!("127.0.0.1:{}", port + 1);
     let config = dev.directory().join("probe.toml");
@@ -41,23 +41,23 @@ fn probe(dev: &Dev, meddler: &Meddler) -> (Child, String) {
          [listen]\nprobe = \"127.0.0.1:{port}\"\nadmin = {admin:?}\n\n\
          [probe]\nevery = \"100ms\"\nendpoints = {:?}\n",
         dev.seeds(),
-        meddler.endpoints
+        proxy.endpoints
     );
     fs::write(&config, text).expect("a configuration can be written");
     let args = ["serve", "probe", "--config", &config.display().to_string()].map(str::to_owned);
     (Child::start("probe", args, &dev.directory().join("probe.log")), admin)
 }
 
-async fn fires(prometheus: &Prometheus, alert: &str, labels: &[(&str, &str)]) {
+async fn wait_until_firing(prometheus: &Prometheus, alert: &str, labels: &[(&str, &str)]) {
     let begun = Instant::now();
-    let what = format!("{alert} of {labels:?}");
-    eventually(PATIENCE, &what, async || prometheus.fires(alert, labels).then_some(())).await;
-    eprintln!("{what} fires after {} s", begun.elapsed().as_secs());
+    let description = format!("{alert} of {labels:?}");
+    eventually(TIMEOUT, &description, async || prometheus.fires(alert, labels).then_some(())).await;
+    eprintln!("{description} fires after {} s", begun.elapsed().as_secs());
 }
 
-async fn is_over(prometheus: &Prometheus, alert: &str, labels: &[(&str, &str)]) {
-    let what = format!("the end of {alert} of {labels:?}");
-    eventually(PATIENCE, &what, async || (!prometheus.fires(alert, labels)).then_some(())).await;
+async fn wait_until_resolved(prometheus: &Prometheus, alert: &str, labels: &[(&str, &str)]) {
+    let description = format!("the end of {alert} of {labels:?}");
+    eventually(TIMEOUT, &description, async || (!prometheus.fires(alert, labels)).then_some(())).await;
 }
 
 /// Suspends the probe for 400 ms out of every 500 ms.
@@ -68,7 +68,7 @@ async fn starve(probe: &Child) {
         for _ in 0..4 {
             ticks.tick().await;
         }
-        probe.go_on();
+        probe.resume();
         ticks.tick().await;
     }
 }
@@ -77,39 +77,39 @@ async fn starve(probe: &Child) {
 #[tokio::test]
 async fn each_fault_raises_its_own_alert() {
     let mut dev = Dev::start("none").await;
-    let meddler = Meddler::start(dev.clients()).await;
-    let (mut probe, admin) = probe(&dev, &meddler);
-    let Some(prometheus) = Prometheus::start(&[admin], &hastened(RULES)).await else {
+    let proxy = FaultProxy::start(dev.clients()).await;
+    let (mut probe, admin) = probe(&dev, &proxy);
+    let Some(prometheus) = Prometheus::start(&[admin], &speed_up_rules(RULES)).await else {
         skip("prometheus is not installed");
         dev.stop().await;
         return;
     };
-    for (_, alert, labels) in LASTING {
-        is_over(&prometheus, alert, labels).await;
+    for (_, alert, labels) in PERSISTENT_FAULTS {
+        wait_until_resolved(&prometheus, alert, labels).await;
     }
     let good = "sum(trunkline_probe_messages_total{outcome=\"good\"}) > 300";
-    eventually(PATIENCE, "messages to come", async || prometheus.query(good).first().copied()).await;
+    eventually(TIMEOUT, "messages to come", async || prometheus.query(good).first().copied()).await;
     let broken = "TrunklinePromiseBroken";
     assert!(!prometheus.has_fired(broken, &[]));
 
-    ONCE.iter().for_each(|(trouble, _)| meddler.begin(*trouble));
-    for (_, kind) in ONCE {
+    ONE_SHOT_FAULTS.iter().for_each(|(fault, _)| proxy.inject(*fault));
+    for (_, kind) in ONE_SHOT_FAULTS {
         // These alerts fire together and resolve quickly, so check their history.
         let has_fired = async || prometheus.has_fired(broken, &[("kind", kind)]).then_some(());
-        eventually(PATIENCE, &format!("{broken} of {kind}"), has_fired).await;
+        eventually(TIMEOUT, &format!("{broken} of {kind}"), has_fired).await;
     }
-    for (trouble, alert, labels) in LASTING {
-        is_over(&prometheus, alert, labels).await;
-        meddler.begin(trouble);
-        fires(&prometheus, alert, labels).await;
-        meddler.end(trouble);
+    for (fault, alert, labels) in PERSISTENT_FAULTS {
+        wait_until_resolved(&prometheus, alert, labels).await;
+        proxy.inject(fault);
+        wait_until_firing(&prometheus, alert, labels).await;
+        proxy.clear(fault);
     }
-    is_over(&prometheus, "TrunklineNotMeasured", &[]).await;
+    wait_until_resolved(&prometheus, "TrunklineNotMeasured", &[]).await;
     tokio::select! {
         () = starve(&probe) => {}
-        () = fires(&prometheus, "TrunklineNotMeasured", &[("datacenter", "nyc")]) => {}
+        () = wait_until_firing(&prometheus, "TrunklineNotMeasured", &[("datacenter", "nyc")]) => {}
     }
-    probe.go_on();
+    probe.resume();
     probe.terminate().await;
     dev.stop().await;
 }

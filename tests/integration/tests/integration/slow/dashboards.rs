@@ -11,9 +11,9 @@ use trunkline_integration::{Dev, Prometheus, eventually, skip};
 const ROOT: &str = "../..";
 const RULES: &str = include_str!("../../../../../deploy/alerts/trunkline.yml");
 /// Sized for a machine with two busy cores.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// This panel shows failures, so it is empty in a healthy cluster.
-const RIGHTLY_EMPTY: &str = "Failures by reason, per second";
+const EXPECTED_EMPTY: &str = "Failures by reason, per second";
 
 /// Returns the title and the expression of every panel query.
 fn queries(dashboard: &str) -> Vec<(String, String)> {
@@ -35,12 +35,12 @@ async fn no_panel_is_empty() {
     let mut dev = Dev::start_with("none", &["--probe"]).await;
     if let Some(prometheus) = Prometheus::start(&[dev.admin(0)], RULES).await {
         for (title, expression) in ["slo.json", "system.json"].into_iter().flat_map(queries) {
-            if title == RIGHTLY_EMPTY {
+            if title == EXPECTED_EMPTY {
                 // The query must still be valid.
                 prometheus.query(&expression);
                 continue;
             }
-            eventually(PATIENCE, &format!("{title}: {expression}"), async || {
+            eventually(TIMEOUT, &format!("{title}: {expression}"), async || {
                 prometheus.query(&expression).first().copied()
             })
             .await;
@@ -57,7 +57,7 @@ const PICTURE: &str = "TRUNKLINE_PICTURE";
 const BYTES_MIN: u64 = 30_000;
 
 #[tokio::test]
-async fn a_browser_renders_the_page_of_a_probe() {
+async fn browser_renders_probe_page() {
     let is_installed = Command::new("chromium").arg("--version").output().is_ok();
     if !is_installed {
         skip("chromium is not installed");
@@ -66,7 +66,7 @@ async fn a_browser_renders_the_page_of_a_probe() {
     let mut dev = Dev::start_with("real", &["--probe"]).await;
     let wanted = env::var_os(PICTURE).map(PathBuf::from);
     let shows = if wanted.is_some() { "every promise is kept" } else { "It has measured for" };
-    eventually(PATIENCE * 5, shows, async || dev.page("/").contains(shows).then_some(())).await;
+    eventually(TIMEOUT * 5, shows, async || dev.page("/").contains(shows).then_some(())).await;
     let picture =
         wanted.map_or_else(|| dev.directory().join("page.png"), |wanted| Path::new(ROOT).join(wanted));
     let output = Command::new("chromium")

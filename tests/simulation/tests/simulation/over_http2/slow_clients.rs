@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use trunkline_simulation::parts::AsTheyAre;
+use trunkline_simulation::services::NoHooks;
 use trunkline_simulation::{Simulation, slow_clients};
 
 #[test]
-fn slow_clients_are_bounded_and_starve_nobody() {
+fn slow_clients_cannot_starve_others() {
     Simulation::check(8, |world| async {
-        assert_eq!(slow_clients::explore_with(world, Arc::new(AsTheyAre)).await, Vec::<String>::new());
+        assert_eq!(slow_clients::explore_with(world, Arc::new(NoHooks)).await, Vec::<String>::new());
     });
 }

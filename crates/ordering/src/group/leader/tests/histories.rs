@@ -13,8 +13,8 @@ fn content(log: usize, from: u64, upto: u64) -> Vec<(u64, u64)> {
 /// elected.
 #[derive(Clone, Debug)]
 enum Step {
-    Hold { store: usize, log: usize, more: u64 },
-    Anew { store: usize },
+    Append { store: usize, log: usize, more: u64 },
+    RestartSession { store: usize },
     Digest { store: usize },
     Commit { which: usize },
     Lose { which: usize },
@@ -24,8 +24,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let (store, log) = (0..STORES.len(), 0usize..2);
     prop_oneof![
-        6 => (store.clone(), log, 1u64..9).prop_map(|(store, log, more)| Step::Hold { store, log, more }),
-        1 => store.clone().prop_map(|store| Step::Anew { store }),
+        6 => (store.clone(), log, 1u64..9).prop_map(|(store, log, more)| Step::Append { store, log, more }),
+        1 => store.clone().prop_map(|store| Step::RestartSession { store }),
         1 => store.prop_map(|store| Step::Digest { store }),
         5 => (0usize..3).prop_map(|which| Step::Commit { which }),
         2 => (0usize..3).prop_map(|which| Step::Lose { which }),
@@ -36,52 +36,53 @@ fn step() -> impl Strategy<Value = Step> {
 /// Four stores, and their durable ends for two logs.
 struct History {
     group: Group,
-    held: [[u64; 2]; 4],
+    durable_ends: [[u64; 2]; 4],
     sessions: [u64; 4],
     proposals: Vec<Proposal>,
 }
 
 impl History {
-    fn logs() -> [LogName; 2] {
+    fn logs() -> [LogId; 2] {
         [log(1, 1, 1), log(3, 1, 1)]
     }
 
     fn report(&mut self, store: usize, only: Option<usize>) {
         let logs = (0..2).filter(|log| only.is_none_or(|only| only == *log));
-        let says = |log: usize| {
-            let (name, held) = (Self::logs()[log], self.held[store][log]);
-            let from = self.group.ordered(name).min(held);
-            says(name, from, held, &content(log, from, held))
+        let report_of = |log: usize| {
+            let (name, durable_end) = (Self::logs()[log], self.durable_ends[store][log]);
+            let from = self.group.ordered(name).min(durable_end);
+            log_report(name, from, durable_end, &content(log, from, durable_end))
         };
-        let logs = logs.map(says).collect();
+        let logs = logs.map(report_of).collect();
         let (first, session) = (only.is_none(), self.sessions[store]);
-        let verdict = match first {
-            true => self.group.first(STORES[store], session, logs),
-            false => self.group.then(STORES[store], session, logs),
+        let outcome = match first {
+            true => self.group.first_report(STORES[store], session, logs),
+            false => self.group.next_report(STORES[store], session, logs),
         };
-        if verdict == Verdict::Restart {
-            self.anew(store);
+        if outcome == ReportOutcome::Restart {
+            self.restart_session(store);
         }
     }
 
-    fn anew(&mut self, store: usize) {
+    fn restart_session(&mut self, store: usize) {
         self.sessions[store] += 1;
         self.report(store, None);
     }
 
-    fn take(&mut self, step: Step) {
+    fn run_step(&mut self, step: Step) {
         match step {
-            Step::Hold { store, log, more } => {
-                self.held[store][log] += more;
+            Step::Append { store, log, more } => {
+                self.durable_ends[store][log] += more;
                 self.report(store, Some(log));
             }
-            Step::Anew { store } => self.anew(store),
+            Step::RestartSession { store } => self.restart_session(store),
             Step::Digest { store } => {
-                let said = digest(Self::logs().into_iter().zip(self.held[store]));
+                let store_digest = digest(Self::logs().into_iter().zip(self.durable_ends[store]));
                 let source = source(STORES[store]);
-                let verdict = self.group.leader.digest(&self.group.state, source, self.sessions[store], said);
-                if verdict == Verdict::Restart {
-                    self.anew(store);
+                let outcome =
+                    self.group.leader.digest(&self.group.state, source, self.sessions[store], store_digest);
+                if outcome == ReportOutcome::Restart {
+                    self.restart_session(store);
                 }
             }
             Step::Commit { which } if which < self.proposals.len() => {
@@ -102,8 +103,8 @@ impl History {
     /// I2: only records that are durable in two datacenters are ordered.
     fn check(&self) {
         for (log, name) in Self::logs().into_iter().enumerate() {
-            let here = self.held[0][log].max(self.held[1][log]);
-            let there = self.held[2][log].max(self.held[3][log]);
+            let here = self.durable_ends[0][log].max(self.durable_ends[1][log]);
+            let there = self.durable_ends[2][log].max(self.durable_ends[3][log]);
             assert!(self.group.ordered(name) <= here.min(there));
         }
     }
@@ -117,18 +118,18 @@ proptest! {
         let mut group = Group::new();
         group.create("two");
         let mut history =
-            History { group, held: [[1; 2]; 4], sessions: [0; 4], proposals: Vec::new() };
-        (0..STORES.len()).for_each(|store| history.anew(store));
-        steps.into_iter().for_each(|step| history.take(step));
+            History { group, durable_ends: [[1; 2]; 4], sessions: [0; 4], proposals: Vec::new() };
+        (0..STORES.len()).for_each(|store| history.restart_session(store));
+        steps.into_iter().for_each(|step| history.run_step(step));
         for _ in 0..3 {
-            (0..STORES.len()).for_each(|store| history.take(Step::Digest { store }));
+            (0..STORES.len()).for_each(|store| history.run_step(Step::Digest { store }));
             while !history.proposals.is_empty() {
-                history.take(Step::Commit { which: 0 });
+                history.run_step(Step::Commit { which: 0 });
             }
         }
         for (log, name) in History::logs().into_iter().enumerate() {
-            let here = history.held[0][log].max(history.held[1][log]);
-            let there = history.held[2][log].max(history.held[3][log]);
+            let here = history.durable_ends[0][log].max(history.durable_ends[1][log]);
+            let there = history.durable_ends[2][log].max(history.durable_ends[3][log]);
             prop_assert_eq!(history.group.ordered(name), here.min(there));
         }
     }

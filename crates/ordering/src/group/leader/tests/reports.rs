@@ -3,102 +3,107 @@
 use super::*;
 
 #[test]
-fn only_the_newest_report_of_a_live_session_counts() {
-    let o = log(1, 1, 1);
+fn only_latest_live_report_counts() {
+    let log_id = log(1, 1, 1);
     type Step = fn(&mut Group);
     let cases: [(&str, Step); 6] = [
         ("less than before", |group| {
-            assert_eq!(group.then(3, 1, vec![says(log(1, 1, 1), 1, 1, &[])]), Verdict::Taken)
+            assert_eq!(
+                group.next_report(3, 1, vec![log_report(log(1, 1, 1), 1, 1, &[])]),
+                ReportOutcome::Accepted
+            )
         }),
-        ("a new session without the log", |group| assert_eq!(group.first(3, 2, vec![]), Verdict::Taken)),
+        ("a new session without the log", |group| {
+            assert_eq!(group.first_report(3, 2, vec![]), ReportOutcome::Accepted)
+        }),
         ("a newer incarnation", |group| {
             let report = Report { session: 1, first: true, logs: vec![] };
-            assert_eq!(group.leader.report(&group.state, booted(3, 2), report), Verdict::Taken);
-            let old = vec![says(log(1, 1, 1), 1, 3, &[(1, 2)])];
-            assert_eq!(group.then(3, 9, old), Verdict::Ignored, "from the previous incarnation");
+            assert_eq!(group.leader.report(&group.state, source_at(3, 2), report), ReportOutcome::Accepted);
+            let old = vec![log_report(log(1, 1, 1), 1, 3, &[(1, 2)])];
+            assert_eq!(group.next_report(3, 9, old), ReportOutcome::Ignored, "from the previous incarnation");
         }),
-        ("it has disconnected from its voter", |group| group.leader.gone(source(3), 1)),
+        ("it has disconnected from its voter", |group| group.leader.disconnected(source(3), 1)),
         ("it has timed out", |group| {
-            for _ in 0..=SILENT_TICKS_MAX {
-                group.leader.duties(&group.state, 1, || None);
+            for _ in 0..=IDLE_TICKS_MAX {
+                group.leader.periodic_tasks(&group.state, 1, || None);
             }
         }),
         ("its digest differs", |group| {
             let digest = group.leader.digest(&group.state, source(3), 1, 5);
-            assert_eq!(digest, Verdict::Restart);
+            assert_eq!(digest, ReportOutcome::Restart);
         }),
     ];
     for (name, step) in cases {
         let mut group = Group::new();
-        group.first(3, 1, vec![says(o, 1, 3, &[(1, 2)])]);
+        group.first_report(3, 1, vec![log_report(log_id, 1, 3, &[(1, 2)])]);
         step(&mut group);
-        group.first(1, 1, vec![says(o, 1, 3, &[(1, 2)])]);
+        group.first_report(1, 1, vec![log_report(log_id, 1, 3, &[(1, 2)])]);
         assert_eq!(group.assign(), None, "{name}");
     }
 }
 
 #[test]
-fn the_end_of_an_older_session_does_not_end_the_newer_one() {
+fn stale_disconnect_keeps_newer_session() {
     let mut group = Group::new();
-    let o = log(1, 1, 1);
-    group.first(3, 1, vec![]);
-    group.first(3, 2, vec![says(o, 1, 3, &[(1, 2)])]);
-    group.leader.gone(source(3), 1);
-    group.first(1, 1, vec![says(o, 1, 3, &[(1, 2)])]);
-    group.settle();
-    assert_eq!(group.ordered(o), 3);
+    let log_id = log(1, 1, 1);
+    group.first_report(3, 1, vec![]);
+    group.first_report(3, 2, vec![log_report(log_id, 1, 3, &[(1, 2)])]);
+    group.leader.disconnected(source(3), 1);
+    group.first_report(1, 1, vec![log_report(log_id, 1, 3, &[(1, 2)])]);
+    group.assign_all();
+    assert_eq!(group.ordered(log_id), 3);
 }
 
 #[test]
-fn a_closed_log_that_is_reported_again_is_not_proposed() {
+fn closed_log_is_not_proposed() {
     let mut group = Group::new();
-    let o = log(1, 1, 1);
-    let report = || vec![says(o, 1, 3, &[(1, 2)])];
-    group.first(1, 1, report());
-    group.first(3, 1, report());
-    group.settle();
-    group.apply(&Entry::EndBoots { node: NodeId(1), counter: 2 });
+    let log_id = log(1, 1, 1);
+    let report = || vec![log_report(log_id, 1, 3, &[(1, 2)])];
+    group.first_report(1, 1, report());
+    group.first_report(3, 1, report());
+    group.assign_all();
+    group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
     group.apply(&Entry::CloseLogs { logs: vec![(1, 3)] });
-    group.first(1, 2, report());
-    group.first(3, 2, report());
+    group.first_report(1, 2, report());
+    group.first_report(3, 2, report());
     assert_eq!(group.assign(), None);
 }
 
 #[test]
-fn a_record_that_no_report_has_told_of_is_asked_for_again() {
+fn missing_runs_restart_the_session() {
     let mut group = Group::new();
-    let o = log(1, 1, 1);
+    let log_id = log(1, 1, 1);
     for store in [1, 3] {
-        group.first(store, 1, vec![says(o, 3, 5, &[(1, 2)])]);
+        group.first_report(store, 1, vec![log_report(log_id, 3, 5, &[(1, 2)])]);
     }
     assert_eq!(group.assign(), None, "records 1 and 2 are durable but have no runs");
-    let digest = digest([(o, 5)]);
+    let digest = digest([(log_id, 5)]);
     assert_eq!(
         group.leader.digest(&group.state, source(1), 1, digest),
-        Verdict::Taken,
+        ReportOutcome::Accepted,
         "the report may be in flight"
     );
-    assert_eq!(group.leader.digest(&group.state, source(1), 1, digest), Verdict::Restart);
-    group.first(1, 2, vec![says(o, 1, 5, &[(1, 4)])]);
-    group.settle();
-    assert_eq!(group.ordered(o), 5);
+    assert_eq!(group.leader.digest(&group.state, source(1), 1, digest), ReportOutcome::Restart);
+    group.first_report(1, 2, vec![log_report(log_id, 1, 5, &[(1, 4)])]);
+    group.assign_all();
+    assert_eq!(group.ordered(log_id), 5);
 }
 
 #[test]
-fn runs_of_another_bucket_or_beyond_what_is_held_are_not_taken() {
+fn invalid_runs_are_ignored() {
     let mut group = Group::new();
-    let o = log(1, 1, 1);
-    let mut strange = says(o, 1, 9, &[(1, 1), (1, 1)]);
+    let log_id = log(1, 1, 1);
+    let mut strange = log_report(log_id, 1, 9, &[(1, 1), (1, 1)]);
     strange.runs[1].topic = TopicId::new(1, Bucket(3));
-    group.first(1, 1, vec![strange]);
-    group.first(3, 1, vec![says(o, 1, 3, &[(1, 1), (1, 5)])]);
-    group.settle();
-    assert_eq!(group.ordered(o), 2);
+    group.first_report(1, 1, vec![strange]);
+    group.first_report(3, 1, vec![log_report(log_id, 1, 3, &[(1, 1), (1, 5)])]);
+    group.assign_all();
+    assert_eq!(group.ordered(log_id), 2);
 }
 
 #[test]
-fn a_store_that_holds_no_bucket_of_the_group_is_not_heard() {
+fn non_replica_is_ignored() {
     let mut group = Group::new();
-    assert_eq!(group.first(9, 1, vec![]), Verdict::Ignored);
-    assert_eq!(group.leader.held(source(9), HeldVector::default()), Verdict::Ignored);
+    assert_eq!(group.first_report(9, 1, vec![]), ReportOutcome::Ignored);
+    assert_eq!(group.leader.progress(source(9), StoreProgress::default()), ReportOutcome::Ignored);
 }

@@ -1,0 +1,124 @@
+//! Handles a single request frame and builds its response frame.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+use trunkline_types::GroupId;
+use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::raft_frame::Body;
+use trunkline_wire::internal::{RaftAppended, RaftFrame, RaftRefused, RaftTransferred, RaftVoteResponse};
+
+use crate::convert;
+use crate::entry;
+use crate::link;
+use crate::member::Member;
+use crate::members::MemberRegistry;
+use crate::raft::{AppendRequest, AppendResponse, EntryPayload, LogId};
+
+/// A response frame, and whether it may be delayed for batching.
+pub(super) struct Response {
+    pub(super) frame: RaftFrame,
+    pub(super) can_linger: bool,
+}
+
+/// Returns a future of the response to `request`. A proposal is rejected unless the sender `is_member` of the
+/// cluster map.
+///
+/// The futures must first be polled in request order, because that is the order in which the requests reach
+/// the group.
+pub(super) fn handle(
+    members: &MemberRegistry,
+    request: RaftFrame,
+    is_member: bool,
+) -> BoxFuture<'static, Response> {
+    let (id, group, can_linger) = (request.id, request.group, link::can_linger(request.body.as_ref()));
+    let member =
+        GroupId::from_u32(group).and_then(|group| members.get(group)).filter(|member| !member.has_diverged());
+    let body = async move {
+        match (member, request.body) {
+            (_, Some(Body::Propose(_))) if !is_member => None,
+            (Some(member), Some(body)) => execute(&member, body).await.unwrap_or(None),
+            _ => None,
+        }
+    };
+    body.map(move |body| {
+        let body = Some(body.unwrap_or(Body::Refused(RaftRefused {})));
+        Response { frame: RaftFrame { id, group, body }, can_linger }
+    })
+    .boxed()
+}
+
+/// Executes `request` on `member`. Returns `None` if the group has stopped or the body is not a request.
+async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Malformed> {
+    let raft = member.raft();
+    Ok(match request {
+        Body::Append(request) => {
+            let applied = request.applied;
+            let request = convert::to_append(request)?;
+            check_entries(member, &request)?;
+            let leader = request.vote.leader_id;
+            let committed = request.leader_commit.as_ref().map_or(0, LogId::index);
+            applied.inspect(|applied| member.leave_if_diverged(leader.node_id, *applied));
+            if member.has_diverged() {
+                return Ok(None);
+            }
+            let response = raft.append_entries(request).await.ok();
+            if response.as_ref().is_some_and(|response| !matches!(response, AppendResponse::HigherVote(_))) {
+                member.record_leader_contact(committed);
+            }
+            let on_disk = member.last_durable().map(|on_disk| convert::elide_leader(on_disk, &leader));
+            response.map(|response| {
+                Body::Appended(RaftAppended { on_disk, ..convert::from_append_response(&response, &leader) })
+            })
+        }
+        Body::Vote(request) => {
+            let response = raft.vote(convert::to_vote_request(&request)?).await.ok();
+            let on_disk = member.last_durable();
+            response.map(|response| {
+                Body::Voted(RaftVoteResponse { on_disk, ..convert::from_vote_response(&response) })
+            })
+        }
+        Body::PreVote(request) => {
+            let response = raft.pre_vote(convert::to_vote_request(&request)?).await.ok();
+            response.map(|response| Body::Voted(convert::from_vote_response(&response)))
+        }
+        Body::Transfer(request) => {
+            let response = raft.handle_transfer_leader(convert::to_transfer(&request)?).await.ok();
+            response.map(|response| Body::Transferred(RaftTransferred { accepted: response.is_ok() }))
+        }
+        Body::Propose(request) => {
+            let deadline = deadline(request.wait_ms);
+            Some(Body::Proposed(member.propose_for_peer(request.entry, request.hops, deadline).await))
+        }
+        Body::Confirm(request) => {
+            Some(Body::Confirmed(member.confirm_for_peer(request.hops, deadline(request.wait_ms)).await))
+        }
+        Body::Voted(_)
+        | Body::Appended(_)
+        | Body::Transferred(_)
+        | Body::Proposed(_)
+        | Body::Confirmed(_)
+        | Body::Refused(_) => None,
+    })
+}
+
+/// Rejects entries that this voter could not apply. Once committed, they would stop it at every start.
+fn check_entries(member: &Member, request: &AppendRequest) -> Result<(), Malformed> {
+    for entry in &request.entries {
+        if let EntryPayload::Normal(command) = &entry.payload
+            && let Err(why) = (member.validate)(entry::content(command))
+        {
+            let (group, index) = (member.id(), entry.log_id.index());
+            tracing::warn!(%group, index, why, "rejected a Raft entry; check that all nodes run the same version");
+            return Err(Malformed("append.entries"));
+        }
+    }
+    Ok(())
+}
+
+fn deadline(wait_ms: u32) -> Instant {
+    Instant::now() + Duration::from_millis(wait_ms.into())
+}

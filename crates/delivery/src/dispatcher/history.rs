@@ -1,0 +1,124 @@
+//! The delivery attempts of one message.
+
+use super::effect::Pop;
+use super::keys::{Key, KeyOwner};
+use super::outstanding::Client;
+use crate::position::AttemptCounts;
+
+/// The delivery attempts of one unacknowledged message. Used to validate its tokens, and to decide when to
+/// dead-letter it.
+#[derive(Clone, Debug)]
+pub(super) struct DeliveryHistory {
+    pub(super) key: Option<Key>,
+    /// The failed attempts under earlier dispatchers.
+    inherited: AttemptCounts,
+    /// The client that received it last.
+    pub(super) last: Option<Client>,
+    /// The key owner of the last delivery. `None` after a nack or a release.
+    owner: Option<KeyOwner>,
+    /// The first of the consecutive attempts that went to `last`.
+    pub(super) since: u32,
+    /// The number of deliveries by this dispatcher.
+    pub(super) attempt: u32,
+    /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
+    excused: u32,
+    /// The last attempt that was excused.
+    excused_at: u32,
+    /// Attempts that the client released. They are excused, and not included in the attempt number that
+    /// clients see.
+    released: u32,
+    /// The last attempt for which [`DeliveryHistory::record_failure`] was called.
+    failed_at: u32,
+    /// Whether the message may have crashed a client together with others, and is therefore delivered alone.
+    pub(super) is_suspect: bool,
+    pub(super) nacks: u32,
+    /// Whether a push to the dead-letter topic has started. From then on no token of the message is valid.
+    pub(super) is_dead_lettered: bool,
+}
+
+/// The numbers that describe one delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Attempt {
+    /// The attempt number within this dispatcher, which the token carries.
+    pub(super) number: u32,
+    /// The attempt number shown to the client. Includes the committed attempts of earlier dispatchers.
+    pub(super) reported: u32,
+    pub(super) nacks: u32,
+}
+
+impl DeliveryHistory {
+    pub(super) fn new(key: Option<Key>, inherited: AttemptCounts) -> Self {
+        Self {
+            key,
+            inherited,
+            last: None,
+            owner: None,
+            since: 1,
+            attempt: 0,
+            excused: 0,
+            excused_at: 0,
+            released: 0,
+            failed_at: 0,
+            is_suspect: false,
+            nacks: 0,
+            is_dead_lettered: false,
+        }
+    }
+
+    /// Returns the failed attempts, assuming that the current attempt fails.
+    pub(super) fn counts(&self) -> AttemptCounts {
+        AttemptCounts {
+            deliveries: self.inherited.deliveries.saturating_add(self.attempt - self.excused),
+            nacks: self.inherited.nacks.saturating_add(self.nacks),
+        }
+    }
+
+    /// Records that the current attempt failed without a nack. Returns false if that was recorded before.
+    pub(super) fn record_failure(&mut self) -> bool {
+        std::mem::replace(&mut self.failed_at, self.attempt) < self.attempt
+    }
+
+    /// Does not count the current attempt as a failure.
+    pub(super) fn excuse(&mut self) {
+        if self.excused_at < self.attempt {
+            self.excused += 1;
+            self.excused_at = self.attempt;
+        }
+    }
+
+    /// Records that the client has released the current attempt. If the attempt has already failed, it still
+    /// counts.
+    pub(super) fn release(&mut self) {
+        if self.failed_at < self.attempt {
+            self.excuse();
+            self.released += 1;
+        }
+        self.clear_owner();
+    }
+
+    /// Records that the client has given up the message, so it can no longer extend the deadline.
+    pub(super) fn clear_owner(&mut self) {
+        self.owner = None;
+    }
+
+    /// Returns the client that received `attempt` if it may still reclaim the message, because no other
+    /// client has received it since.
+    pub(super) fn last_recipient(&self, attempt: u32) -> Option<(Client, KeyOwner)> {
+        let is_last = (self.since..=self.attempt).contains(&attempt) && !self.is_dead_lettered;
+        self.last.clone().zip(self.owner.clone()).filter(|_| is_last)
+    }
+
+    /// Records a new delivery to the client of `pop`.
+    pub(super) fn record_delivery(&mut self, pop: &Pop) -> Attempt {
+        let client = &pop.client;
+        self.attempt += 1;
+        let has_identity = matches!(client, Client::Named(_) | Client::Stream(_));
+        if !has_identity || self.last.as_ref() != Some(client) {
+            self.since = self.attempt;
+        }
+        self.last = Some(client.clone());
+        self.owner = Some(pop.into());
+        let reported = self.inherited.deliveries.saturating_add(self.attempt - self.released);
+        Attempt { number: self.attempt, reported, nacks: self.counts().nacks }
+    }
+}

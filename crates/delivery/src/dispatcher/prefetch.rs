@@ -1,0 +1,193 @@
+//! The messages that a dispatcher keeps in memory: prefetched ones, and delivered ones that may need
+//! redelivery.
+
+use std::collections::BTreeMap;
+
+use trunkline_types::limits::{CACHED_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
+
+use super::keys::Key;
+
+/// The estimated fixed memory overhead of one cached message.
+const MESSAGE_BYTES: u64 = 256;
+
+/// The properties of a message that a dispatcher needs. Cloning must be cheap.
+pub trait Payload: Clone {
+    /// Returns the size that counts against a Pop's `bytes_max` and against the dispatcher's memory.
+    fn bytes(&self) -> u64;
+
+    /// Returns the further bytes of memory that the message needs, for example for a map of attributes.
+    fn overhead(&self) -> u64 {
+        0
+    }
+
+    /// Returns the hash of the message's key, or `None` if it has no key. Messages with the same key are
+    /// delivered in order, to one client at a time.
+    fn key(&self) -> Option<Key>;
+}
+
+/// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.
+#[derive(Debug)]
+pub(super) struct PrefetchBuffer<M> {
+    messages: BTreeMap<u64, M>,
+    bytes: u64,
+    /// The bytes of the messages from `next` on.
+    ahead_bytes: u64,
+    /// The first ID that has been neither delivered nor skipped.
+    next: u64,
+    /// The end of the prefetched IDs, exclusive. Every unacknowledged message in `next..ahead` is cached.
+    ahead: u64,
+}
+
+impl<M: Payload> PrefetchBuffer<M> {
+    pub(super) fn new(next: u64) -> Self {
+        Self { messages: BTreeMap::new(), bytes: 0, ahead_bytes: 0, next, ahead: next }
+    }
+
+    pub(super) fn next(&self) -> u64 {
+        self.next
+    }
+
+    pub(super) fn ahead(&self) -> u64 {
+        self.ahead
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&M> {
+        self.messages.get(&id)
+    }
+
+    /// Returns whether at least half of the prefetch capacity is free. A smaller read is not worth its cost.
+    pub(super) fn should_prefetch(&self) -> bool {
+        self.ahead - self.next <= READ_AHEAD_MESSAGES_MAX / 2 && self.ahead_bytes <= READ_AHEAD_BYTES_MAX / 2
+    }
+
+    /// Returns the free prefetch capacity, as (messages, bytes).
+    pub(super) fn prefetch_capacity(&self) -> (u64, u64) {
+        let messages = READ_AHEAD_MESSAGES_MAX.saturating_sub(self.ahead - self.next);
+        (messages, READ_AHEAD_BYTES_MAX.saturating_sub(self.ahead_bytes))
+    }
+
+    /// Adds an evicted message that a read starting at `from` has fetched again. This may evict others, but
+    /// not those of the same read, because a Pop is waiting for them.
+    pub(super) fn add_refetched(&mut self, from: u64, id: u64, message: M) {
+        if id >= self.next {
+            return;
+        }
+        self.remove(id);
+        self.bytes += cost(&message);
+        self.messages.insert(id, message);
+        while self.bytes > CACHED_BYTES_MAX {
+            let below = self.messages.range(..from).next();
+            let delivered = below.or_else(|| self.messages.range(id + 1..self.next).next_back());
+            let Some((&delivered, _)) = delivered else { return };
+            self.remove(delivered);
+        }
+    }
+
+    /// Adds the next prefetched message.
+    pub(super) fn add_prefetched(&mut self, id: u64, message: M) {
+        self.skip_ahead(id + 1);
+        self.bytes += cost(&message);
+        self.ahead_bytes += cost(&message);
+        self.messages.insert(id, message);
+        while self.bytes > CACHED_BYTES_MAX {
+            let Some((&delivered, _)) = self.messages.range(..self.next).next_back() else { return };
+            self.remove(delivered);
+        }
+    }
+
+    /// Excludes the IDs below `ahead` from prefetching.
+    pub(super) fn skip_ahead(&mut self, ahead: u64) {
+        self.ahead = self.ahead.max(ahead);
+    }
+
+    /// Records that all IDs below `next` have been delivered, skipped, acknowledged or expired.
+    pub(super) fn advance(&mut self, next: u64) {
+        let passed: u64 =
+            self.messages.range(self.next..next.max(self.next)).map(|(_, message)| cost(message)).sum();
+        self.ahead_bytes -= passed;
+        self.next = self.next.max(next);
+        self.skip_ahead(self.next);
+    }
+
+    /// Drops the prefetched messages below `earliest`, which have expired.
+    pub(super) fn expire(&mut self, earliest: u64) {
+        let expired: Vec<u64> = self.messages.range(self.next..earliest).map(|(&id, _)| id).collect();
+        expired.into_iter().for_each(|id| self.remove(id));
+        self.advance(earliest);
+    }
+
+    pub(super) fn remove(&mut self, id: u64) {
+        if let Some(message) = self.messages.remove(&id) {
+            self.bytes -= cost(&message);
+            if id >= self.next {
+                self.ahead_bytes -= cost(&message);
+            }
+        }
+    }
+
+    /// Evicts the messages below `next`.
+    pub(super) fn evict_delivered(&mut self) {
+        self.messages = self.messages.split_off(&self.next);
+        self.bytes = self.ahead_bytes;
+    }
+
+    /// Evicts all messages.
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.next);
+    }
+}
+
+fn cost(message: &impl Payload) -> u64 {
+    message.bytes() + message.overhead() + MESSAGE_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A message of 1 MiB if the flag is set, and otherwise an empty one.
+    #[derive(Clone)]
+    struct Message(bool);
+
+    impl Payload for Message {
+        fn bytes(&self) -> u64 {
+            if self.0 { 1 << 20 } else { 0 }
+        }
+
+        fn key(&self) -> Option<Key> {
+            None
+        }
+    }
+
+    #[test]
+    fn refetch_evicts_only_other_messages() {
+        let mut buffer = PrefetchBuffer::new(1);
+        for id in 1..=100 {
+            buffer.add_prefetched(id, Message(true));
+            buffer.advance(id + 1);
+        }
+        buffer.add_prefetched(101, Message(true));
+        for from in [1, 50, 97, 30] {
+            for id in from..from + 3 {
+                buffer.add_refetched(from, id, Message(true));
+                assert!(buffer.bytes() <= CACHED_BYTES_MAX, "{} bytes with {id}", buffer.bytes());
+            }
+            assert!((from..from + 3).all(|id| buffer.get(id).is_some()), "all of the last read: {from}");
+            assert!(buffer.get(101).is_some(), "prefetched messages are not evicted");
+        }
+    }
+
+    #[test]
+    fn empty_messages_count_against_limit() {
+        let mut buffer = PrefetchBuffer::new(1);
+        for id in 1..=100_000 {
+            buffer.add_prefetched(id, Message(false));
+            buffer.advance(id + 1);
+        }
+        assert!(buffer.messages.len() < 50_000 && buffer.bytes() <= CACHED_BYTES_MAX);
+    }
+}

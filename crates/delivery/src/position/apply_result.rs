@@ -1,0 +1,75 @@
+//! The results of applying entries.
+
+use serde::{Deserialize, Serialize};
+
+use super::format::{self, DecodeError};
+use super::subscription::{DispatcherNode, Subscription};
+
+/// The result of applying an [`Entry`](super::Entry), which is returned to its proposer. A variant that
+/// contains a subscription has its state after the entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ApplyResult {
+    /// The subscription was created.
+    Created(Box<Subscription>),
+    /// The subscription already exists with the same options.
+    Existing(Box<Subscription>),
+    /// The subscription already exists with different options.
+    OptionsDiffer(Box<Subscription>),
+    /// The group has reached its subscription limit. Nothing has changed.
+    Full,
+    /// The proposer is now the dispatcher.
+    Acquired(Box<Subscription>),
+    /// The acquisition failed, because the fencing token has changed since the proposer read it.
+    AcquireConflict(Box<Subscription>),
+    /// The commit was applied.
+    Committed,
+    /// The commit was rejected, because its instance, generation or fencing token is outdated.
+    Fenced(Box<Subscription>),
+    /// The commit was rejected, because the acknowledged IDs would have too many ranges.
+    TooManyRanges,
+    /// The subscription does not exist.
+    NotFound,
+    /// The seek was applied, by this entry or by an earlier one with the same seek ID.
+    SeekApplied {
+        /// The subscription after the seek.
+        subscription: Box<Subscription>,
+        /// The dispatcher that this entry has replaced, if any.
+        previous_dispatcher: Option<DispatcherNode>,
+    },
+    /// The subscription has the requested options.
+    Updated(Box<Subscription>),
+    /// The seek or update was rejected, because the subscription has changed since the proposer read it.
+    Conflict(Box<Subscription>),
+    /// The subscription was deleted.
+    Deleted {
+        /// Its last dispatcher, if any.
+        previous_dispatcher: Option<DispatcherNode>,
+    },
+    /// This many subscriptions were deleted with their topic.
+    TopicDeleted(usize),
+}
+
+impl ApplyResult {
+    /// Encodes the result. Dead-letter deduplication keys are included only in the results of an acquisition,
+    /// because only dispatchers need them.
+    pub fn encode(&self) -> Vec<u8> {
+        match self {
+            Self::Acquired(subscription) | Self::AcquireConflict(subscription) => {
+                format::append(format::encode(self), &subscription.dead_letter_keys)
+            }
+            _ => format::encode(self),
+        }
+    }
+
+    /// Decodes the output of [`ApplyResult::encode`].
+    ///
+    /// # Errors
+    /// [`DecodeError`] if the bytes are malformed or have another format version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (mut result, appendix) = format::decode(bytes)?;
+        if let Self::Acquired(subscription) | Self::AcquireConflict(subscription) = &mut result {
+            subscription.dead_letter_keys = appendix;
+        }
+        Ok(result)
+    }
+}

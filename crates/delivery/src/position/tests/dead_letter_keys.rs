@@ -1,0 +1,58 @@
+//! Tests that dead-letter deduplication keys survive a change of dispatcher.
+
+use trunkline_types::{ProducerId, ProducerSeq};
+
+use super::*;
+
+fn keys() -> DeadLetterDedupKeys {
+    [(6, ProducerSeq { producer: ProducerId([7; 16]), sequence: 3 })].into()
+}
+
+fn out_of_attempts(dead_letter_keys: DeadLetterDedupKeys) -> Entry {
+    let Entry::Commit(commit) = commit_counts(&[(6, 5, 0)], &[]) else { unreachable!() };
+    Entry::Commit(Commit { dead_letter_keys, ..commit })
+}
+
+fn with_keys() -> Positions {
+    let mut positions = dispatched();
+    positions.apply(11, Entry::decode(&out_of_attempts(keys()).encode()).unwrap());
+    positions
+}
+
+#[test]
+fn keys_reach_next_dispatcher() {
+    let (mut positions, mut restored) = (with_keys(), Positions::default());
+    positions.apply(12, create("b", Start::Latest, 1));
+    snapshot::restore(&mut restored, &snapshot::encode(&positions)).unwrap();
+    assert_eq!(restored.subscriptions, positions.subscriptions);
+    // The second acquisition is a retry after a lost response.
+    for index in [13, 14] {
+        let result = ApplyResult::decode(&restored.apply(index, acquire(1, 2)).encode()).unwrap();
+        let (ApplyResult::Acquired(subscription) | ApplyResult::AcquireConflict(subscription)) = result
+        else {
+            panic!("{result:?}")
+        };
+        assert_eq!(subscription.dead_letter_keys, keys());
+    }
+}
+
+#[test]
+fn keys_are_kept_until_ack_or_seek() {
+    for (entry, kept) in [
+        (commit(9, 0, 1, &[5..6, 7..9]), keys()),
+        (out_of_attempts(DeadLetterDedupKeys::new()), keys()),
+        (commit(9, 0, 1, &[6..7]), DeadLetterDedupKeys::new()),
+        (administration::seek(9, 0, 77, 1), DeadLetterDedupKeys::new()),
+    ] {
+        let mut positions = with_keys();
+        positions.apply(12, entry.clone());
+        assert_eq!(found(&positions).dead_letter_keys, kept, "{entry:?}");
+    }
+}
+
+#[test]
+fn keys_are_encoded_as_appendix() {
+    let (with, without) = (out_of_attempts(keys()).encode(), out_of_attempts(DeadLetterDedupKeys::new()));
+    assert_eq!(with, [&without.encode()[..], &[1, 6], &[7; 16], &[3]].concat());
+    assert_eq!(postcard::from_bytes(&with[1..]), Ok(without));
+}

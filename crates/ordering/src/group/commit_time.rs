@@ -1,0 +1,343 @@
+//! The two times of an ordering group. The leader proposes both, and entries carry them.
+//!
+//! - **Retention time** decides when messages and producers expire. It counts the time that passes on the
+//!   leaders' monotonic clocks, so no wall clock affects it. It does not advance while all voters are down,
+//!   and it advances by at most [`CLOCK_JUMP_MAX`] in one step, in case a monotonic clock jumps too.
+//! - **Commit time** is the wall-clock time at which messages got their IDs. It is used to seek and to report
+//!   lag. It follows the voters' clocks, except that it does not follow a backward jump at once, because a
+//!   seek would skip messages that are dated too early.
+//!
+//! Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use trunkline_types::NodeId;
+use trunkline_types::limits::{
+    CLOCK_JUMP_ACCEPTED_AFTER, CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, COMMIT_TIME_STEP, DEFAULT_FAILURE_TIMEOUT,
+    TIME_CHECKPOINT_INTERVAL,
+};
+
+/// The times that an entry carries. The state keeps the most recent ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EntryTime {
+    /// Commit time, in milliseconds since the Unix epoch. It goes back when clocks that were ahead are
+    /// corrected.
+    pub commit_ms: u64,
+    /// Retention time, in milliseconds since an arbitrary start. It never goes back.
+    pub retention_ms: u64,
+    /// The part of `commit_ms` that is due to a forward jump of the clocks that has not been accepted yet.
+    pub ahead_ms: u64,
+}
+
+impl EntryTime {
+    /// Returns the state's time after an entry that carries `next`. A late entry cannot move either time back.
+    #[must_use]
+    pub(super) fn advanced_to(self, next: Self) -> Self {
+        if next.retention_ms >= self.retention_ms || next.commit_ms > self.commit_ms {
+            Self { retention_ms: next.retention_ms.max(self.retention_ms), ..next }
+        } else {
+            self
+        }
+    }
+
+    /// Whether this time should be committed even if the group is idle: `committed` is old, or the clocks have jumped.
+    pub(super) fn needs_checkpoint(self, committed: Self) -> bool {
+        let elapsed_ms = self.retention_ms.saturating_sub(committed.retention_ms);
+        elapsed_ms >= ms(TIME_CHECKPOINT_INTERVAL)
+            || self.commit_ms.abs_diff(committed.commit_ms.saturating_add(elapsed_ms)) > ms(CLOCK_SKEW_MAX)
+            || self.ahead_ms.abs_diff(committed.ahead_ms) > ms(CLOCK_SKEW_MAX)
+    }
+}
+
+/// The value of a clock in milliseconds, and the monotonic time at which it was read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Reading {
+    ms: u64,
+    at: Duration,
+}
+
+impl Reading {
+    fn is_recent(self, at: Duration) -> bool {
+        at.saturating_sub(self.at) <= DEFAULT_FAILURE_TIMEOUT
+    }
+
+    /// Returns the clock's expected value at a later time, assuming that it does not jump.
+    fn extrapolate(self, at: Duration) -> u64 {
+        self.ms.saturating_add(ms(at.saturating_sub(self.at)))
+    }
+}
+
+/// The latest wall-clock readings received from the other voters.
+#[derive(Clone, Debug, Default)]
+pub struct VoterClocks {
+    readings: BTreeMap<NodeId, Reading>,
+}
+
+impl VoterClocks {
+    /// Records a voter's wall clock, in milliseconds since the Unix epoch.
+    pub fn record(&mut self, voter: NodeId, clock_ms: u64, at: Duration) {
+        self.readings.retain(|_, reading| reading.is_recent(at));
+        self.readings.insert(voter, Reading { ms: clock_ms, at });
+    }
+
+    /// Returns the estimated current clock of each voter that has sent a reading within the default failure
+    /// timeout.
+    pub fn now(&self, at: Duration) -> Vec<u64> {
+        let recent = self.readings.values().filter(|reading| reading.is_recent(at));
+        recent.map(|reading| reading.extrapolate(at)).collect()
+    }
+}
+
+/// One voter's estimate of its group's commit time and retention time. Followers keep it too, so that a new
+/// leader continues from the old one.
+#[derive(Clone, Debug, Default)]
+pub struct CommitClock {
+    applied: EntryTime,
+    retention: Reading,
+    /// When `retention` was last set or read.
+    retention_used_at: Duration,
+    /// The last accepted wall-clock time. Jumps are measured against it. `None` until the group has a time.
+    reference: Option<Reading>,
+    leading: LeaderClock,
+}
+
+/// The part of [`CommitClock`] that lasts for one leadership.
+#[derive(Clone, Debug, Default)]
+struct LeaderClock {
+    /// The highest retention time that this leader has computed.
+    issued_ms: Option<u64>,
+    /// The time in the last assignment that carried one.
+    proposed: Option<EntryTime>,
+    /// Since when the clocks have differed from the reference, and by how many milliseconds they differ now.
+    jump: Option<(Duration, u64)>,
+    is_confirmed: bool,
+}
+
+impl CommitClock {
+    /// Records the time of the group's state after an entry was applied.
+    pub fn applied(&mut self, time: EntryTime, at: Duration) {
+        let is_new = std::mem::replace(&mut self.applied, time) != time;
+        // A leader does not restart from its own entries, because it would lose the commit latency each time.
+        if is_new && self.leading.issued_ms.is_none_or(|issued_ms| time.retention_ms > issued_ms) {
+            (self.retention, self.retention_used_at) = (Reading { ms: time.retention_ms, at }, at);
+            self.reference = Some(Reading { ms: time.commit_ms.saturating_sub(time.ahead_ms), at });
+        }
+    }
+
+    /// Makes the next assignment carry a time. Call it when a proposal may have been lost.
+    pub fn forget_proposed(&mut self) {
+        self.leading.proposed = None;
+    }
+
+    /// Ends this voter's leadership, if it had one.
+    pub fn resign(&mut self) {
+        self.leading = LeaderClock::default();
+    }
+
+    /// Returns the current times. Only the leader calls it. `clock_ms` is the result of [`agreed_clock`].
+    pub fn now(&mut self, clock_ms: u64, at: Duration) -> EntryTime {
+        let mut reference_ms = self.reference.map_or(clock_ms, |reference| reference.extrapolate(at));
+        let jump_ms = clock_ms.abs_diff(reference_ms);
+        let since = self.leading.jump.map_or(at, |(since, _)| since);
+        let is_accepted = std::mem::take(&mut self.leading.is_confirmed)
+            || jump_ms <= ms(CLOCK_SKEW_MAX)
+            || at.saturating_sub(since) >= CLOCK_JUMP_ACCEPTED_AFTER;
+        if is_accepted {
+            self.reference = Some(Reading { ms: clock_ms, at });
+            reference_ms = clock_ms;
+        }
+        self.leading.jump = (!is_accepted).then_some((since, jump_ms));
+        let unused = at.saturating_sub(std::mem::replace(&mut self.retention_used_at, at));
+        self.retention.at += unused.saturating_sub(CLOCK_JUMP_MAX);
+        let (commit_ms, retention_ms) = (clock_ms.max(reference_ms), self.retention.extrapolate(at));
+        self.leading.issued_ms = Some(retention_ms);
+        EntryTime { commit_ms, retention_ms, ahead_ms: commit_ms - reference_ms }
+    }
+
+    /// Returns the times for an assignment, or `None` if it is within [`COMMIT_TIME_STEP`] of the last one
+    /// that had them.
+    pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
+        let (now, step_ms) = (self.now(clock_ms, at), ms(COMMIT_TIME_STEP));
+        let is_same_step = |last: EntryTime| {
+            now.commit_ms.abs_diff(last.commit_ms) < step_ms
+                && now.retention_ms.abs_diff(last.retention_ms) < step_ms
+        };
+        if self.leading.proposed.is_some_and(is_same_step) {
+            return None;
+        }
+        self.leading.proposed = Some(now);
+        Some(now)
+    }
+
+    /// Accepts the current jump, because an operator has confirmed the clocks. Returns whether there was one.
+    pub fn confirm(&mut self) -> bool {
+        self.leading.is_confirmed = self.leading.jump.is_some();
+        self.leading.is_confirmed
+    }
+
+    /// Returns `true` if the clocks have jumped by more than [`CLOCK_JUMP_MAX`] and the jump has not been
+    /// accepted.
+    pub fn is_stalled(&self) -> bool {
+        self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
+    }
+}
+
+/// Returns the highest clock within [`CLOCK_SKEW_MAX`] of the lower median, or 0 if there are no clocks.
+///
+/// The median outvotes a wrong clock. It is not used directly, because network delay makes remote clocks appear late.
+pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
+    clocks.sort_unstable();
+    let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return 0 };
+    clocks.into_iter().rfind(|clock| clock.abs_diff(median) <= ms(CLOCK_SKEW_MAX)).unwrap_or(median)
+}
+
+fn ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+impl EntryTime {
+    /// Both times at `ms`.
+    pub(super) fn at(ms: u64) -> Self {
+        Self { commit_ms: ms, retention_ms: ms, ahead_ms: 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000_000;
+    const DAY: u64 = 24 * 3_600_000;
+    const START: Duration = Duration::from_secs(1_000);
+
+    fn after(elapsed_ms: u64) -> Duration {
+        START + Duration::from_millis(elapsed_ms)
+    }
+
+    /// A voter that applied commit time `NOW` and retention time 0 at `START`.
+    fn voter() -> CommitClock {
+        let mut time = CommitClock::default();
+        time.applied(times(NOW, 0, 0), START);
+        time
+    }
+
+    fn times(commit_ms: u64, retention_ms: u64, ahead_ms: u64) -> EntryTime {
+        EntryTime { commit_ms, retention_ms, ahead_ms }
+    }
+
+    #[test]
+    fn one_wrong_clock_is_outvoted() {
+        assert_eq!(agreed_clock(vec![NOW + DAY, NOW, NOW + 5]), NOW + 5);
+        assert_eq!(agreed_clock(vec![NOW - DAY, NOW, NOW + 5]), NOW + 5);
+        assert_eq!(agreed_clock(vec![NOW + DAY, NOW]), NOW);
+        assert_eq!(agreed_clock(vec![NOW - 70, NOW - 35, NOW]), NOW, "remote clocks arrive late");
+    }
+
+    #[test]
+    fn forward_jump_leaves_retention_time_alone() {
+        let mut time = voter();
+        assert_eq!(time.now(NOW + DAY + 10, after(10)), times(NOW + DAY + 10, 10, DAY));
+        assert!(time.is_stalled());
+        assert_eq!(time.now(NOW + 20, after(20)), times(NOW + 20, 20, 0));
+        assert!(!time.is_stalled());
+    }
+
+    #[test]
+    fn monotonic_jump_advances_retention_time_by_one_step() {
+        let mut time = voter();
+        let retention_ms = [1_000, DAY, DAY + 1_000].map(|ms| time.now(NOW + ms, after(ms)).retention_ms);
+        assert_eq!(retention_ms, [1_000, 61_000, 62_000]);
+    }
+
+    #[test]
+    fn backward_jump_moves_neither_time() {
+        for jump_ms in [30_000, DAY] {
+            let mut time = voter();
+            assert_eq!(time.now(NOW - jump_ms, after(10)), times(NOW + 10, 10, 0));
+            assert_eq!(time.is_stalled(), jump_ms == DAY);
+        }
+    }
+
+    #[test]
+    fn restarted_leader_recovers_from_a_jump() {
+        let mut time = CommitClock::default();
+        time.applied(times(NOW + DAY, 500, DAY), START);
+        assert_eq!(time.now(NOW + 10, after(10)), times(NOW + 10, 510, 0));
+        assert!(!time.is_stalled());
+    }
+
+    #[test]
+    fn jump_is_accepted_when_confirmed_or_old() {
+        let hour = ms(CLOCK_JUMP_ACCEPTED_AFTER);
+        for clock_ms in [NOW + DAY, NOW - DAY] {
+            let mut time = voter();
+            assert!(!time.confirm());
+            time.now(clock_ms, START);
+            let mut confirmed = time.clone();
+            assert!(confirmed.confirm());
+            assert_eq!(confirmed.now(clock_ms + 1, after(1)), times(clock_ms + 1, 1, 0));
+            confirmed.now(clock_ms + DAY, after(2));
+            assert!(confirmed.is_stalled(), "a confirmation covers one jump");
+
+            time.now(clock_ms + hour - 1, after(hour - 1));
+            assert!(time.is_stalled());
+            let accepted = time.now(clock_ms + hour, after(hour));
+            assert_eq!((accepted.commit_ms, accepted.ahead_ms), (clock_ms + hour, 0));
+            assert!(!time.is_stalled());
+        }
+    }
+
+    #[test]
+    fn commit_latency_does_not_slow_retention_time() {
+        let mut time = voter();
+        let own = time.now(NOW + 100, after(100));
+        time.applied(own, after(170));
+        assert_eq!(time.now(NOW + 200, after(200)).retention_ms, 200);
+        time.resign();
+        time.applied(times(NOW + 900, 150, 0), after(900));
+        assert_eq!(time.now(NOW + 910, after(910)).retention_ms, 160, "it continues from the other leader");
+    }
+
+    #[test]
+    fn entries_of_one_step_share_a_time() {
+        let mut time = voter();
+        let mut propose = |at| time.propose(NOW + at, after(at)).map(|time| time.retention_ms);
+        assert_eq!([0, 99, 100, 199, 500].map(&mut propose), [Some(0), None, Some(100), None, Some(500)]);
+        time.forget_proposed();
+        assert_eq!(time.propose(NOW + 501, after(501)), Some(times(NOW + 501, 501, 0)));
+    }
+
+    #[test]
+    fn late_entries_move_no_time_back() {
+        let state = times(NOW, 500, 0);
+        assert_eq!(state.advanced_to(times(NOW - 100, 400, 0)), state);
+        assert_eq!(state.advanced_to(times(NOW + 100, 400, 0)), times(NOW + 100, 500, 0));
+        assert_eq!(state.advanced_to(times(NOW - DAY, 600, 0)), times(NOW - DAY, 600, 0), "a correction");
+    }
+
+    #[test]
+    fn idle_groups_commit_old_or_jumped_times() {
+        let due = |time: EntryTime| time.needs_checkpoint(times(NOW + DAY, 0, DAY));
+        assert!(!due(times(NOW + DAY + 9_999, 9_999, DAY)));
+        assert!(due(times(NOW + DAY + 10_000, 10_000, DAY)));
+        assert!(due(times(NOW + 2 * DAY, 1, DAY)), "another jump");
+        assert!(due(times(NOW + DAY + 1, 1, 0)), "the jump was accepted");
+    }
+
+    #[test]
+    fn stale_clocks_are_dropped() {
+        let mut clocks = VoterClocks::default();
+        clocks.record(NodeId(1), NOW, START);
+        clocks.record(NodeId(2), NOW + 7, START);
+        clocks.record(NodeId(1), NOW + 500, after(500));
+        assert_eq!(
+            clocks.now(START + DEFAULT_FAILURE_TIMEOUT),
+            [NOW + ms(DEFAULT_FAILURE_TIMEOUT), NOW + 7 + ms(DEFAULT_FAILURE_TIMEOUT)]
+        );
+        assert_eq!(clocks.now(START + DEFAULT_FAILURE_TIMEOUT + Duration::from_millis(1)).len(), 1);
+        assert_eq!(clocks.now(START + 2 * DEFAULT_FAILURE_TIMEOUT), Vec::<u64>::new());
+    }
+}

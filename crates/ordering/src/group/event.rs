@@ -1,0 +1,181 @@
+//! Order events: the effects of applied Raft entries, which voters stream to the stores.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use trunkline_types::{Bucket, LogId, NodeId, ProducerId, ProducerSeq, TopicId};
+
+use super::entry::{Predecessor, log_name, node_number};
+use super::retention::Retention;
+
+/// One effect of an applied Raft entry that stores need to know. Add new variants at the end, because a
+/// variant's index is its tag in snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OrderEvent {
+    /// A topic was created.
+    TopicCreated {
+        /// The new topic's ID.
+        topic: TopicId,
+        /// The topic's name.
+        name: String,
+        /// The encoded topic options.
+        options: Vec<u8>,
+        /// The retention settings from those options.
+        retention: Retention,
+    },
+    /// A topic was deleted.
+    TopicDeleted {
+        /// The deleted topic.
+        topic: TopicId,
+    },
+    /// The group has opened an origin log and assigned it a number.
+    LogOpened {
+        /// The number by which later events refer to the log. It is never reused.
+        number: u32,
+        /// The log's ID.
+        #[serde(with = "log_name")]
+        log: LogId,
+        /// The preceding log, if there is one and the group knows it.
+        predecessor: Option<Predecessor>,
+    },
+    /// Consecutive records of a log were sequenced: each got a message ID or was discarded.
+    Ordered {
+        /// The log's number.
+        number: u32,
+        /// The log's bucket.
+        bucket: Bucket,
+        /// The sequence of the first record.
+        from: u64,
+        /// The records and their IDs, in log order.
+        runs: Vec<OrderedRun>,
+    },
+    /// A node's older incarnations have ended and append no more records.
+    IncarnationsEnded {
+        /// The node.
+        #[serde(with = "node_number")]
+        node: NodeId,
+        /// All incarnations with a lower counter have ended.
+        counter: u32,
+    },
+    /// A log was closed: it has ended, and all its records are ordered and durable on every replica.
+    LogClosed {
+        /// The log's number.
+        number: u32,
+        /// The log's ID.
+        #[serde(with = "log_name")]
+        log: LogId,
+        /// The log's final, exclusive end.
+        end: u64,
+    },
+    /// The group has dropped the deduplication state of some producers.
+    ProducersForgotten {
+        /// The topic of the producers.
+        topic: TopicId,
+        /// The forgotten producers.
+        producers: Vec<ProducerId>,
+    },
+    /// A topic's options were replaced.
+    TopicConfigured {
+        /// The updated topic.
+        topic: TopicId,
+        /// The new encoded options.
+        options: Vec<u8>,
+        /// The retention settings from the new options.
+        retention: Retention,
+    },
+    /// Retention has removed a topic's oldest messages.
+    Trimmed {
+        /// The trimmed topic.
+        topic: TopicId,
+        /// The first message ID that remains.
+        below: u64,
+    },
+    /// Earlier events are durable in every datacenter. Stores may delete the records that those events
+    /// discarded and the remains of the topics that they deleted.
+    DurableEverywhere {
+        /// The last Raft index whose events are durable everywhere.
+        index: u64,
+    },
+}
+
+/// Consecutive records of one topic that got consecutive message IDs or were all discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrderedRun {
+    /// The topic of the records.
+    pub topic: TopicId,
+    /// The first record's message ID, or 0 if the records were discarded. Discarded records with a producer
+    /// are duplicates. Those without one belong to a deleted topic.
+    pub first_id: u64,
+    /// The number of records.
+    pub count: u64,
+    /// The first record's deduplication key, if the records have a producer.
+    pub producer_seq: Option<ProducerSeq>,
+}
+
+impl OrderedRun {
+    /// Returns `true` if the records were discarded because earlier messages have the same deduplication
+    /// keys.
+    pub fn is_duplicate(&self) -> bool {
+        self.first_id == 0 && self.producer_seq.is_some()
+    }
+}
+
+impl OrderEvent {
+    /// Returns the bucket whose replicas need this event, or `None` if every store does.
+    pub fn bucket(&self) -> Option<Bucket> {
+        match self {
+            Self::TopicCreated { topic, .. }
+            | Self::TopicDeleted { topic }
+            | Self::ProducersForgotten { topic, .. }
+            | Self::TopicConfigured { topic, .. }
+            | Self::Trimmed { topic, .. } => Some(topic.bucket()),
+            Self::LogOpened { log, .. } | Self::LogClosed { log, .. } => Some(log.bucket),
+            Self::Ordered { bucket, .. } => Some(*bucket),
+            Self::IncarnationsEnded { .. } | Self::DurableEverywhere { .. } => None,
+        }
+    }
+
+    /// Returns the event's size in runs, the unit in which event limits are measured.
+    pub fn run_count(&self) -> usize {
+        match self {
+            Self::Ordered { runs, .. } => runs.len(),
+            Self::ProducersForgotten { producers, .. } => producers.len(),
+            _ => 1,
+        }
+    }
+}
+
+/// Upper bounds on the wire size of events, excluding topic names and options.
+const EVENT_BYTES: usize = 96;
+const RUN_BYTES: usize = 72;
+const PRODUCER_BYTES: usize = 20;
+
+impl OrderEvent {
+    /// Returns an upper bound on the event's wire size in bytes.
+    pub fn bytes(&self) -> usize {
+        EVENT_BYTES
+            + match self {
+                Self::TopicCreated { name, options, .. } => name.len() + options.len(),
+                Self::Ordered { runs, .. } => runs.len() * RUN_BYTES,
+                Self::TopicConfigured { options, .. } => options.len(),
+                Self::ProducersForgotten { producers, .. } => producers.len() * PRODUCER_BYTES,
+                Self::TopicDeleted { .. }
+                | Self::Trimmed { .. }
+                | Self::DurableEverywhere { .. }
+                | Self::LogOpened { .. }
+                | Self::IncarnationsEnded { .. }
+                | Self::LogClosed { .. } => 0,
+            }
+    }
+}
+
+/// The events that one applied Raft entry produced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EntryEvents {
+    /// The entry's Raft log index.
+    pub index: u64,
+    /// The commit time of the messages that these events order, in milliseconds since the Unix epoch.
+    pub commit_time_ms: u64,
+    /// The events, in the order in which they occurred.
+    pub events: Arc<[OrderEvent]>,
+}

@@ -1,0 +1,246 @@
+//! Schedules the fetching of large payloads on a follower.
+//!
+//! A record may be written only after its payload is durable, and a log is written in order. This module
+//! decides which payload to fetch next, and which records may be written when one arrives.
+//!
+//! A failed fetch is retried after all others, while its record and the later ones in its log keep waiting.
+//! Retries and copied logs each get one fetch at a time, so that they cannot starve new records. Each origin
+//! has a quota, so that the unfinished payloads of a failed store cannot block other origins.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use trunkline_types::NodeId;
+
+use super::log::LogNo;
+
+/// One origin may use at most the total capacity divided by this number.
+const QUOTA_DIVISOR: usize = 4;
+
+/// The quota that a waiting record counts against: its origin store, or `None` for closed logs that are being
+/// copied.
+pub type QuotaKey = Option<NodeId>;
+
+/// Indexes into [`PendingPayloads::queues`], in order of priority.
+const NEW: usize = 0;
+const RETRY: usize = 1;
+const COPIED: usize = 2;
+
+#[derive(Clone, Debug)]
+struct PendingRecord<T> {
+    seq: u64,
+    record: T,
+    quota: QuotaKey,
+    complete: bool,
+}
+
+/// The records in one store that are waiting for their large payloads. `T` is the record type.
+#[derive(Clone, Debug)]
+pub struct PendingPayloads<T> {
+    /// The waiting records of each log, in sequence order. No queue is empty.
+    logs: BTreeMap<LogNo, VecDeque<PendingRecord<T>>>,
+    /// The payloads to fetch, by priority. The queues may include records that have been dropped.
+    queues: [VecDeque<(LogNo, u64)>; 3],
+    /// The fetches in flight, each with the queue that it came from.
+    fetching: BTreeMap<(LogNo, u64), usize>,
+    quota_usage: BTreeMap<QuotaKey, usize>,
+    fetching_max: usize,
+    count_max: usize,
+}
+
+impl<T> PendingPayloads<T> {
+    /// Creates an empty set that allows `fetching_max` concurrent fetches and `count_max` waiting records.
+    pub fn new(fetching_max: usize, count_max: usize) -> Self {
+        Self {
+            logs: BTreeMap::new(),
+            queues: Default::default(),
+            fetching: BTreeMap::new(),
+            quota_usage: BTreeMap::new(),
+            fetching_max,
+            count_max,
+        }
+    }
+
+    /// Returns the number of additional records that may wait under `quota`.
+    pub fn capacity(&self, quota: QuotaKey) -> usize {
+        let taken = self.quota_usage.get(&quota).copied().unwrap_or(0);
+        let total_free = self.count_max.saturating_sub(self.quota_usage.values().sum());
+        total_free.min((self.count_max / QUOTA_DIVISOR).saturating_sub(taken))
+    }
+
+    /// Adds the next record of `log` and queues its payload for fetching.
+    pub fn push(&mut self, log: LogNo, seq: u64, record: T, quota: QuotaKey) {
+        self.logs.entry(log).or_default().push_back(PendingRecord { seq, record, quota, complete: false });
+        self.queues[if quota.is_none() { COPIED } else { NEW }].push_back((log, seq));
+        *self.quota_usage.entry(quota).or_default() += 1;
+    }
+
+    fn release_quota(&mut self, quota: QuotaKey) {
+        if let Some(count) = self.quota_usage.get_mut(&quota) {
+            *count -= 1;
+        }
+    }
+
+    /// Returns `true` if any record of `log` is waiting.
+    pub fn has_pending(&self, log: LogNo) -> bool {
+        self.logs.contains_key(&log)
+    }
+
+    /// Returns the waiting record at `seq` in `log`.
+    pub fn get(&self, log: LogNo, seq: u64) -> Option<&T> {
+        let waiting = self.logs.get(&log)?;
+        waiting.get(position(waiting, seq)?).map(|waiting| &waiting.record)
+    }
+
+    /// Starts the next fetch and returns its log and sequence. Returns `None` if none is queued or the
+    /// concurrency limit is reached.
+    pub fn next_fetch(&mut self) -> Option<(LogNo, u64)> {
+        if self.fetching.len() >= self.fetching_max {
+            return None;
+        }
+        for queue in [NEW, RETRY, COPIED] {
+            if queue != NEW && self.fetching.values().any(|busy| *busy == queue) {
+                continue;
+            }
+            while let Some(next) = self.queues[queue].pop_front() {
+                if self.get(next.0, next.1).is_some() {
+                    self.fetching.insert(next, queue);
+                    return Some(next);
+                }
+            }
+        }
+        None
+    }
+
+    /// Marks a payload as durable. Returns the records that may now be written, with their sequences, in
+    /// order.
+    pub fn completed(&mut self, log: LogNo, seq: u64) -> Vec<(u64, T)> {
+        self.fetching.remove(&(log, seq));
+        let Some(waiting) = self.logs.get_mut(&log) else { return Vec::new() };
+        if let Some(at) = position(waiting, seq) {
+            waiting[at].complete = true;
+        }
+        let mut ready = Vec::new();
+        while let Some(first) = waiting.pop_front_if(|first| first.complete) {
+            ready.push(first);
+        }
+        if waiting.is_empty() {
+            self.logs.remove(&log);
+        }
+        ready.iter().for_each(|first| self.release_quota(first.quota));
+        ready.into_iter().map(|first| (first.seq, first.record)).collect()
+    }
+
+    /// Records that a fetch has failed, and queues it for a retry after all others.
+    pub fn failed(&mut self, log: LogNo, seq: u64) {
+        if self.fetching.remove(&(log, seq)).is_some() && self.get(log, seq).is_some() {
+            self.queues[RETRY].push_back((log, seq));
+        }
+    }
+
+    /// Drops the log's waiting records at or above `end`, and stops tracking their fetches.
+    pub fn drop_from(&mut self, log: LogNo, end: u64) {
+        let Some(waiting) = self.logs.get_mut(&log) else { return };
+        let keep = waiting.partition_point(|waiting| waiting.seq < end);
+        let dropped = waiting.split_off(keep);
+        if waiting.is_empty() {
+            self.logs.remove(&log);
+        }
+        dropped.iter().for_each(|dropped| self.release_quota(dropped.quota));
+        self.fetching.retain(|&(other, seq), _| other != log || seq < end);
+    }
+}
+
+fn position<T>(waiting: &VecDeque<PendingRecord<T>>, seq: u64) -> Option<usize> {
+    waiting.binary_search_by_key(&seq, |waiting| waiting.seq).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: LogNo = LogNo(1);
+    const B: LogNo = LogNo(2);
+    const ORIGIN: QuotaKey = Some(NodeId(1));
+
+    fn five_records() -> PendingPayloads<char> {
+        let mut awaiting = PendingPayloads::new(2, 24);
+        for (log, seq, record) in [(A, 1, 'a'), (A, 2, 'b'), (B, 7, 'c'), (A, 3, 'd'), (B, 8, 'e')] {
+            awaiting.push(log, seq, record, ORIGIN);
+        }
+        awaiting
+    }
+
+    fn fetches(awaiting: &mut PendingPayloads<char>) -> Vec<(LogNo, u64)> {
+        std::iter::from_fn(|| awaiting.next_fetch()).collect()
+    }
+
+    #[test]
+    fn records_are_released_in_log_order() {
+        let mut awaiting = five_records();
+        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
+        assert_eq!(awaiting.completed(A, 2), [], "a comes first");
+        assert_eq!(fetches(&mut awaiting), [(B, 7)]);
+        assert_eq!(awaiting.completed(B, 7), [(7, 'c')], "another log does not wait");
+        assert_eq!(awaiting.completed(A, 1), [(1, 'a'), (2, 'b')]);
+        assert_eq!(
+            (awaiting.capacity(ORIGIN), awaiting.get(A, 3), awaiting.get(A, 2)),
+            (4, Some(&'d'), None)
+        );
+        assert_eq!(fetches(&mut awaiting), [(A, 3), (B, 8)]);
+        assert_eq!(awaiting.completed(A, 3), [(3, 'd')]);
+        assert_eq!(awaiting.completed(B, 8), [(8, 'e')]);
+        assert_eq!((awaiting.capacity(ORIGIN), awaiting.next_fetch()), (6, None));
+    }
+
+    #[test]
+    fn failed_fetch_is_retried_last() {
+        let mut awaiting = five_records();
+        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
+        awaiting.failed(A, 1);
+        assert_eq!(fetches(&mut awaiting), [(B, 7)]);
+        awaiting.failed(A, 2);
+        awaiting.failed(A, 2);
+        assert_eq!(fetches(&mut awaiting), [(A, 3)]);
+        assert_eq!(awaiting.completed(A, 3), [], "its log waits");
+        assert_eq!(awaiting.completed(B, 7), [(7, 'c')]);
+        assert_eq!(fetches(&mut awaiting), [(B, 8), (A, 1)]);
+        assert_eq!(awaiting.completed(B, 8), [(8, 'e')]);
+        assert_eq!(fetches(&mut awaiting), [], "only one retry at a time");
+        awaiting.push(B, 9, 'f', ORIGIN);
+        assert_eq!(fetches(&mut awaiting), [(B, 9)]);
+    }
+
+    #[test]
+    fn quotas_are_independent() {
+        let mut awaiting = five_records();
+        assert_eq!(
+            (awaiting.capacity(ORIGIN), awaiting.capacity(Some(NodeId(2))), awaiting.capacity(None)),
+            (1, 6, 6)
+        );
+        awaiting.push(LogNo(3), 1, 'x', None);
+        awaiting.push(LogNo(3), 2, 'y', None);
+        assert_eq!((awaiting.capacity(ORIGIN), awaiting.capacity(None)), (1, 4));
+        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)], "new ones first");
+        for (log, seq) in [(A, 1), (A, 2), (A, 3), (B, 7), (B, 8)] {
+            awaiting.completed(log, seq);
+        }
+        assert_eq!(fetches(&mut awaiting), [(LogNo(3), 1)], "one at a time");
+    }
+
+    #[test]
+    fn drop_from_releases_later_records() {
+        let mut awaiting = five_records();
+        assert_eq!(fetches(&mut awaiting), [(A, 1), (A, 2)]);
+        awaiting.drop_from(A, 2);
+        assert_eq!(
+            (awaiting.capacity(ORIGIN), awaiting.get(A, 2), awaiting.get(A, 1)),
+            (3, None, Some(&'a'))
+        );
+        assert_eq!(fetches(&mut awaiting), [(B, 7)], "the dropped fetch frees its slot");
+        awaiting.failed(A, 2);
+        assert_eq!(awaiting.completed(A, 2), []);
+        assert_eq!(awaiting.completed(A, 1), [(1, 'a')]);
+        awaiting.drop_from(B, 1);
+        assert_eq!((awaiting.capacity(ORIGIN), awaiting.next_fetch()), (6, None));
+    }
+}

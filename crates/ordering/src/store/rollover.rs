@@ -1,0 +1,86 @@
+//! Decides when a coordinator starts an overtaking origin log for a bucket, so that new records do not queue
+//! behind the backlog of an outage.
+//!
+//! An outage is a period longer than `OVERTAKE_AFTER` in which the coordinator's records make no progress
+//! toward any other datacenter. It ends when another datacenter reconnects. Records that are already
+//! replicated and only wait for a Raft quorum do not count, so their order is preserved.
+
+use std::time::Duration;
+
+use trunkline_types::limits::{OVERTAKE_AFTER, OVERTAKE_INTERVAL};
+
+/// Detects the end of an outage for the log that this store currently writes for one bucket.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogRollover {
+    /// The time since which unreplicated records have made no progress toward another datacenter.
+    stuck_since: Option<Duration>,
+    due: bool,
+    rolled_over_at: Option<Duration>,
+}
+
+impl LogRollover {
+    /// Records that the current log has grown.
+    pub fn appended(&mut self, now: Duration) {
+        self.stuck_since.get_or_insert(now);
+    }
+
+    /// Records that another datacenter has acknowledged more of the current log. `all` is set if it now has
+    /// the whole log.
+    pub fn progressed(&mut self, now: Duration, all: bool) {
+        self.stuck_since = if all { None } else { Some(now) };
+    }
+
+    /// Records that a follower in another datacenter has connected or reconnected.
+    pub fn follower_connected(&mut self, now: Duration) {
+        let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);
+        let recent = self.rolled_over_at.is_some_and(|at| now.saturating_sub(at) < OVERTAKE_INTERVAL);
+        self.due |= stuck && !recent;
+    }
+
+    /// Returns `true` if the next record must go to a new, overtaking log. Call it before each append. It
+    /// returns `true` once per outage.
+    pub fn take_due(&mut self, now: Duration) -> bool {
+        if !std::mem::take(&mut self.due) {
+            return false;
+        }
+        self.rolled_over_at = Some(now);
+        self.stuck_since = None;
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn rolls_over_once_after_outage() {
+        let mut bucket = LogRollover::default();
+        bucket.appended(at(10));
+        assert!(!bucket.take_due(at(16)), "not during the outage");
+        bucket.follower_connected(at(17));
+        bucket.follower_connected(at(17));
+        assert!(bucket.take_due(at(17)));
+        bucket.appended(at(17));
+        bucket.follower_connected(at(23));
+        assert!(!bucket.take_due(at(23)), "the same outage");
+    }
+
+    #[test]
+    fn ignores_short_or_progressing_backlog() {
+        let mut bucket = LogRollover::default();
+        bucket.appended(at(10));
+        bucket.follower_connected(at(15));
+        assert!(!bucket.take_due(at(15)));
+        bucket.progressed(at(15), false);
+        bucket.follower_connected(at(19));
+        assert!(!bucket.take_due(at(19)));
+        bucket.progressed(at(19), true);
+        bucket.follower_connected(at(99));
+        assert!(!bucket.take_due(at(99)), "there is no backlog");
+    }
+}

@@ -1,0 +1,71 @@
+//! Selects the topics for a store's once-per-second progress report, which the leader uses for retention.
+//! Each report has the changed topics, and some unchanged ones in rotation in case a report was lost.
+
+use std::collections::BTreeSet;
+
+use trunkline_types::TopicId;
+use trunkline_types::limits::{PROGRESS_TOPICS_MAX, PROGRESS_TOPICS_REPEATED};
+
+use super::catalog::Catalog;
+use super::topic::TopicIndex;
+use crate::group::TopicProgress;
+
+/// Selects the topics to include in the progress reports for one ordering group.
+#[derive(Clone, Debug)]
+pub struct TopicProgressReporter {
+    group: u16,
+    changed: BTreeSet<TopicId>,
+    next: TopicId,
+}
+
+impl TopicProgressReporter {
+    /// Creates a reporter for the ordering group with this number.
+    pub fn new(group: u16) -> Self {
+        Self { group, changed: BTreeSet::new(), next: TopicId(0) }
+    }
+
+    /// Marks all of the group's topics as changed. Call it when the leader has lost the store's state.
+    pub fn restart(&mut self, catalog: &Catalog) {
+        let group = self.group;
+        let own = catalog.topics().map(|(id, _)| id).filter(|id| catalog.group_of(id.bucket()) == group);
+        self.changed = own.collect();
+    }
+
+    /// Marks a topic's progress as changed.
+    pub fn touch(&mut self, topic: TopicId) {
+        self.changed.insert(topic);
+    }
+
+    /// Returns the topics for the next progress report. Deleted topics and those without readable messages
+    /// are omitted.
+    ///
+    /// `excess` returns the ID below which a topic's messages exceed its retention size, and that size in
+    /// bytes.
+    pub fn next(
+        &mut self,
+        catalog: &Catalog,
+        excess: impl Fn(TopicId) -> (u64, u64),
+    ) -> Vec<(TopicId, TopicProgress)> {
+        let mut topics: Vec<TopicId> =
+            std::iter::from_fn(|| self.changed.pop_first()).take(PROGRESS_TOPICS_MAX).collect();
+        let group = self.group;
+        let others = catalog.topics_from(self.next).map(|(id, _)| id);
+        let repeated: Vec<TopicId> = others
+            .filter(|id| catalog.group_of(id.bucket()) == group)
+            .take(PROGRESS_TOPICS_REPEATED)
+            .collect();
+        self.next = match repeated.last() {
+            Some(last) if repeated.len() == PROGRESS_TOPICS_REPEATED => TopicId(last.0 + 1),
+            _ => TopicId(0),
+        };
+        topics.extend(repeated);
+        topics.sort_unstable();
+        topics.dedup();
+        let progress = |topic: &TopicIndex, id| {
+            let (excess_below, bytes_limit) = excess(id);
+            TopicProgress { readable_end: topic.watermark() + 1, excess_below, bytes_limit }
+        };
+        let live = |id: TopicId| catalog.topic(id).filter(|topic| !topic.deleted && topic.watermark() > 0);
+        topics.into_iter().filter_map(|id| Some((id, progress(live(id)?, id)))).collect()
+    }
+}

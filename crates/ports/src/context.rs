@@ -1,0 +1,101 @@
+//! The context that every service receives: the node's identity and its access to the outside world.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, NodeStatus, Role};
+use trunkline_wire::Status;
+use trunkline_wire::internal::Envelope;
+use trunkline_wire::status::{self, reason};
+
+use crate::network::Network;
+use crate::process::Process;
+use crate::traces::Traces;
+
+/// Identifies a node and its current incarnation.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The current start of the node.
+    pub incarnation: Incarnation,
+    /// The service that the node runs.
+    pub role: Role,
+    /// The datacenter that the node is in.
+    pub datacenter: DatacenterName,
+    /// The `HOST:PORT` at which other nodes reach this node.
+    pub address: String,
+    /// A human-readable name, such as `nyc-store-1`.
+    pub name: String,
+}
+
+/// The identity of a node, its ports and its cluster map. Services use it for all tasks, clocks and network
+/// access. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct NodeContext {
+    /// The identity of this node.
+    pub identity: Arc<Identity>,
+    /// Spawns tasks, and provides the wall clock and random numbers.
+    pub process: Process,
+    /// Calls other nodes.
+    pub network: Network,
+    /// Creates trace spans.
+    pub traces: Traces,
+    /// The newest cluster map known to this node. Its version is 0 until the node has joined a cluster;
+    /// services start only after that.
+    pub map: watch::Receiver<Arc<ClusterMap>>,
+}
+
+impl NodeContext {
+    /// Returns the current cluster map.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.map.borrow().clone()
+    }
+
+    /// Returns the envelope to send with requests. It identifies this node, its cluster and its map version.
+    pub fn envelope(&self) -> Envelope {
+        let map = self.map.borrow();
+        Envelope::new(map.cluster, map.version, self.identity.node, self.identity.incarnation)
+    }
+
+    /// Validates the envelope of an incoming request. A newer map version is accepted, because this node will
+    /// soon receive that map.
+    ///
+    /// # Errors
+    /// - `INVALID_ARGUMENT` if the envelope is missing.
+    /// - `FAILED_PRECONDITION` with reason `STALE` if the sender belongs to another cluster or has an older
+    ///   map.
+    /// - `FAILED_PRECONDITION` with reason `NODE_REPLACED` if the sender has been replaced.
+    pub fn check_envelope(&self, envelope: Option<&Envelope>) -> Result<(), Status> {
+        let map = self.map.borrow();
+        let Some(envelope) = envelope else {
+            return Err(Status::invalid_argument("malformed message: envelope"));
+        };
+        if envelope.cluster != map.cluster.0 {
+            return Err(stale(format!("this node belongs to cluster {}", map.cluster)));
+        }
+        reject_if_replaced(&map, NodeId(envelope.node))?;
+        if envelope.map_version < map.version {
+            return Err(stale(format!("the cluster map has version {}", map.version)));
+        }
+        Ok(())
+    }
+
+    /// Checks that `node` has not been replaced.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` with reason `NODE_REPLACED`.
+    pub fn check_not_replaced(&self, node: NodeId) -> Result<(), Status> {
+        reject_if_replaced(&self.map.borrow(), node)
+    }
+}
+
+fn reject_if_replaced(map: &ClusterMap, node: NodeId) -> Result<(), Status> {
+    let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
+    let message = format!("node {node} was replaced by {}", replacement.by);
+    Err(status::not_stored(&status::failed_precondition(reason::NODE_REPLACED, message)))
+}
+
+fn stale(message: String) -> Status {
+    status::not_stored(&status::failed_precondition(reason::STALE, message))
+}

@@ -1,0 +1,336 @@
+//! Checks the correctness of one topic.
+//!
+//! Each datacenter has a reader, which reads the topic in order, and may have a consumer, which pops it. Any
+//! observation that contradicts the pushes, their responses, or another reader is a [`Violation`].
+
+mod consumer;
+mod entry;
+mod event;
+mod old_messages;
+#[cfg(test)]
+#[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::indicator::Violation;
+use crate::payload::PayloadKind;
+use crate::schedule::{PlannedPush, RETENTION};
+use consumer::ConsumerChecker;
+use entry::{ReadState, TrackedMessage};
+use old_messages::OldMessages;
+
+pub(crate) use event::{Finding, FreshnessSample};
+pub use event::{PushStatus, ReceiptStatus, TopicEvent};
+
+/// The maximum number of messages that are tracked until all readers have seen them.
+const MESSAGES_MAX: usize = 4_096;
+/// The maximum number of IDs whose content is remembered.
+const IDS_MAX: usize = 4_096;
+/// The age at which an unread message counts as late. It is not counted again if it arrives afterwards.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The progress of one datacenter's reader.
+#[derive(Clone, Debug, Default)]
+struct Reader {
+    next: Option<u64>,
+    /// The time at which the reader last received a message. In a datacenter that is cut off, reads can
+    /// succeed for hours without returning any.
+    last_message_at: Option<Duration>,
+    /// See [`FreshnessSample::reading_since`].
+    reading_since: Option<Duration>,
+}
+
+/// The expected and observed contents of one topic.
+#[derive(Clone, Debug)]
+pub(crate) struct TopicChecker {
+    readers: Vec<Reader>,
+    consumers: Vec<ConsumerChecker>,
+    /// The tracked messages, by their probe-assigned number.
+    messages: BTreeMap<u64, TrackedMessage>,
+    /// The content that was first observed at each ID.
+    ids: BTreeMap<u64, PayloadKind>,
+    /// The highest message number pushed so far.
+    last_pushed: Option<u64>,
+    /// Messages up to this number may have been evicted, so they are not checked for duplicates.
+    evicted_through: Option<u64>,
+    /// The highest ID that a push has returned.
+    highest_acked_id: u64,
+    old_messages: OldMessages,
+}
+
+impl TopicChecker {
+    pub(crate) fn new(datacenters: usize) -> Self {
+        Self {
+            readers: vec![Reader::default(); datacenters],
+            consumers: vec![ConsumerChecker::default(); datacenters],
+            messages: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            last_pushed: None,
+            evicted_through: None,
+            highest_acked_id: 0,
+            old_messages: OldMessages::default(),
+        }
+    }
+
+    /// Processes an event and appends the resulting findings to `findings`.
+    pub(crate) fn step(&mut self, now: Duration, event: TopicEvent, findings: &mut Vec<Finding>) {
+        match event {
+            TopicEvent::PushStarted(push) => self.on_push_started(&push),
+            TopicEvent::PushFinished { number, status } => self.on_push_finished(number, status, findings),
+            TopicEvent::Receipt { number, status } => self.on_receipt(number, status, findings),
+            TopicEvent::Read { reader, started_at: since, messages, expired, next } => {
+                let Reader { last_message_at, reading_since, .. } = &mut self.readers[reader];
+                let expired = plausible_expirations(expired, *last_message_at, now);
+                reading_since.get_or_insert(since);
+                if !messages.is_empty() {
+                    *last_message_at = Some(now);
+                }
+                for (id, content) in messages {
+                    self.check_gap(reader, id, &expired, findings);
+                    self.readers[reader].next = Some(id + 1);
+                    let is_new = self.check_content(id, content, findings);
+                    if let PayloadKind::Own(number) = content {
+                        self.on_message_read(number, id, reader, is_new, findings);
+                    }
+                }
+                self.check_gap(reader, next, &expired, findings);
+                self.readers[reader].next = Some(next);
+            }
+            TopicEvent::ReadFailed { reader } => self.readers[reader].reading_since = None,
+            TopicEvent::Subscribed { consumer } => self.consumers[consumer] = ConsumerChecker::default(),
+            TopicEvent::Popped { consumer, messages, expired } => {
+                let expired = self.consumers[consumer].on_pop(now, expired);
+                for (id, content) in messages {
+                    findings.extend(self.consumers[consumer].check_delivery(id, &expired));
+                    self.check_reread(id, content, findings);
+                }
+            }
+            TopicEvent::ReadAgain { messages, expired } => {
+                for range in expired {
+                    let description = format!("ID {} expired before its retention age", range.start);
+                    findings.push(Finding::violation(Violation::Lost, None, description));
+                }
+                for (id, content) in messages {
+                    self.check_reread(id, content, findings);
+                }
+            }
+            TopicEvent::Acked { consumer, ids } => self.consumers[consumer].on_acked(&ids),
+            TopicEvent::FailedOver { consumer } => self.consumers[consumer].on_failover(),
+            TopicEvent::Tick => self.check_timeouts(now, findings),
+        }
+    }
+
+    /// Returns the ID of a message that is old but has not expired.
+    pub(crate) fn old_message_id(&self, now: Duration) -> Option<u64> {
+        self.old_messages.id(now)
+    }
+
+    /// Returns the number of acknowledged messages that are at least `after` old and have no known ID.
+    pub(crate) fn overdue(&self, now: Duration, after: Duration) -> usize {
+        let is_overdue =
+            |entry: &&TrackedMessage| entry.awaits_id() && now.saturating_sub(entry.pushed_at) >= after;
+        self.messages.values().filter(is_overdue).count()
+    }
+
+    /// Returns whether any message still awaits its push response, or is stored and still awaits a reader.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.messages.values().any(TrackedMessage::is_awaited)
+    }
+
+    fn on_push_started(&mut self, push: &PlannedPush) {
+        self.last_pushed = self.last_pushed.max(Some(push.number));
+        self.messages
+            .insert(push.number, TrackedMessage::new(push, self.highest_acked_id, self.readers.len()));
+        while self.messages.len() > MESSAGES_MAX {
+            let first = self.messages.pop_first().map(|(number, _)| number);
+            self.evicted_through = self.evicted_through.max(first);
+        }
+    }
+
+    fn on_push_finished(&mut self, number: u64, status: PushStatus, findings: &mut Vec<Finding>) {
+        let Some(entry) = self.messages.get_mut(&number) else { return };
+        if status == PushStatus::Rejected && entry.id.is_some() {
+            findings.push(rejected_but_present(number));
+        }
+        let id = if let PushStatus::Stored { id, .. } = status { id } else { None };
+        entry.status = Some(status);
+        if let Some(id) = id {
+            self.highest_acked_id = self.highest_acked_id.max(id);
+            self.check_reported_id(number, id, findings);
+        }
+        self.untrack_if_settled(number);
+    }
+
+    fn on_receipt(&mut self, number: u64, status: ReceiptStatus, findings: &mut Vec<Finding>) {
+        match status {
+            ReceiptStatus::Pending => return,
+            ReceiptStatus::Ordered(id) => return self.check_reported_id(number, id, findings),
+            ReceiptStatus::NeverStored => {
+                let description = format!("message {number} was acknowledged and is not stored anywhere");
+                findings.push(Finding::violation(Violation::Lost, number, description));
+            }
+            ReceiptStatus::Deleted => {}
+        }
+        if let Some(entry) = self.messages.get_mut(&number) {
+            entry.status = Some(PushStatus::Unknown);
+        }
+    }
+
+    /// Checks an ID that a push response or a receipt reports for a message.
+    fn check_reported_id(&mut self, number: u64, id: u64, findings: &mut Vec<Finding>) {
+        let is_another =
+            |content: &PayloadKind| ![PayloadKind::Own(number), PayloadKind::Corrupted].contains(content);
+        if self.ids.get(&id).is_some_and(is_another) {
+            let description =
+                format!("message {number} reportedly has ID {id}, which belongs to another message");
+            findings.push(Finding::violation(Violation::Reordered, number, description));
+        } else if let Some(entry) = self.messages.get_mut(&number) {
+            findings.extend(entry.record_id(id));
+        }
+    }
+
+    /// Reports a gap if a reader advances to ID `to` and skips IDs that have not expired.
+    fn check_gap(&self, reader: usize, to: u64, expired: &[Range<u64>], findings: &mut Vec<Finding>) {
+        let Some(next) = self.readers[reader].next.filter(|next| *next != to) else { return };
+        if !covers(expired, next..to) {
+            let description = format!("a reader received ID {to} instead of {next}");
+            findings.push(Finding::violation(Violation::Gap, None, description));
+        }
+    }
+
+    /// Checks that an ID has the same content for every observer. Returns true if the ID is new, in which
+    /// case this also checks that the content belongs in the topic.
+    fn check_content(&mut self, id: u64, content: PayloadKind, findings: &mut Vec<Finding>) -> bool {
+        if let Some(previous) = self.ids.get(&id) {
+            if *previous != content {
+                let is_altered = content == PayloadKind::Corrupted || *previous == PayloadKind::Corrupted;
+                let violation = if is_altered { Violation::Corrupted } else { Violation::Reordered };
+                let number = [content, *previous].iter().find_map(PayloadKind::number);
+                let description = format!("ID {id} has different content for different readers");
+                findings.push(Finding::violation(violation, number, description));
+            }
+            return false;
+        }
+        self.ids.insert(id, content);
+        if self.ids.len() > IDS_MAX
+            && let Some((_, PayloadKind::Own(oldest))) = self.ids.pop_first()
+        {
+            self.evicted_through = self.evicted_through.max(Some(oldest));
+        }
+        match content {
+            PayloadKind::Own(number) => self.check_new_message(number, id, findings),
+            PayloadKind::EarlierRun => {}
+            PayloadKind::OtherTopic => {
+                let description = format!("ID {id} is a message that was pushed to another topic");
+                findings.push(Finding::violation(Violation::Phantom, None, description));
+            }
+            PayloadKind::Corrupted => {
+                let description = format!("ID {id} does not match its checksum");
+                findings.push(Finding::violation(Violation::Corrupted, None, description));
+            }
+        }
+        true
+    }
+
+    /// Checks a message from a pop or a repeated read. A plausible message at a new ID is left for the
+    /// readers to check, because only they see every ID in order.
+    fn check_reread(&mut self, id: u64, content: PayloadKind, findings: &mut Vec<Finding>) {
+        let is_possible = matches!(content, PayloadKind::Own(_) | PayloadKind::EarlierRun);
+        if !is_possible || self.ids.contains_key(&id) {
+            self.check_content(id, content, findings);
+        }
+    }
+
+    /// Checks that a message at a new ID was pushed, was not rejected, and does not already have another ID.
+    fn check_new_message(&mut self, number: u64, id: u64, findings: &mut Vec<Finding>) {
+        if let Some(entry) = self.messages.get(&number) {
+            if entry.status == Some(PushStatus::Rejected) {
+                findings.push(rejected_but_present(number));
+            }
+        } else if self.last_pushed < Some(number) {
+            let description = format!("ID {id} is message {number}, which was not pushed");
+            findings.push(Finding::violation(Violation::Phantom, None, description));
+        } else if self.evicted_through < Some(number) {
+            let description = format!("ID {id} is message {number}, which has another ID already");
+            findings.push(Finding::violation(Violation::Duplicated, number, description));
+        }
+    }
+
+    /// Records that a reader saw a message, and checks that all readers see it at the same single ID.
+    fn on_message_read(
+        &mut self,
+        number: u64,
+        id: u64,
+        reader: usize,
+        is_new: bool,
+        findings: &mut Vec<Finding>,
+    ) {
+        let reading_since = self.readers[reader].reading_since;
+        let Some(entry) = self.messages.get_mut(&number) else { return };
+        if is_new {
+            self.old_messages.offer(entry.pushed_at, id);
+        }
+        match entry.read_states[reader] {
+            ReadState::Seen(other) if is_new && other != id => {
+                let description = format!("message {number} has the IDs {other} and {id}");
+                findings.push(Finding::violation(Violation::Duplicated, number, description));
+            }
+            _ if is_new || entry.id.is_none() => findings.extend(entry.record_id(id)),
+            _ => {}
+        }
+        if entry.read_states[reader] == ReadState::Awaited {
+            findings.push(Finding::Freshness(entry.freshness_sample(reader, reading_since)));
+        }
+        entry.read_states[reader] = ReadState::Seen(id);
+        self.untrack_if_settled(number);
+    }
+
+    /// Stops tracking a message that has its response and was seen by all readers. If it appears again at a
+    /// new ID, it is a duplicate.
+    fn untrack_if_settled(&mut self, number: u64) {
+        if self.messages.get(&number).is_some_and(TrackedMessage::is_settled) {
+            self.messages.remove(&number);
+        }
+    }
+
+    /// Reports messages that readers have not seen within the timeout as late, and requests their receipts.
+    fn check_timeouts(&mut self, now: Duration, findings: &mut Vec<Finding>) {
+        for (&number, entry) in &mut self.messages {
+            // Message numbers increase with time, so all later messages are younger.
+            if now.saturating_sub(entry.pushed_at) < READ_TIMEOUT {
+                break;
+            }
+            if entry.receipt().is_none() {
+                continue;
+            }
+            for (reader, state) in self.readers.iter().enumerate() {
+                if entry.read_states[reader] == ReadState::Awaited {
+                    findings.push(Finding::Freshness(entry.freshness_sample(reader, state.reading_since)));
+                    entry.read_states[reader] = ReadState::TimedOut;
+                }
+            }
+            findings
+                .extend(entry.receipt_if_due(now).map(|receipt| Finding::LookUpReceipt { number, receipt }));
+        }
+    }
+}
+
+/// Returns `expired` if it is plausible, and otherwise no ranges. Messages can have expired unread only if
+/// the last one was received at least a retention period ago.
+fn plausible_expirations(expired: Vec<Range<u64>>, last: Option<Duration>, now: Duration) -> Vec<Range<u64>> {
+    let is_long_ago = last.is_none_or(|last| now.saturating_sub(last) >= RETENTION);
+    if is_long_ago { expired } else { Vec::new() }
+}
+
+/// Returns whether one expired range contains all of `gap`. An empty or backward gap is never covered.
+fn covers(expired: &[Range<u64>], gap: Range<u64>) -> bool {
+    gap.start < gap.end && expired.iter().any(|range| range.start <= gap.start && gap.end <= range.end)
+}
+
+fn rejected_but_present(number: u64) -> Finding {
+    let description = format!("message {number} was reported as not stored, but is in the topic");
+    Finding::violation(Violation::Phantom, number, description)
+}

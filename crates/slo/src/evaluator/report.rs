@@ -1,0 +1,175 @@
+//! A snapshot of the SLO status over a time window.
+
+use std::time::Duration;
+
+use super::{Incident, SloEvaluator};
+use crate::checker::TopicChecker;
+use crate::indicator::{Indicator, Violation};
+use crate::windows::{Alert, EventCounts, Verdict};
+
+/// The age at which an acknowledged message without an ID is reported as overdue. This happens while its
+/// datacenter is cut off.
+const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// The number of pushes by result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PushCounts {
+    /// Pushes that were acknowledged, or that failed but returned a receipt.
+    pub stored: u64,
+    /// Pushes that were certainly not stored.
+    pub rejected: u64,
+    /// Pushes with an unknown outcome. Neither their presence nor their absence is a violation.
+    pub unknown: u64,
+}
+
+/// The number of transfers of [`crate::schedule::LARGEST`] bytes by result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LargeTransferCounts {
+    /// Transfers that arrived intact in the other datacenter.
+    pub succeeded: u64,
+    /// Transfers that failed.
+    pub failed: u64,
+    pub(super) last_failed: bool,
+}
+
+impl LargeTransferCounts {
+    /// Returns the verdict of the most recent transfer, or `None` if there was none yet.
+    pub fn verdict(self) -> Option<Verdict> {
+        let verdict = if self.last_failed { Verdict::Violated } else { Verdict::Met };
+        (self.succeeded + self.failed > 0).then_some(verdict)
+    }
+}
+
+/// The status of one indicator.
+#[derive(Clone, Debug, PartialEq)]
+pub struct IndicatorReport {
+    /// The indicator that this entry describes.
+    pub indicator: Indicator,
+    /// The events in the report's window.
+    pub count: EventCounts,
+    /// Whether the SLO was met in the report's window.
+    pub verdict: Verdict,
+    /// The median latency of successful events over the last 30 to 60 minutes, or `None` if there were none.
+    pub p50: Option<Duration>,
+    /// The 99th percentile of the same latencies.
+    pub p99: Option<Duration>,
+    /// The remaining fraction of the 28-day error budget. Negative if the budget is overspent.
+    pub budget_left: f64,
+    /// The first burn-rate alert that is firing, if any.
+    pub alert: Option<Alert>,
+    /// The burn rate over the last hour. At a rate of 1, the budget lasts exactly 28 days.
+    pub burn_rate: f64,
+}
+
+/// The status of one kind of violation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ViolationReport {
+    /// The kind of violation.
+    pub violation: Violation,
+    /// The number of occurrences since the probe started.
+    pub count: u64,
+    /// `Violated` if there was an occurrence in the report's window.
+    pub verdict: Verdict,
+}
+
+/// The status of all SLOs and guarantees over a time window.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Report {
+    /// The time since the probe started.
+    pub now: Duration,
+    /// The worst verdict of all entries.
+    pub verdict: Verdict,
+    /// One entry per indicator.
+    pub indicators: Vec<IndicatorReport>,
+    /// One entry per kind of violation.
+    pub violations: Vec<ViolationReport>,
+    /// The results of all pushes since the probe started.
+    pub pushes: PushCounts,
+    /// The results of all large transfers since the probe started.
+    pub large: LargeTransferCounts,
+    /// The current number of acknowledged messages that are more than a minute old and have no ID.
+    pub overdue: usize,
+    /// The most recent incidents, newest first.
+    pub incidents: Vec<Incident>,
+}
+
+impl Report {
+    /// Returns the number of SLOs and guarantees that are violated.
+    pub fn violated_count(&self) -> usize {
+        let indicators = self.indicators.iter().map(|entry| entry.verdict);
+        let all =
+            indicators.chain(self.violations.iter().map(|entry| entry.verdict)).chain(self.large.verdict());
+        all.filter(|verdict| *verdict == Verdict::Violated).count()
+    }
+}
+
+impl SloEvaluator {
+    /// Returns the status over the last `window`.
+    pub fn report(&self, now: Duration, window: Duration) -> Report {
+        let indicators: Vec<IndicatorReport> = self
+            .stats
+            .iter()
+            .filter(|(indicator, stats)| !indicator.is_occasional() || stats.has_events())
+            .map(|(&indicator, stats)| {
+                let count = stats.windows.over(now, window);
+                let [p50, p99] =
+                    stats.quantiles([0.5, 0.99]).map_or([None; 2], |latencies| latencies.map(Some));
+                IndicatorReport {
+                    indicator,
+                    count,
+                    verdict: count.verdict(),
+                    p50,
+                    p99,
+                    budget_left: stats.windows.budget_left(now),
+                    alert: stats.windows.alert(now),
+                    burn_rate: stats.windows.over(now, HOUR).burn_rate().unwrap_or_default(),
+                }
+            })
+            .collect();
+        let violations =
+            Violation::ALL.map(|violation| self.violation_report(violation, now, window)).to_vec();
+        let verdicts =
+            indicators.iter().map(|entry| entry.verdict).chain(violations.iter().map(|entry| entry.verdict));
+        let verdicts = verdicts.chain(self.large.verdict());
+        Report {
+            now,
+            verdict: verdicts.max().unwrap_or(Verdict::NotMeasured),
+            indicators,
+            violations,
+            pushes: self.pushes,
+            large: self.large,
+            overdue: self.overdue(now),
+            incidents: self.incidents.iter().rev().cloned().collect(),
+        }
+    }
+
+    /// Returns the number of acknowledged messages that are more than a minute old and have no ID.
+    pub fn overdue(&self, now: Duration) -> usize {
+        self.checkers.iter().map(|ledger| ledger.overdue(now, OVERDUE_AFTER)).sum()
+    }
+
+    /// Returns the ID of a message in `topic` that is old enough to be read from disk but has not expired.
+    pub fn old_message_id(&self, now: Duration, topic: usize) -> Option<u64> {
+        self.checkers[topic].old_message_id(now)
+    }
+
+    /// Returns whether any push still awaits its response, or any stored message still awaits a reader.
+    pub fn is_waiting(&self) -> bool {
+        self.checkers.iter().any(TopicChecker::is_waiting)
+    }
+
+    /// Returns the status of one kind of violation. A single occurrence in the window violates the guarantee.
+    fn violation_report(&self, violation: Violation, now: Duration, window: Duration) -> ViolationReport {
+        let (count, last) = self.violations.get(&violation).copied().unwrap_or_default();
+        let verdict = if count > 0 && now.saturating_sub(last) <= window {
+            Verdict::Violated
+        } else if self.pushes.stored == 0 {
+            Verdict::NotMeasured
+        } else {
+            Verdict::Met
+        };
+        ViolationReport { violation, count, verdict }
+    }
+}

@@ -1,0 +1,89 @@
+//! Monitors whether the disk has enough free space for new pushes.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use trunkline_types::ByteSize;
+
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RESERVE_MAX: u64 = 20 << 30;
+const RESERVE_DIVISOR: u64 = 20;
+
+/// The result of the writer thread's last check of the free space.
+#[derive(Debug)]
+pub(super) struct DiskSpace {
+    path: PathBuf,
+    reserve: Option<ByteSize>,
+    enough: AtomicBool,
+}
+
+/// The usage of the whole file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DiskUsage {
+    pub(super) used: u64,
+    pub(super) free: u64,
+    /// The free bytes that can be used before pushes are rejected.
+    pub(super) above_reserve: u64,
+}
+
+impl DiskSpace {
+    pub(super) fn new(path: &Path, reserve: Option<ByteSize>) -> Self {
+        let disk_space = Self { path: path.to_owned(), reserve, enough: AtomicBool::new(true) };
+        disk_space.refresh();
+        disk_space
+    }
+
+    pub(super) fn is_enough(&self) -> bool {
+        self.enough.load(Ordering::Relaxed)
+    }
+
+    /// Queries the file system and updates the result. If the query fails, returns `None` and keeps the
+    /// previous result.
+    pub(super) fn refresh(&self) -> Option<DiskUsage> {
+        let disk = fs2::statvfs(&self.path).ok()?;
+        let (total, free) = (disk.total_space(), disk.available_space());
+        let reserve = self.reserve.map_or_else(|| default_reserve(total), ByteSize::bytes);
+        let enough = free >= reserve;
+        if self.enough.swap(enough, Ordering::Relaxed) != enough {
+            report(&self.path, enough, free, reserve);
+        }
+        let used = total.saturating_sub(free);
+        Some(DiskUsage { used, free, above_reserve: free.saturating_sub(reserve) })
+    }
+}
+
+fn report(path: &Path, enough: bool, free: u64, reserve: u64) {
+    let path = path.display();
+    if enough {
+        tracing::info!(%path, free, reserve, "the disk has room again");
+    } else {
+        tracing::warn!(%path, free, reserve, "the disk is below its reserve: pushes are refused");
+    }
+}
+
+fn default_reserve(total: u64) -> u64 {
+    (total / RESERVE_DIVISOR).min(RESERVE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_reserve_is_capped() {
+        assert_eq!(default_reserve(100 << 30), 5 << 30);
+        assert_eq!(default_reserve(4 << 40), 20 << 30);
+    }
+
+    #[test]
+    fn space_below_reserve_is_insufficient() {
+        let directory = tempfile::tempdir().unwrap();
+        let (all, none) = (ByteSize(0), ByteSize(u64::MAX));
+        for (reserve, is_enough) in [(all, true), (none, false)] {
+            let disk_space = DiskSpace::new(directory.path(), Some(reserve));
+            let disk = disk_space.refresh().expect("the file system answers");
+            assert_eq!((disk_space.is_enough(), disk.above_reserve > 0), (is_enough, is_enough), "{disk:?}");
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! The deduplication keys of dead letters: the producer ID and sequence number with which each message is
+//! pushed to the dead-letter topic.
+
+use std::collections::BTreeMap;
+
+use trunkline_types::ProducerSeq;
+use trunkline_types::limits::DELIVERY_COUNTS_MAX;
+
+use super::{Malformed, from_producer_seq, producer_seq};
+use crate::internal::DeadLetterDedupKey;
+
+/// Converts deduplication keys from their wire form to a map by message ID.
+///
+/// # Errors
+/// [`Malformed`] if there are more than [`DELIVERY_COUNTS_MAX`] keys, or one has no valid producer ID and
+/// sequence number.
+pub fn dead_letter_keys(keys: &[DeadLetterDedupKey]) -> Result<BTreeMap<u64, ProducerSeq>, Malformed> {
+    const MALFORMED: Malformed = Malformed("letter_names");
+    if keys.len() > DELIVERY_COUNTS_MAX {
+        return Err(MALFORMED);
+    }
+    let decode = |entry: &DeadLetterDedupKey| {
+        Ok((entry.message_id, producer_seq(&entry.producer_id, entry.producer_sequence)?.ok_or(MALFORMED)?))
+    };
+    keys.iter().map(decode).collect()
+}
+
+/// Converts deduplication keys to their wire form, in message ID order.
+pub fn from_dead_letter_keys(keys: &BTreeMap<u64, ProducerSeq>) -> Vec<DeadLetterDedupKey> {
+    let encode = |(&message_id, &key)| {
+        let (producer_id, producer_sequence) = from_producer_seq(Some(key));
+        DeadLetterDedupKey { message_id, producer_id, producer_sequence }
+    };
+    keys.iter().map(encode).collect()
+}

@@ -1,0 +1,77 @@
+//! Conversion of the fields `producer_id` and `producer_sequence`, which are either both set or both empty.
+
+use bytes::Bytes;
+use trunkline_types::limits::{PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX};
+use trunkline_types::{ProducerId, ProducerSeq};
+
+use super::Malformed;
+
+/// Converts a producer ID and a sequence number. Returns `None` if both are empty.
+///
+/// # Errors
+/// [`Malformed`] if the ID does not have 16 bytes, or the sequence number is not between 1 and
+/// [`PRODUCER_SEQUENCE_MAX`].
+pub fn producer_seq(id: &[u8], sequence: u64) -> Result<Option<ProducerSeq>, Malformed> {
+    match (id.len(), sequence) {
+        (0, 0) => Ok(None),
+        (PRODUCER_ID_BYTES, 1..=PRODUCER_SEQUENCE_MAX) => {
+            Ok(Some(ProducerSeq { producer: producer(id)?, sequence }))
+        }
+        (PRODUCER_ID_BYTES, _) => Err(Malformed("producer_sequence")),
+        _ => Err(Malformed("producer_id")),
+    }
+}
+
+/// Like [`producer_seq`], for the first of `count` consecutive sequence numbers.
+///
+/// # Errors
+/// Also returns [`Malformed`] if the last sequence number of the run is out of range.
+pub fn producer_seq_run(id: &[u8], first: u64, count: u64) -> Result<Option<ProducerSeq>, Malformed> {
+    let producer_seq = producer_seq(id, first)?;
+    let fits = |first: &ProducerSeq| first.sequence.saturating_add(count) <= PRODUCER_SEQUENCE_MAX + 1;
+    if producer_seq.as_ref().is_none_or(fits) {
+        Ok(producer_seq)
+    } else {
+        Err(Malformed("producer_sequence"))
+    }
+}
+
+/// Converts a producer ID.
+///
+/// # Errors
+/// [`Malformed`] if the ID does not have 16 bytes.
+pub fn producer(id: &[u8]) -> Result<ProducerId, Malformed> {
+    id.try_into().map(ProducerId).map_err(|_| Malformed("producer_id"))
+}
+
+/// Returns the values of the fields `producer_id` and `producer_sequence`.
+pub fn from_producer_seq(producer_seq: Option<ProducerSeq>) -> (Bytes, u64) {
+    producer_seq.map_or((Bytes::new(), 0), |seq| (Bytes::copy_from_slice(&seq.producer.0), seq.sequence))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requires_both_fields_or_neither() {
+        let some = ProducerSeq { producer: ProducerId([7; 16]), sequence: 5 };
+        assert_eq!(producer_seq(&[7; 16], 5), Ok(Some(some)));
+        let (id, sequence) = from_producer_seq(Some(some));
+        assert_eq!(producer_seq(&id, sequence), Ok(Some(some)));
+        assert_eq!(from_producer_seq(None), (Bytes::new(), 0));
+        assert_eq!(producer_seq(&[], 0), Ok(None));
+        for (id, sequence, field) in [
+            (&[][..], 1, "producer_id"),
+            (&[7; 15], 1, "producer_id"),
+            (&[7; 17], 1, "producer_id"),
+            (&[7; 16], 0, "producer_sequence"),
+            (&[7; 16], PRODUCER_SEQUENCE_MAX + 1, "producer_sequence"),
+        ] {
+            assert_eq!(producer_seq(id, sequence), Err(Malformed(field)), "{id:?} {sequence}");
+        }
+        let last = PRODUCER_SEQUENCE_MAX;
+        assert!(producer_seq_run(&[7; 16], last, 1).is_ok() && producer_seq_run(&[7; 16], last, 2).is_err());
+        assert!(producer_seq_run(&[], 0, u64::MAX).is_ok());
+    }
+}

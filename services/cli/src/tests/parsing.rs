@@ -1,0 +1,83 @@
+//! Argument parsing and help texts.
+
+use super::*;
+
+#[test]
+fn invalid_arguments_fail_at_parsing() {
+    for args in [
+        "push orders",
+        "push orders hello --lines",
+        "push orders hello --ack sometimes",
+        "push orders hello --attribute novalue",
+        "push orders hello --sequence 7",
+        "push orders hello --producer p",
+        "push orders hello --producer p --sequence 0",
+        "push orders hello --producer a-name-of-too-many-bytes --sequence 1",
+        "subscriptions update orders billing --dead-letter dead",
+        "push orders hello --endpoints nyc",
+        "pop orders",
+        "pop orders billing --max 0",
+        "pop orders billing --wait soon",
+        "tail orders --from yesterday",
+        "seek orders billing",
+        "seek orders billing --to soon",
+        "oldest",
+        "subscriptions update orders",
+        "bench --size 5",
+        "bench --size 2000000",
+        "bench --rate 0",
+        "bench --rate 5 suite",
+        "bench suite --cases",
+        "plan --model theirs",
+        "topics",
+        "nonsense",
+    ] {
+        assert_eq!(parse(args).expect_err(args).exit_code(), 2, "{args}");
+    }
+    for args in [
+        "push orders hello --key k --attribute a=b --attribute c=d --ack everywhere --dc sea --json",
+        "push orders --file /dev/null",
+        "push orders --lines",
+        "pop orders billing --max 5000 --wait 200ms --no-ack",
+        "tail orders --from 7 --max 3",
+        "subscribe orders billing --from earliest --ack-deadline 1m",
+        "topics create orders --ack ordered --label a=b",
+        "topics list --prefix o",
+        "subscriptions describe orders billing",
+        "subscriptions update orders billing --ack-deadline 2m --json",
+        "subscriptions delete orders billing",
+        "seek orders billing --to 2027-01-15T08:00:00Z",
+        "oldest orders billing",
+        "lag orders",
+        "status --admin 10.0.0.1:7120,10.0.0.2:7120 --json",
+        "stop nyc-store-1",
+        "bench suite --cases idle,start --duration 5s --figures f.json --readme README.md",
+        "bench verify-plan --duration 5s --data d --page docs/capacity.md",
+        "plan --what-if retention=365d,size=20kB --emit kubernetes",
+        "plan measure --figures f.json",
+        "bench --rate 100 --size 5000 --duration 5s --ack ordered --topics 2 --subscribers 0",
+    ] {
+        parse(args).expect(args);
+    }
+}
+
+#[test]
+fn every_help_has_an_example() {
+    use clap::CommandFactory as _;
+    let mut cli = TestCli::command();
+    cli.build();
+    cli.clone().debug_assert();
+    let usage = cli.find_subcommand_mut("push").expect("push").render_usage().to_string();
+    assert!(usage.starts_with("Usage: trunkline push <TOPIC> [MESSAGE]"), "{usage}");
+    let subcommands = |command: &clap::Command| {
+        command.get_subcommands().filter(|nested| nested.get_name() != "help").cloned().collect::<Vec<_>>()
+    };
+    let mut pending = subcommands(&cli);
+    while let Some(mut command) = pending.pop() {
+        let name = command.get_name().to_owned();
+        pending.extend(subcommands(&command));
+        let help = command.render_help().to_string();
+        let is_group = ["topics", "subscriptions", "order-time", "datacenters"].contains(&name.as_str());
+        assert!(is_group || help.contains("Examples:\n  trunkline "), "{name}: {help}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Streams the order events of one group to a store, in log order, as soon as they are applied on this voter.
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_ordering::group::{GroupState, HistoryRead, OrderEvent};
+use trunkline_ports::process::failure_timeout;
+use trunkline_types::limits::{EVENTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
+use trunkline_types::{Bucket, ClusterMap, NodeId};
+use trunkline_wire::Status;
+use trunkline_wire::internal::{
+    self, AppliedHash, CheckpointCompared, EventsUnavailable, GroupCursor, OrderEvents,
+    session_response::Kind,
+};
+
+use crate::convert::{encode_event, entry_events};
+use crate::member::Member;
+use crate::responses::ResponseBatcher;
+
+/// Sends the events of `member`'s group to `store`, starting at `cursor`. Runs for the lifetime of the
+/// session, and returns only with an error.
+pub(crate) async fn stream(
+    member: Arc<Member>,
+    map: Arc<ClusterMap>,
+    store: NodeId,
+    cursor: GroupCursor,
+    sender: ResponseBatcher,
+) -> Result<(), Status> {
+    let layout = member.read(GroupState::layout);
+    let buckets =
+        layout.own_buckets().filter(|bucket| trunkline_placement::is_replica(&map, store, *bucket)).collect();
+    EventStream {
+        group: member.id().to_u32(),
+        member,
+        buckets,
+        next_index: cursor.events_from,
+        sender,
+        sent_at: Instant::now(),
+    }
+    .run(store, cursor.checkpoint)
+    .await
+}
+
+/// The state of one group's event stream to one store.
+struct EventStream {
+    group: u32,
+    member: Arc<Member>,
+    /// The group's buckets of which the store is a replica, in ascending order.
+    buckets: Vec<Bucket>,
+    /// The first log index whose events have not been sent yet.
+    next_index: u64,
+    sender: ResponseBatcher,
+    sent_at: Instant,
+}
+
+impl EventStream {
+    async fn run(mut self, store: NodeId, checkpoint: Option<AppliedHash>) -> Result<(), Status> {
+        if let Some(checkpoint) = checkpoint
+            && let Some(matches) = self.compare(checkpoint).await
+        {
+            self.sender.send(Kind::Compared(CheckpointCompared { group: self.group, matches })).await?;
+            if !matches {
+                let (group, index) = (self.member.id(), checkpoint.index);
+                tracing::error!(%group, %store, index, "a store's order differs from this voter's");
+                return std::future::pending().await;
+            }
+        }
+        let mut applied = self.member.view.applied.clone();
+        // Wait until this voter has caught up with the store. Otherwise it would announce logs as open that
+        // the store knows to be closed.
+        let reached = applied.wait_for(|applied| *applied + 1 >= self.next_index).await.is_ok();
+        if !reached {
+            return std::future::pending().await;
+        }
+        self.send_log_numbers().await?;
+        // The last applied index that was announced to the store.
+        let mut announced = self.next_index.saturating_sub(1);
+        loop {
+            let applied_index = *applied.borrow_and_update();
+            let (entries, upto) = match self.member.read(|state| state.events_since(self.next_index)) {
+                HistoryRead::Events { entries: at, last_index: upto } => (at, upto),
+                HistoryRead::Trimmed { from } => return self.send_behind(from).await,
+            };
+            self.next_index = upto + 1;
+            let entries: Vec<internal::EntryEvents> = entries
+                .iter()
+                .filter_map(|entry| entry_events(entry, |bucket| self.is_replica_of(bucket)))
+                .collect();
+            let due = self.sent_at + HEARTBEAT_INTERVAL;
+            if !entries.is_empty() || (upto > announced && Instant::now() >= due) {
+                self.send(entries, upto).await?;
+                announced = upto;
+            }
+            if upto < applied_index {
+                continue;
+            }
+            tokio::select! {
+                biased;
+                changed = applied.changed() => if changed.is_err() { std::future::pending::<()>().await },
+                () = sleep_until(self.sent_at + HEARTBEAT_INTERVAL), if upto > announced => {}
+            }
+        }
+    }
+
+    /// Returns whether the store has the same history as this voter, or `None` if this voter cannot determine
+    /// that.
+    async fn compare(&self, checkpoint: AppliedHash) -> Option<bool> {
+        let group = &self.member.group;
+        while *group.applied().borrow() < checkpoint.index {
+            match group.confirm(Instant::now() + failure_timeout()).await {
+                // The store has applied an entry that the whole group no longer has.
+                Ok(committed) if committed < checkpoint.index => return Some(false),
+                Ok(_) => break,
+                Err(_) => sleep(HEARTBEAT_INTERVAL).await,
+            }
+        }
+        let own = group.applied_hash(checkpoint.index).filter(|_| !group.has_diverged());
+        own.map(|own| own == checkpoint.hash)
+    }
+
+    /// Sends the mapping from log numbers to log IDs, which must precede the events that use those numbers.
+    async fn send_log_numbers(&mut self) -> Result<(), Status> {
+        let numbers = self.member.read(|state| state.log_opened_events(self.next_index));
+        let relevant: Vec<OrderEvent> = numbers
+            .into_iter()
+            .filter(|event| event.bucket().is_none_or(|bucket| self.is_replica_of(bucket)))
+            .collect();
+        for part in relevant.chunks(EVENTS_MESSAGE_RUNS_MAX) {
+            let events = part.iter().map(encode_event).collect();
+            let entries = vec![internal::EntryEvents { index: 0, events, commit_time_ms: 0 }];
+            self.send(entries, self.next_index.saturating_sub(1)).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends `entries` with the applied index and its hash. Never completes if this voter has diverged.
+    async fn send(&mut self, entries: Vec<internal::EntryEvents>, applied: u64) -> Result<(), Status> {
+        if self.member.group.has_diverged() {
+            return std::future::pending().await;
+        }
+        self.sent_at = Instant::now();
+        let hash = self.member.group.applied_hash(applied).unwrap_or(0);
+        self.sender.send(Kind::Events(OrderEvents { group: self.group, entries, applied, hash })).await
+    }
+
+    /// Notifies the store that the events it needs were dropped from the history, and never completes. The
+    /// store must copy the index from another store and then open a new session.
+    async fn send_behind(&self, events_from: u64) -> Result<(), Status> {
+        self.sender
+            .send(Kind::EventsUnavailable(EventsUnavailable { group: self.group, events_from }))
+            .await?;
+        std::future::pending().await
+    }
+
+    fn is_replica_of(&self, bucket: Bucket) -> bool {
+        self.buckets.binary_search(&bucket).is_ok()
+    }
+}

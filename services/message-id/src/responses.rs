@@ -1,0 +1,67 @@
+//! Batches the responses of a store session: order events of all groups, restart requests and heartbeats.
+//!
+//! Responses that are ready together share one message. A short linger also combines commits that leaders in
+//! different datacenters make a few milliseconds apart.
+
+use std::future::Future;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use trunkline_ports::Responder;
+use trunkline_ports::process::failure_timeout;
+use trunkline_types::limits::{SESSION_BATCH_BYTES_MAX, STREAM_QUEUE_MAX};
+use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::Kind};
+use trunkline_wire::{Message as _, Status};
+
+use crate::session::timed_out;
+
+/// Minimum interval between two messages. The first response after an idle period is sent immediately.
+const LINGER: Duration = Duration::from_millis(16);
+
+/// Queues responses to a store, to be sent in batches. Clones share the queue.
+#[derive(Clone, Debug)]
+pub(crate) struct ResponseBatcher(mpsc::Sender<SessionResponse>);
+
+impl ResponseBatcher {
+    /// Returns the batcher, and the future that sends its batches. The future completes only with an error.
+    pub(crate) fn new(
+        responses: Responder<SessionResponses>,
+    ) -> (Self, impl Future<Output = Result<(), Status>>) {
+        let (sender, queue) = mpsc::channel(STREAM_QUEUE_MAX);
+        (Self(sender), send_all(queue, responses))
+    }
+
+    /// Queues a response. Fails if the queue stays full for a failure timeout, which means that the store has
+    /// stopped reading.
+    pub(crate) async fn send(&self, kind: Kind) -> Result<(), Status> {
+        let sent =
+            timeout_at(Instant::now() + failure_timeout(), self.0.send(SessionResponse { kind: Some(kind) }));
+        sent.await.map_err(|_| timed_out())?.map_err(|_| timed_out())
+    }
+}
+
+async fn send_all(
+    mut queue: mpsc::Receiver<SessionResponse>,
+    responses: Responder<SessionResponses>,
+) -> Result<(), Status> {
+    let mut next_at = Instant::now();
+    while let Some(first) = queue.recv().await {
+        if Instant::now() < next_at {
+            sleep_until(next_at).await;
+        }
+        // Yield, so that other groups that applied entries at the same tick can add their events.
+        tokio::task::yield_now().await;
+        next_at = Instant::now() + LINGER;
+        let mut message = SessionResponses::default();
+        let (mut bytes, mut next) = (0, Some(first));
+        while let Some(response) = next {
+            bytes += response.encoded_len();
+            message.responses.push(response);
+            next = if bytes < SESSION_BATCH_BYTES_MAX { queue.try_recv().ok() } else { None };
+        }
+        let sent = timeout_at(Instant::now() + failure_timeout(), responses.send(&message)).await;
+        sent.map_err(|_| timed_out())?.map_err(|_| timed_out())?;
+    }
+    Err(timed_out())
+}

@@ -1,0 +1,89 @@
+//! Read timeouts and periodic work.
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trunkline_testkit::MapBuilder;
+use trunkline_testkit::network::Side;
+use trunkline_types::limits::READ_THROUGH_AFTER;
+
+use crate::cluster::{Cluster, bodies};
+
+const ONE: &str = "nyc-message-store-1";
+const TWO: &str = "nyc-message-store-2";
+const MCI: &str = "mci-message-store-1";
+
+#[tokio::test(start_paused = true)]
+async fn read_of_unreplicated_message_times_out() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut pusher = cluster.pusher(ONE).await;
+    pusher.push(topic, &bodies("a", 0..1)).await;
+    cluster.read_all("sea-message-store-1", topic, 1).await;
+    // This store still receives order events, but no records.
+    for other in cluster.stores().iter().filter(|name| *name != "sea-message-store-1") {
+        cluster.network.cut(&Side::node("sea-message-store-1"), &Side::node(other));
+    }
+    let waits = Duration::from_secs(9);
+    let began = Instant::now();
+    let (read, pushed) = tokio::join!(cluster.read("sea-message-store-1", topic, 2, waits), async {
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        pusher.push(topic, &bodies("b", 0..1)).await;
+        cluster.read_all(MCI, topic, 2).await;
+        began.elapsed()
+    });
+    assert_eq!((read.records.len(), read.watermark, read.indexed), (0, 1, 2));
+    let after = began.elapsed().saturating_sub(pushed);
+    assert!(
+        after <= READ_THROUGH_AFTER + Duration::from_millis(150),
+        "{after:?} after it was readable elsewhere"
+    );
+
+    let began = Instant::now();
+    let read = cluster.read("sea-message-store-1", topic, 2, waits).await;
+    assert_eq!((read.records.len(), read.indexed), (0, 2));
+    assert_eq!(began.elapsed(), READ_THROUGH_AFTER, "a later read waits equally long");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fresh_reads_use_the_cache() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let topics = [cluster.orderer.create_topic("t"), cluster.orderer.create_topic("u")];
+    let mut pusher = cluster.pusher(ONE).await;
+    for n in 0..200 {
+        pusher.push(topics[n as usize % 2], &bodies("a", n..n + 1)).await;
+    }
+    for store in [ONE, TWO] {
+        for topic in topics {
+            cluster.read_all(store, topic, 100).await;
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(cluster.stat(store, "cold_reads"), 0.0);
+        assert!(cluster.stat(store, "reads") > 0.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn periodic_work_runs_under_load() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let topic = cluster.orderer.create_topic("t");
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    let before = cluster.stat(ONE, "reads");
+    let read_forever = async || loop {
+        cluster.read(ONE, topic, 1, Duration::ZERO).await;
+    };
+    let readers = futures::future::join_all((0..2_000).map(|_| read_forever()));
+    let time = async {
+        for _ in 0..120 {
+            for _ in 0..20 {
+                tokio::task::yield_now().await;
+            }
+            tokio::time::advance(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = time => {}
+        _ = readers => {}
+    }
+    assert!(cluster.stat(ONE, "reads") > before, "nothing was published in more than a second");
+}

@@ -1,0 +1,103 @@
+//! The client listener of a process, which serves the public methods of its push and pop nodes on one
+//! address.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use prometheus_client::registry::Registry;
+use tokio::time::Instant;
+use trunkline_ports::{Process, Router};
+use trunkline_runtime::OsProcess;
+use trunkline_transport::{BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Routes, in_process};
+use trunkline_types::Role;
+
+use crate::node::Environment;
+
+/// The listener for clients. It stays open while a node is starting or stopped; that node's methods then
+/// return `UNAVAILABLE`.
+#[derive(Debug)]
+pub(crate) struct ClientListener {
+    client_routes: Arc<ClientRoutes>,
+    listener: Listener,
+    os_process: OsProcess,
+}
+
+/// The routing table of a client listener. Nodes register their public methods in it when they start.
+#[derive(Debug)]
+pub(crate) struct ClientRoutes {
+    routes: Routes,
+    roles: Vec<Role>,
+    routers: Mutex<BTreeMap<Role, Router>>,
+    ready: Mutex<BTreeMap<Role, ReadyCheck>>,
+}
+
+/// Returns whether a node is ready to serve.
+#[derive(Clone)]
+pub(crate) struct ReadyCheck(pub(crate) Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl std::fmt::Debug for ReadyCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ReadyCheck")
+    }
+}
+
+impl ClientListener {
+    /// Listens at `address` for the public methods of `roles`.
+    pub(crate) async fn open(
+        address: &str,
+        roles: Vec<Role>,
+        datacenter: &str,
+        env: &Environment,
+        os_process: OsProcess,
+    ) -> Result<Self, BindError> {
+        let bound = BoundSocket::bind(address).await?;
+        let routes = Routes::starting(Router::new());
+        let client_routes = Arc::new(ClientRoutes {
+            routes: routes.clone(),
+            roles,
+            routers: Mutex::default(),
+            ready: Mutex::default(),
+        });
+        let health_source = client_routes.clone();
+        let healthy = Arc::new(move || health_source.is_ready());
+        let limits = ClientLimits::new(env.options.clients.listener_options());
+        let labels = [("datacenter".into(), datacenter.to_owned().into())];
+        let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
+        limits.register(&mut registry);
+        env.metrics.put(format!("clients of {datacenter}"), registry);
+        let listener =
+            Listener::serve(bound, ListenerKind::Clients(limits), routes, healthy, &os_process.process());
+        Ok(Self { client_routes, listener, os_process })
+    }
+
+    pub(crate) fn client_routes(&self) -> Arc<ClientRoutes> {
+        self.client_routes.clone()
+    }
+
+    /// Stops accepting calls, and waits until `deadline` for calls in flight.
+    pub(crate) async fn close(self, deadline: Instant) {
+        self.listener.drain(deadline).await;
+        self.os_process.kill().await;
+    }
+}
+
+impl ClientRoutes {
+    /// Registers the public methods of a node that has started or restarted. The handlers run in the node's
+    /// `process` and are cancelled with it.
+    pub(crate) fn register(&self, role: Role, public: Router, ready: ReadyCheck, process: &Process) {
+        self.ready.lock().unwrap_or_else(PoisonError::into_inner).insert(role, ready);
+        let mut routers = self.routers.lock().unwrap_or_else(PoisonError::into_inner);
+        routers.insert(role, public.map(|_, handler| in_process(handler, process.clone())));
+        let merged = routers.values().cloned().fold(Router::new(), Router::merge);
+        if self.roles.iter().all(|role| routers.contains_key(role)) {
+            self.routes.replace(merged);
+        } else {
+            self.routes.replace_partial(merged);
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        let ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.roles.iter().all(|role| ready.get(role).is_some_and(|ready| (ready.0)()))
+    }
+}

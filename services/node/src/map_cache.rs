@@ -1,0 +1,129 @@
+//! Caches a node's newest cluster map, persists it, and publishes it to the node's service.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use trunkline_storage::{Directory, DirectoryError};
+use trunkline_types::{ClusterId, ClusterMap, DatacenterName};
+
+use crate::startup_error::StartupError;
+
+const DOCUMENT: &str = "cluster-map";
+
+/// Round trips that replace those of the map: in `dev` they are this run's `--wan`, not the first run's.
+pub(crate) type RoundTrips = BTreeMap<DatacenterName, BTreeMap<DatacenterName, u32>>;
+
+/// A node's copy of the cluster map. Only [`MapCache::offer`] changes it. The version never decreases and the
+/// cluster never changes.
+#[derive(Debug)]
+pub(crate) struct MapCache {
+    current: watch::Sender<Arc<ClusterMap>>,
+    /// The node's name, for log lines.
+    owner: String,
+    directory: Option<Directory>,
+    cluster_name: String,
+    round_trips: Option<RoundTrips>,
+    save_lock: Mutex<()>,
+}
+
+impl MapCache {
+    /// Loads the map from `directory`. A node without a data directory starts without a map.
+    pub(crate) fn open(
+        owner: &str,
+        directory: Option<Directory>,
+        cluster_name: &str,
+        round_trips: Option<RoundTrips>,
+    ) -> Result<Self, StartupError> {
+        let map = match &directory {
+            Some(directory) => load(directory)?,
+            None => None,
+        };
+        let cache = Self {
+            current: watch::Sender::new(Arc::default()),
+            owner: owner.to_owned(),
+            directory,
+            cluster_name: cluster_name.to_owned(),
+            round_trips,
+            save_lock: Mutex::default(),
+        };
+        if let Some(map) = map {
+            cache.check(&map)?;
+            cache.current.send_replace(Arc::new(cache.with_round_trips(map)));
+        }
+        Ok(cache)
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.current.subscribe()
+    }
+
+    pub(crate) fn get(&self) -> Arc<ClusterMap> {
+        self.current.borrow().clone()
+    }
+
+    /// Persists and then publishes `map` if it is newer than the cached one. Otherwise does nothing.
+    ///
+    /// # Errors
+    /// Fails if the map is invalid, belongs to another cluster, or cannot be saved.
+    pub(crate) async fn offer(&self, map: ClusterMap) -> Result<(), StartupError> {
+        let _guard = self.save_lock.lock().await;
+        self.check(&map)?;
+        if map.version <= self.get().version {
+            return Ok(());
+        }
+        let map = self.with_round_trips(map);
+        if let Some(directory) = &self.directory {
+            let bytes = serde_json::to_vec_pretty(&map).map_err(StartupError::new)?;
+            directory.save_in_background(DOCUMENT, bytes).await?;
+        }
+        tracing::info!(node = self.owner, version = map.version, cluster = %map.cluster, "cluster map");
+        self.current.send_replace(Arc::new(map));
+        Ok(())
+    }
+
+    fn check(&self, map: &ClusterMap) -> Result<(), StartupError> {
+        map.validate()?;
+        let current_cluster = self.current.borrow().cluster;
+        if map.cluster == ClusterId(0) || map.version == 0 {
+            return Err(StartupError::new("the cluster map has no cluster ID or version"));
+        }
+        if current_cluster != ClusterId(0) && current_cluster != map.cluster {
+            return Err(StartupError::new(format!(
+                "this node belongs to cluster {current_cluster}, not to {}",
+                map.cluster
+            )));
+        }
+        if map.name != self.cluster_name {
+            let expected = &self.cluster_name;
+            return Err(StartupError::new(format!(
+                "this node is to join cluster {expected:?}, not {:?}",
+                map.name
+            )));
+        }
+        Ok(())
+    }
+
+    fn with_round_trips(&self, mut map: ClusterMap) -> ClusterMap {
+        if let Some(round_trips) = &self.round_trips {
+            for datacenter in &mut map.datacenters {
+                datacenter.round_trip_ms = round_trips.get(&datacenter.name).cloned().unwrap_or_default();
+            }
+        }
+        map
+    }
+}
+
+fn load(directory: &Directory) -> Result<Option<ClusterMap>, StartupError> {
+    let loaded = directory.load(DOCUMENT).map_err(|error| match error {
+        DirectoryError::Checksum { path } => StartupError::damaged(format!(
+            "{} is corrupt: its checksum does not match. Replace it with the same file from another node",
+            path.display()
+        )),
+        other => other.into(),
+    });
+    let Some(bytes) = loaded? else { return Ok(None) };
+    let unreadable =
+        |error| StartupError::new(format!("the cluster map in {}: {error}", directory.path().display()));
+    serde_json::from_slice(&bytes).map(Some).map_err(unreadable)
+}

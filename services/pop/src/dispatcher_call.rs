@@ -1,0 +1,201 @@
+//! Calls that a subscription's dispatcher must handle. Each can run on a local dispatcher or be forwarded to
+//! a remote one.
+
+use std::future::Future;
+
+use tokio::time::Instant;
+use trunkline_delivery::dispatcher::Token;
+use trunkline_ports::{CallOptions, NodeContext, Peer};
+use trunkline_wire::convert::Malformed;
+use trunkline_wire::internal::pop_peer_service::{DESCRIBE_DISPATCH, FORWARD_ACK, FORWARD_POP};
+use trunkline_wire::internal::{
+    self, DescribeDispatchRequest, DispatchTarget, ForwardAckRequest, ForwardPopRequest, TimedToken,
+    TimedTokens, describe_dispatch_response, forward_ack_request,
+};
+use trunkline_wire::{Status, v1};
+
+use crate::handle::{AckCall, AckOp, DispatchProgress, PopCall, WorkerHandle};
+use crate::reply::Reply;
+use crate::trace;
+
+/// A call to a subscription's dispatcher.
+pub(crate) trait DispatcherCall: Send + Sync {
+    type Response: Send;
+
+    /// Runs the call on a dispatcher of this server.
+    fn run_local(&self, handle: &WorkerHandle) -> impl Future<Output = Reply<Self::Response>> + Send;
+
+    /// Forwards the call to `peer`, which must respond within `timeout_ms`.
+    ///
+    /// An error means that the RPC failed. A rejection by the dispatcher is returned as a [`Reply`].
+    fn forward(
+        &self,
+        ctx: &NodeContext,
+        peer: &Peer,
+        target: DispatchTarget,
+        timeout_ms: u32,
+    ) -> impl Future<Output = Result<Reply<Self::Response>, Status>> + Send;
+
+    fn deadline(&self) -> Instant;
+
+    /// Returns whether the same dispatcher may safely run the call twice. An anonymous Pop is not idempotent:
+    /// the second call would acknowledge the deliveries of the first.
+    fn is_idempotent(&self) -> bool;
+
+    /// Returns whether this server should acquire the subscription for this call if there is no live
+    /// dispatcher.
+    fn may_acquire(&self) -> bool {
+        true
+    }
+}
+
+/// A Pop, both decoded (for a local dispatcher) and as the client sent it (for forwarding).
+pub(crate) struct RoutedPop<'a> {
+    pub(crate) call: PopCall,
+    pub(crate) request: &'a v1::PopRequest,
+}
+
+impl DispatcherCall for RoutedPop<'_> {
+    type Response = v1::PopResponse;
+
+    async fn run_local(&self, handle: &WorkerHandle) -> Reply<v1::PopResponse> {
+        handle.pop(self.call.clone(), true).await
+    }
+
+    async fn forward(
+        &self,
+        ctx: &NodeContext,
+        peer: &Peer,
+        target: DispatchTarget,
+        timeout_ms: u32,
+    ) -> Result<Reply<v1::PopResponse>, Status> {
+        let request = ForwardPopRequest {
+            envelope: Some(ctx.envelope()),
+            target: Some(target),
+            datacenter: ctx.identity.datacenter.0.clone(),
+            pop: Some(self.request.clone()),
+            timeout_ms,
+            round: self.call.round,
+        };
+        let response =
+            ctx.network.call(peer, FORWARD_POP, &request, trace::call_options(self.deadline())).await?;
+        Ok(response.outcome.into())
+    }
+
+    fn deadline(&self) -> Instant {
+        self.call.deadline
+    }
+
+    fn is_idempotent(&self) -> bool {
+        self.call.client != trunkline_delivery::dispatcher::Client::Anonymous
+    }
+}
+
+/// An operation on outstanding deliveries. See [`AckOp`].
+pub(crate) struct RoutedAck {
+    pub(crate) call: AckCall,
+}
+
+impl DispatcherCall for RoutedAck {
+    type Response = v1::AckResponse;
+
+    async fn run_local(&self, handle: &WorkerHandle) -> Reply<v1::AckResponse> {
+        handle.ack(self.call.clone()).await
+    }
+
+    async fn forward(
+        &self,
+        ctx: &NodeContext,
+        peer: &Peer,
+        target: DispatchTarget,
+        timeout_ms: u32,
+    ) -> Result<Reply<v1::AckResponse>, Status> {
+        let request = ForwardAckRequest {
+            envelope: Some(ctx.envelope()),
+            target: Some(target),
+            timeout_ms,
+            kind: Some(encode_ack_op(&self.call.op)),
+        };
+        let response =
+            ctx.network.call(peer, FORWARD_ACK, &request, trace::call_options(self.deadline())).await?;
+        Ok(response.outcome.into())
+    }
+
+    fn deadline(&self) -> Instant {
+        self.call.deadline
+    }
+
+    fn is_idempotent(&self) -> bool {
+        true
+    }
+
+    fn may_acquire(&self) -> bool {
+        // A new dispatcher would have no state for the stream.
+        !matches!(self.call.op, AckOp::StreamClosed(_) | AckOp::StreamStopped(_))
+    }
+}
+
+/// Encodes an operation for forwarding.
+fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
+    let bytes = |token: &Token| match token {
+        Token::Delivery(token) => token.encode().into(),
+        Token::ExpiredRange(token) => token.encode().into(),
+    };
+    let timed = |tokens: &[(Token, Option<u32>)]| TimedTokens {
+        tokens: tokens.iter().map(|(token, ms)| TimedToken { token: bytes(token), ms: *ms }).collect(),
+    };
+    match op {
+        AckOp::Ack(tokens) => forward_ack_request::Kind::Ack(v1::AckRequest {
+            tokens: tokens.iter().map(bytes).collect(),
+            ..v1::AckRequest::default()
+        }),
+        AckOp::Nack(tokens) => forward_ack_request::Kind::Nack(timed(tokens)),
+        AckOp::Extend(tokens) => forward_ack_request::Kind::Extend(timed(tokens)),
+        AckOp::StreamClosed(stream) => forward_ack_request::Kind::StreamClosed(stream.to_string()),
+        AckOp::Release(tokens) => forward_ack_request::Kind::Release(v1::ReleaseRequest {
+            tokens: tokens.iter().map(bytes).collect(),
+            ..v1::ReleaseRequest::default()
+        }),
+        AckOp::StreamStopped(stream) => forward_ack_request::Kind::StreamStopped(stream.to_string()),
+    }
+}
+
+/// Decodes a forwarded operation.
+pub(crate) fn decode_ack_op(forwarded: Option<forward_ack_request::Kind>) -> Result<AckOp, Malformed> {
+    let token = |bytes: &[u8]| Token::decode(bytes).map_err(|_| Malformed("token"));
+    let timed = |timed: TimedTokens| {
+        let entries = timed.tokens.iter();
+        entries.map(|entry| Ok((token(&entry.token)?, entry.ms))).collect::<Result<Vec<_>, Malformed>>()
+    };
+    Ok(match forwarded.ok_or(Malformed("kind"))? {
+        forward_ack_request::Kind::Ack(ack) => {
+            AckOp::Ack(ack.tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>()?)
+        }
+        forward_ack_request::Kind::Nack(tokens) => AckOp::Nack(timed(tokens)?),
+        forward_ack_request::Kind::Extend(tokens) => AckOp::Extend(timed(tokens)?),
+        forward_ack_request::Kind::StreamClosed(stream) => AckOp::StreamClosed(stream.into()),
+        forward_ack_request::Kind::Release(release) => {
+            AckOp::Release(release.tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>()?)
+        }
+        forward_ack_request::Kind::StreamStopped(stream) => AckOp::StreamStopped(stream.into()),
+    })
+}
+
+/// Returns the in-memory progress of a remote dispatcher, or `None` if the call fails or `peer` is not the
+/// dispatcher.
+pub(crate) async fn describe_remote(
+    ctx: &NodeContext,
+    peer: &Peer,
+    target: DispatchTarget,
+    options: CallOptions,
+) -> Option<DispatchProgress> {
+    let request = DescribeDispatchRequest { envelope: Some(ctx.envelope()), target: Some(target) };
+    let response = ctx.network.call(peer, DESCRIBE_DISPATCH, &request, options).await.ok()?;
+    match response.outcome {
+        Some(describe_dispatch_response::Outcome::Status(status)) => {
+            let internal::DispatchStatus { position, outstanding, instance, generation } = status;
+            Some(DispatchProgress { position, outstanding, instance, generation })
+        }
+        _ => None,
+    }
+}

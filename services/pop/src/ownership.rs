@@ -1,0 +1,60 @@
+//! Converts a stored subscription to the initial state of its dispatcher.
+
+use std::time::Duration;
+
+use trunkline_delivery::dispatcher::{Ownership, Policy, TokenKey, subscription_check};
+use trunkline_delivery::position::{AckMode, AttemptCounts, Retry};
+use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
+use trunkline_types::{FencingToken, Generation, TopicName};
+use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::v1;
+
+use crate::positions::SubscriptionKey;
+
+/// Returns the state that a dispatcher starts from after it has acquired `subscription`.
+pub(crate) fn ownership(key: &SubscriptionKey, subscription: &StoredSubscription) -> Ownership {
+    let options = subscription.options.clone().unwrap_or_default();
+    let counts = subscription.delivery_counts.iter();
+    Ownership {
+        check: subscription_check(key.topic, &key.consumer),
+        token_key: TokenKey(subscription.token_key_0, subscription.token_key_1),
+        instance: subscription.instance,
+        generation: Generation(subscription.generation),
+        fencing_token: FencingToken(subscription.fencing_token),
+        start_id: subscription.start_id,
+        acknowledged: subscription.acknowledged.iter().map(|range| range.from..range.to).collect(),
+        counts: counts
+            .map(|count| {
+                (count.message_id, AttemptCounts { deliveries: count.deliveries, nacks: count.nacks })
+            })
+            .collect(),
+        policy: policy(&options),
+    }
+}
+
+/// Returns the subscription's dead letter topic, if it has one.
+pub(crate) fn dead_letter_topic(options: &v1::SubscriptionOptions) -> Option<TopicName> {
+    TopicName::new(options.dead_letter.as_ref()?.topic.clone()).ok()
+}
+
+fn policy(options: &v1::SubscriptionOptions) -> Policy {
+    let ms = |duration: Option<prost_types::Duration>| {
+        let duration = duration.and_then(|duration| Duration::try_from(duration).ok());
+        duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    };
+    let ms_u32 = |duration| u32::try_from(ms(duration).unwrap_or(0)).unwrap_or(u32::MAX);
+    let retry = options.retry.as_ref();
+    Policy {
+        ack_mode: match options.ack_mode() {
+            v1::AckMode::Unspecified | v1::AckMode::OnNextPop => AckMode::OnNextPop,
+            v1::AckMode::Explicit => AckMode::Explicit,
+            v1::AckMode::Immediate => AckMode::Immediate,
+        },
+        ack_deadline_ms: ms(options.ack_deadline).unwrap_or(ACK_DEADLINE_DEFAULT.as_secs() * 1_000),
+        retry: retry.map_or_else(Retry::default, |retry| Retry {
+            min_ms: ms_u32(retry.min),
+            max_ms: ms_u32(retry.max),
+        }),
+        attempts_max: options.dead_letter.as_ref().map(|to| to.attempts),
+    }
+}

@@ -1,0 +1,129 @@
+//! Takeover of a subscription whose dispatcher crashes, is partitioned or drains.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn takeover_redelivers_unacknowledged_messages() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 9);
+    let lost = cluster.pop("nyc", "n", Vec::new(), 3, 0).await.unwrap();
+    let ack = v1::AckRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        tokens: tokens(&lost)[..1].to_vec(),
+    };
+    cluster.call("nyc", pop_service::ACK, &ack, Duration::from_secs(5)).await.unwrap();
+    cluster.pops["nyc"].node.process.crash();
+    let began = Instant::now();
+    let deliveries = cluster.pop("sea", "s", Vec::new(), 3, 0).await.unwrap();
+    assert_eq!(ids(&deliveries), [2, 3, 4], "unacknowledged messages are redelivered");
+    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    let other = cluster.pop("mci", "m", Vec::new(), 1, 0).await.unwrap();
+    assert_eq!(ids(&other), [5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_server_reacquires_immediately() {
+    let mut cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 3);
+    cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
+    cluster.pops["nyc"].node.process.crash();
+    cluster.start_pop("nyc").await;
+    let began = Instant::now();
+    assert_eq!(ids(&cluster.pop("nyc", "n", Vec::new(), 3, 0).await.unwrap()), [1, 2, 3]);
+    assert!(
+        began.elapsed() < Duration::from_millis(500),
+        "a ping detects the restart immediately: {:?}",
+        began.elapsed()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn delivery_without_quorum_is_bounded() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 3_000);
+    cluster.pop("sea", "s", Vec::new(), 1, 0).await.unwrap();
+    cluster.set_quorum(false);
+    let mut got = 0;
+    let mut previous = Vec::new();
+    let refused = loop {
+        match cluster.pop("sea", "s", previous.clone(), 100, 0).await {
+            Ok(deliveries) => {
+                got += deliveries.len();
+                previous = tokens(&deliveries);
+            }
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(reason_of(&refused), (Code::Unavailable, reason::NO_QUORUM.to_owned()));
+    assert!((900..=1_000).contains(&got), "{got}");
+    cluster.set_quorum(true);
+    let after = cluster.pop("sea", "s", previous, 10, 5_000).await.unwrap();
+    assert_eq!(after.len(), 10, "delivery resumes after a commit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_dispatcher_redirects_callers() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("sea", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 10);
+    let first = cluster.pop("sea", "s", Vec::new(), 2, 0).await.unwrap();
+    let pop = |datacenter: &str| Side::node(format!("{datacenter}-pop-1"));
+    cluster.network.cut(&pop("nyc"), &pop("sea"));
+    let taken = cluster.pop("nyc", "n", Vec::new(), 4, 0).await.unwrap();
+    assert_eq!(ids(&taken), [1, 2, 3, 4]);
+    modes::ack(&cluster, "nyc", &tokens(&taken)).await.unwrap();
+    cluster.network.heal_all();
+    // The tokens in `previous` cause a commit. Its rejection reveals the new dispatcher.
+    let (mut previous, mut got) = (tokens(&first), Vec::new());
+    for _ in 0..10 {
+        let deliveries = cluster.pop("sea", "s", previous, 1, 0).await.unwrap();
+        got.extend(ids(&deliveries));
+        previous = tokens(&deliveries);
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    assert_eq!(
+        cluster.describe("mci").await.unwrap().1.dispatching_datacenter,
+        "sea",
+        "moved back by eight pops"
+    );
+    assert!(got.contains(&5) && got.contains(&10), "{got:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn draining_server_commits_and_releases() {
+    let mut cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.push("t", 4);
+    let first = cluster.pop("nyc", "n", Vec::new(), 2, 0).await.unwrap();
+    let rest = cluster.pop("nyc", "n", tokens(&first), 1, 0).await.unwrap();
+    let pop = cluster.pops.remove("nyc").unwrap();
+    pop.shutdown.drain();
+    let began = Instant::now();
+    pop.service.drained.await;
+    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+    let error = cluster.pop("nyc", "n", tokens(&rest), 1, 0).await.unwrap_err();
+    assert_eq!(reason_of(&error), (Code::Unavailable, reason::DRAINING.to_owned()));
+    let began = Instant::now();
+    let next = cluster.pop("sea", "n", tokens(&rest), 9, 0).await.unwrap();
+    assert_eq!(ids(&next), [4], "messages acknowledged at either server are not redelivered");
+    assert!(began.elapsed() < Duration::from_millis(700), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_server_leaves_the_subscription_to_another() {
+    let cluster = TestCluster::with(crate::Options { dispatched_max: 1, ..Default::default() }).await;
+    for consumer in ["c", "second"] {
+        cluster.subscribe("nyc", "t", consumer, EARLIEST).await.unwrap();
+    }
+    cluster.push("t", 2);
+    cluster.pop("nyc", "n", Vec::new(), 1, 0).await.unwrap();
+    let full = cluster.pop_as("second", "nyc", "n", Vec::new(), 1, 0).await.unwrap_err();
+    assert_eq!(full.code(), Code::Unavailable);
+    assert_eq!(ids(&cluster.pop_as("second", "mci", "n", Vec::new(), 1, 0).await.unwrap()), [1]);
+    let forwarded = cluster.pop_as("second", "nyc", "other", Vec::new(), 1, 0).await.unwrap();
+    assert_eq!(ids(&forwarded), [2]);
+}

@@ -1,0 +1,70 @@
+//! Builders of small records for the checkers' tests: three datacenters with two stores each, and one topic.
+
+use std::time::Duration;
+
+use trunkline_wire::v1::AckLevel;
+
+use crate::oracle::{
+    Acked, Copies, Deployment, MessageNumber, PushAttempt, PushOutcome, RunRecord, Sighting, Subscription,
+    TopicMessageId,
+};
+
+pub(super) fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Returns copies on the given (datacenter, store) indexes.
+pub(super) fn copies(stores: &[(usize, usize)]) -> Copies {
+    Copies(stores.to_vec())
+}
+
+pub(super) fn record() -> RunRecord {
+    let names = ["nyc", "mci", "sea"].map(str::to_owned).to_vec();
+    let stores = |name: &String| vec![format!("{name}-message-store-1"), format!("{name}-message-store-2")];
+    let stores = names.iter().map(stores).collect();
+    RunRecord::new(Deployment { names, stores })
+}
+
+/// Adds a push on PushStream 1 of nyc, with start and end times in milliseconds.
+pub(super) fn push(record: &mut RunRecord, sent: u64, ended: u64, outcome: PushOutcome) -> MessageNumber {
+    record.pushes.push(PushAttempt {
+        topic: 0,
+        datacenter: 0,
+        publisher: "nyc-0".to_owned(),
+        stream: Some(1),
+        level: AckLevel::Local,
+        producer_seq: None,
+        roams: false,
+        sent: ms(sent),
+        ended: Some(ms(ended)),
+        outcome,
+    });
+    MessageNumber(record.pushes.len() as u64 - 1)
+}
+
+pub(super) fn acked(reached: AckLevel, id: Option<u64>) -> PushOutcome {
+    let copies = copies(&[(0, 0), (0, 1), (1, 0)]);
+    PushOutcome::Acked(Acked { reached, id, copies, ..Acked::default() })
+}
+
+pub(super) fn local_push(record: &mut RunRecord, sent: u64, ended: u64) -> MessageNumber {
+    push(record, sent, ended, acked(AckLevel::Local, None))
+}
+
+pub(super) fn observe_id(record: &mut RunRecord, id: u64, message: MessageNumber) {
+    let sighting = Sighting {
+        message,
+        at: ms(1_000),
+        by: "a pop".to_owned(),
+        copies: copies(&[(0, 0), (0, 1), (1, 0)]),
+        destroyed: Vec::new(),
+    };
+    record.sightings.entry(TopicMessageId { topic: 0, id }).or_default().push(sighting);
+}
+
+/// Returns a subscription that starts at the first ID, creating it if needed.
+pub(super) fn subscription(record: &mut RunRecord) -> &mut Subscription {
+    let subscription = record.subscriptions.entry((0, "alone".to_owned())).or_default();
+    subscription.began = Some((ms(0), 0));
+    subscription
+}

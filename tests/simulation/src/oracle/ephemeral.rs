@@ -1,0 +1,183 @@
+//! Records and checks what clients observed of the short-retention topic and the recreated topic.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use trunkline_wire::v1::ExpiredRange;
+
+use super::disks::Disks;
+use super::record::MessageNumber;
+use crate::load::FIRST_EPHEMERAL_MESSAGE;
+
+/// How early a message may expire. The entries of one step share their time, and clients get responses late.
+const EXPIRY_TOLERANCE: Duration = Duration::from_millis(2_000);
+
+/// A push to the short-retention topic or the recreated topic.
+#[derive(Clone, Copy, Debug)]
+pub struct EphemeralPush {
+    /// `true` for the short-retention topic, and `false` for the recreated topic.
+    pub is_short_retention: bool,
+    /// When the push started.
+    pub sent: Duration,
+    /// The topic ID from the receipt, if there was one.
+    pub topic_id: Option<u64>,
+    /// The message ID from the response, if there was one.
+    pub id: Option<u64>,
+}
+
+/// The observations of the two topics whose messages disappear.
+#[derive(Clone, Debug, Default)]
+pub struct EphemeralTopics {
+    /// The retention of the short-retention topic.
+    pub retention: Duration,
+    /// All pushes, indexed by message number minus [`FIRST_EPHEMERAL_MESSAGE`].
+    pub pushes: Vec<EphemeralPush>,
+    /// The message that was read under each ID of the short-retention topic.
+    ids: BTreeMap<u64, MessageNumber>,
+    /// Exclusive upper bound of the IDs that were reported as expired.
+    pub expired_below: u64,
+    /// Per expired ID: when it was pushed, when it was reported as expired, and how many datacenters had
+    /// stored it.
+    pub expired: BTreeMap<u64, (Duration, Duration, usize)>,
+    /// Violations found while reading: responses that mix topics, IDs whose message changed, and unexplained
+    /// gaps.
+    pub violations: Vec<String>,
+    /// Number of messages that should have expired but are still on a disk at the end.
+    pub leftover: usize,
+}
+
+impl EphemeralTopics {
+    pub(crate) fn push(&self, message: MessageNumber) -> Option<&EphemeralPush> {
+        self.pushes.get(usize::try_from(message.0.checked_sub(FIRST_EPHEMERAL_MESSAGE)?).ok()?)
+    }
+
+    /// Records that a read starting at ID `from` reported `range` as expired.
+    pub fn record_expired(&mut self, range: Range<u64>, from: u64, now: Duration, disks: &Disks) {
+        if range.start != from || range.start >= range.end {
+            self.violations.push(format!("a read from {from} on says that {range:?} is expired"));
+        }
+        self.expired_below = self.expired_below.max(range.end);
+        let acked = (FIRST_EPHEMERAL_MESSAGE..)
+            .map(MessageNumber)
+            .zip(&self.pushes)
+            .filter(|(_, push)| push.is_short_retention);
+        let acked: BTreeMap<u64, MessageNumber> =
+            acked.filter_map(|(message, push)| Some((push.id?, message))).collect();
+        for id in range {
+            let recorded = self.ids.get(&id).or_else(|| acked.get(&id)).copied();
+            if let Some(message) = recorded.filter(|_| !self.expired.contains_key(&id)) {
+                let sent = self.push(message).map_or(now, |push| push.sent);
+                self.expired.insert(id, (sent, now, disks.copies(message).datacenters()));
+            }
+        }
+    }
+
+    /// Records a read starting at ID `from`. Its IDs must be consecutive and start at `from` or at the end of
+    /// the expired ranges.
+    pub fn record_read(&mut self, from: u64, read: &[(u64, MessageNumber)], expired: &[ExpiredRange]) {
+        let mut next = expired.last().map_or(from, |range| range.to);
+        for &(id, message) in read {
+            if id != next {
+                self.violations.push(format!("a read from {from} on gives {id} where {next} belongs"));
+            }
+            next = id + 1;
+            let recorded = *self.ids.entry(id).or_insert(message);
+            if recorded != message {
+                self.violations
+                    .push(format!("ID {id} of a topic that keeps briefly is {recorded} and {message}"));
+            }
+            if self.push(message).is_none_or(|push| !push.is_short_retention) {
+                self.violations
+                    .push(format!("ID {id} of a topic that keeps briefly is {message}, of another"));
+            }
+        }
+    }
+
+    /// Records a read of the recreated topic. All its messages must belong to one topic ID.
+    pub fn record_recreated_read(&mut self, read: &[(u64, MessageNumber)]) {
+        let ids = read.iter().filter_map(|(_, message)| self.push(*message)?.topic_id);
+        let mut ids: Vec<u64> = ids.collect();
+        ids.sort_unstable();
+        ids.dedup();
+        if ids.len() > 1 {
+            self.violations.push(format!("one answer has messages of the topics {ids:?}"));
+        }
+        if read.iter().any(|(_, message)| self.push(*message).is_none_or(|push| push.is_short_retention)) {
+            self.violations.push("a topic that was created again has messages of another".to_owned());
+        }
+    }
+
+    /// Returns all violations, including messages that expired too early or before all datacenters had them.
+    pub fn findings(&self, datacenters: usize) -> Vec<String> {
+        let mut findings: Vec<String> = self.violations.clone();
+        for (id, (sent, reported_at, copies)) in &self.expired {
+            let age = reported_at.saturating_sub(*sent);
+            if age + EXPIRY_TOLERANCE < self.retention {
+                let (age, kept) = (age.as_millis(), self.retention.as_millis());
+                findings.push(format!("ID {id} was expired after {age} ms, and is kept for {kept} ms"));
+            }
+            if *copies < datacenters {
+                findings.push(format!("ID {id} was expired, and had been on disk in {copies} datacenter(s)"));
+            }
+        }
+        if self.leftover > 0 {
+            findings.push(format!("{} messages are on disk at the end that should have gone", self.leftover));
+        }
+        findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn topics() -> EphemeralTopics {
+        let push = |is_short_retention, topic_id| EphemeralPush {
+            is_short_retention,
+            sent: ms(0),
+            topic_id: Some(topic_id),
+            id: None,
+        };
+        let pushes = vec![push(true, 1), push(true, 1), push(false, 2), push(false, 3)];
+        EphemeralTopics { retention: ms(5_000), pushes, ..EphemeralTopics::default() }
+    }
+
+    #[test]
+    fn detects_premature_expiry() {
+        let mut topics = topics();
+        topics.expired.insert(1, (ms(1_000), ms(6_000), 3));
+        assert_eq!(topics.findings(3), Vec::<String>::new());
+        topics.expired.insert(2, (ms(1_000), ms(3_000), 2));
+        assert_eq!(
+            topics.findings(3),
+            [
+                "ID 2 was expired after 2000 ms, and is kept for 5000 ms",
+                "ID 2 was expired, and had been on disk in 2 datacenter(s)"
+            ]
+        );
+        topics.expired.remove(&2);
+        topics.leftover = 7;
+        assert_eq!(topics.findings(2), ["7 messages are on disk at the end that should have gone"]);
+    }
+
+    #[test]
+    fn detects_gaps_and_foreign_messages() {
+        let mut topics = topics();
+        let message = |n: u64| MessageNumber(FIRST_EPHEMERAL_MESSAGE + n);
+        let expired = |from, to| vec![ExpiredRange { from, to, ..ExpiredRange::default() }];
+        topics.record_read(1, &[(4, message(0)), (5, message(1))], &expired(1, 4));
+        topics.record_recreated_read(&[(1, message(2))]);
+        assert_eq!(topics.violations, Vec::<String>::new());
+        topics.record_read(1, &[(5, message(1))], &expired(1, 4));
+        topics.record_read(4, &[(4, message(1))], &[]);
+        topics.record_read(6, &[(6, message(2))], &[]);
+        topics.record_recreated_read(&[(1, message(2)), (2, message(3))]);
+        topics.record_recreated_read(&[(1, message(0))]);
+        assert_eq!(topics.violations.len(), 5, "{:?}", topics.violations);
+    }
+}
