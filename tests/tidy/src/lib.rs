@@ -1,4 +1,4 @@
-//! Checks of the repository's conventions, such as crate layers, file lengths, banned names and spelling.
+//! Checks of the repository's conventions, such as crate layers, banned names and spelling.
 //!
 //! Each check is a function from its input to a list of violations, so it can be tested on small examples.
 //! `tests/house.rs` runs the checks on this repository.

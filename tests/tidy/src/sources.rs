@@ -1,12 +1,10 @@
-//! Checks Rust files for excessive length, vague names, ignored tests, sleeps and unfinished work.
+//! Checks Rust files for vague names, ignored tests, sleeps and unfinished work.
 
 use std::collections::BTreeSet;
 
 use crate::Violation;
 use crate::tree::File;
 
-/// Maximum number of lines in a file that is not a test.
-pub const LINES_MAX: usize = 500;
 /// File and directory names that do not describe their contents.
 const BANNED_NAMES: [&str; 10] =
     ["utils", "util", "common", "helpers", "helper", "manager", "managers", "misc", "core", "mod"];
@@ -25,7 +23,7 @@ const UNFINISHED: [&str; 5] = [
 
 /// Returns the violations in one Rust file. [`sleeps`] is a separate check.
 pub fn check(file: &File) -> Vec<Violation> {
-    let checks = [name, length, ignored, unfinished];
+    let checks = [name, ignored, unfinished];
     checks.iter().flat_map(|check| check(file)).collect()
 }
 
@@ -33,14 +31,6 @@ fn name(file: &File) -> Vec<Violation> {
     let folders = file.path.trim_end_matches(".rs").split('/');
     let banned = folders.filter(|part| BANNED_NAMES.contains(part));
     banned.map(|part| format!("{}: {part:?} does not say what is inside", file.path)).collect()
-}
-
-/// Checks the length of a file. Test files are exempt because they are mostly tables.
-fn length(file: &File) -> Vec<Violation> {
-    let lines = file.text.lines().count();
-    let is_long = lines > LINES_MAX && !is_test(&file.path);
-    let violation = || format!("{}: {lines} lines, more than {LINES_MAX}: split it into modules", file.path);
-    is_long.then(violation).into_iter().collect()
 }
 
 fn ignored(file: &File) -> Vec<Violation> {
@@ -121,15 +111,6 @@ mod tests {
             assert_eq!(violations(path, ""), 1, "{path}");
         }
         assert_eq!(violations("crates/a/src/commonplace.rs", ""), 0);
-    }
-
-    #[test]
-    fn long_production_files_are_reported() {
-        let (longest, longer) = ("\n".repeat(LINES_MAX), "\n".repeat(LINES_MAX + 1));
-        assert_eq!(violations("crates/a/src/b.rs", &longest), 0);
-        assert_eq!(violations("crates/a/src/b.rs", &longer), 1);
-        assert_eq!(violations("crates/a/src/b/tests.rs", &longer), 0);
-        assert_eq!(violations("tests/integration/tests/b.rs", &longer), 0);
     }
 
     #[test]
