@@ -461,10 +461,9 @@ fn decode_intact(value: Bytes) -> Option<Record> {
 
 impl Worker {
     pub(super) fn on_loaded(&mut self, loaded: LoadResult) {
-        let mut effects = std::mem::take(&mut self.effects);
         match loaded {
-            LoadResult::Index { topic, runs } => self.catalog.index_loaded(topic, runs, &mut effects),
-            LoadResult::Runs { log, runs } => self.catalog.runs_loaded(log, &runs, &mut effects),
+            LoadResult::Index { topic, runs } => self.catalog.index_loaded(topic, runs, &mut self.effects),
+            LoadResult::Runs { log, runs } => self.catalog.runs_loaded(log, &runs, &mut self.effects),
             LoadResult::Records { node, stream, log, from, records, damaged } => {
                 if damaged {
                     // The record may have been trimmed instead of damaged.
@@ -490,6 +489,5 @@ impl Worker {
                 self.ctx.process.fail(&format!("the store cannot read: {error}"));
             }
         }
-        self.effects = effects;
     }
 }
