@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ordering::group::{ApplyResult, Entry, Topic, agreed_clock};
-use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, PAGE_BYTES_MAX, PAGE_SIZE_MAX};
+use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_types::{TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
@@ -256,8 +256,9 @@ fn as_of_ms(voter: &Voter, member: &Member) -> u64 {
     if leadership.is_leader {
         now
     } else if leadership.leader.is_some() {
-        applied_at
-            .max(now.saturating_sub(u64::try_from(DEFAULT_FAILURE_TIMEOUT.as_millis()).unwrap_or(u64::MAX)))
+        applied_at.max(now.saturating_sub(
+            u64::try_from(voter.ctx.process.failure_timeout().as_millis()).unwrap_or(u64::MAX),
+        ))
     } else {
         applied_at
     }
