@@ -106,7 +106,7 @@ async fn brief_lag_causes_no_remote_read() {
     }
     local_stores.iter().for_each(|store| cluster.limit_watermark(store, 3));
     assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
-    assert_eq!(cluster.metric("nyc", "trunkline_pop_reads_elsewhere_total"), 0);
+    assert_eq!(cluster.metric("nyc", "pop_reads_elsewhere_total"), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +127,7 @@ async fn lagging_store_delays_only_one_message() {
     }
     assert!(took[0] >= READ_THROUGH_AFTER, "{took:?}");
     assert!(took[1..].iter().all(|took| *took < READ_THROUGH_AFTER / 4), "{took:?}");
-    assert_eq!(cluster.metric("nyc", "trunkline_pop_reads_elsewhere_total"), 0);
+    assert_eq!(cluster.metric("nyc", "pop_reads_elsewhere_total"), 0);
 }
 
 #[tokio::test(start_paused = true)]
