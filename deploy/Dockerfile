@@ -1,8 +1,8 @@
-# The images of Trunkline. Where a registry can be reached, Docker alone builds them, from the root of the repository:
+# The Trunkline images. With access to a registry, build them from the root of the repository:
 #   DOCKER_BUILDKIT=1 docker build -f deploy/Dockerfile --tag trunkline .
 #   DOCKER_BUILDKIT=1 docker build -f deploy/Dockerfile --tag trunkline-edge --target edge .
 # `make image` needs no registry, and compiles on the host, where RocksDB is cached.
-# Docker's older builder runs every stage above the one asked for, so what needs least stands first.
+# Docker's legacy builder runs every stage above the target, so the cheapest stages come first.
 
 ARG BASE=debian:bookworm-slim
 
@@ -11,29 +11,29 @@ FROM ${BASE} AS edge
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends haproxy >/dev/null \
     && apt-get clean && rm -rf /var/lib/apt/lists/*
 USER haproxy
-# Finishes what is under way; SIGTERM would end it at once.
+# Stops gracefully. SIGTERM would abort the calls in flight.
 STOPSIGNAL SIGUSR1
 ENTRYPOINT ["haproxy", "-db", "-f"]
 CMD ["/etc/trunkline/edge.cfg"]
-# Healthy while there are a push and a pop node to send to.
+# Healthy while at least one push node and one pop node are available.
 HEALTHCHECK --interval=15s --timeout=5s --start-period=2m --retries=3 \
     CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/7121 && printf 'GET /health HTTP/1.0\\r\\n\\r\\n' >&3 && grep -q ' 200 ' <&3"]
 
-# The distance between the datacenters of `make up`, which brings the program: see compose/wan.yml.
+# The simulated WAN of `make up`. compose/wan.yml supplies the program.
 FROM ${BASE} AS wan
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends iproute2 python3-minimal >/dev/null \
     && apt-get clean && rm -rf /var/lib/apt/lists/*
 ENTRYPOINT ["python3", "/wan.py"]
 
 FROM ${BASE} AS runtime
-# A volume that is mounted here for the first time takes over who owns the folder.
+# A new volume that is mounted here inherits the directory's owner.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/trunkline --shell /usr/sbin/nologin trunkline \
     && install --directory --owner trunkline --group trunkline --mode 750 /var/lib/trunkline
 WORKDIR /var/lib/trunkline
-# By number, so that Kubernetes can tell that it is not root.
+# A numeric ID lets Kubernetes verify that the user is not root.
 USER 10001:10001
 ENTRYPOINT ["trunkline"]
-# The admin address of every file in compose/config.
+# All files in compose/config use this admin address.
 HEALTHCHECK --interval=15s --timeout=5s --start-period=2m --retries=3 \
     CMD ["trunkline", "health", "--address", "127.0.0.1:7120"]
 ARG VERSION=unknown

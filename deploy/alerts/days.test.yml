@@ -1,12 +1,12 @@
-# What takes days: as trunkline.test.yml, with longer steps.
+# Tests for alerts that take days to fire. Like trunkline.test.yml, but with longer intervals.
 
 rule_files: [trunkline.yml]
 evaluation_interval: 1h
-# Steps are longer than Prometheus looks back: alerts need the shares of the same moment.
+# The interval exceeds Prometheus's lookback, so alerts need ratios from the same evaluation.
 group_eval_order: [trunkline-shares, trunkline-budgets, trunkline-causes]
 
 tests:
-  - name: three percent of bad pops for days are a ticket, and no reason to wake anybody
+  - name: three percent of bad pops for days raise a ticket and do not page
     interval: 5m
     input_series:
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="pop",outcome="good"}
@@ -23,10 +23,10 @@ tests:
               summary: "pop at nyc: 3% fail or take more than 500 ms"
               runbook: docs/operations/alerts.md#trunklineoperationsfailslowly
 
-  - name: a disk that fills is told of a week before, and again a day before
+  - name: a filling disk alerts a week ahead, and again a day ahead
     interval: 5m
     input_series:
-      # 1 TB, of which 10 GB go in an hour: full after 100 hours.
+      # 1 TB free, filling at 10 GB per hour: full after 100 hours.
       - series: trunkline_storage_free_bytes{datacenter="nyc",node="nyc-store-1"}
         values: 1000000000000-833333333x1190
     alert_rule_test:
@@ -36,12 +36,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, datacenter: nyc, node: nyc-store-1 }
             exp_annotations:
-              summary: The disk of nyc-store-1 is full within a week if it goes on filling as it does
+              summary: The disk of nyc-store-1 will be full within a week at the current growth rate
               runbook: docs/operations/alerts.md#trunklinediskfullinaweek
       - eval_time: 80h
         alertname: TrunklineDiskFullInADay
         exp_alerts:
           - exp_labels: { severity: page, datacenter: nyc, node: nyc-store-1 }
             exp_annotations:
-              summary: The disk of nyc-store-1 is full within a day if it goes on filling as it does
+              summary: The disk of nyc-store-1 will be full within a day at the current growth rate
               runbook: docs/operations/alerts.md#trunklinediskfullinaday

@@ -1,12 +1,12 @@
-# Run by `make alerts`. In these a probe makes 5 pops a minute at nyc, and 20 messages a minute come from nyc to sea.
+# Run by `make alerts`. In these tests, a probe makes 5 pops per minute in nyc, and 20 messages per minute go from nyc to sea.
 
 rule_files: [trunkline.yml]
 evaluation_interval: 1m
-# Without it promtool takes them in any order, and alerts may see the shares of a minute ago.
+# Without this, promtool evaluates the groups in any order, and alerts may use ratios that are a minute old.
 group_eval_order: [trunkline-shares, trunkline-budgets, trunkline-promises, trunkline-measuring, trunkline-causes]
 
 tests:
-  - name: one pop in a hundred may fail, and a single bad event wakes nobody
+  - name: a single bad event does not alert
     interval: 1m
     input_series:
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="pop",outcome="good"}
@@ -38,7 +38,7 @@ tests:
       - { eval_time: 2h, alertname: TrunklinePairNotMeasured }
       - { eval_time: 2h, alertname: TrunklineProbeMissing }
 
-  - name: an outage pages after 13.44 % of an hour, and ends half an hour after it is over
+  - name: an outage pages after 13.44 % of an hour, and clears half an hour after it ends
     interval: 1m
     input_series:
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="pop",outcome="good"}
@@ -56,7 +56,7 @@ tests:
               runbook: docs/operations/alerts.md#trunklineoperationsfail
       - { eval_time: 112m, alertname: TrunklineOperationsFail }
 
-  - name: messages that come late from one datacenter to another page, and name the pair
+  - name: late messages page, and the alert names the pair of datacenters
     interval: 1m
     input_series:
       - series: trunkline_probe_messages_total{datacenter="nyc",from="nyc",to="sea",outcome="good"}
@@ -73,10 +73,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, from: nyc, to: sea }
             exp_annotations:
-              summary: "Of the messages pushed at nyc, 10% cannot be popped at sea within 1 s"
+              summary: "10% of the messages pushed in nyc cannot be popped in sea within 1 s"
               runbook: docs/operations/alerts.md#trunklinemessageslate
 
-  - name: what must never happen pages at once
+  - name: a correctness violation pages immediately
     interval: 1m
     input_series:
       - series: trunkline_probe_violations_total{datacenter="sea",kind="doubled"}
@@ -90,7 +90,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, datacenter: sea, kind: doubled }
             exp_annotations:
-              summary: "What must never happen has been seen from sea: doubled"
+              summary: "The probe in sea observed a correctness violation: doubled"
               runbook: docs/operations/alerts.md#trunklinepromisebroken
       - { eval_time: 30m, alertname: TrunklinePromiseBroken }
       - { eval_time: 15m, alertname: TrunklineMessagesWaitForTheirId }
@@ -99,13 +99,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, datacenter: sea }
             exp_annotations:
-              summary: Messages were acknowledged more than a minute ago and have no ID, so nobody can read them
+              summary: Messages acknowledged more than a minute ago still have no ID and cannot be read
               runbook: docs/operations/alerts.md#trunklinemessageswaitfortheirid
 
-  - name: no news is not good news
+  - name: missing measurements alert
     interval: 1m
     input_series:
-      # nyc's probe misses a fifth of its beats, sea's measures nothing.
+      # The probe in nyc misses a fifth of its operations, and the probe in sea measures nothing.
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="pop",outcome="good"}
         values: 0+4x60
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="pop",outcome="not_measured"}
@@ -120,22 +120,22 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, datacenter: nyc }
             exp_annotations:
-              summary: The probe of nyc cannot tell whether promises are kept
+              summary: The probe in nyc cannot measure the SLOs
               runbook: docs/operations/alerts.md#trunklinenotmeasured
           - exp_labels: { severity: ticket, datacenter: sea }
             exp_annotations:
-              summary: The probe of sea cannot tell whether promises are kept
+              summary: The probe in sea cannot measure the SLOs
               runbook: docs/operations/alerts.md#trunklinenotmeasured
       - eval_time: 30m
         alertname: TrunklinePairNotMeasured
         exp_alerts:
           - exp_labels: { severity: ticket, from: nyc, to: sea }
             exp_annotations:
-              summary: No probe can tell whether messages come from nyc to sea
+              summary: No probe can measure delivery from nyc to sea
               runbook: docs/operations/alerts.md#trunklinepairnotmeasured
       - { eval_time: 30m, alertname: TrunklineProbeMissing }
 
-  - name: a datacenter without a probe is told of by the others
+  - name: the other probes reveal a datacenter without a probe
     interval: 1m
     input_series:
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="pop",outcome="good"}
@@ -150,10 +150,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, datacenter: sea }
             exp_annotations:
-              summary: No probe runs in sea, or Prometheus does not reach it
+              summary: No probe is running in sea, or Prometheus cannot reach it
               runbook: docs/operations/alerts.md#trunklineprobemissing
 
-  - name: a cluster without a probe is told of
+  - name: a cluster without a probe alerts
     interval: 1m
     input_series: []
     alert_rule_test:
@@ -162,10 +162,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: No probe runs, or Prometheus does not reach it
+              summary: No probe is running, or Prometheus cannot reach it
               runbook: docs/operations/alerts.md#trunklineprobemissing
 
-  - name: clients suffer and the probe does not see it
+  - name: push failures that the probe misses alert
     interval: 1m
     input_series:
       - series: trunkline_probe_operations_total{datacenter="nyc",at="nyc",operation="push_local",outcome="good"}
@@ -182,7 +182,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, datacenter: nyc }
             exp_annotations:
-              summary: At nyc the share of bad pushes that the probe sees differs from that of all clients by 40%
+              summary: The probe and the push servers in nyc disagree on the fraction of bad pushes by 40%
               runbook: docs/operations/alerts.md#trunklineprobeandserversdisagree
 
   - name: causes have their own alerts
@@ -198,7 +198,7 @@ tests:
         values: 0x9 1x110
       - series: trunkline_probe_subscriptions{datacenter="nyc",pace="falls_behind"}
         values: 0x9 1x30 0x9 1x70
-      # Two in a row, and one alone.
+      # Two consecutive failures, and a single one.
       - series: trunkline_probe_large_messages_total{datacenter="nyc",outcome="failed"}
         values: 0x9 1x9 2x90
       - series: trunkline_probe_large_messages_total{datacenter="sea",outcome="failed"}
@@ -226,7 +226,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: Messages wait for 2 subscriptions, and nobody acknowledges any
+              summary: 2 subscriptions have a backlog and are not acknowledging messages
               runbook: docs/operations/alerts.md#trunklinesubscriptionstale
       - { eval_time: 80m, alertname: TrunklineLagRises }
       - eval_time: 115m
@@ -234,21 +234,21 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: 1 subscriptions are popped more slowly than messages come
+              summary: 1 subscriptions are falling further behind
               runbook: docs/operations/alerts.md#trunklinelagrises
       - eval_time: 59m
         alertname: TrunklineLargeMessagesFail
         exp_alerts:
           - exp_labels: { severity: ticket, datacenter: nyc }
             exp_annotations:
-              summary: Messages of 100 MB do not get from one datacenter to another, as the probe of nyc sees it
+              summary: The probe in nyc cannot send 100 MB messages between datacenters
               runbook: docs/operations/alerts.md#trunklinelargemessagesfail
       - eval_time: 10m
         alertname: TrunklineReplicationBehind
         exp_alerts:
           - exp_labels: { severity: ticket, datacenter: nyc, from: sea }
             exp_annotations:
-              summary: nyc lacks records of sea that are 45s old
+              summary: Replication from sea to nyc is 45s behind
               runbook: docs/operations/alerts.md#trunklinereplicationbehind
       - eval_time: 10m
         alertname: TrunklineOrderTimeHeld
@@ -269,12 +269,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: trunkline, instance: "10.0.0.7:7120" }
             exp_annotations:
-              summary: 10.0.0.7:7120 has not answered for 5 minutes
+              summary: 10.0.0.7:7120 has not responded for 5 minutes
               runbook: docs/operations/alerts.md#trunklinenodesilent
       - eval_time: 10m
         alertname: TrunklineRecordsLost
         exp_alerts:
           - exp_labels: { severity: page, node: nyc-store-1 }
             exp_annotations:
-              summary: nyc-store-1 has found messages of which no replica has a sound copy
+              summary: nyc-store-1 has found messages that are corrupt on every replica
               runbook: docs/operations/alerts.md#trunklinerecordslost

@@ -1,12 +1,12 @@
-# Alerts for Prometheus, which scrapes /metrics of every node's admin address. What each means, and what to do, stands in
-# docs/operations/alerts.md. `make alerts` runs trunkline.test.yml over them.
+# Prometheus alerting rules. Prometheus must scrape /metrics on every node's admin address. The runbooks are in
+# docs/operations/alerts.md. `make alerts` tests the rules with the *.test.yml files.
 #
-# Budgets are of 28 days, in which 1 % of events may be bad. An alert fires where 2 % of a budget would go in an hour, 5 % in
-# 6 hours or 10 % in 3 days, and it still goes as fast over a twelfth of that time: so it ends soon after its reason has
-# (The Site Reliability Workbook, chapter 5).
+# The error budget is 1 % of the events in 28 days. An alert fires if the burn rate would spend 2 % of the budget in an
+# hour, 5 % in 6 hours or 10 % in 3 days. The rate must also hold over a window one twelfth as long, so that the alert
+# clears soon after its cause does (The Site Reliability Workbook, chapter 5).
 
 groups:
-  # The share of bad events. What a probe could not measure is neither good nor bad.
+  # The fraction of bad events. Events that a probe could not measure are excluded.
   - name: trunkline-shares
     rules:
       - record: trunkline:operations_bad:ratio5m
@@ -49,7 +49,7 @@ groups:
         expr: >-
           sum by (from, to) (rate(trunkline_probe_messages_total{outcome=~"late|failed"}[3d]))
           / sum by (from, to) (rate(trunkline_probe_messages_total{outcome!="not_measured"}[3d]))
-      # The same of pushes, as the push servers see those of all clients. A probe's own ones that may go elsewhere are left out.
+      # The fraction of bad pushes, measured by the push servers and by the probe. The probe's pushes with failover are excluded.
       - record: trunkline:pushes_bad_at_servers:ratio30m
         expr: >-
           1 - sum by (datacenter) (rate(trunkline_push_seconds_bucket{le="0.5"}[30m]))
@@ -59,8 +59,8 @@ groups:
           sum by (datacenter) (rate(trunkline_probe_operations_total{operation=~"push_.*",at!~".* elsewhere",outcome=~"late|failed"}[30m]))
           / sum by (datacenter) (rate(trunkline_probe_operations_total{operation=~"push_.*",at!~".* elsewhere",outcome!="not_measured"}[30m]))
 
-  # A while more, for in the beginning of a probe a single bad event is a large share: of the four events a minute that there
-  # are of a push, it is more than 5.6 % for 5 minutes, and more than 0.933 % for 29.
+  # These alerts wait before they fire, because one bad event is a large fraction just after a probe starts. With four
+  # pushes per minute, one failure exceeds 5.6 % for 5 minutes, and 0.933 % for 29 minutes.
   - name: trunkline-budgets
     rules:
       - alert: TrunklineOperationsFail
@@ -87,7 +87,7 @@ groups:
         for: 2m
         labels: { severity: page }
         annotations:
-          summary: "Of the messages pushed at {{ $labels.from }}, {{ $value | humanizePercentage }} cannot be popped at {{ $labels.to }} within 1 s"
+          summary: "{{ $value | humanizePercentage }} of the messages pushed in {{ $labels.from }} cannot be popped in {{ $labels.to }} within 1 s"
           runbook: docs/operations/alerts.md#trunklinemessageslate
       - alert: TrunklineMessagesLateSlowly
         expr: >-
@@ -95,7 +95,7 @@ groups:
         for: 30m
         labels: { severity: ticket }
         annotations:
-          summary: "Of the messages pushed at {{ $labels.from }}, {{ $value | humanizePercentage }} cannot be popped at {{ $labels.to }} within 1 s"
+          summary: "{{ $value | humanizePercentage }} of the messages pushed in {{ $labels.from }} cannot be popped in {{ $labels.to }} within 1 s"
           runbook: docs/operations/alerts.md#trunklinemessageslateslowly
 
   - name: trunkline-promises
@@ -105,7 +105,7 @@ groups:
           sum by (datacenter, kind) (increase(trunkline_probe_violations_total[15m])) > 0
         labels: { severity: page }
         annotations:
-          summary: "What must never happen has been seen from {{ $labels.datacenter }}: {{ $labels.kind }}"
+          summary: "The probe in {{ $labels.datacenter }} observed a correctness violation: {{ $labels.kind }}"
           runbook: docs/operations/alerts.md#trunklinepromisebroken
       - alert: TrunklineMessagesWaitForTheirId
         expr: >-
@@ -113,17 +113,17 @@ groups:
         for: 10m
         labels: { severity: page }
         annotations:
-          summary: "Messages were acknowledged more than a minute ago and have no ID, so nobody can read them"
+          summary: "Messages acknowledged more than a minute ago still have no ID and cannot be read"
           runbook: docs/operations/alerts.md#trunklinemessageswaitfortheirid
       - alert: TrunklineLargeMessagesFail
         expr: >-
           sum by (datacenter) (increase(trunkline_probe_large_messages_total{outcome="failed"}[1h])) > 1.5
         labels: { severity: ticket }
         annotations:
-          summary: "Messages of 100 MB do not get from one datacenter to another, as the probe of {{ $labels.datacenter }} sees it"
+          summary: "The probe in {{ $labels.datacenter }} cannot send 100 MB messages between datacenters"
           runbook: docs/operations/alerts.md#trunklinelargemessagesfail
 
-  # No news is not good news.
+  # Missing measurements can hide an outage.
   - name: trunkline-measuring
     rules:
       - alert: TrunklineNotMeasured
@@ -134,7 +134,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "The probe of {{ $labels.datacenter }} cannot tell whether promises are kept"
+          summary: "The probe in {{ $labels.datacenter }} cannot measure the SLOs"
           runbook: docs/operations/alerts.md#trunklinenotmeasured
       - alert: TrunklinePairNotMeasured
         expr: >-
@@ -142,7 +142,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "No probe can tell whether messages come from {{ $labels.from }} to {{ $labels.to }}"
+          summary: "No probe can measure delivery from {{ $labels.from }} to {{ $labels.to }}"
           runbook: docs/operations/alerts.md#trunklinepairnotmeasured
       - alert: TrunklineProbeMissing
         expr: >-
@@ -152,7 +152,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "No probe runs{{ with $labels.datacenter }} in {{ . }}{{ end }}, or Prometheus does not reach it"
+          summary: "No probe is running{{ with $labels.datacenter }} in {{ . }}{{ end }}, or Prometheus cannot reach it"
           runbook: docs/operations/alerts.md#trunklineprobemissing
       - alert: TrunklineProbeAndServersDisagree
         expr: >-
@@ -160,7 +160,7 @@ groups:
         for: 30m
         labels: { severity: ticket }
         annotations:
-          summary: "At {{ $labels.datacenter }} the share of bad pushes that the probe sees differs from that of all clients by {{ $value | humanizePercentage }}"
+          summary: "The probe and the push servers in {{ $labels.datacenter }} disagree on the fraction of bad pushes by {{ $value | humanizePercentage }}"
           runbook: docs/operations/alerts.md#trunklineprobeandserversdisagree
 
   - name: trunkline-causes
@@ -171,7 +171,7 @@ groups:
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: "Messages wait for {{ $value }} subscriptions, and nobody acknowledges any"
+          summary: "{{ $value }} subscriptions have a backlog and are not acknowledging messages"
           runbook: docs/operations/alerts.md#trunklinesubscriptionstale
       - alert: TrunklineLagRises
         expr: >-
@@ -179,7 +179,7 @@ groups:
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value }} subscriptions are popped more slowly than messages come"
+          summary: "{{ $value }} subscriptions are falling further behind"
           runbook: docs/operations/alerts.md#trunklinelagrises
       - alert: TrunklineReplicationBehind
         expr: >-
@@ -187,7 +187,7 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.datacenter }} lacks records of {{ $labels.from }} that are {{ $value | humanizeDuration }} old"
+          summary: "Replication from {{ $labels.from }} to {{ $labels.datacenter }} is {{ $value | humanizeDuration }} behind"
           runbook: docs/operations/alerts.md#trunklinereplicationbehind
       - alert: TrunklineDiskFullInAWeek
         expr: >-
@@ -195,7 +195,7 @@ groups:
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: "The disk of {{ $labels.node }} is full within a week if it goes on filling as it does"
+          summary: "The disk of {{ $labels.node }} will be full within a week at the current growth rate"
           runbook: docs/operations/alerts.md#trunklinediskfullinaweek
       - alert: TrunklineDiskFullInADay
         expr: >-
@@ -203,7 +203,7 @@ groups:
         for: 30m
         labels: { severity: page }
         annotations:
-          summary: "The disk of {{ $labels.node }} is full within a day if it goes on filling as it does"
+          summary: "The disk of {{ $labels.node }} will be full within a day at the current growth rate"
           runbook: docs/operations/alerts.md#trunklinediskfullinaday
       - alert: TrunklineOrderTimeHeld
         expr: >-
@@ -236,19 +236,19 @@ groups:
         annotations:
           summary: "{{ $labels.node }} does not vote, because its data directory is a copy and another voter is unreachable"
           runbook: docs/operations/alerts.md#trunklinevoterquarantined
-      # The job that scrapes Trunkline must have that name.
+      # The job that scrapes the nodes must be named `trunkline`.
       - alert: TrunklineNodeSilent
         expr: >-
           up{job="trunkline"} == 0
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} has not answered for 5 minutes"
+          summary: "{{ $labels.instance }} has not responded for 5 minutes"
           runbook: docs/operations/alerts.md#trunklinenodesilent
       - alert: TrunklineRecordsLost
         expr: >-
           increase(trunkline_message_store_records_lost_total[1h]) > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.node }} has found messages of which no replica has a sound copy"
+          summary: "{{ $labels.node }} has found messages that are corrupt on every replica"
           runbook: docs/operations/alerts.md#trunklinerecordslost

@@ -1,4 +1,4 @@
-# The nodes of Kansas City, each of which belongs on a machine of its own: docs/operations/compose.md.
+# The nodes of Kansas City. In production, spread them over several machines: docs/operations/compose.md.
 #   docker-compose --env-file mci.env -f mci.yml up --detach
 
 services:

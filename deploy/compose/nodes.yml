@@ -1,4 +1,4 @@
-# What the nodes of each kind have in common, whatever their datacenter. nyc.yml, mci.yml and sea.yml say which there are.
+# Shared definitions of the services. nyc.yml, mci.yml and sea.yml list the nodes of each datacenter.
 
 x-process: &process
   restart: unless-stopped
@@ -16,16 +16,16 @@ x-node: &node
   <<: *process
   image: "${IMAGE:-trunkline}"
   environment: { TRUNKLINE_NODE__DATACENTER: "${DATACENTER:?use --env-file}" }
-  # What is under way has 10 s to finish (node.drain-timeout), a store then closes its disk.
+  # Requests in flight have 10 s to finish (node.drain-timeout). A store then closes its database.
   stop_grace_period: 30s
 
 services:
-  # The memory is what the caches of config/*.toml come to when they are full, and as much again for the work.
+  # Memory limits are twice the size of the full caches in config/*.toml.
   push:
     <<: *node
     command: serve push --config /etc/trunkline/push.toml
     mem_limit: 1g
-    # By this name the edge finds all of them.
+    # The edge proxy discovers all push nodes by this name.
     networks: { datacenter: { aliases: [push] }, wan: {} }
   pop:
     <<: *node
@@ -45,16 +45,16 @@ services:
     command: serve message-store --config /etc/trunkline/message-store.toml
     mem_limit: 6g
 
-  # Looks from outside whether every promise is kept. Its page is at / of this address.
+  # Measures the SLOs as a client. Its status page is at / on this address.
   probe:
     <<: *node
     command: serve probe --config /etc/trunkline/probe.toml
     mem_limit: 512m
     ports: ["${PROBE:?use --env-file}:7120"]
 
-  # Makes the nodes of all datacenters one cluster: it waits until they answer, then ends. Where they are one, it changes
-  # nothing, so every datacenter has it and none must be first. Nobody is healthy before it is done, so nobody's start can depend on
-  # the health of others: each waits for those that it needs.
+  # Waits until the nodes of all datacenters respond, initializes the cluster, and exits. It is idempotent, so every
+  # datacenter runs it and they can start in any order. No node is healthy before it finishes, so containers must not
+  # depend on each other's health. Each node waits for the peers that it needs.
   cluster-init:
     <<: *node
     command: cluster init --map /etc/trunkline/map-${COMPOSE_PROFILES:-small}.toml
@@ -62,7 +62,7 @@ services:
     mem_limit: 256m
     healthcheck: { disable: true }
 
-  # One address for the clients of a datacenter, and one for its operators.
+  # Gives the datacenter one client address and one admin address.
   edge:
     <<: *process
     image: "${EDGE_IMAGE:-trunkline-edge}"

@@ -1,4 +1,4 @@
-# The nodes of New York, each of which belongs on a machine of its own: docs/operations/compose.md.
+# The nodes of New York. In production, spread them over several machines: docs/operations/compose.md.
 #   docker-compose --env-file nyc.env -f nyc.yml up --detach
 
 services:

@@ -1,4 +1,4 @@
-# The nodes of Seattle, each of which belongs on a machine of its own: docs/operations/compose.md.
+# The nodes of Seattle. In production, spread them over several machines: docs/operations/compose.md.
 #   docker-compose --env-file sea.env -f sea.yml up --detach
 
 services:

@@ -1,4 +1,4 @@
-# What joins the datacenters of `make up` (./all): a network for each, and the distance between them. Real ones have theirs.
+# The simulated WAN of `make up` (./all): one network per datacenter, and a router that delays packets. Not for production.
 
 services:
   wan:
@@ -10,13 +10,13 @@ services:
     cap_drop: [ALL]
     cap_add: [NET_ADMIN]
     devices: [/dev/net/tun]
-    # A router, through which answers may come another way than questions.
+    # This container is a router, and replies may take a different route than requests.
     sysctls: { net.ipv4.ip_forward: 1, net.ipv4.conf.all.rp_filter: 0, net.ipv4.conf.default.rp_filter: 0 }
     environment: { WAN: "${WAN:-real}" }
     volumes: ["./wan.py:/wan.py:ro"]
     networks: [nyc, mci, sea]
 
-# wan.py takes the address that the containers have as their gateway.
+# wan.py takes over the containers' gateway address.
 networks:
   nyc:
     name: trunkline-wan-nyc

@@ -268,7 +268,7 @@ pub const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 /// Maximum size of one write batch of a store.
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
-/// Default of `message-store.recent-records-bytes`. `docs/old-messages.md` explains how to choose a size.
+/// Default of `message-store.recent-records-bytes`. `docs/internals/storage.md` explains how to choose a size.
 pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 2_304 * MIB;
 /// Maximum reads that wait for a message, in one store and on one pop server's stream to a store. Reads that can be
 /// answered at once have a separate limit of the same size.

@@ -1,4 +1,4 @@
-# The same files for Kubernetes: ../../kubernetes. kustomize takes files from its own folder only.
+# Makes these files available to ../../kubernetes, because kustomize reads files only from its own directory.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 configMapGenerator:

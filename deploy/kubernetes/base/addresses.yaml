@@ -1,6 +1,6 @@
-# Where nodes and clients find whom they need.
+# The Services that nodes and clients connect to.
 
-# Clients come in here, from wherever they are.
+# The entry point for all clients.
 apiVersion: v1
 kind: Service
 metadata: { name: edge, labels: { reached-from: everywhere } }
@@ -10,7 +10,7 @@ spec:
   ports: [{ name: clients, port: 7101, targetPort: clients, appProtocol: kubernetes.io/h2c }]
   selector: { app.kubernetes.io/name: edge }
 ---
-# The edge finds all of them, and asks for their health itself.
+# The edge proxy discovers all these pods and runs its own health checks.
 apiVersion: v1
 kind: Service
 metadata: { name: push }
@@ -29,7 +29,7 @@ spec:
   ports: [{ name: clients, port: 7101 }]
   selector: { app.kubernetes.io/name: pop }
 ---
-# Every node, for monitoring.
+# All nodes, for monitoring.
 apiVersion: v1
 kind: Service
 metadata: { name: nodes, labels: { scraped: "yes" } }

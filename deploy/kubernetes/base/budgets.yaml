@@ -1,5 +1,5 @@
-# One pod of a kind at a time makes room when a machine is drained. What does no work anyway never holds that up.
-# No budget sees the other datacenters: docs/operations/kubernetes.md.
+# Draining a machine evicts one pod per service at a time. Unhealthy pods can always be evicted.
+# These budgets do not account for other datacenters: docs/operations/kubernetes.md.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: { name: push }

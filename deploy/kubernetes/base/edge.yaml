@@ -1,4 +1,4 @@
-# One address for the clients of a datacenter: HAProxy, which finds the push and pop nodes by DNS and asks for their health itself.
+# HAProxy gives the datacenter's clients one address. It discovers push and pop nodes by DNS and checks their health.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: edge }
@@ -8,7 +8,7 @@ spec:
   template:
     metadata: { labels: { app.kubernetes.io/name: edge } }
     spec:
-      # Calls that are under way have 20 s to finish (hard-stop-after).
+      # Calls in flight have 20 s to finish (hard-stop-after).
       terminationGracePeriodSeconds: 45
       containers:
         - name: edge
@@ -23,7 +23,7 @@ spec:
             - { name: health, containerPort: 7121 }
           livenessProbe: { tcpSocket: { port: health }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /health, port: health }, periodSeconds: 5, timeoutSeconds: 3 }
-          # Until everyone has heard that no more clients are to be sent here.
+          # Waits until new connections are no longer routed to this pod.
           lifecycle: { preStop: { exec: { command: [sleep, "10"] } } }
           resources:
             requests: { cpu: "1", memory: 512Mi }

@@ -1,4 +1,4 @@
-# A datacenter, whichever: ../nyc, ../mci and ../sea give it its name. What is different at your site: ../settings.
+# The base of every datacenter. ../nyc, ../mci and ../sea set its name, and ../settings has the site-specific values.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: trunkline

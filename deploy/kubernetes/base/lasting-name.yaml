@@ -1,11 +1,11 @@
-# Nodes that others find by name: those of the cluster map, and pop, to which pops of other datacenters are passed on.
+# A patch for nodes that need a stable name: those in the cluster map, and pop nodes, which receive forwarded pops.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: { name: any }
 spec:
-  # The pods have the names of map-full.toml: nyc-message-store-1.
+  # Pod names match map-full.toml, for example nyc-message-store-1.
   ordinals: { start: 1 }
   serviceName: nodes
-  # They wait for each other, so none may wait to be started.
+  # The pods must start in parallel, because they wait for each other.
   podManagementPolicy: Parallel
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }

@@ -1,4 +1,4 @@
-# Gives messages their IDs, and keeps the cluster map.
+# Assigns message IDs and stores the cluster map.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: { name: message-id }
@@ -10,7 +10,7 @@ spec:
     spec:
       affinity:
         podAntiAffinity:
-          # Two voters on one machine would be lost together.
+          # Two voters on the same machine would fail together.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: { matchLabels: { app.kubernetes.io/name: message-id } }
@@ -34,7 +34,7 @@ spec:
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
-        # ../settings says what it is.
+        # Defined in ../settings.
         storageClassName: trunkline
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 20Gi } }

@@ -1,4 +1,4 @@
-# Keeps the messages. `make plan` says how many of them, and how large, a load needs.
+# Stores the messages. `make plan` calculates the number and size of stores for a load.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: { name: message-store }
@@ -10,7 +10,7 @@ spec:
     spec:
       affinity:
         podAntiAffinity:
-          # A message is on two stores of a datacenter, which may be any two.
+          # Any two stores of a datacenter may have the two copies of a message.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: { matchLabels: { app.kubernetes.io/name: message-store } }
@@ -34,7 +34,7 @@ spec:
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
-        # ../settings says what it is.
+        # Defined in ../settings.
         storageClassName: trunkline
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 500Gi } }

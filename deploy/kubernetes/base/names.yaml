@@ -1,5 +1,5 @@
-# Each node that others find by name has a Service of that name, also while it is not ready: nodes wait for each other.
-# In this datacenter the name leads to its pod; how it does in the others, docs/operations/kubernetes.md tells.
+# One Service per node that is addressed by name. It includes pods that are not ready, because nodes wait for each other.
+# Within this datacenter, the name resolves to the pod. For other datacenters, see docs/operations/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata: { name: pop-1, labels: { reached-from: everywhere } }

@@ -1,4 +1,4 @@
-# What is not allowed here is forbidden.
+# Traffic is denied unless a policy below allows it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: nothing }
@@ -15,7 +15,7 @@ spec:
   egress:
     - ports: [{ protocol: UDP, port: 53 }, { protocol: TCP, port: 53 }]
 ---
-# Nodes speak to each other, also to those of other datacenters.
+# Traffic between nodes, including those of other datacenters.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: nodes }
@@ -30,7 +30,7 @@ spec:
     - to: [{ podSelector: {} }, { ipBlock: { cidr: NETWORK } }]
       ports: [{ port: 7102, endPort: 7108 }]
 ---
-# The probe goes where clients go, in every datacenter.
+# The probe connects to the client address of every datacenter.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: probe }
@@ -41,7 +41,7 @@ spec:
     - to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }, { ipBlock: { cidr: NETWORK } }]
       ports: [{ port: 7101 }]
 ---
-# Clients come in by the edge.
+# Clients connect through the edge proxy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: clients }

@@ -1,12 +1,12 @@
-# What the nodes of all kinds have in common.
+# Settings shared by all Trunkline nodes.
 apiVersion: apps/v1
 kind: any
 metadata: { name: any }
 spec:
   template:
     spec:
-      # SIGTERM is all that a node needs to hear (no preStop): it says that it is not ready, what is under way has 10 s to finish
-      # (node.drain-timeout), a store then closes its disk.
+      # No preStop hook is needed. On SIGTERM, a node reports that it is not ready, and gives requests in flight 10 s to
+      # finish (node.drain-timeout). A store then closes its database.
       terminationGracePeriodSeconds: 30
       containers:
         - name: node
@@ -18,11 +18,11 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['datacenter']" } }
           ports:
             - { name: admin, containerPort: 7120 }
-          # A node answers once its disk is open, for which a store may have to read 512 MiB of log.
+          # A node responds once its database is open. A store may first have to replay 512 MiB of log.
           startupProbe: { grpc: { service: alive }, periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 120 }
-          # Whether the process answers, whatever it waits for: its peers do not matter.
+          # Checks only that the process responds, regardless of its peers.
           livenessProbe: { grpc: { service: alive }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
-          # Whether it can do its work.
+          # Checks that the node can serve requests.
           readinessProbe: { periodSeconds: 5, timeoutSeconds: 3 }
           securityContext:
             allowPrivilegeEscalation: false

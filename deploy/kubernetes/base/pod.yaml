@@ -1,14 +1,14 @@
-# What all pods have in common.
+# Settings shared by all pods.
 apiVersion: apps/v1
 kind: any
 metadata: { name: any }
 spec:
   template:
     spec:
-      # Nobody here asks Kubernetes for anything.
+      # No pod uses the Kubernetes API.
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Nodes are found by their names alone, also those of other datacenters.
+      # Resolves short node names, including those of other datacenters.
       dnsConfig: { searches: [DOMAIN] }
       securityContext:
         runAsNonRoot: true

@@ -1,4 +1,4 @@
-# Hands out messages.
+# Delivers messages.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: { name: pop }

@@ -1,10 +1,10 @@
-# Sees whether every promise is kept, by the way that clients take. Its page is at / of its admin port.
+# Measures the SLOs through the client addresses. Its status page is at / on its admin port.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: probe }
 spec:
   replicas: 1
-  # Two of one datacenter would take each other's messages, and each would miss some.
+  # Two probes in one datacenter would consume each other's messages.
   strategy: { type: Recreate }
   selector: { matchLabels: { app.kubernetes.io/name: probe } }
   template:

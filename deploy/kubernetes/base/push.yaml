@@ -1,4 +1,4 @@
-# Takes messages. Nobody asks for one of them by name.
+# Accepts pushes. These pods need no stable names.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: push }

@@ -1,4 +1,4 @@
-# For datacenters that cannot reach each other's pods: each node that others find by name has a load balancer.
+# For datacenters that cannot reach each other's pods: adds a load balancer for each node that is addressed by name.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -3,7 +3,7 @@ kind: ServiceMonitor
 metadata: { name: nodes, namespace: trunkline }
 spec:
   selector: { matchLabels: { scraped: "yes" } }
-  # As the alerts name it.
+  # The alerting rules expect this job name.
   jobLabel: app.kubernetes.io/part-of
   endpoints: [{ port: admin, path: /metrics, interval: 15s }]
 ---

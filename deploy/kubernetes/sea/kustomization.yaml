@@ -5,9 +5,9 @@ namePrefix: sea-
 resources: [../base]
 components:
   - ../settings
-  # Where datacenters cannot reach each other's pods:
+  # Enable if datacenters cannot reach each other's pods:
   # - ../load-balancers
-  # Where the Prometheus Operator is:
+  # Enable if you use the Prometheus Operator:
   # - ../monitoring
 labels:
   - { pairs: { datacenter: sea }, includeTemplates: true }

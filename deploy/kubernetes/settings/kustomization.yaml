@@ -1,4 +1,4 @@
-# Change what is in this folder before the first `kubectl apply`: docs/operations/kubernetes.md.
+# Edit the files in this directory before the first `kubectl apply`: docs/operations/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [settings.yaml, storage-class.yaml]
@@ -6,7 +6,7 @@ images:
   - { name: trunkline, newName: registry.example/trunkline, newTag: 0.1.0 }
   - { name: trunkline-edge, newName: registry.example/trunkline-edge, newTag: 0.1.0 }
 patches:
-  # Load balancers have private addresses, which other regions reach too. This is how Google's are told.
+  # Gives load balancers private addresses that other regions can reach. These annotations are for Google Cloud.
   - target: { kind: Service }
     patch: |
       apiVersion: v1

@@ -1,12 +1,12 @@
-# What is different at every site, and the same in all datacenters of one.
+# Site-specific values, shared by all datacenters.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: settings
   annotations: { config.kubernetes.io/local-config: "true" }
 data:
-  # Here DNS knows the nodes of all datacenters: nyc-message-id-1.trunkline.example
+  # The DNS domain that has the nodes of all datacenters, for example nyc-message-id-1.trunkline.example.
   domain: trunkline.example
-  # Where all nodes and clients are. Whoever can reach them can read and write everything: nothing is encrypted, and nobody is
-  # asked who he is.
+  # The private network of all nodes and clients. Trunkline has no TLS and no authentication, so anyone who can reach
+  # a node can read and write all data.
   network: 10.0.0.0/8

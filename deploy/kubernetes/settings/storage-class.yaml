@@ -1,15 +1,15 @@
-# The disks of nodes that keep data. These are Google's: name those of the cloud, or of the machines, that you have.
+# Storage classes for stateful nodes. These are for Google Cloud; replace them with those of your environment.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: trunkline }
 provisioner: pd.csi.storage.gke.io
 parameters: { type: pd-ssd }
-# A disk is made where its pod runs, can grow, and stays when nobody claims it any more.
+# A volume is created where its pod runs, can be expanded, and is retained when its claim is deleted.
 volumeBindingMode: WaitForFirstConsumer
 allowVolumeExpansion: true
 reclaimPolicy: Retain
 ---
-# Large and slow ones, for stores that `trunkline plan` puts on them. Nothing else asks for any.
+# Large, slow disks. Used only if `trunkline plan` selects them for the stores.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: trunkline-hdd }

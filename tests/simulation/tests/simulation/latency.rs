@@ -1,4 +1,4 @@
-//! Checks the latency budgets of ARCHITECTURE.md in simulated time, which shows how many WAN round trips a
+//! Checks latency budgets in simulated time, which shows how many WAN round trips a
 //! message needs before it is readable. `make bench` measures the overhead of real machines.
 
 use std::collections::BTreeMap;
