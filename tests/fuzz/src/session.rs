@@ -14,8 +14,8 @@ use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::services::Options;
 use trunkline_simulation::{History, World};
 use trunkline_testkit::{MapBuilder, PortHooks as _, Random, SimulatedNetwork, SimulatedNode, fixture};
-use trunkline_types::{ClusterMap, GroupId, Role};
-use trunkline_wire::internal::{RaftFrames, raft_frame, raft_service};
+use trunkline_types::{ClusterMap, GroupId, Role, checksum};
+use trunkline_wire::internal::{RaftFrames, UploadRequest, raft_frame, raft_service, store_service};
 use trunkline_wire::method::{Streaming, Unary};
 use trunkline_wire::{Code, Status};
 
@@ -97,10 +97,19 @@ async fn record() -> Recording {
     // Later samples replace earlier ones, and those from the healthy cluster fit a new cluster best.
     calls.splice(..0, later.into_iter().filter(|call| !used.contains(call.path)));
     calls.splice(..0, workload::operator_calls(&map()));
+    calls.iter_mut().filter(|call| call.path == store_service::UPLOAD.path()).for_each(shorten_upload);
     calls.iter().for_each(|call| samples.learn(call));
     samples.servers = tap.state().servers.clone();
     let ordering_entries = entries(&calls, GroupId::ordering(0));
     Recording { samples, disks, ordering_entries, position_entries: entries(&calls, GroupId::position(0)) }
+}
+
+/// Makes a recorded upload one of a single byte, because whole chunks are too large to be samples.
+fn shorten_upload(call: &mut Call) {
+    let first = UploadRequest::decode(&call.requests[0][..]).expect("a push server sent it");
+    let chunk = UploadRequest { chunk: "x".into(), checksum: checksum(b"x"), ..UploadRequest::default() };
+    let requests = [UploadRequest { bytes: 1, ..first }, chunk];
+    call.requests = requests.map(|request| request.encode_to_vec().into()).into();
 }
 
 /// Returns the distinct entries of `group` that the recorded calls replicated.
