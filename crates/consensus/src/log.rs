@@ -105,6 +105,18 @@ impl RaftLog {
         is_in_range && inner.metadata.leader_of(log_id.index()) == Some(*log_id.committed_leader_id())
     }
 
+    /// Returns whether this log has, or had, another entry at the index of `log_id`, as far as that is still known.
+    pub(crate) fn contradicts(&self, log_id: &LogId) -> bool {
+        let inner = self.inner();
+        match inner.metadata.purged.filter(|purged| log_id.index() <= purged.index()) {
+            Some(purged) => *log_id > purged,
+            None => inner
+                .metadata
+                .leader_of(log_id.index())
+                .is_some_and(|own| own != *log_id.committed_leader_id()),
+        }
+    }
+
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }

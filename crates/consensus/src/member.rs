@@ -75,7 +75,7 @@ pub(crate) struct Member {
     node_id: NodeId,
     ctx: NodeContext,
     raft: Raft<MachineAdapter>,
-    log: RaftLog,
+    pub(crate) log: RaftLog,
     snapshots: SnapshotStore,
     peers: Arc<PeerLinks>,
     timing: Timing,

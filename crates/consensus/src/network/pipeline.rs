@@ -131,6 +131,11 @@ fn outcome_of(
 ) -> Result<StreamAppendResult, Malformed> {
     match response {
         AppendResponse::Success => Ok(Ok(last)),
+        AppendResponse::PartialSuccess(upto)
+            if upto > last || upto.map(|id| id.index()) > last.map(|id| id.index()) =>
+        {
+            Err(Malformed("appended.upto"))
+        }
         AppendResponse::PartialSuccess(upto) => Ok(Ok(upto)),
         AppendResponse::Conflict => match previous {
             Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),

@@ -58,6 +58,7 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         Body::Append(request) => {
             let applied = request.applied;
             let request = convert::to_append(request)?;
+            check_log_ids(member, &request)?;
             check_entries(member, &request)?;
             let leader = request.vote.leader_id;
             let committed = request.leader_commit.as_ref().map_or(0, LogId::index);
@@ -103,6 +104,23 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         | Body::Confirmed(_)
         | Body::Refused(_) => None,
     })
+}
+
+/// Rejects log IDs that cannot all be in one log. openraft compares IDs by leader first, and assumes that their indexes
+/// are in the same order.
+fn check_log_ids(member: &Member, request: &AppendRequest) -> Result<(), Malformed> {
+    let ids = || request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+    if !ids().map(LogId::committed_leader_id).chain([&request.vote.leader_id]).is_sorted() {
+        return Err(Malformed("append.runs.leader"));
+    }
+    let Some(committed) = &request.leader_commit else { return Ok(()) };
+    let is_ordered = ids().all(|id| committed.cmp(id) == committed.index().cmp(&id.index()));
+    let is_in_shared_prefix =
+        request.prev_log_id.is_some_and(|previous| *committed <= previous && member.log.contains(&previous));
+    if !is_ordered || (is_in_shared_prefix && member.log.contradicts(committed)) {
+        return Err(Malformed("append.committed"));
+    }
+    Ok(())
 }
 
 /// Rejects entries that this voter could not apply. Once committed, they would stop it at every start.

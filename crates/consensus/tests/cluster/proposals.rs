@@ -8,8 +8,8 @@ use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::raft_proposed::Outcome;
 use trunkline_wire::internal::raft_service::EXCHANGE;
 use trunkline_wire::internal::{
-    Envelope, RaftAppend, RaftFrame, RaftFrames, RaftLeader, RaftProposal, RaftProposed, RaftRefused,
-    RaftRun, RaftVote,
+    Envelope, RaftAppend, RaftFrame, RaftFrames, RaftLeader, RaftLogId, RaftProposal, RaftProposed,
+    RaftRefused, RaftRun, RaftVote,
 };
 
 use crate::nodes::{Cluster, GROUP, Voter, converge, within};
@@ -78,5 +78,30 @@ async fn follower_rejects_invalid_entries() {
         let append = Body::Append(RaftAppend { vote, runs, ..RaftAppend::default() });
         let response = exchange(&voters[1], hello, append).await.unwrap();
         assert_eq!(response == Body::Refused(RaftRefused {}), is_refused, "{response:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_rejects_inconsistent_log_ids() {
+    let voters = Cluster::new(three_datacenters(), no_balancing()).start_all().await;
+    let hello = voters[0].node.ctx.envelope();
+    let leader = |term| Some(RaftLeader { term, node: hello.node });
+    let id = |term, index| Some(RaftLogId { leader: leader(term), index });
+    for (entry_term, committed, is_refused) in [
+        (9, id(8, 50), false),
+        (7, id(8, 50), true),
+        (10, id(8, 50), true),
+        (9, id(7, 99), true),
+        (9, id(9, 20), true),
+    ] {
+        let append = RaftAppend {
+            vote: Some(RaftVote { leader: leader(9), committed: true }),
+            previous: id(8, 50),
+            committed,
+            runs: vec![RaftRun { leader: leader(entry_term), entries: vec!["\x01valid".into()] }],
+            applied: None,
+        };
+        let response = exchange(&voters[1], hello, Body::Append(append)).await.unwrap();
+        assert_eq!(response == Body::Refused(RaftRefused {}), is_refused, "{entry_term}, {committed:?}");
     }
 }
