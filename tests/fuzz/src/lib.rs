@@ -65,6 +65,7 @@ impl Target {
 pub struct Fault {
     /// `file:line:column` of the panic or of the failed check.
     pub location: String,
+    /// The message of the panic or of the failed check.
     pub message: String,
 }
 
@@ -81,6 +82,7 @@ impl std::fmt::Debug for Batch {
 }
 
 impl Batch {
+    /// Creates a batch. Its cluster, if the target needs one, starts with the first case.
     pub fn new(target: Target) -> Self {
         Self { kind: target.0, cluster: None }
     }
