@@ -1,7 +1,7 @@
 //! Checks of the repository's conventions, such as crate layers, banned names and spelling.
 //!
 //! Each check is a function from its input to a list of violations, so it can be tested on small examples.
-//! `tests/house.rs` runs the checks on this repository.
+//! `tests/repository.rs` runs the checks on this repository.
 //!
 //! - [`alerts`] checks that every alert has a runbook.
 //! - [`manifests`] checks the dependencies between crates.

@@ -33,7 +33,7 @@ pub struct Dependency {
 pub struct Package {
     /// The package name.
     pub name: String,
-    /// The layer, from the `floor` key in `[package.metadata]`. `None` if the key is missing.
+    /// The layer, from the `layer` key in `[package.metadata]`. `None` if the key is missing.
     pub layer: Option<u64>,
     /// The direct dependencies.
     pub dependencies: Vec<Dependency>,
@@ -71,7 +71,7 @@ pub fn layers(packages: &[Package]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for package in packages {
         let Some(layer) = package.layer else {
-            violations.push(format!("{} names no floor in [package.metadata]", package.name));
+            violations.push(format!("{} names no layer in [package.metadata]", package.name));
             continue;
         };
         for dependency in
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(violations.len(), 3, "{violations:?}");
         assert!(violations[0].starts_with("low (layer 1) depends on high (layer 2)"));
         assert!(violations[1].starts_with("high (layer 2) depends on beside (layer 2)"));
-        assert!(violations[2].starts_with("nowhere names no floor"));
+        assert!(violations[2].starts_with("nowhere names no layer"));
     }
 
     #[test]

@@ -97,7 +97,7 @@ fn package(found: &cargo_metadata::Package) -> Package {
     });
     Package {
         name: found.name.to_string(),
-        layer: found.metadata.get("floor").and_then(|floor| floor.as_u64()),
+        layer: found.metadata.get("layer").and_then(|layer| layer.as_u64()),
         dependencies: dependencies.collect(),
     }
 }
