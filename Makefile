@@ -1,4 +1,4 @@
-# There are two builds of the binary (docs/adr/0002-build-profiles.md). `dev` compiles quickly, and `run`, `install` and
+# There are two builds of the binary (docs/internals/adr/0002-build-profiles.md). `dev` compiles quickly, and `run`, `install` and
 # the tests use it unless PROFILE=dist is given. `dist` is fully optimized, and releases, images and benchmarks always
 # use it. PGO=1 replaces both by `dist` with profile-guided optimization.
 OPTIMIZED_PROFILE := $(if $(filter 1,$(PGO)),pgo,dist)
@@ -78,8 +78,8 @@ chaos: build ## Run real processes under load and random faults, as root, and ch
 sim: ## Simulate a whole cluster under faults (SEEDS=200; PROFILE=dist for long runs), or replay one seed and print its history (SEED=n)
 	@$(SIMULATE) --bin sim -- $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 
-mutants: ## Check that the simulator catches deliberate bugs, and write docs/mutants.md
-	@$(SIMULATE) --bin mutants -- --table docs/mutants.md
+mutants: ## Check that the simulator catches deliberate bugs, and write docs/internals/mutants.md
+	@$(SIMULATE) --bin mutants -- --table docs/internals/mutants.md
 
 fuzz: setup ## Fuzz every RPC and decoder (CASES=1000000 TARGETS=public,disk; KEEP=1: update the corpus; REPLAY=file: repeat a fault)
 	@CASES=$(CASES) TARGETS=$(TARGETS) KEEP=$(KEEP) REPLAY=$(REPLAY) tests/fuzz/run

@@ -7,7 +7,7 @@
 //! `.cargo/config.toml` sets `ROCKSDB_LIB_DIR` to [`PLACEHOLDER`], which turns off the build in `librocksdb-sys`. Any
 //! other value names a library that the user provides, and this script then does nothing.
 //!
-//! See `docs/adr/0002-build-profiles.md`.
+//! See `docs/internals/adr/0002-build-profiles.md`.
 
 use std::env;
 use std::fs::{self, File};

@@ -147,7 +147,7 @@ impl Mutant {
         Self::CommitTimeNeverGoesBack,
     ];
 
-    /// Returns the human-readable name that `docs/mutants.md` uses.
+    /// Returns the human-readable name that `docs/internals/mutants.md` uses.
     pub fn name(self) -> &'static str {
         match self {
             Self::AckBeforeFsync => "ack before fsync",

@@ -7,7 +7,7 @@
 //!
 //! If the dead letter topic has reached its producer limit, dead letters are pushed without a producer ID.
 //! They may then be duplicated, but they are not blocked
-//! (docs/adr/0016-the-name-of-a-dead-letter-is-committed.md).
+//! (docs/internals/adr/0016-dead-letter-deduplication-key-is-committed.md).
 
 mod dedup_keys;
 mod large;

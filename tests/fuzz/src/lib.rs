@@ -1,4 +1,4 @@
-//! Fuzz targets for every RPC and for the decoders of stored bytes. docs/testing.md describes how to run them.
+//! Fuzz targets for every RPC and for the decoders of stored bytes. docs/internals/testing.md describes how to run them.
 //!
 //! Starting a cluster takes as long as hundreds of calls, so the cases of a [`Batch`] share one. A fault can therefore
 //! depend on earlier cases, and is reproduced by [`replay`]ing its batch.

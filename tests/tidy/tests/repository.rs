@@ -127,7 +127,7 @@ fn every_alert_has_a_runbook() {
 
 #[test]
 fn guarantees_cite_existing_tests() {
-    assert_none(guarantees::check(&files(&["promises.md"])[0], &files(&[".rs"])));
+    assert_none(guarantees::check(&files(&["guarantees.md"])[0], &files(&[".rs"])));
 }
 
 #[test]

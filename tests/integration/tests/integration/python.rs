@@ -1,4 +1,4 @@
-//! Python clients: docs/python_client.py, made from server reflection alone, and examples/worker.py with generated stubs.
+//! Python clients: examples/reflection_client.py, made from server reflection alone, and examples/worker.py with generated stubs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,7 +39,7 @@ async fn python_example_clients_work() {
         return;
     };
     let address = dev.at("mci").address();
-    let out = output(Command::new(&python).args(["docs/python_client.py", address]));
+    let out = output(Command::new(&python).args(["examples/reflection_client.py", address]));
     for line in ["receipt: ", "message 1 says hello from Python", "topics: greetings"] {
         assert!(out.contains(line), "{line:?} is not in {out}");
     }

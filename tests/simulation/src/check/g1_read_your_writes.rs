@@ -1,5 +1,5 @@
 //! G1: after `DeleteTopic` returns, no push is acknowledged into the deleted topic and nothing is read or delivered from
-//! it. This holds at once in the same datacenter and after a second in the others (`docs/metadata.md`).
+//! it. This holds at once in the same datacenter and after a second in the others (`docs/concepts/metadata-consistency.md`).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-"""The four calls, from server reflection alone: pip install grpcio grpcio-reflection; python3 python_client.py [HOST:PORT]"""
+"""The four calls, from server reflection alone: pip install grpcio grpcio-reflection; python3 reflection_client.py [HOST:PORT]"""
 import sys
 import grpc
 from google.protobuf.descriptor_pool import DescriptorPool
