@@ -1,6 +1,7 @@
 //! Identifiers of nodes, topics, logs, messages, producers and Raft groups.
 
 use std::fmt;
+use std::ops::{Add, AddAssign, Range, Sub};
 
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +57,89 @@ number! {
     /// Increases with each seek of a subscription. Delivery tokens of an older generation are rejected.
     Generation(u64)
 }
+
+/// Adds the arithmetic of a position in a gapless series. A position plus or minus a count is a position, and
+/// the difference of two positions is a count. Counts are plain `u64`.
+macro_rules! position {
+    ($name:ident) => {
+        impl $name {
+            /// The first position, 1. The default value, 0, precedes every valid position.
+            pub const FIRST: Self = Self(1);
+            /// The largest value. Serves as the end of an unbounded range.
+            pub const MAX: Self = Self(u64::MAX);
+
+            /// Returns the position `count` later, or `None` on overflow.
+            pub fn checked_add(self, count: u64) -> Option<Self> {
+                self.0.checked_add(count).map(Self)
+            }
+
+            /// Returns the position `count` later, or [`Self::MAX`] on overflow.
+            #[must_use]
+            pub fn saturating_add(self, count: u64) -> Self {
+                Self(self.0.saturating_add(count))
+            }
+
+            /// Returns the position `count` earlier, or 0 on underflow.
+            #[must_use]
+            pub fn saturating_sub(self, count: u64) -> Self {
+                Self(self.0.saturating_sub(count))
+            }
+
+            /// Returns the number of positions in `earlier..self`, which is 0 if `earlier` is not earlier.
+            pub fn saturating_since(self, earlier: Self) -> u64 {
+                self.0.saturating_sub(earlier.0)
+            }
+
+            /// Iterates over the positions in `self..end`.
+            pub fn up_to(self, end: Self) -> impl DoubleEndedIterator<Item = Self> + Clone {
+                (self.0..end.0).map(Self)
+            }
+
+            /// Converts a range of plain integers, such as one from an `IntervalSet` or a protobuf message.
+            pub fn range(raw: Range<u64>) -> Range<Self> {
+                Self(raw.start)..Self(raw.end)
+            }
+
+            /// Converts a range to plain integers. The inverse of [`Self::range`].
+            pub fn raw_range(range: &Range<Self>) -> Range<u64> {
+                range.start.0..range.end.0
+            }
+        }
+
+        impl Add<u64> for $name {
+            type Output = Self;
+
+            fn add(self, count: u64) -> Self {
+                Self(self.0 + count)
+            }
+        }
+
+        impl AddAssign<u64> for $name {
+            fn add_assign(&mut self, count: u64) {
+                self.0 += count;
+            }
+        }
+
+        impl Sub<u64> for $name {
+            type Output = Self;
+
+            fn sub(self, count: u64) -> Self {
+                Self(self.0 - count)
+            }
+        }
+
+        impl Sub for $name {
+            type Output = u64;
+
+            fn sub(self, earlier: Self) -> u64 {
+                self.0 - earlier.0
+            }
+        }
+    };
+}
+
+position!(Sequence);
+position!(MessageId);
 
 macro_rules! hexadecimal {
     ($(#[$doc:meta])* $name:ident) => {
@@ -306,6 +390,15 @@ mod tests {
     fn topic_id_packs_counter_and_bucket() {
         let id = TopicId::new(77, Bucket(65_535));
         assert_eq!((id.counter(), id.bucket()), (77, Bucket(65_535)));
+    }
+
+    #[test]
+    fn positions_differ_by_counts() {
+        let (first, fourth) = (MessageId::FIRST, MessageId::FIRST + 3);
+        assert_eq!((fourth - first, fourth - 3), (3, first));
+        assert_eq!((fourth.saturating_since(first), first.saturating_since(fourth)), (3, 0));
+        assert_eq!(first.up_to(fourth).collect::<Vec<_>>(), [1, 2, 3].map(MessageId));
+        assert_eq!(MessageId::MAX.checked_add(1), None);
     }
 
     #[test]
