@@ -1,16 +1,14 @@
 //! Conversions between openraft's types and the messages of `raft.proto`, which are used both on the wire and
 //! on disk.
 
-use std::collections::BTreeSet;
-
 use trunkline_types::NodeId;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal as wire;
 
 use crate::entry;
 use crate::raft::{
-    AppendRequest, AppendResponse, Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership,
-    TransferRequest, Vote, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, Entry, LeaderId, LogId, SnapshotMeta, StoredMembership, TransferRequest,
+    Vote, VoteRequest, VoteResponse,
 };
 
 pub(crate) fn from_leader(leader: &LeaderId) -> wire::RaftLeader {
@@ -59,32 +57,12 @@ pub(crate) fn restore_leader(log_id: &wire::RaftLogId, leader: &LeaderId) -> Res
     to_log_id(&wire::RaftLogId { leader: log_id.leader.or_else(|| Some(from_leader(leader))), ..*log_id })
 }
 
-pub(crate) fn from_membership(membership: &Membership) -> wire::RaftMembership {
-    let configurations = membership.get_joint_config().iter();
-    wire::RaftMembership {
-        configurations: configurations
-            .map(|voters| wire::RaftVoters { nodes: voters.iter().map(|node| node.0).collect() })
-            .collect(),
-        nodes: membership.nodes().map(|(node, ())| node.0).collect(),
-    }
-}
-
-pub(crate) fn to_membership(membership: &wire::RaftMembership) -> Result<Membership, Malformed> {
-    let set = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-    let configurations =
-        membership.configurations.iter().map(|voters| set(&voters.nodes)).collect::<Vec<_>>();
-    if configurations.is_empty() && membership.nodes.is_empty() {
-        return Ok(Membership::default());
-    }
-    Membership::new(configurations, set(&membership.nodes)).map_err(|_| Malformed("membership"))
-}
-
 /// Encodes snapshot metadata. The caller must set `size`, `checksum`, `chunks` and `number`.
 pub(crate) fn from_snapshot_meta(meta: &SnapshotMeta) -> wire::RaftSnapshot {
     wire::RaftSnapshot {
         last: meta.last_log_id.as_ref().map(from_log_id),
         membership_at: meta.last_membership.log_id().as_ref().map(from_log_id),
-        membership: Some(from_membership(meta.last_membership.membership())),
+        membership: Some(entry::from_membership(meta.last_membership.membership())),
         ..wire::RaftSnapshot::default()
     }
 }
@@ -94,7 +72,7 @@ pub(crate) fn to_snapshot_meta(snapshot: &wire::RaftSnapshot) -> Result<Snapshot
     let membership_at = to_log_id_or_none(snapshot.membership_at.as_ref())?;
     Ok(SnapshotMeta {
         last_log_id: to_log_id_or_none(snapshot.last.as_ref())?,
-        last_membership: StoredMembership::new(membership_at, to_membership(membership)?),
+        last_membership: StoredMembership::new(membership_at, entry::to_membership(membership)?),
     })
 }
 

@@ -3,13 +3,15 @@
 //! The index and the leader are not part of the encoding. On disk they are in the key and in the
 //! `LogMetadata`. A message carries them once per run of entries.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
+use trunkline_types::NodeId;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal;
 
-use crate::convert;
-use crate::raft::{Command, Entry, EntryPayload, LogId};
+use crate::raft::{Command, Entry, EntryPayload, LogId, Membership};
 
 const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
@@ -35,7 +37,7 @@ pub(crate) fn encode(entry: &Entry) -> Bytes {
         EntryPayload::Membership(membership) => {
             let mut bytes = BytesMut::new();
             bytes.put_u8(MEMBERSHIP);
-            bytes.put_slice(&convert::from_membership(membership).encode_to_vec());
+            bytes.put_slice(&from_membership(membership).encode_to_vec());
             bytes.freeze()
         }
     }
@@ -48,22 +50,39 @@ pub(crate) fn decode(log_id: LogId, bytes: Bytes) -> Result<Entry, Malformed> {
         Some(&MEMBERSHIP) => {
             let message = internal::RaftMembership::decode(bytes.slice(1..));
             let message = message.map_err(|_| Malformed("entry.membership"))?;
-            EntryPayload::Membership(convert::to_membership(&message)?)
+            EntryPayload::Membership(to_membership(&message)?)
         }
         _ => return Err(Malformed("entry.kind")),
     };
     Ok(Entry { log_id, payload })
 }
 
+pub(crate) fn from_membership(membership: &Membership) -> internal::RaftMembership {
+    let configurations = membership.get_joint_config().iter();
+    internal::RaftMembership {
+        configurations: configurations
+            .map(|voters| internal::RaftVoters { nodes: voters.iter().map(|node| node.0).collect() })
+            .collect(),
+        nodes: membership.nodes().map(|(node, ())| node.0).collect(),
+    }
+}
+
+pub(crate) fn to_membership(membership: &internal::RaftMembership) -> Result<Membership, Malformed> {
+    let set = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+    let configurations =
+        membership.configurations.iter().map(|voters| set(&voters.nodes)).collect::<Vec<_>>();
+    if configurations.is_empty() && membership.nodes.is_empty() {
+        return Ok(Membership::default());
+    }
+    Membership::new(configurations, set(&membership.nodes)).map_err(|_| Malformed("membership"))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::prelude::*;
-    use trunkline_types::NodeId;
 
     use super::*;
-    use crate::raft::{LeaderId, Membership};
+    use crate::raft::LeaderId;
 
     fn log_id() -> LogId {
         LogId::new(LeaderId { term: 3, node_id: NodeId(7) }, 9)

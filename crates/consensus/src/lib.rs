@@ -5,16 +5,17 @@
 //! [`open`], which returns the [`RaftNode`] that runs the groups.
 //!
 //! # Path of a proposal
-//! 1. `member/propose` submits the entry to openraft, or forwards it to the leader.
+//! 1. `propose` submits the entry to openraft, or forwards it to the leader.
 //! 2. `log` keeps it in memory, and `writer` persists it in one batch with the writes of other groups.
 //! 3. Meanwhile `network/pipeline` sends it to each follower over a `link`, with many appends in flight.
 //! 4. The follower's `serve/exchange` appends it to that node's `log` and responds.
 //! 5. Once it is committed, `machine` applies it, and the proposer receives the result.
 //!
 //! # Other modules
-//! - `member/initialize` bootstraps a group, and `member/membership` keeps its voters in line with the
+//! - `member` owns this node's state in one group, and `group` exposes it to services.
+//! - `initialize` bootstraps a group, and `membership` keeps its voters in line with the
 //!   cluster map.
-//! - `member/balance` returns leadership to the preferred voter, and `member/hand_over` transfers it during a
+//! - `balance` returns leadership to the preferred voter, and `hand_over` transfers it during a
 //!   drain. Services need not do any of this.
 //! - `raft` is the only module that imports openraft.
 //! - `convert`, `entry` and `keys` define the wire and storage formats.
@@ -22,21 +23,29 @@
 //! - `timing` derives the timeouts from the longest round trip in the cluster map.
 
 mod backoff;
+mod balance;
+mod confirm;
 mod convert;
 mod entry;
+mod group;
+mod hand_over;
 mod hashes;
+mod initialize;
 mod keys;
 mod link;
 mod log;
 mod machine;
 mod member;
 mod members;
+mod membership;
 mod network;
 mod node;
 mod options;
 mod peers;
+mod propose;
 mod raft;
 mod rollback;
+mod route;
 mod serve;
 mod snapshot;
 mod stats;

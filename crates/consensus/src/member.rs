@@ -1,34 +1,24 @@
-//! This node's member of one Raft group, and the [`Group`] handle through which services use it.
+//! This node's member of one Raft group.
 
-mod balance;
-mod confirm;
 mod freshness;
-mod hand_over;
-mod initialize;
 mod leadership;
-pub(crate) mod membership;
-mod propose;
-mod route;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::consensus::EntryValidator;
-use trunkline_ports::{
-    Committed, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine, Storage,
-};
-use trunkline_types::limits::FRAME_BYTES_MAX;
-use trunkline_types::{GroupId, NodeId};
+use trunkline_ports::{ConsensusError, Leadership, NodeContext, StateMachine, Storage};
+use trunkline_types::{ClusterMap, GroupId, NodeId};
 use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
+use crate::balance::LeaderPlacement;
 use crate::convert;
 use crate::hashes::AppliedHashes;
 use crate::log::RaftLog;
@@ -36,26 +26,24 @@ use crate::machine::{MachineAdapter, MachineContext};
 use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::peers::PeerLinks;
-use crate::raft::{Raft, WatchReceiver as _};
+use crate::raft::{Raft, RaftInstant as _, WatchReceiver as _};
+use crate::route::{Route, RouteProgress, route};
 use crate::snapshot::SnapshotStore;
 use crate::stats::{Counters, GroupStats};
 use crate::timing::Timing;
 use crate::writer::Writer;
 
-pub(crate) use balance::LeaderBalancer;
 use freshness::Freshness;
 use leadership::LeadershipMonitor;
 
 /// Bytes per admission permit. Every proposal takes at least one permit, because it has overhead beyond its
 /// payload.
 const PERMIT_BYTES: usize = 256;
-/// Maximum size of a proposed entry. It leaves enough room in a transport frame for the other entries of a
-/// batch.
-const ENTRY_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of entries that a voter may lag and still count as caught up. It receives them before it
+/// takes over.
+const LAG_ENTRIES_MAX: u64 = 64;
 /// Delay before retrying an attempt that is known to have had no effect.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-
-const _: () = assert!(2 * ENTRY_BYTES_MAX < FRAME_BYTES_MAX);
 
 /// Resources that all group members of a node share.
 #[derive(Clone)]
@@ -75,7 +63,7 @@ pub(crate) struct Member {
     node_id: NodeId,
     ctx: NodeContext,
     raft: Raft<MachineAdapter>,
-    pub(crate) log: RaftLog,
+    log: RaftLog,
     snapshots: SnapshotStore,
     peers: Arc<PeerLinks>,
     timing: Timing,
@@ -87,8 +75,8 @@ pub(crate) struct Member {
     freshness: Mutex<Freshness>,
     applied: watch::Receiver<u64>,
     /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
-    admission: Arc<Semaphore>,
-    pub(crate) validate: EntryValidator,
+    admission: Semaphore,
+    validate: EntryValidator,
     diverged: AtomicBool,
     groups_diverged: Gauge,
     stopped: CancellationToken,
@@ -137,7 +125,7 @@ impl Member {
         let metrics = network.metrics.clone();
         let config = timing.config(&options).validate().map_err(failed)?;
         // Connect to the other voters now, so that an election does not have to wait for connections.
-        let others = membership::desired_voters(&ctx.map(), id).into_iter().filter(|voter| *voter != node_id);
+        let others = desired_voters(&ctx.map(), id).into_iter().filter(|voter| *voter != node_id);
         others.for_each(|voter| drop(peers.link(voter)));
         let raft =
             Raft::new(node_id, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
@@ -171,7 +159,7 @@ impl Member {
             leader_contact,
             freshness: Mutex::default(),
             applied,
-            admission: Arc::new(Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES)),
+            admission: Semaphore::new(options.proposals_bytes_max / PERMIT_BYTES),
             validate,
             diverged: AtomicBool::new(false),
             groups_diverged,
@@ -185,6 +173,63 @@ impl Member {
 
     pub(crate) fn raft(&self) -> &Raft<MachineAdapter> {
         &self.raft
+    }
+
+    pub(crate) fn node_id(&self) -> NodeId {
+        self.node_id
+    }
+
+    pub(crate) fn ctx(&self) -> &NodeContext {
+        &self.ctx
+    }
+
+    pub(crate) fn log(&self) -> &RaftLog {
+        &self.log
+    }
+
+    pub(crate) fn peers(&self) -> &PeerLinks {
+        &self.peers
+    }
+
+    pub(crate) fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    pub(crate) fn hashes(&self) -> &AppliedHashes {
+        &self.hashes
+    }
+
+    pub(crate) fn stopped(&self) -> &CancellationToken {
+        &self.stopped
+    }
+
+    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.clone()
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.leadership.borrow().is_leader
+    }
+
+    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.clone()
+    }
+
+    /// Returns whether this voter leads, or has applied a commit index that arrived within two heartbeats.
+    pub(crate) fn is_current(&self) -> bool {
+        let (is_leader, applied) = (self.is_leader(), *self.applied.borrow());
+        is_leader || self.freshness().is_within(2 * self.timing.heartbeat, applied, Instant::now())
+    }
+
+    /// Checks that the state machine can decode `entry`. The error describes the fault.
+    pub(crate) fn validate(&self, entry: &[u8]) -> Result<(), String> {
+        (self.validate)(entry)
+    }
+
+    /// Reserves capacity for a proposal of `bytes`. Returns `None` if too many bytes are in flight.
+    pub(crate) fn admit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let permits = u32::try_from(bytes / PERMIT_BYTES + 1).unwrap_or(u32::MAX);
+        self.admission.try_acquire_many(permits).ok().inspect(|_| self.counters.record_proposal())
     }
 
     /// Records an append or a heartbeat from the current leader, whose commit index is `committed`.
@@ -238,14 +283,14 @@ impl Member {
         self.counters.stats()
     }
 
-    fn voters(&self) -> Vec<NodeId> {
+    pub(crate) fn voters(&self) -> Vec<NodeId> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.voter_ids().collect()
     }
 
     /// Returns the other voters, nearest first.
-    fn other_voters(&self) -> Vec<NodeId> {
+    pub(crate) fn other_voters(&self) -> Vec<NodeId> {
         let map = self.ctx.map();
         let near = trunkline_placement::voters_by_distance(&map, self.id, &self.ctx.identity.datacenter);
         let voters = self.voters();
@@ -257,7 +302,7 @@ impl Member {
 
     /// Waits for a leadership change or for [`RETRY_PAUSE`], whichever comes first. Returns `false` if
     /// `deadline` has passed.
-    async fn wait_before_retry(
+    pub(crate) async fn wait_before_retry(
         &self,
         leadership: &mut watch::Receiver<Leadership>,
         deadline: Instant,
@@ -267,9 +312,76 @@ impl Member {
         Instant::now() < deadline
     }
 
+    /// Checks whether this voter leads the group although another voter is preferred.
+    pub(crate) fn leader_placement(&self) -> LeaderPlacement {
+        if !self.is_leader() {
+            return LeaderPlacement::Balanced;
+        }
+        let map = self.ctx.map();
+        let voters = self.voters();
+        let ranked = trunkline_placement::voters(&map, self.id);
+        match ranked.into_iter().map(|node| node.id).find(|node| voters.contains(node)) {
+            Some(first) if first != self.node_id => {
+                LeaderPlacement::Misplaced { to: first, is_ready: self.is_ready(first) }
+            }
+            _ => LeaderPlacement::Balanced,
+        }
+    }
+
+    /// Returns whether `voter` is connected, has recently acknowledged a heartbeat, and lags by at most
+    /// [`LAG_ENTRIES_MAX`] entries.
+    pub(crate) fn is_ready(&self, voter: NodeId) -> bool {
+        let acked_at = self
+            .raft
+            .data_metrics()
+            .borrow_watched()
+            .heartbeat
+            .as_ref()
+            .and_then(|acked| *acked.get(&voter)?);
+        self.has_caught_up(voter)
+            && acked_at.is_some_and(|at| at.elapsed() < self.timing.election_max)
+            && self.peers.is_up(voter)
+    }
+
+    /// Returns the committed voters, or an empty list while a membership change is in progress.
+    pub(crate) fn committed_voters(&self) -> Vec<NodeId> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let committed = &metrics.committed_membership_config;
+        let is_last = committed.log_id() == metrics.membership_config.log_id();
+        match &committed.membership().get_joint_config()[..] {
+            [voters] if is_last => voters.iter().copied().collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns whether `node` lags by at most [`LAG_ENTRIES_MAX`] entries. Only the leader knows.
+    pub(crate) fn has_caught_up(&self, node: NodeId) -> bool {
+        let data = self.raft.data_metrics();
+        let data = data.borrow_watched();
+        let last = data.last_log.map_or(0, |last| last.index());
+        let matched = data.replication.as_ref().and_then(|progress| *progress.get(&node)?);
+        matched.is_some_and(|matched| matched.index() + LAG_ENTRIES_MAX >= last)
+    }
+
+    /// Returns whether this voter's log shows that the group is initialized.
+    pub(crate) fn is_initialized(&self) -> bool {
+        !self.log.is_pristine()
+    }
+
+    /// Returns the leader, if one is known.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.leadership.borrow().leader
+    }
+
+    /// Returns the next hop of a request to the leader.
+    pub(crate) fn route(&self, progress: RouteProgress) -> Route {
+        route(self.node_id, self.leader(), progress, || self.other_voters(), |peer| self.peers.is_up(peer))
+    }
+
     /// Starts a leadership transfer to `to`. Does nothing unless this node leads and `to` is another voter.
     pub(crate) fn transfer(&self, to: NodeId) {
-        if to == self.node_id || !self.leadership.borrow().is_leader || !self.voters().contains(&to) {
+        if to == self.node_id || !self.is_leader() || !self.voters().contains(&to) {
             return;
         }
         let raft = self.raft.clone();
@@ -279,62 +391,9 @@ impl Member {
     }
 }
 
-/// The implementation of [`Group`] that services receive.
-#[derive(Clone, Debug)]
-pub(crate) struct GroupHandle(pub(crate) Arc<Member>);
-
-impl Group for GroupHandle {
-    fn id(&self) -> GroupId {
-        self.0.id
-    }
-
-    fn propose(
-        &self,
-        entry: Bytes,
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<Committed, ProposeError>> {
-        let member = self.0.clone();
-        Box::pin(async move { member.propose(entry, deadline).await })
-    }
-
-    fn confirm(&self, deadline: Instant) -> BoxFuture<'static, Result<u64, ProposeError>> {
-        let member = self.0.clone();
-        Box::pin(async move { member.confirm(deadline).await })
-    }
-
-    fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.0.leadership.clone()
-    }
-
-    fn is_current(&self) -> bool {
-        let member = &self.0;
-        let (is_leader, applied) = (member.leadership.borrow().is_leader, *member.applied.borrow());
-        is_leader || member.freshness().is_within(2 * member.timing.heartbeat, applied, Instant::now())
-    }
-
-    fn applied(&self) -> watch::Receiver<u64> {
-        self.0.applied.clone()
-    }
-
-    fn applied_hash(&self, index: u64) -> Option<u64> {
-        self.0.hashes.at(index)
-    }
-
-    fn is_behind(&self) -> bool {
-        self.0.hashes.is_behind()
-    }
-
-    fn has_diverged(&self) -> bool {
-        self.0.has_diverged()
-    }
-
-    fn transfer(&self, to: NodeId) {
-        self.0.transfer(to);
-    }
-
-    fn voters(&self) -> Vec<NodeId> {
-        self.0.voters()
-    }
+/// Returns the voters that `group` should have according to `map`.
+pub(crate) fn desired_voters(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
+    trunkline_placement::voters(&map.voting_map(), group).into_iter().map(|node| node.id).collect()
 }
 
 /// Takes a snapshot whenever the byte threshold is reached. openraft itself handles the threshold on the

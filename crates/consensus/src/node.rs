@@ -17,9 +17,14 @@ use trunkline_ports::{
 };
 use trunkline_types::{ClusterMap, GroupId};
 
+use crate::balance::LeaderBalancer;
+use crate::group::GroupHandle;
+use crate::hand_over::hand_over;
+use crate::initialize::keep_initializing;
 use crate::keys;
-use crate::member::{GroupHandle, LeaderBalancer, Member, NodeResources};
+use crate::member::{Member, NodeResources};
 use crate::members::MemberRegistry;
+use crate::membership::reconcile_membership;
 use crate::options::Options;
 use crate::peers::PeerLinks;
 use crate::rollback::RollbackGuard;
@@ -181,7 +186,7 @@ impl RaftNode {
                 () = self.shared.0.stopped.cancelled() => return,
                 changed = map.wait_for(has_changed) => if changed.is_err() { return },
             }
-            join_all(self.members.all().into_iter().map(Member::reconcile_membership)).await;
+            join_all(self.members.all().into_iter().map(reconcile_membership)).await;
             self.shared.0.peers.retain_members(&map.borrow().clone());
             tokio::select! {
                 biased;
@@ -215,7 +220,7 @@ impl RaftNode {
         let member = Member::start(group, machine, shared).await?;
         self.members.insert(member.clone());
         if !member.is_initialized() {
-            self.shared.0.ctx.process.spawn("raft-initialize", member.clone().keep_initializing());
+            self.shared.0.ctx.process.spawn("raft-initialize", keep_initializing(member.clone()));
         }
         Ok(Arc::new(GroupHandle(member)))
     }
@@ -245,7 +250,7 @@ impl Consensus for RaftNode {
     fn transfer_all(&self) -> BoxFuture<'static, ()> {
         let members = self.members.clone();
         Box::pin(async move {
-            let all = join_all(members.all().into_iter().map(Member::hand_over));
+            let all = join_all(members.all().into_iter().map(hand_over));
             if timeout(HAND_OVER_TIMEOUT, all).await.is_err() {
                 tracing::debug!("timed out waiting for leadership transfers");
             }

@@ -11,11 +11,13 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{RaftAppended, RaftFrame, RaftRefused, RaftTransferred, RaftVoteResponse};
 
+use crate::confirm::confirm_for_peer;
 use crate::convert;
 use crate::entry;
 use crate::link;
 use crate::member::Member;
 use crate::members::MemberRegistry;
+use crate::propose::propose_for_peer;
 use crate::raft::{AppendRequest, AppendResponse, EntryPayload, LogId};
 
 /// A response frame, and whether it may be delayed for batching.
@@ -92,10 +94,10 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         }
         Body::Propose(request) => {
             let deadline = deadline(request.wait_ms);
-            Some(Body::Proposed(member.propose_for_peer(request.entry, request.hops, deadline).await))
+            Some(Body::Proposed(propose_for_peer(member, request.entry, request.hops, deadline).await))
         }
         Body::Confirm(request) => {
-            Some(Body::Confirmed(member.confirm_for_peer(request.hops, deadline(request.wait_ms)).await))
+            Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))
         }
         Body::Voted(_)
         | Body::Appended(_)
@@ -115,9 +117,10 @@ fn check_log_ids(member: &Member, request: &AppendRequest) -> Result<(), Malform
     }
     let Some(committed) = &request.leader_commit else { return Ok(()) };
     let is_ordered = ids().all(|id| committed.cmp(id) == committed.index().cmp(&id.index()));
-    let is_in_shared_prefix =
-        request.prev_log_id.is_some_and(|previous| *committed <= previous && member.log.contains(&previous));
-    if !is_ordered || (is_in_shared_prefix && member.log.contradicts(committed)) {
+    let is_in_shared_prefix = request
+        .prev_log_id
+        .is_some_and(|previous| *committed <= previous && member.log().contains(&previous));
+    if !is_ordered || (is_in_shared_prefix && member.log().contradicts(committed)) {
         return Err(Malformed("append.committed"));
     }
     Ok(())
@@ -127,7 +130,7 @@ fn check_log_ids(member: &Member, request: &AppendRequest) -> Result<(), Malform
 fn check_entries(member: &Member, request: &AppendRequest) -> Result<(), Malformed> {
     for entry in &request.entries {
         if let EntryPayload::Normal(command) = &entry.payload
-            && let Err(why) = (member.validate)(entry::content(command))
+            && let Err(why) = member.validate(entry::content(command))
         {
             let (group, index) = (member.id(), entry.log_id.index());
             tracing::warn!(%group, index, why, "rejected a Raft entry; check that all nodes run the same version");

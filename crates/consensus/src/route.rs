@@ -4,7 +4,7 @@ use trunkline_types::NodeId;
 
 /// The next hop of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(crate) enum Route {
     /// This voter is the leader.
     Local,
     /// Forward to this node: the leader, or a voter that may be able to reach it.
@@ -15,18 +15,18 @@ pub(super) enum Route {
 
 /// The remaining hops and the previous attempts of a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RouteProgress {
+pub(crate) struct RouteProgress {
     /// Number of times that the request may still be forwarded. The last hop must go to the leader.
-    pub(super) hops: u32,
+    pub(crate) hops: u32,
     /// Number of earlier attempts by this voter.
-    pub(super) attempts: usize,
+    pub(crate) attempts: usize,
 }
 
 /// Returns the next hop from `me`. `others` returns the other voters, nearest first.
 ///
 /// The first attempt goes to `leader`, and retries rotate through all reachable voters. This is because
 /// `leader` may be stale, and nearby voters may be cut off from the current leader just like this one.
-pub(super) fn route(
+pub(crate) fn route(
     me: NodeId,
     leader: Option<NodeId>,
     RouteProgress { hops, attempts }: RouteProgress,

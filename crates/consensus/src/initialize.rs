@@ -16,8 +16,8 @@ use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::RaftKnowsRequest;
 use trunkline_wire::internal::raft_service::KNOWS;
 
-use super::Member;
 use crate::backoff::backoff;
+use crate::member::Member;
 use crate::raft::{InitializeError, RaftError};
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
@@ -49,62 +49,55 @@ impl GroupExistence {
     }
 }
 
-impl Member {
-    /// Returns whether this voter's log shows that the group is initialized.
-    pub(crate) fn is_initialized(&self) -> bool {
-        !self.log.is_pristine()
-    }
-
-    /// Retries with backoff until the group is initialized or stopped. Only the first-ranked voter acts, and
-    /// the others wait.
-    pub(crate) async fn keep_initializing(self: Arc<Self>) {
-        let mut attempts = 0_u32;
-        while !self.is_initialized() {
-            let map = self.ctx.map();
-            let voters = trunkline_placement::voters(&map, self.id);
-            if voters.first().is_some_and(|first| first.id == self.node_id) {
-                match self.query_existence(&voters).await {
-                    GroupExistence::Exists => return,
-                    GroupExistence::Absent => self.initialize(&voters).await,
-                    GroupExistence::Undecided => {}
-                }
-            }
-            let pause = backoff(&self.ctx.process, BACKOFF_FIRST, BACKOFF_MAX, attempts);
-            attempts = attempts.saturating_add(1);
-            tokio::select! {
-                biased;
-                () = self.stopped.cancelled() => return,
-                () = tokio::time::sleep(pause) => {}
+/// Retries with backoff until the group is initialized or stopped. Only the first-ranked voter acts, and
+/// the others wait.
+pub(crate) async fn keep_initializing(member: Arc<Member>) {
+    let mut attempts = 0_u32;
+    while !member.is_initialized() {
+        let map = member.ctx().map();
+        let voters = trunkline_placement::voters(&map, member.id());
+        if voters.first().is_some_and(|first| first.id == member.node_id()) {
+            match query_existence(&member, &voters).await {
+                GroupExistence::Exists => return,
+                GroupExistence::Absent => initialize(&member, &voters).await,
+                GroupExistence::Undecided => {}
             }
         }
+        let pause = backoff(&member.ctx().process, BACKOFF_FIRST, BACKOFF_MAX, attempts);
+        attempts = attempts.saturating_add(1);
+        tokio::select! {
+            biased;
+            () = member.stopped().cancelled() => return,
+            () = tokio::time::sleep(pause) => {}
+        }
     }
+}
 
-    async fn query_existence(&self, voters: &[&Node]) -> GroupExistence {
-        let others = voters.iter().filter(|voter| voter.id != self.node_id);
-        GroupExistence::from_responses(&join_all(others.map(|voter| self.query_initialized(voter))).await)
-    }
+async fn query_existence(member: &Member, voters: &[&Node]) -> GroupExistence {
+    let others = voters.iter().filter(|voter| voter.id != member.node_id());
+    GroupExistence::from_responses(&join_all(others.map(|voter| query_initialized(member, voter))).await)
+}
 
-    /// Returns whether `voter` has initialized the group, or `None` if the call fails.
-    async fn query_initialized(&self, voter: &Node) -> Option<bool> {
-        let request = RaftKnowsRequest { envelope: Some(self.ctx.envelope()), group: self.id.to_u32() };
-        let to = Peer::new(voter.address.as_str(), TrafficClass::Consensus);
-        let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
-        let response = self.ctx.network.call(&to, KNOWS, &request, options).await;
-        response.ok().map(|response| response.initialized)
-    }
+/// Returns whether `voter` has initialized the group, or `None` if the call fails.
+async fn query_initialized(member: &Member, voter: &Node) -> Option<bool> {
+    let request = RaftKnowsRequest { envelope: Some(member.ctx().envelope()), group: member.id().to_u32() };
+    let to = Peer::new(voter.address.as_str(), TrafficClass::Consensus);
+    let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
+    let response = member.ctx().network.call(&to, KNOWS, &request, options).await;
+    response.ok().map(|response| response.initialized)
+}
 
-    async fn initialize(&self, voters: &[&Node]) {
-        let ids: BTreeSet<NodeId> = voters.iter().map(|voter| voter.id).collect();
-        match self.raft.initialize(ids).await {
-            Ok(()) => tracing::info!(group = %self.id, "initialized the Raft group"),
-            // An existing leader reached this voter while the queries were in flight.
-            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(error) if self.stopped.is_cancelled() => {
-                tracing::debug!(group = %self.id, %error, "the group stopped during initialization")
-            }
-            Err(error) => {
-                tracing::warn!(group = %self.id, %error, "failed to initialize the Raft group; retrying")
-            }
+async fn initialize(member: &Member, voters: &[&Node]) {
+    let ids: BTreeSet<NodeId> = voters.iter().map(|voter| voter.id).collect();
+    match member.raft().initialize(ids).await {
+        Ok(()) => tracing::info!(group = %member.id(), "initialized the Raft group"),
+        // An existing leader reached this voter while the queries were in flight.
+        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        Err(error) if member.stopped().is_cancelled() => {
+            tracing::debug!(group = %member.id(), %error, "the group stopped during initialization")
+        }
+        Err(error) => {
+            tracing::warn!(group = %member.id(), %error, "failed to initialize the Raft group; retrying")
         }
     }
 }

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_types::{ClusterMap, GroupId, NodeId, NodeStatus};
+use trunkline_types::{NodeId, NodeStatus};
 
-use super::Member;
-use super::balance::LAG_ENTRIES_MAX;
+use crate::member::{Member, desired_voters};
 use crate::raft::{ChangeMembers, WatchReceiver as _};
 
 /// Timeout of one membership change, after which the next step is computed again. The change may still
@@ -85,88 +84,61 @@ fn next_step(
     }
 }
 
-/// Returns the voters that `group` should have according to `map`.
-pub(crate) fn desired_voters(map: &ClusterMap, group: GroupId) -> BTreeSet<NodeId> {
-    trunkline_placement::voters(&map.voting_map(), group).into_iter().map(|node| node.id).collect()
+fn members(member: &Member) -> GroupMembers {
+    let metrics = member.raft().server_metrics();
+    let metrics = metrics.borrow_watched();
+    let membership = metrics.membership_config.membership();
+    GroupMembers {
+        voters: membership.get_joint_config().clone(),
+        learners: membership.learner_ids().collect(),
+    }
 }
 
-impl Member {
-    /// Returns the committed voters, or an empty list while a membership change is in progress.
-    pub(crate) fn committed_voters(&self) -> Vec<NodeId> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let committed = &metrics.committed_membership_config;
-        let is_last = committed.log_id() == metrics.membership_config.log_id();
-        match &committed.membership().get_joint_config()[..] {
-            [voters] if is_last => voters.iter().copied().collect(),
-            _ => Vec::new(),
-        }
+/// Performs one step towards the voters that the cluster map requires. Does nothing unless this voter
+/// leads.
+pub(crate) async fn reconcile_membership(member: Arc<Member>) {
+    if !member.is_leader() {
+        return;
     }
-
-    fn members(&self) -> GroupMembers {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        GroupMembers {
-            voters: membership.get_joint_config().clone(),
-            learners: membership.learner_ids().collect(),
-        }
-    }
-
-    fn has_caught_up(&self, learner: NodeId) -> bool {
-        let data = self.raft.data_metrics();
-        let data = data.borrow_watched();
-        let last = data.last_log.map_or(0, |last| last.index());
-        let matched = data.replication.as_ref().and_then(|progress| *progress.get(&learner)?);
-        matched.is_some_and(|matched| matched.index() + LAG_ENTRIES_MAX >= last)
-    }
-
-    /// Performs one step towards the voters that the cluster map requires. Does nothing unless this voter
-    /// leads.
-    pub(crate) async fn reconcile_membership(self: Arc<Self>) {
-        if !self.leadership.borrow().is_leader {
-            return;
-        }
-        let map = self.ctx.map();
-        let desired = desired_voters(&map, self.id);
-        let is_known = |node| map.node_status(node) != NodeStatus::Unknown;
-        let change =
-            next_step(self.node_id, &self.members(), &desired, is_known, |node| self.has_caught_up(node));
-        let changing = async {
-            match change {
-                MembershipStep::Nothing | MembershipStep::Wait => Ok(()),
-                MembershipStep::TransferLeadership => {
-                    self.hand_over_to(&desired);
-                    Ok(())
-                }
-                MembershipStep::AddLearner(node) => {
-                    tracing::debug!(group = %self.id, %node, "adding a learner");
-                    self.raft.add_learner(node, (), false).await.map(drop)
-                }
-                MembershipStep::SetVoters(voters) => {
-                    tracing::debug!(group = %self.id, ?voters, "changing the voters");
-                    self.raft.change_membership(voters, false).await.map(drop)
-                }
-                MembershipStep::RemoveLearners(learners) => {
-                    self.raft.change_membership(ChangeMembers::RemoveNodes(learners), false).await.map(drop)
-                }
+    let map = member.ctx().map();
+    let desired = desired_voters(&map, member.id());
+    let is_known = |node| map.node_status(node) != NodeStatus::Unknown;
+    let change =
+        next_step(member.node_id(), &members(&member), &desired, is_known, |node| member.has_caught_up(node));
+    let changing = async {
+        match change {
+            MembershipStep::Nothing | MembershipStep::Wait => Ok(()),
+            MembershipStep::TransferLeadership => {
+                hand_over_to(&member, &desired);
+                Ok(())
             }
-        };
-        match timeout(CHANGE_TIMEOUT, changing).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(group = %self.id, %error, "membership change failed"),
-            Err(_) => tracing::debug!(group = %self.id, "membership change timed out"),
+            MembershipStep::AddLearner(node) => {
+                tracing::debug!(group = %member.id(), %node, "adding a learner");
+                member.raft().add_learner(node, (), false).await.map(drop)
+            }
+            MembershipStep::SetVoters(voters) => {
+                tracing::debug!(group = %member.id(), ?voters, "changing the voters");
+                member.raft().change_membership(voters, false).await.map(drop)
+            }
+            MembershipStep::RemoveLearners(learners) => {
+                member.raft().change_membership(ChangeMembers::RemoveNodes(learners), false).await.map(drop)
+            }
         }
+    };
+    match timeout(CHANGE_TIMEOUT, changing).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(group = %member.id(), %error, "membership change failed"),
+        Err(_) => tracing::debug!(group = %member.id(), "membership change timed out"),
     }
+}
 
-    /// Transfers leadership to the nearest ready voter in `staying`, if there is one.
-    fn hand_over_to(&self, staying: &BTreeSet<NodeId>) {
-        let to =
-            self.other_voters().into_iter().find(|voter| staying.contains(voter) && self.is_ready(*voter));
-        if let Some(to) = to {
-            tracing::debug!(group = %self.id, %to, "transferring leadership because this voter is being removed");
-            self.transfer(to);
-        }
+/// Transfers leadership to the nearest ready voter in `staying`, if there is one.
+fn hand_over_to(member: &Member, staying: &BTreeSet<NodeId>) {
+    let to =
+        member.other_voters().into_iter().find(|voter| staying.contains(voter) && member.is_ready(*voter));
+    if let Some(to) = to {
+        tracing::debug!(group = %member.id(), %to, "transferring leadership because this voter is being removed");
+        member.transfer(to);
     }
 }
 

@@ -6,16 +6,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_types::NodeId;
 
-use super::Member;
-use crate::raft::{RaftInstant as _, WatchReceiver as _};
-
 /// Number of consecutive checks at which the preferred voter must be ready before a transfer.
 const READY_CHECKS_MIN: u32 = 2;
 const COOL_DOWN_FIRST: Duration = Duration::from_secs(15);
 const COOL_DOWN_MAX: Duration = Duration::from_secs(600);
-/// Maximum number of entries that a voter may lag and still count as caught up. It receives them before it
-/// takes over.
-pub(super) const LAG_ENTRIES_MAX: u64 = 64;
 
 /// Whether a group's leadership should move away from this voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,37 +45,6 @@ impl LeaderBalancer {
         self.cool_down = if lasted { COOL_DOWN_FIRST } else { (2 * self.cool_down).min(COOL_DOWN_MAX) };
         self.not_before = Some(now + self.cool_down);
         Some(to)
-    }
-}
-
-impl Member {
-    /// Checks whether this voter leads the group although another voter is preferred.
-    pub(crate) fn leader_placement(&self) -> LeaderPlacement {
-        if !self.leadership.borrow().is_leader {
-            return LeaderPlacement::Balanced;
-        }
-        let map = self.ctx.map();
-        let voters = self.voters();
-        let ranked = trunkline_placement::voters(&map, self.id);
-        match ranked.into_iter().map(|node| node.id).find(|node| voters.contains(node)) {
-            Some(first) if first != self.node_id => {
-                LeaderPlacement::Misplaced { to: first, is_ready: self.is_ready(first) }
-            }
-            _ => LeaderPlacement::Balanced,
-        }
-    }
-
-    /// Returns whether `voter` is connected, has recently acknowledged a heartbeat, and lags by at most
-    /// [`LAG_ENTRIES_MAX`] entries.
-    pub(super) fn is_ready(&self, voter: NodeId) -> bool {
-        let data = self.raft.data_metrics();
-        let data = data.borrow_watched();
-        let last = data.last_log.map_or(0, |last| last.index());
-        let matched = data.replication.as_ref().and_then(|progress| *progress.get(&voter)?);
-        let acked_at = data.heartbeat.as_ref().and_then(|acked_at| *acked_at.get(&voter)?);
-        matched.is_some_and(|matched| matched.index() + LAG_ENTRIES_MAX >= last)
-            && acked_at.is_some_and(|at| at.elapsed() < self.timing.election_max)
-            && self.peers.is_up(voter)
     }
 }
 

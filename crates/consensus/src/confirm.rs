@@ -1,0 +1,105 @@
+//! Linearizable reads with Raft's ReadIndex: obtains an index from the leader that covers all earlier
+//! commits, and waits until it is applied here.
+
+use tokio::time::Instant;
+use trunkline_ports::ProposeError;
+use trunkline_types::NodeId;
+use trunkline_wire::internal::raft_confirmed::Outcome;
+use trunkline_wire::internal::raft_frame::Body;
+use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftLeaderHint};
+
+use crate::member::Member;
+use crate::propose::{HOPS_MAX, wait_ms};
+use crate::raft::ReadPolicy;
+use crate::route::{Route, RouteProgress};
+
+/// Waits until every entry that was committed before this call is applied here, and returns the applied
+/// index.
+pub(crate) async fn confirm(member: &Member, deadline: Instant) -> Result<u64, ProposeError> {
+    let index = read_index(member, deadline).await?;
+    let mut applied = member.applied();
+    tokio::select! {
+        biased;
+        applied = applied.wait_for(|&applied| applied >= index) => match applied {
+            Ok(applied) => Ok(*applied),
+            Err(_) => Err(ProposeError::ShuttingDown),
+        },
+        () = wait_leaderless(member) => Err(ProposeError::NoQuorum(member.id())),
+        () = tokio::time::sleep_until(deadline) => Err(ProposeError::NoQuorum(member.id())),
+    }
+}
+
+/// Resolves when this voter has had no leader for a full election timeout, even if other voters have one.
+///
+/// Commits do not reach this voter then, so the caller should try another voter.
+async fn wait_leaderless(member: &Member) {
+    let mut leadership = member.leadership();
+    loop {
+        let is_leaderless = leadership.borrow_and_update().leader.is_none();
+        tokio::select! {
+            biased;
+            changed = leadership.changed() => if changed.is_err() {
+                return std::future::pending().await;
+            },
+            () = tokio::time::sleep(member.timing().election_max), if is_leaderless => return,
+        }
+    }
+}
+
+/// Obtains a read index. The request has no side effects, so it is retried until `deadline`.
+async fn read_index(member: &Member, deadline: Instant) -> Result<u64, ProposeError> {
+    let mut leadership = member.leadership();
+    for attempts in 0.. {
+        if member.stopped().is_cancelled() {
+            return Err(ProposeError::ShuttingDown);
+        }
+        leadership.mark_unchanged();
+        if let Some(index) =
+            try_read_index(member, RouteProgress { hops: HOPS_MAX, attempts }, deadline).await
+        {
+            return Ok(index);
+        }
+        if !member.wait_before_retry(&mut leadership, deadline).await {
+            break;
+        }
+    }
+    Err(ProposeError::NoQuorum(member.id()))
+}
+
+/// Handles a read index request that a peer has forwarded. Makes a single attempt.
+pub(crate) async fn confirm_for_peer(member: &Member, hops: u32, deadline: Instant) -> RaftConfirmed {
+    let outcome =
+        match try_read_index(member, RouteProgress { hops: hops.min(HOPS_MAX), attempts: 0 }, deadline).await
+        {
+            Some(index) => Outcome::Index(index),
+            None => {
+                Outcome::NotLeader(RaftLeaderHint { leader: member.leader().map_or(0, |leader| leader.0) })
+            }
+        };
+    RaftConfirmed { outcome: Some(outcome) }
+}
+
+async fn try_read_index(member: &Member, progress: RouteProgress, deadline: Instant) -> Option<u64> {
+    match member.route(progress) {
+        Route::Local => read_index_local(member, deadline).await,
+        Route::Forward(voter) => read_index_remote(member, voter, progress.hops - 1, deadline).await,
+        Route::Unreachable => None,
+    }
+}
+
+/// Obtains a read index as leader. It confirms leadership with a quorum instead of relying on the lease.
+async fn read_index_local(member: &Member, deadline: Instant) -> Option<u64> {
+    let until = deadline.min(Instant::now() + 2 * member.timing().election_max);
+    let request = member.raft().get_read_linearizer(ReadPolicy::ReadIndex);
+    let linearizer = tokio::time::timeout_at(until, request).await.ok()?.ok()?;
+    Some(linearizer.read_log_id().index())
+}
+
+async fn read_index_remote(member: &Member, peer: NodeId, hops: u32, deadline: Instant) -> Option<u64> {
+    let request = RaftConfirm { hops, wait_ms: wait_ms(deadline) };
+    let response = member.peers().link(peer).submit(member.id(), Body::Confirm(request));
+    match tokio::time::timeout_at(deadline, response).await {
+        Ok(Ok(Ok(Body::Confirmed(RaftConfirmed { outcome: Some(Outcome::Index(index)) })))) => Some(index),
+        _ => None,
+    }
+}
