@@ -1,6 +1,7 @@
 //! The `[telemetry]` section of the configuration file.
 
 use serde::{Deserialize, Serialize};
+use tracing_subscriber::filter::EnvFilter;
 
 /// A log filter that shows only warnings and errors.
 ///
@@ -60,7 +61,7 @@ impl Options {
     /// # Errors
     /// Returns a message that names the invalid configuration key.
     pub fn validate(&self) -> Result<(), String> {
-        crate::setup::filter(&self.log_filter)?;
+        filter(&self.log_filter)?;
         if !(0.0..=1.0).contains(&self.trace_share) {
             return Err("telemetry.trace-share must be between 0 and 1".into());
         }
@@ -71,6 +72,12 @@ impl Options {
             _ => Ok(()),
         }
     }
+}
+
+/// Parses `tracing` filter directives. The error names the configuration key.
+pub(crate) fn filter(directives: &str) -> Result<EnvFilter, String> {
+    EnvFilter::try_new(directives)
+        .map_err(|error| format!("telemetry.log-filter {directives:?} is invalid: {error}"))
 }
 
 #[cfg(test)]

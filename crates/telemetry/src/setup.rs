@@ -15,7 +15,7 @@ use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::options::{LogFormat, Options};
+use crate::options::{LogFormat, Options, filter};
 use crate::trace;
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,11 +68,6 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
     }
     .context("logging is already initialized")?;
     Ok(Guard { traces })
-}
-
-pub(crate) fn filter(directives: &str) -> Result<EnvFilter, String> {
-    EnvFilter::try_new(directives)
-        .map_err(|error| format!("telemetry.log-filter {directives:?} is invalid: {error}"))
 }
 
 fn provider(endpoint: &str, sample_ratio: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
