@@ -140,7 +140,10 @@ mod tests {
             (bind(ErrorKind::InvalidInput).into(), Kind::Permanent),
             (DirectoryError::InUse { path: "data".into() }.into(), Kind::Transient),
             (OpenError::Disk { path: "data".into(), why: "full".into() }.into(), Kind::Transient),
-            (OpenError::NewerFormat { path: "data".into(), found: 9, known: 1 }.into(), Kind::Permanent),
+            (
+                OpenError::UnsupportedFormat { path: "data".into(), found: 9, known: 1 }.into(),
+                Kind::Permanent,
+            ),
             (group(StorageError::Failed("full".into())).into(), Kind::Transient),
             (group(StorageError::Corrupt("row".into())).into(), Kind::Permanent),
         ];

@@ -19,14 +19,14 @@ pub enum OpenError {
         /// The database's directory.
         path: PathBuf,
     },
-    /// The database was written by a version with a newer format.
-    #[error("the store {} has format {found}; this version knows formats up to {known}: start a newer version", path.display())]
-    NewerFormat {
+    /// The database was written by a version with another format.
+    #[error("the store {} has format {found}, but this version reads only format {known}; start the version that wrote it", path.display())]
+    UnsupportedFormat {
         /// The database's directory.
         path: PathBuf,
         /// The database's format version.
         found: u32,
-        /// The newest format version that this build supports.
+        /// The format version that this build supports.
         known: u32,
     },
     /// A file of the database is damaged or missing. It is never repaired automatically.

@@ -1,6 +1,7 @@
 //! Implements [`Storage`] on RocksDB. Each database has one thread that writes rows and, if needed, one that
 //! writes chunks.
 
+mod chunk_writer;
 mod chunks;
 mod disk_space;
 mod integrity;
@@ -28,7 +29,7 @@ use trunkline_ports::storage::{AccessPattern, Change, Row};
 use trunkline_ports::{Batch, ColumnFamily, KeyRange, Process, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
-use self::chunks::ChunkWriter;
+use self::chunks::ChunkStore;
 use self::disk_space::DiskSpace;
 use self::integrity::Integrity;
 pub use self::metrics::ReadStats;
@@ -62,7 +63,7 @@ struct Writers {
 
 impl fmt::Debug for RocksStorage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RocksStorage").field("spaces", &self.shared.families).finish_non_exhaustive()
+        f.debug_struct("RocksStorage").field("families", &self.shared.families).finish_non_exhaustive()
     }
 }
 
@@ -71,7 +72,7 @@ impl RocksStorage {
     /// so call it before the runtime has other work, or on a blocking thread.
     ///
     /// # Errors
-    /// Returns an [`OpenError`] if the database is locked, corrupt, of a newer format or inaccessible.
+    /// Returns an [`OpenError`] if the database is locked, corrupt, of another format or inaccessible.
     ///
     /// # Panics
     /// Panics if two column families have the same name, or one is named `default`.
@@ -114,12 +115,12 @@ impl RocksStorage {
         process: Process,
     ) -> Result<Arc<Self>, OpenError> {
         let disk_space = DiskSpace::new(path, options.disk_reserve);
-        let chunks = ChunkWriter::new(path, STORAGE_QUEUE_BYTES_MAX);
+        let chunks = ChunkStore::new(path, STORAGE_QUEUE_BYTES_MAX);
         let shared =
             Arc::new(Shared::new(database, integrity, families, chunks, disk_space, options, process));
         let failed =
             |error: std::io::Error| OpenError::Disk { path: path.to_owned(), why: error.to_string() };
-        let chunks = chunks::start(shared.clone()).map_err(failed)?;
+        let chunks = chunk_writer::start(shared.clone()).map_err(failed)?;
         let rows = writer::start(shared.clone(), UsageHistory::new(options.forecast_after));
         let rows = rows.inspect_err(|_| shared.chunks.close()).map_err(failed)?;
         let writers = Writers { chunks, rows: Some(rows) };

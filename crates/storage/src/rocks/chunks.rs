@@ -9,29 +9,17 @@ mod files;
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use trunkline_ports::storage::Change;
-use trunkline_ports::{Batch, ColumnFamily, ScanLimit, StorageError};
+use trunkline_ports::{Batch, StorageError};
 
 use self::files::{ChunkFiles, Unsynced};
-use super::open;
-use super::reader::{self, AccessTier, Direction, Range, ReadFailure};
-use super::shared::{Shared, overflow_message};
-use super::write_queue::{EnqueueError, WriteJob, size};
-use super::writer::FailOnPanic;
+use super::write_queue::{EnqueueError, WriteJob};
 
-/// Appended to a chunk's key to form the key of its location row. A row without the suffix contains the chunk
-/// itself, as version 0.1 wrote it.
-const LOCATION_SUFFIX: u8 = 0;
 /// Maximum number of batches whose chunks share an fsync.
 const GROUP_BATCHES_MAX: usize = 32;
-
-pub(super) fn location_key(chunk: &[u8]) -> Bytes {
-    [chunk, &[LOCATION_SUFFIX]].concat().into()
-}
 
 fn payload_of(key: &[u8]) -> u64 {
     let (number, _) = key.split_first_chunk().expect("the key of a chunk begins with its payload's number");
@@ -85,7 +73,7 @@ struct State {
 }
 
 /// The next step of the chunk thread.
-enum Next {
+pub(super) enum Next {
     Write(Vec<Batch>),
     CleanUp(u64),
     End,
@@ -93,17 +81,30 @@ enum Next {
 
 /// The queue of the chunk thread, and the files that it writes.
 #[derive(Debug)]
-pub(super) struct ChunkWriter {
+pub(super) struct ChunkStore {
     files: ChunkFiles,
     bytes_max: usize,
     state: Mutex<State>,
     arrived: Condvar,
 }
 
-impl ChunkWriter {
+impl ChunkStore {
     pub(super) fn new(database: &Path, bytes_max: usize) -> Self {
         let (state, arrived) = (Mutex::default(), Condvar::new());
         Self { files: ChunkFiles::new(database), bytes_max, state, arrived }
+    }
+
+    /// Opens the directory of chunk files, and schedules a check of each file for orphans. Call it before the first
+    /// write, because a new file has no rows at first and would look orphaned.
+    pub(super) fn open(&self) -> std::io::Result<()> {
+        self.files.open()?;
+        self.schedule_cleanup(self.files.payloads()?);
+        Ok(())
+    }
+
+    /// Removes the file of a payload that has no rows.
+    pub(super) fn remove(&self, payload: u64) -> std::io::Result<()> {
+        self.files.remove(payload)
     }
 
     pub(super) fn put(&self, job: WriteJob) -> Result<(), EnqueueError> {
@@ -157,7 +158,8 @@ impl ChunkWriter {
         self.files.read(payload_of(key), row, buffer)
     }
 
-    fn next(&self) -> Next {
+    /// Blocks until the chunk thread has work or must end.
+    pub(super) fn next(&self) -> Next {
         let is_idle =
             |state: &mut State| state.queued.is_empty() && state.to_clean.is_empty() && !state.closed;
         let state = self.arrived.wait_while(self.lock(), is_idle);
@@ -174,14 +176,14 @@ impl ChunkWriter {
     }
 
     /// Writes and fsyncs the chunks of `batches`, and replaces each chunk in them with its location row.
-    fn write(&self, batches: &mut [Batch]) -> std::io::Result<()> {
+    pub(super) fn write(&self, batches: &mut [Batch]) -> std::io::Result<()> {
         let mut unsynced = Unsynced::default();
         for change in batches.iter_mut().flat_map(|batch| &mut batch.changes) {
             if let Change::Put(family, key, value) = change
                 && family.chunks
             {
                 let location = self.files.append(payload_of(key), value, &mut unsynced)?;
-                (*key, *value) = (location_key(key), location.encode());
+                *value = location.encode();
             }
         }
         self.files.sync(unsynced)
@@ -189,7 +191,7 @@ impl ChunkWriter {
 
     /// Dequeues the batches whose chunks are now durable and passes their rows to `put`. A discarded batch is
     /// passed on empty, so that it completes once the deletion is durable.
-    fn forward_rows(
+    pub(super) fn forward_rows(
         &self,
         batches: Vec<Batch>,
         put: impl Fn(WriteJob) -> Result<(), EnqueueError>,
@@ -207,70 +209,5 @@ impl ChunkWriter {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Starts the chunk thread. Returns `None` if no column family stores chunks.
-pub(super) fn start(shared: Arc<Shared>) -> std::io::Result<Option<JoinHandle<()>>> {
-    let Some(family) = shared.families.iter().copied().find(|family| family.chunks) else { return Ok(None) };
-    shared.chunks.files.open()?;
-    // List the files before any write, because a new file has no rows at first and would look orphaned.
-    shared.chunks.schedule_cleanup(shared.chunks.files.payloads()?);
-    thread::Builder::new().name("storage-chunks".into()).spawn(move || run(&shared, family)).map(Some)
-}
-
-fn run(shared: &Shared, family: ColumnFamily) {
-    let _guard = FailOnPanic(shared);
-    let mut is_marked = false;
-    while !shared.has_failed() {
-        match shared.chunks.next() {
-            Next::Write(batches) => {
-                if let Err(message) = write(shared, batches, &mut is_marked) {
-                    return shared.fail(&message);
-                }
-            }
-            Next::CleanUp(payload) => {
-                if let Err(error) = remove_if_orphaned(shared, family, payload) {
-                    tracing::debug!(payload, %error, "cannot remove a payload file; it remains until the next start");
-                }
-            }
-            Next::End => return,
-        }
-    }
-}
-
-/// Writes one group of batches. Before the first one it raises the format version, because the previous
-/// version cannot find chunks in files.
-fn write(shared: &Shared, mut batches: Vec<Batch>, is_marked: &mut bool) -> Result<(), String> {
-    if !std::mem::replace(is_marked, true) {
-        let marked = shared.with_db(open::mark_chunks).map_err(|error| error.to_string())?;
-        marked.map_err(|error| shared.write_failed(&error))?;
-    }
-    let bytes: usize = batches.iter().map(size).sum();
-    shared.chunks.write(&mut batches).map_err(|error| format!("a chunk cannot be written: {error}"))?;
-    shared.metrics.bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
-    let forwarded = shared.chunks.forward_rows(batches, |job| shared.write_queue.put(job));
-    // If the database is closed, the callers see their completion channel close.
-    if forwarded == Err(EnqueueError::Overflow) { Err(overflow_message()) } else { Ok(()) }
-}
-
-/// Removes a payload's file if the payload has no rows.
-fn remove_if_orphaned(shared: &Shared, family: ColumnFamily, payload: u64) -> Result<(), String> {
-    if has_rows(shared, family, payload).map_err(|error| error.to_string())? {
-        return Ok(());
-    }
-    shared.chunks.files.remove(payload).map_err(|error| error.to_string())
-}
-
-fn has_rows(shared: &Shared, family: ColumnFamily, payload: u64) -> Result<bool, StorageError> {
-    let key = |payload: u64| Bytes::copy_from_slice(&payload.to_be_bytes());
-    let range = Range { from: key(payload), to: key(payload.saturating_add(1)) };
-    let (limit, direction) = (ScanLimit::rows(1), Direction::Ascending);
-    let rows = shared
-        .with_db(|database| reader::rows(database, family, &range, limit, direction, AccessTier::Disk))?;
-    match rows {
-        Ok(rows) => Ok(!rows.is_empty()),
-        Err(ReadFailure::Failed(error)) => Err(error),
-        Err(ReadFailure::NeedsDisk) => Ok(true),
     }
 }

@@ -15,9 +15,7 @@ use crate::options::Options;
 pub(crate) const DEFAULT_FAMILY: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
 /// The format version. Raise it when the previous version can no longer read the data.
-pub(crate) const FORMAT: u32 = 2;
-/// The format of a database without chunk files, which version 0.1 can read.
-const FORMAT_WITHOUT_CHUNKS: u32 = 1;
+pub(crate) const FORMAT: u32 = 3;
 
 pub(super) fn open(
     path: &Path,
@@ -27,7 +25,7 @@ pub(super) fn open(
 ) -> Result<(DB, rocksdb::Options), OpenError> {
     let mut names: Vec<_> = families.iter().map(|family| family.name).chain([DEFAULT_FAMILY]).collect();
     names.sort_unstable();
-    assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "each space has a name of its own: {names:?}");
+    assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "column family names must be unique: {names:?}");
     create_durably(path)
         .map_err(|error| OpenError::Disk { path: path.to_owned(), why: error.to_string() })?;
     let db_options = tuning::database_options(options, memory);
@@ -53,15 +51,10 @@ pub(super) fn open(
     Ok((database, db_options))
 }
 
-/// Raises the format version to record that the database has chunk files.
-pub(super) fn mark_chunks(database: &DB) -> Result<(), rocksdb::Error> {
-    put_format(database, FORMAT)
-}
-
-fn put_format(database: &DB, format: u32) -> Result<(), rocksdb::Error> {
+fn put_format(database: &DB) -> Result<(), rocksdb::Error> {
     let mut durable = WriteOptions::default();
     durable.set_sync(true);
-    database.put_opt(FORMAT_KEY, format.to_string(), &durable)
+    database.put_opt(FORMAT_KEY, FORMAT.to_string(), &durable)
 }
 
 fn check_format(database: &DB, path: &Path) -> Result<(), OpenError> {
@@ -71,13 +64,13 @@ fn check_format(database: &DB, path: &Path) -> Result<(), OpenError> {
         if database.latest_sequence_number() > 0 {
             return Err(corrupt("it has no format version"));
         }
-        return put_format(database, FORMAT_WITHOUT_CHUNKS).map_err(convert);
+        return put_format(database).map_err(convert);
     };
     let found = std::str::from_utf8(&stored).ok().and_then(|text| text.parse::<u32>().ok());
     match found {
         None => Err(corrupt("its format version is not a number")),
-        Some(found) if found > FORMAT => {
-            Err(OpenError::NewerFormat { path: path.to_owned(), found, known: FORMAT })
+        Some(found) if found != FORMAT => {
+            Err(OpenError::UnsupportedFormat { path: path.to_owned(), found, known: FORMAT })
         }
         Some(_) => Ok(()),
     }
@@ -87,7 +80,7 @@ fn check_format(database: &DB, path: &Path) -> Result<(), OpenError> {
 mod tests {
     use super::*;
 
-    const FAMILY: ColumnFamily = ColumnFamily::new("space");
+    const FAMILY: ColumnFamily = ColumnFamily::new("rows");
 
     fn reopen_after(change: impl FnOnce(&DB)) -> Result<DB, OpenError> {
         let directory = tempfile::tempdir().unwrap();
@@ -103,23 +96,12 @@ mod tests {
     }
 
     #[test]
-    fn chunks_raise_the_format() {
-        let format = |database: &DB| database.get(FORMAT_KEY).unwrap().unwrap();
-        let database = reopen_after(|database| assert_eq!(format(database), b"1")).unwrap();
-        mark_chunks(&database).unwrap();
-        assert_eq!(format(&database), b"2");
-        assert!(reopen_after(|database| mark_chunks(database).unwrap()).is_ok());
-    }
-
-    #[test]
-    fn newer_format_is_rejected() {
+    fn other_format_is_rejected() {
         let error = reopen_after(|database| database.put(FORMAT_KEY, "7").unwrap()).unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 7, known: FORMAT, .. }), "{error}");
-        assert!(
-            error
-                .to_string()
-                .ends_with("has format 7; this version knows formats up to 2: start a newer version")
-        );
+        assert!(matches!(error, OpenError::UnsupportedFormat { found: 7, known: FORMAT, .. }), "{error}");
+        assert!(error.to_string().ends_with(
+            "has format 7, but this version reads only format 3; start the version that wrote it"
+        ));
     }
 
     #[test]

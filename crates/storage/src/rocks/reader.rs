@@ -10,7 +10,6 @@ use trunkline_ports::storage::Row;
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, StorageError};
 use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
 
-use super::chunks::location_key;
 use super::shared::{Shared, closed};
 use crate::error;
 
@@ -88,12 +87,12 @@ pub(super) async fn get(
     family: ColumnFamily,
     key: Bytes,
 ) -> Result<Option<Bytes>, StorageError> {
-    let found = value(shared, family, &key, AccessTier::Memory, BytesMut::new());
+    let found = value(shared, family, &key, AccessTier::Memory);
     if let Some(result) = inline_result(shared, found) {
         return result;
     }
     let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
-    let read_fn = move |shared: &Shared| value(shared, family, &key, AccessTier::Disk, BytesMut::new());
+    let read_fn = move |shared: &Shared| value(shared, family, &key, AccessTier::Disk);
     run_blocking(permit, shared.clone(), read_fn).await
 }
 
@@ -107,15 +106,9 @@ pub(super) async fn chunk(
     shared.metrics.disk_reads.inc();
     let permit = shared.reads.clone().acquire_owned().await.map_err(|_| closed())?;
     let buffer = BytesMut::with_capacity(PAYLOAD_CHUNK_BYTES as usize);
-    let read_fn = move |shared: &Shared| match value(
-        shared,
-        family,
-        &location_key(&key),
-        AccessTier::Disk,
-        BytesMut::new(),
-    )? {
+    let read_fn = move |shared: &Shared| match value(shared, family, &key, AccessTier::Disk)? {
         Some(row) => shared.chunks.read(&key, &row, buffer).map(Some).map_err(ReadFailure::Failed),
-        None => value(shared, family, &key, AccessTier::Disk, buffer),
+        None => Ok(None),
     };
     run_blocking(permit, shared.clone(), read_fn).await
 }
@@ -178,22 +171,18 @@ where
     }
 }
 
-/// Reads one value into `buffer`.
+/// Reads one value.
 fn value(
     shared: &Shared,
     family: ColumnFamily,
     key: &[u8],
     tier: AccessTier,
-    mut buffer: BytesMut,
 ) -> Result<Option<Bytes>, ReadFailure> {
     shared
         .with_db(|database| {
-            let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+            let handle = database.cf_handle(family.name).expect("every column family is open");
             let value = database.get_pinned_cf_opt(&handle, key, &options(tier))?;
-            Ok(value.map(|value| {
-                buffer.extend_from_slice(&value);
-                buffer.freeze()
-            }))
+            Ok(value.map(|value| Bytes::copy_from_slice(&value)))
         })
         .map_err(ReadFailure::Failed)?
 }
@@ -206,7 +195,7 @@ pub(super) fn rows(
     direction: Direction,
     tier: AccessTier,
 ) -> Result<Vec<Row>, ReadFailure> {
-    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    let handle = database.cf_handle(family.name).expect("every column family is open");
     let mut options = options(tier);
     // Bloom filters cover prefixes, so a range within one prefix can skip the tables without it.
     options.set_total_order_seek(!range.is_within(family.prefix));
@@ -250,7 +239,7 @@ fn parts(
 ) -> Result<Vec<Row>, ReadFailure> {
     shared
         .with_db(|database| {
-            let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+            let handle = database.cf_handle(family.name).expect("every column family is open");
             let mut options = options(AccessTier::Disk);
             options.fill_cache(false);
             let mut cursor = database.raw_iterator_cf_opt(&handle, options);
@@ -328,7 +317,7 @@ mod tests {
     use crate::options::Options;
     use crate::rocks::open::open;
 
-    const FAMILY: ColumnFamily = ColumnFamily::new("space").with_prefix(4);
+    const FAMILY: ColumnFamily = ColumnFamily::new("rows").with_prefix(4);
     const NEIGHBORS: u32 = 500;
 
     fn keys_of(neighbor: u32) -> Range {

@@ -54,7 +54,7 @@ pub(super) async fn reclaim(
 }
 
 fn compact(database: &DB, family: ColumnFamily, range: Option<(&Bytes, &Bytes)>) {
-    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    let handle = database.cf_handle(family.name).expect("every column family is open");
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     if range.is_none() {
@@ -67,7 +67,7 @@ fn compact(database: &DB, family: ColumnFamily, range: Option<(&Bytes, &Bytes)>)
 /// Moves the live payloads of the oldest blob files to new files. Blob garbage collection is enabled only
 /// during this call.
 fn move_payloads(database: &DB, family: ColumnFamily) -> Result<(), StorageError> {
-    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    let handle = database.cf_handle(family.name).expect("every column family is open");
     let set = |enabled: &str| {
         let options = [
             ("enable_blob_garbage_collection", enabled),
@@ -97,6 +97,6 @@ fn used(database: &DB, family: ColumnFamily) -> u64 {
 }
 
 fn property(database: &DB, family: ColumnFamily, name: &str) -> u64 {
-    let handle = database.cf_handle(family.name).expect("every space was opened with the store");
+    let handle = database.cf_handle(family.name).expect("every column family is open");
     database.property_int_value_cf(&handle, name).ok().flatten().unwrap_or(0)
 }

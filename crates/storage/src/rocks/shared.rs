@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 use trunkline_ports::{Batch, ColumnFamily, Process, StorageError};
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
-use super::chunks::{self, ChunkWriter};
+use super::chunks::{self, ChunkStore};
 use super::disk_space::DiskSpace;
 use super::integrity::Integrity;
 use super::metrics::Metrics;
@@ -26,7 +26,7 @@ pub(super) struct Shared {
     database: RwLock<Option<DB>>,
     pub(super) families: Vec<ColumnFamily>,
     pub(super) write_queue: WriteQueue,
-    pub(super) chunks: ChunkWriter,
+    pub(super) chunks: ChunkStore,
     pub(super) disk_space: DiskSpace,
     pub(super) metrics: Metrics,
     /// Limits the concurrent disk reads.
@@ -48,7 +48,7 @@ impl Shared {
         (database, tuning): (DB, rocksdb::Options),
         integrity: Option<Integrity>,
         families: &[ColumnFamily],
-        chunks: ChunkWriter,
+        chunks: ChunkStore,
         disk_space: DiskSpace,
         options: &Options,
         process: Process,
@@ -75,7 +75,7 @@ impl Shared {
     pub(super) fn check(&self, family: ColumnFamily) {
         assert!(
             self.families.contains(&family),
-            "space {:?} was not named when the store was opened",
+            "column family {:?} was not declared when the database was opened",
             family.name
         );
     }
@@ -154,4 +154,15 @@ impl Shared {
 
 pub(super) fn closed() -> StorageError {
     StorageError::Failed("the store is closed".into())
+}
+
+/// Fails the database if a writer thread panics, so that callers do not wait forever.
+pub(super) struct FailOnPanic<'a>(pub(super) &'a Shared);
+
+impl Drop for FailOnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.fail("a writer thread panicked");
+        }
+    }
 }

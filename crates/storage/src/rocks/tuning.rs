@@ -162,7 +162,7 @@ mod tests {
     fn usage_hint_does_not_affect_rows() {
         for usage in [AccessPattern::Any, AccessPattern::Appended { prefix: 2 }, AccessPattern::ReadAtStart] {
             let (directory, options) = (tempfile::tempdir().unwrap(), Options::small());
-            let family = ColumnFamily::new("space").with_access(usage);
+            let family = ColumnFamily::new("rows").with_access(usage);
             let (database, _) =
                 open(directory.path(), &[family], &options, &SharedMemory::new(&options)).unwrap();
             let handle = database.cf_handle(family.name).unwrap();

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
     use trunkline_ports::ColumnFamily;
 
-    const FAMILY: ColumnFamily = ColumnFamily::new("space");
+    const FAMILY: ColumnFamily = ColumnFamily::new("rows");
     const NOW: Duration = Duration::ZERO;
 
     fn batch(key: &'static str, bytes: usize) -> Batch {

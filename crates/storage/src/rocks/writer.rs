@@ -15,7 +15,7 @@ use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
 use super::disk_space;
 use super::metrics::ReadStats;
-use super::shared::Shared;
+use super::shared::{FailOnPanic, Shared};
 use super::write_queue::{Dequeued, WriteJob};
 use crate::forecast::UsageHistory;
 
@@ -96,9 +96,8 @@ fn write(database: &DB, jobs: &[WriteJob], bytes: usize) -> Result<(), rocksdb::
 }
 
 fn add(batch: &mut WriteBatch, database: &DB, change: &Change) {
-    let handle = |family: &ColumnFamily| {
-        database.cf_handle(family.name).expect("every space was opened with the store")
-    };
+    let handle =
+        |family: &ColumnFamily| database.cf_handle(family.name).expect("every column family is open");
     match change {
         Change::Put(family, key, value) => batch.put_cf(&handle(family), key, value),
         Change::Delete(family, key) => batch.delete_cf(&handle(family), key),
@@ -118,15 +117,4 @@ fn complete(jobs: Vec<WriteJob>, outcome: &Result<(), StorageError>) {
 #[allow(clippy::cast_precision_loss, reason = "a group has far fewer than 2^52 batches")]
 fn count(number: usize) -> f64 {
     number as f64
-}
-
-/// Fails the database if a writer thread panics, so that callers do not wait forever.
-pub(super) struct FailOnPanic<'a>(pub(super) &'a Shared);
-
-impl Drop for FailOnPanic<'_> {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            self.0.fail("a writer thread panicked");
-        }
-    }
 }
