@@ -32,8 +32,8 @@ tests:
       - { eval_time: 2h, alertname: TrunklineOperationsFailSlowly }
       - { eval_time: 2h, alertname: TrunklineMessagesLate }
       - { eval_time: 2h, alertname: TrunklineMessagesLateSlowly }
-      - { eval_time: 2h, alertname: TrunklinePromiseBroken }
-      - { eval_time: 2h, alertname: TrunklineMessagesWaitForTheirId }
+      - { eval_time: 2h, alertname: TrunklineGuaranteeViolated }
+      - { eval_time: 2h, alertname: TrunklineOrderingStalled }
       - { eval_time: 2h, alertname: TrunklineNotMeasured }
       - { eval_time: 2h, alertname: TrunklinePairNotMeasured }
       - { eval_time: 2h, alertname: TrunklineProbeMissing }
@@ -79,28 +79,28 @@ tests:
   - name: a correctness violation pages immediately
     interval: 1m
     input_series:
-      - series: trunkline_probe_violations_total{datacenter="sea",kind="doubled"}
+      - series: trunkline_probe_violations_total{datacenter="sea",kind="duplicated"}
         values: 0x10 1x60
       - series: trunkline_probe_overdue_messages{datacenter="sea"}
         values: 0x10 7x60
     alert_rule_test:
-      - { eval_time: 10m, alertname: TrunklinePromiseBroken }
+      - { eval_time: 10m, alertname: TrunklineGuaranteeViolated }
       - eval_time: 12m
-        alertname: TrunklinePromiseBroken
+        alertname: TrunklineGuaranteeViolated
         exp_alerts:
-          - exp_labels: { severity: page, datacenter: sea, kind: doubled }
+          - exp_labels: { severity: page, datacenter: sea, kind: duplicated }
             exp_annotations:
-              summary: "The probe in sea observed a correctness violation: doubled"
-              runbook: docs/operations/alerts.md#trunklinepromisebroken
-      - { eval_time: 30m, alertname: TrunklinePromiseBroken }
-      - { eval_time: 15m, alertname: TrunklineMessagesWaitForTheirId }
+              summary: "The probe in sea observed a correctness violation: duplicated"
+              runbook: docs/operations/alerts.md#trunklineguaranteeviolated
+      - { eval_time: 30m, alertname: TrunklineGuaranteeViolated }
+      - { eval_time: 15m, alertname: TrunklineOrderingStalled }
       - eval_time: 25m
-        alertname: TrunklineMessagesWaitForTheirId
+        alertname: TrunklineOrderingStalled
         exp_alerts:
           - exp_labels: { severity: page, datacenter: sea }
             exp_annotations:
               summary: Messages acknowledged more than a minute ago still have no ID and cannot be read
-              runbook: docs/operations/alerts.md#trunklinemessageswaitfortheirid
+              runbook: docs/operations/alerts.md#trunklineorderingstalled
 
   - name: missing measurements alert
     interval: 1m
@@ -188,22 +188,22 @@ tests:
   - name: causes have their own alerts
     interval: 1m
     input_series:
-      - series: trunkline_message_store_behind_seconds{datacenter="nyc",node="nyc-store-1",from="sea"}
+      - series: trunkline_message_store_replication_lag_seconds{datacenter="nyc",node="nyc-store-1",from="sea"}
         values: 45x60
-      - series: trunkline_message_store_behind_seconds{datacenter="nyc",node="nyc-store-2",from="sea"}
+      - series: trunkline_message_store_replication_lag_seconds{datacenter="nyc",node="nyc-store-2",from="sea"}
         values: 0x60
-      - series: trunkline_probe_subscriptions{datacenter="nyc",pace="stale"}
+      - series: trunkline_probe_subscriptions{datacenter="nyc",trend="stale"}
         values: 0x9 2x110
-      - series: trunkline_probe_subscriptions{datacenter="sea",pace="stale"}
+      - series: trunkline_probe_subscriptions{datacenter="sea",trend="stale"}
         values: 0x9 1x110
-      - series: trunkline_probe_subscriptions{datacenter="nyc",pace="falls_behind"}
+      - series: trunkline_probe_subscriptions{datacenter="nyc",trend="falling_behind"}
         values: 0x9 1x30 0x9 1x70
       # Two consecutive failures, and a single one.
       - series: trunkline_probe_large_messages_total{datacenter="nyc",outcome="failed"}
         values: 0x9 1x9 2x90
       - series: trunkline_probe_large_messages_total{datacenter="sea",outcome="failed"}
         values: 0x9 1x110
-      - series: trunkline_message_id_order_time_held{datacenter="nyc",node="nyc-message-id"}
+      - series: trunkline_message_id_commit_clock_stalled{datacenter="nyc",node="nyc-message-id"}
         values: 2x60
       - series: trunkline_message_id_clock_offset_seconds{node="nyc-message-id"}
         values: -30x60
@@ -251,12 +251,12 @@ tests:
               summary: Replication from sea to nyc is 45s behind
               runbook: docs/operations/alerts.md#trunklinereplicationbehind
       - eval_time: 10m
-        alertname: TrunklineOrderTimeHeld
+        alertname: TrunklineCommitClockStalled
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
               summary: "The clocks of the message-id nodes have jumped"
-              runbook: docs/operations/alerts.md#trunklineordertimeheld
+              runbook: docs/operations/alerts.md#trunklinecommitclockstalled
       - eval_time: 10m
         alertname: TrunklineClockWrong
         exp_alerts:
@@ -265,12 +265,12 @@ tests:
               summary: The clock of nyc-message-id differs from those of the other message-id nodes
               runbook: docs/operations/alerts.md#trunklineclockwrong
       - eval_time: 10m
-        alertname: TrunklineNodeSilent
+        alertname: TrunklineNodeDown
         exp_alerts:
           - exp_labels: { severity: ticket, job: trunkline, instance: "10.0.0.7:7120" }
             exp_annotations:
               summary: 10.0.0.7:7120 has not responded for 5 minutes
-              runbook: docs/operations/alerts.md#trunklinenodesilent
+              runbook: docs/operations/alerts.md#trunklinenodedown
       - eval_time: 10m
         alertname: TrunklineRecordsLost
         exp_alerts:

@@ -100,21 +100,21 @@ groups:
 
   - name: trunkline-promises
     rules:
-      - alert: TrunklinePromiseBroken
+      - alert: TrunklineGuaranteeViolated
         expr: >-
           sum by (datacenter, kind) (increase(trunkline_probe_violations_total[15m])) > 0
         labels: { severity: page }
         annotations:
           summary: "The probe in {{ $labels.datacenter }} observed a correctness violation: {{ $labels.kind }}"
-          runbook: docs/operations/alerts.md#trunklinepromisebroken
-      - alert: TrunklineMessagesWaitForTheirId
+          runbook: docs/operations/alerts.md#trunklineguaranteeviolated
+      - alert: TrunklineOrderingStalled
         expr: >-
           max by (datacenter) (trunkline_probe_overdue_messages) > 0
         for: 10m
         labels: { severity: page }
         annotations:
           summary: "Messages acknowledged more than a minute ago still have no ID and cannot be read"
-          runbook: docs/operations/alerts.md#trunklinemessageswaitfortheirid
+          runbook: docs/operations/alerts.md#trunklineorderingstalled
       - alert: TrunklineLargeMessagesFail
         expr: >-
           sum by (datacenter) (increase(trunkline_probe_large_messages_total{outcome="failed"}[1h])) > 1.5
@@ -167,7 +167,7 @@ groups:
     rules:
       - alert: TrunklineSubscriptionStale
         expr: >-
-          max(trunkline_probe_subscriptions{pace="stale"}) > 0
+          max(trunkline_probe_subscriptions{trend="stale"}) > 0
         for: 1h
         labels: { severity: ticket }
         annotations:
@@ -175,7 +175,7 @@ groups:
           runbook: docs/operations/alerts.md#trunklinesubscriptionstale
       - alert: TrunklineLagRises
         expr: >-
-          max(trunkline_probe_subscriptions{pace="falls_behind"}) > 0
+          max(trunkline_probe_subscriptions{trend="falling_behind"}) > 0
         for: 1h
         labels: { severity: ticket }
         annotations:
@@ -183,7 +183,7 @@ groups:
           runbook: docs/operations/alerts.md#trunklinelagrises
       - alert: TrunklineReplicationBehind
         expr: >-
-          max by (from, datacenter) (trunkline_message_store_behind_seconds) > 30
+          max by (from, datacenter) (trunkline_message_store_replication_lag_seconds) > 30
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -205,14 +205,14 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} will be full within a day at the current growth rate"
           runbook: docs/operations/alerts.md#trunklinediskfullinaday
-      - alert: TrunklineOrderTimeHeld
+      - alert: TrunklineCommitClockStalled
         expr: >-
-          sum(trunkline_message_id_order_time_held) > 0
+          sum(trunkline_message_id_commit_clock_stalled) > 0
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "The clocks of the message-id nodes have jumped"
-          runbook: docs/operations/alerts.md#trunklineordertimeheld
+          runbook: docs/operations/alerts.md#trunklinecommitclockstalled
       - alert: TrunklineClockWrong
         expr: >-
           abs(trunkline_message_id_clock_offset_seconds) > 2
@@ -237,14 +237,14 @@ groups:
           summary: "{{ $labels.node }} does not vote, because its data directory is a copy and another voter is unreachable"
           runbook: docs/operations/alerts.md#trunklinevoterquarantined
       # The job that scrapes the nodes must be named `trunkline`.
-      - alert: TrunklineNodeSilent
+      - alert: TrunklineNodeDown
         expr: >-
           up{job="trunkline"} == 0
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has not responded for 5 minutes"
-          runbook: docs/operations/alerts.md#trunklinenodesilent
+          runbook: docs/operations/alerts.md#trunklinenodedown
       - alert: TrunklineRecordsLost
         expr: >-
           increase(trunkline_message_store_records_lost_total[1h]) > 0

@@ -127,10 +127,10 @@ class Supervisor:
         """Describes a new store that has not copied all messages yet, or returns None."""
         for node, fewest in list(self.copying.items()):
             try:
-                figures = self.machines.node_call(node, "GetStatus").figures
+                stats = self.machines.node_call(node, "GetStatus").stats
             except ApiError as error:
                 return f"{node} does not report its status: {error}"
-            groups, records = (figures.get(name, math.inf) for name in ("groups_lacking", "records_lacking"))
+            groups, records = (stats.get(name, math.inf) for name in ("indexes_missing", "records_missing"))
             if not groups and records < fewest:
                 self.copying[node], self.copy_progressed_at = records, self.machines.recorder.now()
             if groups or records:

@@ -219,7 +219,7 @@ class Workload:
         except queue.Empty:
             error = "no result in time"
         except ApiError as ended:
-            error, taken = str(ended), int(ended.metadata.get("taken", 1 << 62))
+            error, taken = str(ended), int(ended.metadata.get("accepted", 1 << 62))
         error = error or next((str(ApiError(one.error)) for one in results.values() if one.HasField("error")), None)
         for position, (fields, _) in enumerate(batches):
             indexes = range(first_index + position * BATCH, first_index + (position + 1) * BATCH)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use trunkline_client::Endpoints;
-use trunkline_client::api::{AckLevel, Start, start};
+use trunkline_client::api::{AckLevel, StartPosition, start_position};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::PRODUCER_ID_BYTES;
 use trunkline_wire::convert::timestamp;
@@ -219,16 +219,16 @@ impl StartAt {
         }
     }
 
-    pub(crate) fn start(self, now_ms: u64) -> Start {
+    pub(crate) fn start(self, now_ms: u64) -> StartPosition {
         let at = match self {
             Self::Time(_) | Self::Ago(_) => {
-                start::At::Time(timestamp::from_ms(self.at_ms(now_ms).unwrap_or_default()))
+                start_position::At::Time(timestamp::from_ms(self.at_ms(now_ms).unwrap_or_default()))
             }
-            Self::Earliest => start::At::Earliest(trunkline_client::api::Earliest {}),
-            Self::Latest => start::At::Latest(trunkline_client::api::Latest {}),
-            Self::MessageId(id) => start::At::MessageId(id),
+            Self::Earliest => start_position::At::Earliest(trunkline_client::api::Earliest {}),
+            Self::Latest => start_position::At::Latest(trunkline_client::api::Latest {}),
+            Self::MessageId(id) => start_position::At::MessageId(id),
         };
-        Start { at: Some(at) }
+        StartPosition { at: Some(at) }
     }
 }
 

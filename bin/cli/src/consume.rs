@@ -1,7 +1,7 @@
 //! `trunkline consume`: prints a subscription's messages from a stream and acknowledges them.
 
 use tokio::time::Instant;
-use trunkline_client::api::{AckMode, ExpiredRange, Share};
+use trunkline_client::api::{AckMode, ExpiredRange, KeyShard};
 use trunkline_client::{Acked, Client, ConsumeOptions, Delivery, Event};
 
 use crate::args::Connection;
@@ -12,7 +12,7 @@ use crate::messages;
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline consume orders billing                     # print messages as they arrive, until Ctrl-C
   trunkline consume orders billing --max 100 --json
-  trunkline consume orders billing --share 0/4         # only the first of four key shards
+  trunkline consume orders billing --shard 0/4         # only the first of four key shards
 
 Printed messages are acknowledged, and messages that were only prefetched are released.
 Processes that use the same consumer name share its messages. Each key goes to one of them at a time.";
@@ -34,15 +34,15 @@ pub struct Args {
     max: Option<u64>,
     /// Receive only key shard I of N, counted from 0
     #[arg(long, value_name = "I/N", value_parser = parse_shard)]
-    share: Option<Share>,
+    shard: Option<KeyShard>,
     #[command(flatten)]
     connection: Connection,
 }
 
-fn parse_shard(text: &str) -> Result<Share, String> {
+fn parse_shard(text: &str) -> Result<KeyShard, String> {
     let numbers = text.split_once('/').and_then(|(i, n)| Some((i.parse().ok()?, n.parse().ok()?)));
     match numbers {
-        Some((member, members)) if member < members => Ok(Share { member, members }),
+        Some((index, count)) if index < count => Ok(KeyShard { index, count }),
         _ => Err(format!("{text:?} is not I/N with I below N, such as 0/4")),
     }
 }
@@ -53,7 +53,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let options = ConsumeOptions {
         messages_max: prefetch_limit(&client, &args).await,
         total_max: args.max,
-        share: args.share,
+        key_shard: args.shard,
         ..ConsumeOptions::default()
     };
     let mut consumer = client.consume(&args.topic, &args.consumer, options);
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn shard_index_is_validated() {
-        assert_eq!(parse_shard("0/4"), Ok(Share { member: 0, members: 4 }));
+        assert_eq!(parse_shard("0/4"), Ok(KeyShard { index: 0, count: 4 }));
         for wrong in ["4/4", "1", "a/b", "1/0"] {
             assert!(parse_shard(wrong).is_err(), "{wrong}");
         }

@@ -94,7 +94,7 @@ pub enum Command {
     Start(admin::NodeArgs),
     /// Handle a jump of the message-id nodes' clocks
     #[command(subcommand)]
-    OrderTime(operator::CommitTimeCommand),
+    CommitTime(operator::CommitTimeCommand),
     /// Declare a datacenter lost or recovered
     #[command(subcommand)]
     Datacenters(operator::DatacentersCommand),
@@ -126,7 +126,7 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Heal(args) => admin::heal(args, &mut context).await,
         Command::Stop(args) => admin::stop(args, &mut context).await,
         Command::Start(args) => admin::start(args, &mut context).await,
-        Command::OrderTime(command) => operator::commit_time(command, &mut context).await,
+        Command::CommitTime(command) => operator::commit_time(command, &mut context).await,
         Command::Datacenters(command) => operator::datacenters(command, &mut context).await,
         Command::Bench(args) => bench::run(*args, &mut context).await,
         Command::Plan(args) => trunkline_capacity::run(&args, &mut context.stdout).map_err(Into::into),

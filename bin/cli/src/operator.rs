@@ -1,18 +1,18 @@
-//! `trunkline order-time` and `trunkline datacenters`: decisions that require an operator's judgment.
+//! `trunkline commit-time` and `trunkline datacenters`: decisions that require an operator's judgment.
 
-use trunkline_wire::internal::{AdminConfirmOrderTimeRequest, DeclareDatacenterRequest, admin_service};
+use trunkline_wire::internal::{AdminConfirmCommitTimeRequest, DeclareDatacenterRequest, admin_service};
 
 use crate::admin::{DatacenterArgs, call};
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
 
-/// The subcommands of `trunkline order-time`.
+/// The subcommands of `trunkline commit-time`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum CommitTimeCommand {
     /// Confirm that the clocks are correct after a jump, so that commit timestamps follow them again
     #[command(
-        after_help = "Examples:\n  trunkline order-time confirm      # once `date` is right on every message-id machine"
+        after_help = "Examples:\n  trunkline commit-time confirm      # once `date` is right on every message-id machine"
     )]
     Confirm(ConfirmArgs),
 }
@@ -29,37 +29,37 @@ pub enum DatacentersCommand {
     /// Declare that a datacenter's disks are destroyed or unavailable for a long time, so that retention
     /// stops waiting for it
     #[command(
-        after_help = "Examples:\n  trunkline datacenters declare-lost sea\n  trunkline datacenters declare-found sea"
+        after_help = "Examples:\n  trunkline datacenters declare-lost sea\n  trunkline datacenters declare-recovered sea"
     )]
     DeclareLost(DatacenterArgs),
     /// Declare that a datacenter is back, so that messages are again kept until it has received them
-    #[command(after_help = "Examples:\n  trunkline datacenters declare-found sea")]
-    DeclareFound(DatacenterArgs),
+    #[command(after_help = "Examples:\n  trunkline datacenters declare-recovered sea")]
+    DeclareRecovered(DatacenterArgs),
 }
 
 pub(crate) async fn commit_time(command: CommitTimeCommand, context: &mut Context) -> Result<(), Failure> {
     let CommitTimeCommand::Confirm(ConfirmArgs { connection }) = command;
-    let request = AdminConfirmOrderTimeRequest {};
-    let response = call(context, &connection, admin_service::CONFIRM_ORDER_TIME, &request).await?;
+    let request = AdminConfirmCommitTimeRequest {};
+    let response = call(context, &connection, admin_service::CONFIRM_COMMIT_TIME, &request).await?;
     if connection.json {
-        let line = serde_json::json!({ "groups": response.groups, "silent": response.silent });
+        let line = serde_json::json!({ "groups": response.groups, "unreachable": response.unreachable });
         crate::output::json(context, &line)?;
     } else {
         writeln!(context.stdout, "accepted a clock jump in {} groups", response.groups)?;
     }
-    if response.silent.is_empty() {
+    if response.unreachable.is_empty() {
         return Ok(());
     }
     Err(Failure::Failed(format!(
         "no response from {}; the groups that they lead are not confirmed, so repeat the command",
-        response.silent.join(", ")
+        response.unreachable.join(", ")
     )))
 }
 
 pub(crate) async fn datacenters(command: DatacentersCommand, context: &mut Context) -> Result<(), Failure> {
     let (DatacenterArgs { datacenter, connection }, lost) = match command {
         DatacentersCommand::DeclareLost(args) => (args, true),
-        DatacentersCommand::DeclareFound(args) => (args, false),
+        DatacentersCommand::DeclareRecovered(args) => (args, false),
     };
     let request = DeclareDatacenterRequest { datacenter: datacenter.clone(), lost };
     call(context, &connection, admin_service::DECLARE_DATACENTER, &request).await?;

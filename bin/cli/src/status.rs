@@ -17,7 +17,7 @@ use crate::output;
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline status
   trunkline status --json | jq 'select(.kind == \"replication\")'
-  trunkline status --json | jq 'select(.figures.storage_days_left // 99 < 14) | .name'
+  trunkline status --json | jq 'select(.stats.storage_days_left // 99 < 14) | .name'
   trunkline status --admin 10.0.0.7:7120
 
 DISK LEFT estimates the days until a node has no space for pushes, at its current growth rate. \"steady\" means more
@@ -48,10 +48,10 @@ struct Node {
     role: String,
     datacenter: String,
     address: String,
-    boot: u32,
+    incarnation: u32,
     map_version: u64,
     error: Option<String>,
-    figures: BTreeMap<String, f64>,
+    stats: BTreeMap<String, f64>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -116,13 +116,22 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
 }
 
 fn print(view: &View, context: &mut Context) -> Result<(), Failure> {
-    let headings = ["node", "role", "datacenter", "address", "boot", "map", "disk left", "state"];
+    let headings = ["node", "role", "datacenter", "address", "incarnation", "map", "disk left", "state"];
     let mut nodes = output::table(&headings, &[4, 5, 6]);
     for node in &view.nodes {
         let state = node.error.clone().unwrap_or_else(|| "up".to_owned());
-        let (boot, map) = (node.boot.to_string(), node.map_version.to_string());
-        let disk = disk_left(&node.figures);
-        nodes.add_row([&node.name, &node.role, &node.datacenter, &node.address, &boot, &map, &disk, &state]);
+        let (incarnation, map) = (node.incarnation.to_string(), node.map_version.to_string());
+        let disk = disk_left(&node.stats);
+        nodes.add_row([
+            &node.name,
+            &node.role,
+            &node.datacenter,
+            &node.address,
+            &incarnation,
+            &map,
+            &disk,
+            &state,
+        ]);
     }
     output::print(context, &nodes)?;
     writeln!(context.stdout)?;
@@ -251,10 +260,10 @@ fn node(node: &NodeStatus) -> Node {
         role: status.role,
         datacenter: status.datacenter,
         address: node.address.clone(),
-        boot: status.boot_counter,
+        incarnation: status.incarnation_counter,
         map_version: status.map_version,
         error: Some(node.error.clone()).filter(|error| !error.is_empty()),
-        figures: status.figures,
+        stats: status.stats,
     }
 }
 
@@ -281,7 +290,7 @@ mod tests {
     #[test]
     fn disk_left_is_shown_in_days() {
         let (free, growth) = (("storage_free_bytes", 9e9), ("storage_growth_bytes_per_day", 5.0));
-        for (figures, expected) in [
+        for (stats, expected) in [
             (&[free, growth, ("storage_days_left", 34.4)][..], "34 days"),
             (&[free, growth, ("storage_days_left", 1.5)], "1.5 days"),
             (&[free, ("storage_days_left", 0.0)], "0.0 days"),
@@ -289,8 +298,8 @@ mod tests {
             (&[free], "-"),
             (&[], ""),
         ] {
-            let figures = figures.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
-            assert_eq!(disk_left(&figures), expected);
+            let stats = stats.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+            assert_eq!(disk_left(&stats), expected);
         }
     }
 

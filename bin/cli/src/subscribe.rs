@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use trunkline_client::api::{AckMode, DeadLetter, Retry, Subscription, SubscriptionOptions};
+use trunkline_client::api::{AckMode, DeadLetterPolicy, RetryPolicy, Subscription, SubscriptionOptions};
 
 use crate::args::{Connection, StartAt, duration};
 use crate::context::Context;
@@ -35,7 +35,7 @@ pub struct Args {
     ack_mode: AckModeArg,
     /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX [default: no delay]
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
-    retry: Option<Retry>,
+    retry: Option<RetryPolicy>,
     /// Move messages that fail repeatedly to this topic
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<String>,
@@ -67,10 +67,10 @@ impl From<AckModeArg> for AckMode {
 }
 
 /// Parses a retry policy such as `1s..5m`. A single duration is both the minimum and the maximum.
-pub(crate) fn retry(text: &str) -> Result<Retry, String> {
+pub(crate) fn retry(text: &str) -> Result<RetryPolicy, String> {
     let (min, max) = text.split_once("..").unwrap_or((text, text));
     let part = |text| prost_types::Duration::try_from(duration(text)?).map_err(|error| error.to_string());
-    Ok(Retry { min: Some(part(min)?), max: Some(part(max)?) })
+    Ok(RetryPolicy { min: Some(part(min)?), max: Some(part(max)?) })
 }
 
 /// The JSON form of a subscription.
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let client = context.client(&args.connection)?;
     let ack_deadline = args.ack_deadline.map(prost_types::Duration::try_from).transpose();
     let ack_deadline = ack_deadline.map_err(|error| Failure::Usage(error.to_string()))?;
-    let dead_letter = args.dead_letter.map(|topic| DeadLetter { topic, attempts: args.attempts });
+    let dead_letter = args.dead_letter.map(|topic| DeadLetterPolicy { topic, attempts: args.attempts });
     let now_ms = context.process.wall_clock_ms();
     let options = SubscriptionOptions {
         start: Some(args.from.start(now_ms)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use trunkline_client::Client;
 use trunkline_client::api::{
-    AckMode, DeadLetter, ListSubscriptionsRequest, Retry, Subscription, SubscriptionOptions,
+    AckMode, DeadLetterPolicy, ListSubscriptionsRequest, RetryPolicy, Subscription, SubscriptionOptions,
     SubscriptionStatus, UpdateSubscriptionRequest,
 };
 
@@ -77,7 +77,7 @@ pub struct Changes {
     ack_mode: Option<AckModeArg>,
     /// Delay before redelivering a nacked or timed-out message; doubles from MIN to MAX
     #[arg(long, value_name = "MIN..MAX", value_parser = retry)]
-    retry: Option<Retry>,
+    retry: Option<RetryPolicy>,
     /// Move messages that fail repeatedly to this topic
     #[arg(long, value_name = "TOPIC", requires = "attempts")]
     dead_letter: Option<String>,
@@ -98,7 +98,7 @@ impl Changes {
             dead_letter: self
                 .dead_letter
                 .zip(self.attempts)
-                .map(|(topic, attempts)| DeadLetter { topic, attempts }),
+                .map(|(topic, attempts)| DeadLetterPolicy { topic, attempts }),
         })
     }
 }
@@ -232,7 +232,7 @@ fn format_options(options: &SubscriptionOptions) -> String {
     if let Some(retry) = options.retry {
         text += &format!(", retry {}..{}", time(retry.min), time(retry.max));
     }
-    if let Some(DeadLetter { topic, attempts }) = &options.dead_letter {
+    if let Some(DeadLetterPolicy { topic, attempts }) = &options.dead_letter {
         text += &format!(", dead letters to {topic} after {attempts} attempts");
     }
     text

@@ -14,7 +14,7 @@ use clap::Parser;
 use trunkline_ports::{Receiver, Responder, Router};
 use trunkline_testkit::{Random, SimulatedNetwork};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{AdminConfirmOrderTimeResponse, CutResponse, admin_service};
+use trunkline_wire::internal::{AdminConfirmCommitTimeResponse, CutResponse, admin_service};
 use trunkline_wire::status::{failed_precondition, invalid, not_found, reason, to_message, unavailable};
 use trunkline_wire::v1::{
     AckLevel, AckResponse, ConsumeRequest, ConsumeResponse, Delivery, GetSubscriptionResponse,
@@ -64,8 +64,8 @@ impl Fixture {
                 Err(invalid("datacenter", "is not known"))
             }
         });
-        let admin = admin.unary(admin_service::CONFIRM_ORDER_TIME, |_, _| async {
-            Ok(AdminConfirmOrderTimeResponse { groups: 0, silent: vec!["sea-id".to_owned()] })
+        let admin = admin.unary(admin_service::CONFIRM_COMMIT_TIME, |_, _| async {
+            Ok(AdminConfirmCommitTimeResponse { groups: 0, unreachable: vec!["sea-id".to_owned()] })
         });
         network.listen(&process, "127.0.0.1:7220", admin);
         Self { network, state }
@@ -138,7 +138,7 @@ fn router(state: &Arc<Mutex<State>>) -> Router {
         })
         .unary(pop_service::POP, move |_, request| {
             let mut state = pop.lock().expect("not poisoned");
-            if request.consumer == "stuck" && !request.previous.is_empty() {
+            if request.consumer == "stuck" && !request.ack_tokens.is_empty() {
                 return futures::future::Either::Left(std::future::pending());
             }
             let response = if request.consumer == "nobody" {
@@ -151,7 +151,7 @@ fn router(state: &Arc<Mutex<State>>) -> Router {
                 });
                 Ok(PopResponse { deliveries: deliveries.collect(), ..PopResponse::default() })
             };
-            state.acked.extend(request.previous);
+            state.acked.extend(request.ack_tokens);
             futures::future::Either::Right(async move { response })
         })
         .unary(pop_service::ACK, move |_, request| {

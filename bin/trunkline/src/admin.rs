@@ -17,7 +17,7 @@ use trunkline_transport::{BindError, BoundSocket, Listener, ListenerKind, Routes
 use trunkline_types::{ClusterMap, DatacenterName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AdminConfirmOrderTimeRequest, CutRequest, CutResponse, DeclareDatacenterRequest, HealRequest,
+    AdminConfirmCommitTimeRequest, CutRequest, CutResponse, DeclareDatacenterRequest, HealRequest,
     HealResponse, ReplaceRequest, StartNodeRequest, StartNodeResponse, StatusRequest, StopNodeRequest,
     StopNodeResponse, admin_service,
 };
@@ -115,7 +115,7 @@ pub(crate) fn router(state: AdminState) -> Router {
             let controls = controls(&start);
             async move { controls?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(rejected) }
         })
-        .unary(admin_service::CONFIRM_ORDER_TIME, move |_, _: AdminConfirmOrderTimeRequest| {
+        .unary(admin_service::CONFIRM_COMMIT_TIME, move |_, _: AdminConfirmCommitTimeRequest| {
             let state = confirm.clone();
             async move { Ok(operator::confirm_commit_time(&state).await) }
         })

@@ -72,10 +72,10 @@ pub struct Dev {
     small_caches: bool,
     /// Minimum size of each store's recent-records cache, in bytes. For benchmarks with delayed readers.
     #[arg(long, hide = true, default_value_t = 0)]
-    recent_records: usize,
-    /// Sets `storage.flushed-per-second`, in bytes. For benchmarks with a known load.
+    record_cache_bytes: usize,
+    /// Sets `storage.flush-rate-limit`, in bytes. For benchmarks with a known load.
     #[arg(long, hide = true)]
-    flushed_per_second: Option<u64>,
+    flush_rate_limit: Option<u64>,
     /// Export traces to this OTLP/gRPC endpoint, such as http://127.0.0.1:4317
     #[arg(long, env = "TRUNKLINE_OTLP_ENDPOINT")]
     otlp_endpoint: Option<String>,
@@ -107,8 +107,8 @@ impl Dev {
         let _telemetry = trunkline_telemetry::init(&telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
-        let mut options = options(self.small_caches, self.recent_records);
-        options.storage.flushed_per_second = self.flushed_per_second.map(ByteSize);
+        let mut options = options(self.small_caches, self.record_cache_bytes);
+        options.storage.flush_rate_limit = self.flush_rate_limit.map(ByteSize);
         options.storage.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
         crate::serve::limit_open_files(&mut options.storage, databases);
@@ -129,12 +129,12 @@ impl Dev {
 }
 
 /// Returns options that suit many nodes on one machine.
-fn options(small_caches: bool, recent_records_bytes: usize) -> Options {
+fn options(small_caches: bool, record_cache_bytes: usize) -> Options {
     let mut options = Options { storage: trunkline_storage::Options::small(), ..Options::default() };
-    options.message_store.recent_records_bytes = recent_records_bytes.max(RECENT_RECORDS_BYTES);
+    options.message_store.record_cache_bytes = record_cache_bytes.max(RECENT_RECORDS_BYTES);
     options.message_store.reclaim_interval = RECLAIM_INTERVAL;
     if small_caches {
-        options.message_store.recent_records_bytes = SMALL_RECENT_RECORDS_BYTES;
+        options.message_store.record_cache_bytes = SMALL_RECENT_RECORDS_BYTES;
         options.storage.block_cache = SMALL_BLOCK_CACHE;
         options.storage.direct_reads = true;
     }

@@ -91,7 +91,7 @@ impl MapFile {
             datacenter: node.datacenter.clone(),
             address: node.address.clone(),
             name: node.name.clone(),
-            place: None,
+            inherited_slot: None,
         });
         let mut map = ClusterMap {
             cluster: ClusterId(0),

@@ -74,7 +74,7 @@ impl MapPoller {
     async fn poll(&self, map: &ClusterMap, source: &str) -> Result<Option<ClusterMap>, Status> {
         let wait = if map.version == 0 { WAIT_WITHOUT_MAP } else { WAIT };
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-        let request = GetMapRequest { version_known: map.version, wait_ms };
+        let request = GetMapRequest { known_version: map.version, wait_ms };
         let options = CallOptions::until(Instant::now() + wait + MARGIN);
         let peer = Peer::new(source, TrafficClass::Calls);
         let response = self.network.call(&peer, node_service::GET_MAP, &request, options).await?;

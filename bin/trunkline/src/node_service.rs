@@ -64,7 +64,7 @@ async fn get_map(
     let wait = Duration::from_millis(request.wait_ms.into());
     let latest = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
     let until = latest.min(tokio::time::Instant::now() + wait);
-    let newer = watch.wait_for(|map| map.version > request.version_known);
+    let newer = watch.wait_for(|map| map.version > request.known_version);
     let _ = timeout_at(until, newer).await;
     Ok(GetMapResponse { map: encode(&cache.get()).into() })
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
 use trunkline_wire::Status;
-use trunkline_wire::v1::Share;
+use trunkline_wire::v1::KeyShard;
 
 use crate::client::Client;
 pub use delivery::{Acked, Delivery};
@@ -35,7 +35,7 @@ pub struct ConsumeOptions {
     /// the default, means no limit.
     pub total_max: Option<u64>,
     /// If set, only messages with keys in this key shard are delivered.
-    pub share: Option<Share>,
+    pub key_shard: Option<KeyShard>,
     /// The time for which the consumer keeps extending the ack deadline of an unsettled message. Defaults to
     /// one hour.
     pub processing_time_max: Duration,
@@ -47,7 +47,7 @@ impl Default for ConsumeOptions {
             messages_max: 100,
             bytes_max: 8 << 20,
             total_max: None,
-            share: None,
+            key_shard: None,
             processing_time_max: Duration::from_secs(3_600),
         }
     }

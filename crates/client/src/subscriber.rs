@@ -84,11 +84,11 @@ impl Subscriber {
             topic: self.topic.clone(),
             consumer: self.consumer.clone(),
             client_id: self.client_id.clone(),
-            previous: self.previous.iter().chain(&self.expired_range_tokens).cloned().collect(),
+            ack_tokens: self.previous.iter().chain(&self.expired_range_tokens).cloned().collect(),
             max_messages,
             max_bytes: 0,
             wait: wait_to_proto(wait),
-            share: None,
+            key_shard: None,
         };
         let deadline = self.client.deadline(wait);
         let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };

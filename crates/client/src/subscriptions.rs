@@ -7,8 +7,8 @@ use trunkline_wire::Status;
 use trunkline_wire::v1::{
     AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetSubscriptionRequest,
     GetSubscriptionResponse, ListSubscriptionsRequest, ListSubscriptionsResponse, NackRequest, ReadRequest,
-    ReadResponse, ReleaseRequest, SeekRequest, Start, SubscribeRequest, Subscription, SubscriptionOptions,
-    UpdateSubscriptionRequest, pop_service,
+    ReadResponse, ReleaseRequest, SeekRequest, StartPosition, SubscribeRequest, Subscription,
+    SubscriptionOptions, UpdateSubscriptionRequest, pop_service,
 };
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
@@ -39,7 +39,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns the status of the failed call.
-    pub async fn seek(&self, topic: &str, consumer: &str, to: Start) -> Result<Subscription, Status> {
+    pub async fn seek(&self, topic: &str, consumer: &str, to: StartPosition) -> Result<Subscription, Status> {
         let random = || self.inner.process.random();
         let request = SeekRequest {
             topic: topic.to_owned(),

@@ -157,7 +157,9 @@ pub(crate) fn from_append_response(response: &AppendResponse, leader: &LeaderId)
     use wire::raft_appended::Outcome;
     let outcome = match response {
         AppendResponse::Success => Outcome::Success(true),
-        AppendResponse::PartialSuccess(Some(upto)) => Outcome::Upto(elide_leader(from_log_id(upto), leader)),
+        AppendResponse::PartialSuccess(Some(upto)) => {
+            Outcome::PartialSuccess(elide_leader(from_log_id(upto), leader))
+        }
         // No entry was accepted, which is equivalent to a conflict.
         AppendResponse::PartialSuccess(None) | AppendResponse::Conflict => Outcome::Conflict(true),
         AppendResponse::HigherVote(vote) => Outcome::HigherVote(from_vote(vote)),
@@ -172,7 +174,7 @@ pub(crate) fn to_append_response(
     use wire::raft_appended::Outcome;
     Ok(match response.outcome.as_ref().ok_or(Malformed("appended.outcome"))? {
         Outcome::Success(_) => AppendResponse::Success,
-        Outcome::Upto(upto) => AppendResponse::PartialSuccess(Some(restore_leader(upto, leader)?)),
+        Outcome::PartialSuccess(upto) => AppendResponse::PartialSuccess(Some(restore_leader(upto, leader)?)),
         Outcome::Conflict(_) => AppendResponse::Conflict,
         Outcome::HigherVote(vote) => AppendResponse::HigherVote(to_vote(Some(vote))?),
     })

@@ -13,8 +13,8 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{Node, NodeId};
-use trunkline_wire::internal::RaftKnowsRequest;
-use trunkline_wire::internal::raft_service::KNOWS;
+use trunkline_wire::internal::RaftGetMembershipRequest;
+use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
 
 use crate::backoff::backoff;
 use crate::member::Member;
@@ -80,10 +80,11 @@ async fn query_existence(member: &Member, voters: &[&Node]) -> GroupExistence {
 
 /// Returns whether `voter` has initialized the group, or `None` if the call fails.
 async fn query_initialized(member: &Member, voter: &Node) -> Option<bool> {
-    let request = RaftKnowsRequest { envelope: Some(member.ctx().envelope()), group: member.id().to_u32() };
+    let request =
+        RaftGetMembershipRequest { envelope: Some(member.ctx().envelope()), group: member.id().to_u32() };
     let to = Peer::new(voter.address.as_str(), TrafficClass::Consensus);
     let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
-    let response = member.ctx().network.call(&to, KNOWS, &request, options).await;
+    let response = member.ctx().network.call(&to, GET_MEMBERSHIP, &request, options).await;
     response.ok().map(|response| response.initialized)
 }
 

@@ -67,8 +67,10 @@ impl RaftLog {
             rows.first().and_then(|(key, _)| keys::entry_index(key))
         };
         let metadata = match row(keys::StateKey::LogMetadata).await? {
-            Some(bytes) => wire::RaftLogShape::decode(bytes).map_err(|_| corrupt(Malformed("log shape")))?,
-            None => wire::RaftLogShape::default(),
+            Some(bytes) => {
+                wire::RaftLogMetadata::decode(bytes).map_err(|_| corrupt(Malformed("log shape")))?
+            }
+            None => wire::RaftLogMetadata::default(),
         };
         let metadata = LogMetadata::from_message(&metadata, last).map_err(corrupt)?;
         // A stray key would move the end of the log far out, and openraft would scan the whole gap at the start.

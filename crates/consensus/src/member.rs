@@ -97,7 +97,7 @@ impl Member {
     ) -> Result<Arc<Self>, ConsensusError> {
         let NodeResources { ctx, storage, writer, peers, options, stopped, groups_diverged } = resources;
         let (node_id, timing) = (ctx.identity.node, Timing::new(ctx.map().round_trip_worst(), &options));
-        let log = RaftLog::open(id, storage.clone(), writer, options.tail_bytes).await?;
+        let log = RaftLog::open(id, storage.clone(), writer, options.log_cache_bytes).await?;
         let snapshots = SnapshotStore::open(id, storage).await?;
         let (counters, hashes) = (Arc::new(Counters::default()), AppliedHashes::default());
         let ((applied_sender, applied), snapshot_due) = (watch::channel(0), Arc::new(Notify::new()));

@@ -178,7 +178,7 @@ impl RaftNode {
         let mut map = self.shared.0.ctx.map.clone();
         loop {
             let has_changed = |map: &Arc<ClusterMap>| {
-                let arrived = map.datacenters.iter().any(|datacenter| datacenter.arrival.is_some());
+                let arrived = map.datacenters.iter().any(|datacenter| datacenter.join_stage.is_some());
                 map.replacing.is_some() || !map.replaced.is_empty() || arrived
             };
             tokio::select! {

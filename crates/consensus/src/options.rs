@@ -18,9 +18,9 @@ pub struct Options {
     pub snapshot_bytes: u64,
     /// Number of entries that stay in the log although a snapshot covers them, so that a slightly lagging
     /// voter needs no snapshot. Default: 5,000.
-    pub entries_kept: u64,
+    pub trailing_entries: u64,
     /// Bytes of each group's newest entries that are cached in memory. Default: 4 MiB.
-    pub tail_bytes: usize,
+    pub log_cache_bytes: usize,
     /// Maximum number of entries per append request. Default: 512.
     pub entries_per_append_max: u64,
     /// Maximum bytes of uncommitted proposals per group. Further proposals are rejected. Default: 16 MiB,
@@ -43,8 +43,8 @@ impl Default for Options {
             // thousands of subscriptions). In return, a restart may replay this many entries.
             snapshot_entries: 100_000,
             snapshot_bytes: 32 << 20,
-            entries_kept: 5_000,
-            tail_bytes: 4 << 20,
+            trailing_entries: 5_000,
+            log_cache_bytes: 4 << 20,
             entries_per_append_max: 512,
             proposals_bytes_max: 16 << 20,
             balance_interval: Duration::from_secs(3),

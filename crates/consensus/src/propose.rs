@@ -87,8 +87,8 @@ pub(crate) async fn propose_for_peer(
     )
     .await
     {
-        AttemptOutcome::Committed(Committed { index, result: answer }) => {
-            Outcome::Committed(RaftCommitted { index, answer })
+        AttemptOutcome::Committed(Committed { index, result }) => {
+            Outcome::Committed(RaftCommitted { index, result })
         }
         AttemptOutcome::NotProposed => Outcome::NotLeader(hint()),
         AttemptOutcome::Overloaded => Outcome::Overloaded(true),
@@ -139,8 +139,8 @@ async fn propose_remote(
     let response = member.peers().link(peer).submit(member.id(), Body::Propose(proposal));
     match tokio::time::timeout_at(deadline, response).await {
         Ok(Ok(Ok(Body::Proposed(RaftProposed { outcome: Some(outcome) })))) => match outcome {
-            Outcome::Committed(RaftCommitted { index, answer }) => {
-                AttemptOutcome::Committed(Committed { index, result: answer })
+            Outcome::Committed(RaftCommitted { index, result }) => {
+                AttemptOutcome::Committed(Committed { index, result })
             }
             Outcome::NotLeader(_) => AttemptOutcome::NotProposed,
             Outcome::Overloaded(_) => AttemptOutcome::Overloaded,

@@ -102,7 +102,7 @@ impl RollbackGuard {
 
     /// Returns whether this voter's disk contains the progress that a peer's hello reports for it.
     async fn has_progress(&self, hello: &RaftFrames) -> Result<bool, Status> {
-        let Some(RaftProgress { boot: Some(incarnation), writes }) = hello.receiver_progress else {
+        let Some(RaftProgress { incarnation: Some(incarnation), writes }) = hello.receiver_progress else {
             return Ok(true);
         };
         let row = self.storage.get(keys::STATE, keys::own_progress(incarnation.into())).await;
@@ -150,7 +150,7 @@ impl RollbackGuard {
 
     /// Records the progress in a response, on a stream that has passed [`Self::check_response`].
     pub(crate) fn record(&self, peer: NodeId, incarnation: Incarnation, writes: u64) {
-        let progress = RaftProgress { boot: Some(incarnation.into()), writes };
+        let progress = RaftProgress { incarnation: Some(incarnation.into()), writes };
         self.peers.send_if_modified(|peers| peers.insert(peer, progress) != Some(progress));
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use trunkline_ports::{NodeContext, Router};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{Envelope, RaftKnowsRequest, RaftKnowsResponse, raft_service};
+use trunkline_wire::internal::{Envelope, RaftGetMembershipRequest, RaftGetMembershipResponse, raft_service};
 
 use crate::members::MemberRegistry;
 use crate::rollback::RollbackGuard;
@@ -33,7 +33,7 @@ pub(crate) fn router(ctx: &NodeContext, members: &Arc<MemberRegistry>, guard: &A
         .streaming(raft_service::INSTALL_SNAPSHOT, move |_, chunks, responses| {
             install::serve(install_ctx.clone(), install_members.clone(), chunks, responses)
         })
-        .unary(raft_service::KNOWS, move |_, request: RaftKnowsRequest| {
+        .unary(raft_service::GET_MEMBERSHIP, move |_, request: RaftGetMembershipRequest| {
             std::future::ready(group_status(&knows_ctx, &knows_members, &request))
         })
 }
@@ -44,13 +44,13 @@ pub(crate) fn router(ctx: &NodeContext, members: &Arc<MemberRegistry>, guard: &A
 fn group_status(
     ctx: &NodeContext,
     members: &MemberRegistry,
-    request: &RaftKnowsRequest,
-) -> Result<RaftKnowsResponse, Status> {
+    request: &RaftGetMembershipRequest,
+) -> Result<RaftGetMembershipResponse, Status> {
     check_sender(ctx, request.envelope.as_ref())?;
     let member = GroupId::from_u32(request.group).and_then(|group| members.get(group));
     let member = member.ok_or_else(|| Status::unavailable("the group is not running on this node"))?;
     let voters = member.committed_voters().into_iter().map(|voter| voter.0).collect();
-    Ok(RaftKnowsResponse { initialized: member.is_initialized(), voters })
+    Ok(RaftGetMembershipResponse { initialized: member.is_initialized(), voters })
 }
 
 /// Checks that the sender belongs to this cluster and has not been replaced.

@@ -61,7 +61,7 @@ impl Timing {
             max_payload_entries: options.entries_per_append_max,
             replication_lag_threshold: 2 * options.snapshot_entries,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
-            max_in_snapshot_log_to_keep: options.entries_kept,
+            max_in_snapshot_log_to_keep: options.trailing_entries,
             purge_batch_size: 64,
             broadcast_submitted_on_append: Some(true),
             // A leader that has lost its quorum stops sending for this long before it probes again. It must

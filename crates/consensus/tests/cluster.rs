@@ -219,7 +219,7 @@ async fn isolated_leader_rejects_proposals() {
 
 #[tokio::test(start_paused = true)]
 async fn lagging_voter_receives_snapshot() {
-    let options = Options { snapshot_entries: 50, entries_kept: 10, ..no_balancing() };
+    let options = Options { snapshot_entries: 50, trailing_entries: 10, ..no_balancing() };
     let mut cluster = Cluster::new(three_datacenters(), options);
     let mut voters = cluster.start_all().await;
     let leader_index = leader(&voters).await;
@@ -240,7 +240,8 @@ async fn lagging_voter_receives_snapshot() {
 
 #[tokio::test(start_paused = true)]
 async fn entries_survive_crash_of_all_voters() {
-    let options = Options { snapshot_entries: 30, entries_kept: 5, tail_bytes: 100, ..no_balancing() };
+    let options =
+        Options { snapshot_entries: 30, trailing_entries: 5, log_cache_bytes: 100, ..no_balancing() };
     let mut cluster = Cluster::new(three_datacenters(), options);
     let voters = cluster.start_all().await;
     let mut last = 0;

@@ -106,7 +106,7 @@ mod tests {
             name: name.into(),
             round_trip_ms,
             lost: false,
-            arrival: None,
+            join_stage: None,
         };
         let datacenters = vec![
             datacenter("nyc", trips(&[("mci", 33), ("sea", 70)])),
@@ -129,7 +129,7 @@ mod tests {
                     datacenter: datacenter.name.clone(),
                     address: name.clone(),
                     name,
-                    place: None,
+                    inherited_slot: None,
                 });
             }
         }

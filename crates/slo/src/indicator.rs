@@ -154,12 +154,12 @@ impl Violation {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Lost => "lost",
-            Self::Duplicated => "doubled",
+            Self::Duplicated => "duplicated",
             Self::Reordered => "reordered",
-            Self::Corrupted => "altered",
-            Self::Phantom => "invented",
+            Self::Corrupted => "corrupted",
+            Self::Phantom => "phantom",
             Self::Gap => "gap",
-            Self::RedeliveredAfterAck => "went_back",
+            Self::RedeliveredAfterAck => "redelivered_after_ack",
         }
     }
 }

@@ -35,8 +35,8 @@ impl LagTrend {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Current => "current",
-            Self::CatchingUp => "catches_up",
-            Self::FallingBehind => "falls_behind",
+            Self::CatchingUp => "catching_up",
+            Self::FallingBehind => "falling_behind",
             Self::Stale => "stale",
         }
     }

@@ -52,9 +52,9 @@ impl Verdict {
     /// Returns the name used in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Met => "kept",
+            Self::Met => "met",
             Self::NotMeasured => "not_measured",
-            Self::Violated => "broken",
+            Self::Violated => "violated",
         }
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! lock              locked while the directory is in use
 //! identity.json     the node's ID and role, written once when the directory is created
-//! boot.json         the current incarnation, fsynced before it is used
+//! incarnation.json         the current incarnation, fsynced before it is used
 //! sequence.json     a lower bound of what the database has fsynced
 //! fingerprint.json  shows whether the directory is a copy
 //! corrupt.json      present once the database has been found corrupt

@@ -8,7 +8,7 @@ use trunkline_types::limits::GROUP_COMMIT_BYTES_MAX;
 
 const WRITE_BUFFER_MIN: ByteSize = ByteSize::mib(1);
 /// With a lower rate, even a few concurrent replays would each wait for seconds.
-const REPLAYED_PER_SECOND_MIN: ByteSize = ByteSize::mib(4);
+const REPLAY_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(4);
 /// Maximum time to flush one write buffer. The databases of a process share the flush threads, and writes
 /// stall when their buffers are full.
 const FLUSH_SECONDS_MAX: u64 = 4;
@@ -57,13 +57,13 @@ pub struct Options {
     /// `parallel_reads`. Defaults to 8.
     pub parallel_replays: u32,
     /// Rate limit of replays while the database is being written to. Defaults to 64 MiB per second.
-    pub replayed_per_second: ByteSize,
+    pub replay_rate_limit: ByteSize,
     /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.
     pub background_jobs: u32,
     /// Rate limit of one database's flushes and compactions. If it is set, they write in small steps with
     /// `O_DIRECT`, so that no fsync waits behind a burst. It also caps the sustained write rate. Unlimited by
     /// default.
-    pub flushed_per_second: Option<ByteSize>,
+    pub flush_rate_limit: Option<ByteSize>,
     /// Whether reads bypass the page cache. Benchmarks use this to emulate data that is much larger than
     /// memory.
     pub direct_reads: bool,
@@ -83,9 +83,9 @@ impl Default for Options {
             open_files_max: 4_096,
             parallel_reads: 32,
             parallel_replays: 8,
-            replayed_per_second: ByteSize::mib(64),
+            replay_rate_limit: ByteSize::mib(64),
             background_jobs: 4,
-            flushed_per_second: None,
+            flush_rate_limit: None,
             direct_reads: false,
         }
     }
@@ -104,7 +104,7 @@ impl Options {
             open_files_max: 256,
             parallel_reads: 8,
             parallel_replays: 2,
-            replayed_per_second: ByteSize::mib(4),
+            replay_rate_limit: ByteSize::mib(4),
             background_jobs: 2,
             ..Self::default()
         }
@@ -127,13 +127,13 @@ impl Options {
         if self.write_buffer < WRITE_BUFFER_MIN {
             return Err(format!("storage.write-buffer must be at least {WRITE_BUFFER_MIN}"));
         }
-        if self.replayed_per_second < REPLAYED_PER_SECOND_MIN {
-            return Err(format!("storage.replayed-per-second must be at least {REPLAYED_PER_SECOND_MIN}"));
+        if self.replay_rate_limit < REPLAY_RATE_LIMIT_MIN {
+            return Err(format!("storage.replay-rate-limit must be at least {REPLAY_RATE_LIMIT_MIN}"));
         }
         let slowest = ByteSize(self.write_buffer.bytes() / FLUSH_SECONDS_MAX);
-        if self.flushed_per_second.is_some_and(|bytes| bytes < slowest) {
+        if self.flush_rate_limit.is_some_and(|bytes| bytes < slowest) {
             return Err(format!(
-                "storage.flushed-per-second must be at least {slowest}: a write buffer in {FLUSH_SECONDS_MAX} s"
+                "storage.flush-rate-limit must be at least {slowest}: a write buffer in {FLUSH_SECONDS_MAX} s"
             ));
         }
         if self.write_buffers < self.write_buffer {
@@ -179,13 +179,10 @@ mod tests {
         let cases = [
             (Options { parallel_reads: 0, ..Options::default() }, "storage.parallel-reads"),
             (Options { parallel_replays: 0, ..Options::default() }, "storage.parallel-replays"),
+            (Options { replay_rate_limit: ByteSize(0), ..Options::default() }, "storage.replay-rate-limit"),
             (
-                Options { replayed_per_second: ByteSize(0), ..Options::default() },
-                "storage.replayed-per-second",
-            ),
-            (
-                Options { flushed_per_second: Some(ByteSize::mib(15)), ..Options::default() },
-                "storage.flushed-per-second",
+                Options { flush_rate_limit: Some(ByteSize::mib(15)), ..Options::default() },
+                "storage.flush-rate-limit",
             ),
             (Options { write_buffer: ByteSize(1), ..Options::default() }, "storage.write-buffer"),
             (Options { write_buffers: ByteSize::mib(1), ..Options::default() }, "storage.write-buffers"),

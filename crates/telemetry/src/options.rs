@@ -41,7 +41,7 @@ pub struct Options {
     pub otlp_endpoint: Option<String>,
     /// The fraction of traces started on this node that are sampled, from 0 to 1. Traces started elsewhere
     /// keep their sampling decision. Default: 1.
-    pub trace_share: f64,
+    pub trace_sample_ratio: f64,
 }
 
 impl Default for Options {
@@ -50,7 +50,7 @@ impl Default for Options {
             log_format: LogFormat::default(),
             log_filter: DEFAULT_FILTER.into(),
             otlp_endpoint: None,
-            trace_share: 1.0,
+            trace_sample_ratio: 1.0,
         }
     }
 }
@@ -62,8 +62,8 @@ impl Options {
     /// Returns a message that names the invalid configuration key.
     pub fn validate(&self) -> Result<(), String> {
         filter(&self.log_filter)?;
-        if !(0.0..=1.0).contains(&self.trace_share) {
-            return Err("telemetry.trace-share must be between 0 and 1".into());
+        if !(0.0..=1.0).contains(&self.trace_sample_ratio) {
+            return Err("telemetry.trace-sample-ratio must be between 0 and 1".into());
         }
         match &self.otlp_endpoint {
             Some(endpoint) if !endpoint.starts_with("http://") => {
@@ -93,8 +93,8 @@ mod tests {
     fn errors_name_the_config_key() {
         let cases = [
             (Options { log_filter: "info,=".into(), ..Options::default() }, "telemetry.log-filter"),
-            (Options { trace_share: 1.5, ..Options::default() }, "telemetry.trace-share"),
-            (Options { trace_share: f64::NAN, ..Options::default() }, "telemetry.trace-share"),
+            (Options { trace_sample_ratio: 1.5, ..Options::default() }, "telemetry.trace-sample-ratio"),
+            (Options { trace_sample_ratio: f64::NAN, ..Options::default() }, "telemetry.trace-sample-ratio"),
             (
                 Options { otlp_endpoint: Some("host:4317".into()), ..Options::default() },
                 "telemetry.otlp-endpoint",

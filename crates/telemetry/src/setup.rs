@@ -57,7 +57,7 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         _ => filter(&options.log_filter).map_err(anyhow::Error::msg)?,
     };
     let traces = match &options.otlp_endpoint {
-        Some(endpoint) => Some(provider(endpoint, options.trace_share, service)?),
+        Some(endpoint) => Some(provider(endpoint, options.trace_sample_ratio, service)?),
         None => None,
     };
     let subscriber = tracing_subscriber::registry().with(log_layer(options.log_format, filter));

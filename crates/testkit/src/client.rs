@@ -10,8 +10,8 @@ use trunkline_wire::method::{Streaming, Unary};
 use trunkline_wire::v1::{
     AckLevel, CreateTopicRequest, FetchRequest, GetReceiptRequest, GetReceiptResponse, ListTopicsRequest,
     Message, PopRequest, PopResponse, PushRequest, PushResult, PushStreamRequest, PushStreamResponse,
-    ReadRequest, ReadResponse, Start, SubscribeRequest, SubscriptionOptions, pop_service, push_service,
-    start, topic_service,
+    ReadRequest, ReadResponse, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service,
+    push_service, start_position, topic_service,
 };
 use trunkline_wire::{Message as Frame, Status, status};
 
@@ -159,14 +159,15 @@ impl Client {
     /// # Errors
     /// Returns the server's or the transport's error.
     pub async fn subscribe(&self, topic: &str, consumer: &str) -> Result<(), Status> {
-        let earliest = Start { at: Some(start::At::Earliest(trunkline_wire::v1::Earliest {})) };
+        let earliest =
+            StartPosition { at: Some(start_position::At::Earliest(trunkline_wire::v1::Earliest {})) };
         let options = SubscriptionOptions { start: Some(earliest), ..SubscriptionOptions::default() };
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
         let request = SubscribeRequest { topic, consumer, options: Some(options) };
         self.call(pop_service::SUBSCRIBE, &request).await.map(drop)
     }
 
-    /// Acknowledges the tokens in `previous` and pops up to 1,000 messages. Waits up to 1 s for the first
+    /// Acknowledges the tokens in `ack_tokens` and pops up to 1,000 messages. Waits up to 1 s for the first
     /// one.
     ///
     /// # Errors
@@ -175,17 +176,17 @@ impl Client {
         &self,
         topic: &str,
         consumer: &str,
-        previous: Vec<bytes::Bytes>,
+        ack_tokens: Vec<bytes::Bytes>,
     ) -> Result<PopResponse, Status> {
         let request = PopRequest {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
             client_id: format!("{consumer}-1"),
-            previous,
+            ack_tokens,
             max_messages: 1_000,
             max_bytes: 0,
             wait: Some(WireDuration { seconds: 1, nanos: 0 }),
-            share: None,
+            key_shard: None,
         };
         self.call(pop_service::POP, &request).await
     }

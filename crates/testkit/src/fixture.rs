@@ -44,7 +44,7 @@ impl MapBuilder {
             name: names[i].into(),
             round_trip_ms: names[i + 1..].iter().map(|&other| (other.into(), 1)).collect(),
             lost: false,
-            arrival: None,
+            join_stage: None,
         });
         let map = ClusterMap {
             cluster: ClusterId(0x7e57),
@@ -142,7 +142,7 @@ pub fn node(role: Role, datacenter: &DatacenterName, number: u16) -> Node {
         datacenter: datacenter.clone(),
         address: format!("{name}:7000"),
         name,
-        place: None,
+        inherited_slot: None,
     }
 }
 

@@ -180,7 +180,7 @@ impl Mutant {
             Self::PeerProgressIgnored => "voters ignore the progress that peers recorded",
             Self::UnreadResponsesUncounted => "unread responses are not counted",
             Self::AgeByTheAgreedClock => "age by the clock that the voters agree on",
-            Self::CommitTimeNeverGoesBack => "order time never goes back",
+            Self::CommitTimeNeverGoesBack => "commit time never goes back",
         }
     }
 }

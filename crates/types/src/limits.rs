@@ -55,9 +55,9 @@ pub const SEEK_ID_BYTES_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 1_000;
 /// Maximum total number of entries in the repeated and map fields of one request. It is checked before decoding.
 pub const REQUEST_ENTRIES_MAX: usize = 100_000;
-/// Maximum number of tokens in a Pop's `previous` field. It is the most that the preceding response can
+/// Maximum number of tokens in a Pop's `ack_tokens` field. It is the most that the preceding response can
 /// contain.
-pub const PREVIOUS_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
+pub const POP_ACK_TOKENS_MAX: usize = POP_MESSAGES_MAX + EXPIRED_RANGES_MAX;
 /// Length of a producer ID.
 pub const PRODUCER_ID_BYTES: usize = 16;
 /// The highest valid producer sequence number.
@@ -268,7 +268,7 @@ pub const UNKNOWN_TOPIC_REPORTED_AFTER: Duration = Duration::from_secs(30);
 pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 /// Maximum size of one write batch of a store.
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
-/// Default of `message-store.recent-records-bytes`. `docs/internals/storage.md` explains how to choose a size.
+/// Default of `message-store.record-cache-bytes`. `docs/internals/storage.md` explains how to choose a size.
 pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 2_304 * MIB;
 /// Maximum reads that wait for a message, in one store and on one pop server's stream to a store. Reads that can be
 /// answered at once have a separate limit of the same size.

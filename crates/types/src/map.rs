@@ -115,7 +115,7 @@ pub struct Datacenter {
     pub lost: bool,
     /// The datacenter's progress in joining the cluster, or `None` if it was part of the initial map.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub arrival: Option<JoinStage>,
+    pub join_stage: Option<JoinStage>,
 }
 
 /// A stateful node's entry in the cluster map.
@@ -135,14 +135,14 @@ pub struct Node {
     /// The placement slot inherited from a replaced node, which is the ID of the slot's first owner. `None`
     /// if the node did not replace another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<NodeId>,
+    pub inherited_slot: Option<NodeId>,
 }
 
 impl Node {
     /// Returns the ID by which placement ranks this node. A replacement inherits it, and so gets exactly the
     /// old node's buckets and groups.
     pub fn slot(&self) -> NodeId {
-        self.place.unwrap_or(self.id)
+        self.inherited_slot.unwrap_or(self.id)
     }
 }
 
@@ -356,7 +356,7 @@ mod tests {
             name: name.into(),
             round_trip_ms: trips.iter().map(|&(to, ms)| (to.into(), ms)).collect(),
             lost: false,
-            arrival: None,
+            join_stage: None,
         };
         let mut nodes = Vec::new();
         for (i, name) in ["nyc", "mci", "sea"].into_iter().enumerate() {
@@ -369,7 +369,7 @@ mod tests {
                     datacenter: name.into(),
                     address: format!("127.0.0.1:{}", 7000 + i * 10 + j),
                     name: format!("{name}-{role}"),
-                    place: None,
+                    inherited_slot: None,
                 });
             }
         }

@@ -12,7 +12,9 @@
 use anyhow::{Context as _, bail};
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
-use trunkline_client::api::{AckLevel, AckMode, Earliest, Message, Start, SubscriptionOptions, start};
+use trunkline_client::api::{
+    AckLevel, AckMode, Earliest, Message, StartPosition, SubscriptionOptions, start_position,
+};
 use trunkline_client::{ConsumeOptions, Event, StreamOptions};
 use trunkline_examples::{client, message_with_payload};
 
@@ -27,7 +29,7 @@ async fn main() -> anyhow::Result<()> {
     };
     let (client, name) = (client()?, format!("transform-to-{to}"));
     let options = SubscriptionOptions {
-        start: Some(Start { at: Some(start::At::Earliest(Earliest {})) }),
+        start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
         ..SubscriptionOptions::default()
     };

@@ -17,7 +17,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use tokio::task::JoinSet;
 use trunkline_client::api::{
-    AckMode, DeadLetter, Earliest, Message, Retry, Start, SubscriptionOptions, start,
+    AckMode, DeadLetterPolicy, Earliest, Message, RetryPolicy, StartPosition, SubscriptionOptions,
+    start_position,
 };
 use trunkline_client::{Client, ConsumeOptions, Event};
 use trunkline_examples::{client, message_with_payload};
@@ -50,10 +51,10 @@ async fn main() -> anyhow::Result<()> {
 fn options(topic: &str) -> SubscriptionOptions {
     let seconds = |seconds| Duration::from_secs(seconds).try_into().ok();
     SubscriptionOptions {
-        start: Some(Start { at: Some(start::At::Earliest(Earliest {})) }),
+        start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
-        retry: Some(Retry { min: seconds(1), max: seconds(60) }),
-        dead_letter: Some(DeadLetter { topic: format!("{topic}-failed"), attempts: 3 }),
+        retry: Some(RetryPolicy { min: seconds(1), max: seconds(60) }),
+        dead_letter: Some(DeadLetterPolicy { topic: format!("{topic}-failed"), attempts: 3 }),
         ..SubscriptionOptions::default()
     }
 }

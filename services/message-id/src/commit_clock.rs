@@ -13,7 +13,7 @@ pub(crate) struct GroupClock {
     voter: Arc<Voter>,
     group: GroupId,
     clock: CommitClock,
-    /// This group's contribution to the gauge `message_id_order_time_held`.
+    /// This group's contribution to the gauge `message_id_commit_clock_stalled`.
     stalled: GaugeContribution,
     was_stalled: bool,
 }
@@ -70,7 +70,7 @@ impl GroupClock {
             tracing::warn!(
                 group = %self.group,
                 "the voters' clocks have jumped by more than a minute, or the group was down for that long; \
-                 retention ignores the jump. Correct the clocks, or run `trunkline order-time confirm` if they are right"
+                 retention ignores the jump. Correct the clocks, or run `trunkline commit-time confirm` if they are right"
             );
         }
         self.was_stalled = is_stalled;

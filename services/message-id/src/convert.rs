@@ -83,8 +83,8 @@ pub(crate) fn entry_events(
 ) -> Option<internal::EntryEvents> {
     let relevant = at.events.iter().filter(|event| event.bucket().is_none_or(&is_relevant));
     let events: Vec<internal::OrderEvent> = relevant.map(encode_event).collect();
-    let EntryEvents { index, commit_time_ms: order_time_ms, .. } = *at;
-    (!events.is_empty()).then_some(internal::EntryEvents { index, events, commit_time_ms: order_time_ms })
+    let EntryEvents { index, commit_time_ms, .. } = *at;
+    (!events.is_empty()).then_some(internal::EntryEvents { index, events, commit_time_ms })
 }
 
 /// Encodes one order event.

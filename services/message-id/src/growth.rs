@@ -57,7 +57,7 @@ pub(crate) async fn is_prepared(voter: &Voter, map: &ClusterMap) -> bool {
 /// Returns whether every store of an added datacenter has caught up, as defined by [`has_copied`].
 async fn have_copied(voter: &Voter, map: &ClusterMap, fence_version: u64, lag_max: f64) -> bool {
     let is_added = |node: &&Node| {
-        map.datacenter(&node.datacenter).is_some_and(|datacenter| datacenter.arrival.is_some())
+        map.datacenter(&node.datacenter).is_some_and(|datacenter| datacenter.join_stage.is_some())
     };
     let stores = map.nodes_of(Role::MessageStore).filter(is_added);
     let copied = join_all(stores.map(|store| has_copied(voter, store, fence_version, lag_max))).await;
@@ -72,9 +72,9 @@ async fn has_copied(voter: &Voter, store: &Node, fence_version: u64, lag_max: f6
     let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
     let response = voter.ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
     response.is_ok_and(|status| {
-        let metric = |name: &str| status.figures.get(name).copied();
-        let has_index =
-            metric("groups_lacking") == Some(0.0) && metric("counted_since") >= Some(fence_version as f64);
-        has_index && metric("records_lacking").is_some_and(|records| records <= lag_max)
+        let metric = |name: &str| status.stats.get(name).copied();
+        let has_index = metric("indexes_missing") == Some(0.0)
+            && metric("expansion_version") >= Some(fence_version as f64);
+        has_index && metric("records_missing").is_some_and(|records| records <= lag_max)
     })
 }

@@ -73,7 +73,7 @@ struct LeaderDriver {
     /// The term and the leader state, or `None` if this node is not the leader.
     leading: Option<(u64, Leader)>,
     clock: GroupClock,
-    /// This group's contribution to the gauge `message_id_logs_lacking`.
+    /// This group's contribution to the gauge `message_id_logs_incomplete`.
     incomplete_logs: GaugeContribution,
     in_flight: FuturesUnordered<BoxFuture<'static, ProposalResult>>,
     /// The tick at which the next assignment is proposed, if records are waiting.
@@ -176,7 +176,7 @@ impl LeaderDriver {
             let map = self.voter.ctx.map();
             self.map_version = map.version;
             let leader = Leader::new(replicas(&map, self.layout))
-                .with_event_runs_kept(self.voter.options.fact_runs_kept);
+                .with_event_runs_kept(self.voter.options.event_history_max);
             self.leading = Some((term, leader));
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;

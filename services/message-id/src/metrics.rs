@@ -99,12 +99,12 @@ impl Metrics {
                 self.clock_offset_seconds.clone(),
             ),
             (
-                "message_id_order_time_held",
+                "message_id_commit_clock_stalled",
                 "Groups led here with a clock jump that is not accepted yet",
                 self.commit_clock_stalled.clone(),
             ),
             (
-                "message_id_logs_lacking",
+                "message_id_logs_incomplete",
                 "Closed logs that are incomplete on a store, counted per store",
                 self.incomplete_logs.clone(),
             ),

@@ -19,7 +19,7 @@ pub struct Options {
     pub topics_per_group_max: usize,
     /// Size of the event history that a group keeps for a disconnected store, in runs. A store that falls
     /// further behind copies the index from another store. Must be below 4,194,304.
-    pub fact_runs_kept: usize,
+    pub event_history_max: usize,
 }
 
 impl Default for Options {
@@ -27,7 +27,7 @@ impl Default for Options {
         Self {
             assignment_interval: Duration::from_millis(16),
             topics_per_group_max: TOPICS_PER_GROUP_MAX,
-            fact_runs_kept: EVENT_RUNS_KEPT,
+            event_history_max: EVENT_RUNS_KEPT,
         }
     }
 }
@@ -44,8 +44,8 @@ impl Options {
         if !(1..=TOPICS_PER_GROUP_MAX).contains(&self.topics_per_group_max) {
             return Err(format!("topics-per-group-max must be from 1 to {TOPICS_PER_GROUP_MAX}"));
         }
-        if self.fact_runs_kept >= EVENT_RUNS_MAX {
-            return Err(format!("fact-runs-kept must be below {EVENT_RUNS_MAX}"));
+        if self.event_history_max >= EVENT_RUNS_MAX {
+            return Err(format!("event-history-max must be below {EVENT_RUNS_MAX}"));
         }
         Ok(())
     }
@@ -62,7 +62,7 @@ mod tests {
         assert_eq!(slow.validate().unwrap_err(), "assignment-interval must be from 1ms to 100ms");
         let none = Options { topics_per_group_max: 0, ..Options::default() };
         assert_eq!(none.validate().unwrap_err(), "topics-per-group-max must be from 1 to 1048576");
-        let all = Options { fact_runs_kept: EVENT_RUNS_MAX, ..Options::default() };
-        assert_eq!(all.validate().unwrap_err(), "fact-runs-kept must be below 4194304");
+        let all = Options { event_history_max: EVENT_RUNS_MAX, ..Options::default() };
+        assert_eq!(all.validate().unwrap_err(), "event-history-max must be below 4194304");
     }
 }

@@ -15,8 +15,10 @@ use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId, NodeStatus, Replacement, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::map_service::GET_FENCES;
-use trunkline_wire::internal::raft_service::KNOWS;
-use trunkline_wire::internal::{GetFencesRequest, RaftKnowsRequest, ReplaceNodeRequest, ReplaceNodeResponse};
+use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
+use trunkline_wire::internal::{
+    GetFencesRequest, RaftGetMembershipRequest, ReplaceNodeRequest, ReplaceNodeResponse,
+};
 use trunkline_wire::status;
 
 use crate::growth;
@@ -65,7 +67,7 @@ fn new_node(request: &ReplaceNodeRequest) -> Result<Node, Status> {
         datacenter: request.datacenter.as_str().into(),
         address: request.address.clone(),
         name: request.name.clone(),
-        place: None,
+        inherited_slot: None,
     })
 }
 
@@ -162,11 +164,13 @@ pub(crate) async fn has_joined(voter: &Voter, target: &ClusterMap, group: GroupI
     let voters = voters_by_distance(target, group, &voter.ctx.identity.datacenter);
     let mut desired: Vec<u64> = voters.iter().map(|node| node.id.0).collect();
     desired.sort_unstable();
-    let request = RaftKnowsRequest { envelope: Some(voter.ctx.envelope()), group: group.to_u32() };
+    let request = RaftGetMembershipRequest { envelope: Some(voter.ctx.envelope()), group: group.to_u32() };
     for node in voters {
         let peer = Peer::new(node.address.as_str(), TrafficClass::Consensus);
         let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
-        let Ok(response) = voter.ctx.network.call(&peer, KNOWS, &request, options).await else { continue };
+        let Ok(response) = voter.ctx.network.call(&peer, GET_MEMBERSHIP, &request, options).await else {
+            continue;
+        };
         let mut committed = response.voters;
         committed.sort_unstable();
         if committed == desired {

@@ -24,17 +24,17 @@ pub(crate) fn status(voter: &Voter, map_group: Option<&Arc<dyn Group>>) -> GetSt
         ("message_id_relay_streams_up", up),
         ("message_id_topics", total(|state| state.topics().len())),
         ("message_id_logs_open", total(|state| state.logs().open_count())),
-        ("message_id_fact_runs_kept", total(|state| state.history().runs())),
+        ("message_id_event_history_runs", total(|state| state.history().runs())),
     ];
     for (name, count) in counts {
         metrics.insert(name.to_owned(), f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
     }
     let commit_time_ms = voter.members.values().map(|member| member.read(GroupState::time).commit_ms).max();
     #[allow(clippy::cast_precision_loss, reason = "exact for some 280,000 years")]
-    metrics.insert("message_id_order_time_ms".to_owned(), commit_time_ms.unwrap_or(0) as f64);
+    metrics.insert("message_id_commit_time_ms".to_owned(), commit_time_ms.unwrap_or(0) as f64);
     GetStatusResponse {
         groups: groups.map(|group| group_status(group.as_ref())).collect(),
-        figures: metrics,
+        stats: metrics,
         ..GetStatusResponse::default()
     }
 }

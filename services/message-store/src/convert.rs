@@ -62,7 +62,7 @@ pub(crate) fn ordered(from: &internal::RecordsOrdered) -> Result<(u64, Vec<Order
 
 pub(crate) fn entry_events(at: internal::EntryEvents) -> Result<EntryEvents, Malformed> {
     let events = at.events.into_iter().map(order_event).collect::<Result<_, _>>()?;
-    let commit_time_ms = number(at.commit_time_ms, "at.order_time_ms")?;
+    let commit_time_ms = number(at.commit_time_ms, "at.commit_time_ms")?;
     Ok(EntryEvents { index: number(at.index, "at.index")?, commit_time_ms, events })
 }
 
@@ -225,7 +225,7 @@ mod tests {
                     commit_time_ms: u64::MAX,
                     ..internal::EntryEvents::default()
                 }),
-                Err(Malformed("at.order_time_ms")),
+                Err(Malformed("at.commit_time_ms")),
             ),
         ] {
             assert_eq!(value, expected, "{name}");

@@ -107,7 +107,7 @@ pub async fn start(
         handle: handle.clone(),
         storage: storage.clone(),
         chunk_disk: chunk_disk.clone(),
-        cold_reads: Arc::new(Semaphore::new(options.cold_reads_max)),
+        cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
         repairs: repairs.clone(),
         metrics: metrics.clone(),
     };

@@ -51,30 +51,30 @@ impl Metrics {
         let registry = registry.sub_registry_with_prefix("message_store");
         let counters = [
             ("records_appended", "Records appended as coordinator", &metrics.appended),
-            ("records_refused", "Records rejected before anything was written", &metrics.rejected),
-            ("records_followed", "Records replicated from other stores", &metrics.replicated_in),
-            ("followed_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
+            ("records_rejected", "Records rejected before anything was written", &metrics.rejected),
+            ("records_replicated", "Records replicated from other stores", &metrics.replicated_in),
+            ("replication_bytes_sent", "Bytes of records sent to followers", &metrics.replicated_out_bytes),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
             ("writes", "Batches written, each with one fsync at most", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
-            ("reads", "Reads served from memory", &metrics.reads),
-            ("cold_reads", "Reads served from disk", &metrics.cold_reads),
+            ("cache_reads", "Reads served from memory", &metrics.reads),
+            ("disk_reads", "Reads served from disk", &metrics.cold_reads),
             ("records_repaired", "Unreadable records restored from a replica", &metrics.repaired),
             ("records_lost", "Records found corrupt on every replica", &metrics.lost),
             ("records_purged", "Trimmed or discarded records deleted from disk", &metrics.purged),
             ("records_skipped", "Records trimmed before they were replicated", &metrics.skipped),
             ("reclaimed_bytes", "Bytes of disk space reclaimed", &metrics.reclaimed_bytes),
-            ("payloads_taken", "Large payloads uploaded to this store", &metrics.payloads_uploaded),
-            ("payloads_followed", "Large payloads fetched as follower", &metrics.payloads_replicated),
+            ("payloads_uploaded", "Large payloads uploaded to this store", &metrics.payloads_uploaded),
+            ("payloads_replicated", "Large payloads fetched as follower", &metrics.payloads_replicated),
             ("payload_bytes_sent", "Bytes of large payloads served", &metrics.payload_bytes),
         ];
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
         }
         registry.register("logs_open", "Origin logs that are not closed", metrics.logs_open.clone());
-        registry.register("recent_bytes", "Bytes of recent records in memory", metrics.recent_bytes.clone());
+        registry.register("cache_bytes", "Bytes of recent records in memory", metrics.recent_bytes.clone());
         registry.register(
-            "recent_seconds",
+            "cache_age_seconds",
             "Age of the oldest cached record; newer records are read without disk access",
             metrics.recent_seconds.clone(),
         );
@@ -84,7 +84,7 @@ impl Metrics {
             metrics.unknown_topics.clone(),
         );
         registry.register(
-            "behind_seconds",
+            "replication_lag_seconds",
             "Time since this store was last caught up with all stores of a datacenter",
             metrics.lag.clone(),
         );
@@ -110,21 +110,21 @@ impl Metrics {
     pub(crate) fn snapshot(&self) -> BTreeMap<String, f64> {
         let counters = [
             ("records_appended", &self.appended),
-            ("records_refused", &self.rejected),
-            ("records_followed", &self.replicated_in),
-            ("followed_bytes_sent", &self.replicated_out_bytes),
+            ("records_rejected", &self.rejected),
+            ("records_replicated", &self.replicated_in),
+            ("replication_bytes_sent", &self.replicated_out_bytes),
             ("wan_bytes_sent", &self.wan_bytes),
             ("writes", &self.writes),
             ("written_bytes", &self.written_bytes),
-            ("reads", &self.reads),
-            ("cold_reads", &self.cold_reads),
+            ("cache_reads", &self.reads),
+            ("disk_reads", &self.cold_reads),
             ("records_repaired", &self.repaired),
             ("records_lost", &self.lost),
             ("records_purged", &self.purged),
             ("records_skipped", &self.skipped),
             ("reclaimed_bytes", &self.reclaimed_bytes),
-            ("payloads_taken", &self.payloads_uploaded),
-            ("payloads_followed", &self.payloads_replicated),
+            ("payloads_uploaded", &self.payloads_uploaded),
+            ("payloads_replicated", &self.payloads_replicated),
             ("payload_bytes_sent", &self.payload_bytes),
         ];
         let unknown = ("records_of_unknown_topics".to_owned(), self.unknown_topics.get() as f64);

@@ -11,13 +11,13 @@ use trunkline_types::limits::RECENT_RECORDS_BYTES_DEFAULT;
 pub struct Options {
     /// The size in bytes of the cache of recent records, shared by all logs. Readers and followers are served
     /// from it without disk access. Default: 2,304 MiB.
-    pub recent_records_bytes: usize,
+    pub record_cache_bytes: usize,
     /// The maximum number of catch-up bytes in flight to one follower, so that catch-up does not delay new
     /// records. Default: 4 MiB. Minimum: 64 KiB.
     pub catch_up_bytes: usize,
     /// The maximum number of concurrent disk reads of records that have left the cache. Default: 32. Minimum:
     /// 1.
-    pub cold_reads_max: usize,
+    pub disk_reads_max: usize,
     /// The minimum interval between reclaiming the disk space of purged records. Default: 10 minutes.
     /// Minimum: 1 second.
     #[serde(with = "humantime_serde")]
@@ -27,9 +27,9 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            recent_records_bytes: RECENT_RECORDS_BYTES_DEFAULT,
+            record_cache_bytes: RECENT_RECORDS_BYTES_DEFAULT,
             catch_up_bytes: 4 << 20,
-            cold_reads_max: 32,
+            disk_reads_max: 32,
             reclaim_interval: Duration::from_secs(600),
         }
     }
@@ -44,8 +44,8 @@ impl Options {
         if self.catch_up_bytes < 1 << 16 {
             return Err("catch-up-bytes must be at least 65536".to_owned());
         }
-        if self.cold_reads_max == 0 {
-            return Err("cold-reads-max must be at least 1".to_owned());
+        if self.disk_reads_max == 0 {
+            return Err("disk-reads-max must be at least 1".to_owned());
         }
         if self.reclaim_interval < Duration::from_secs(1) {
             return Err("reclaim-interval must be at least 1s".to_owned());

@@ -36,7 +36,7 @@ impl StoreStats {
     pub(crate) fn status(&self) -> GetStatusResponse {
         let (replication, values) =
             self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-        GetStatusResponse { replication, figures: values, ..GetStatusResponse::default() }
+        GetStatusResponse { replication, stats: values, ..GetStatusResponse::default() }
     }
 
     /// Returns whether the worker has started.

@@ -148,7 +148,7 @@ impl Worker {
         let fetcher = PayloadFetcher::new(init.ctx.clone(), init.handle.clone(), init.chunk_disk);
         let buckets = init.layout.assigned.len();
         let mut worker = Self {
-            recent: RecentRecords::new(init.options.recent_records_bytes),
+            recent: RecentRecords::new(init.options.record_cache_bytes),
             batcher: WriteBatcher::new(storage.clone()),
             coordinator: Coordinator::new(buckets),
             followers: BTreeMap::new(),

@@ -43,7 +43,7 @@ impl SubscriptionAdmin {
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
-        to: &v1::start::At,
+        to: &v1::start_position::At,
         seek_id: u64,
         deadline: Instant,
     ) -> Result<v1::Subscription, Status> {

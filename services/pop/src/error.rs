@@ -60,7 +60,7 @@ pub(crate) fn overloaded(message: &str) -> Status {
 
 /// The code is `UNAVAILABLE`, so that clients retry at another server instead of waiting for this one.
 pub(crate) fn dispatch_full() -> Status {
-    let problem = "this pop server has reached pop.dispatched-max; use another server, or raise the limit";
+    let problem = "this pop server has reached pop.subscriptions-max; use another server, or raise the limit";
     status::unavailable(reason::OVERLOADED, problem)
 }
 

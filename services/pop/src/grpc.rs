@@ -121,7 +121,7 @@ impl PopService {
     async fn pop(&self, context: CallContext, request: v1::PopRequest) -> Result<v1::PopResponse, Status> {
         let (topic, consumer) = validate::pop(&request)?;
         let deadline = validate::deadline(&context);
-        if request.client_id.is_empty() && request.previous.is_empty() {
+        if request.client_id.is_empty() && request.ack_tokens.is_empty() {
             self.metrics.anonymous_pops.inc();
         }
         let make_call = |key: &SubscriptionKey| {

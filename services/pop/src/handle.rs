@@ -20,8 +20,8 @@ const COMMANDS_MAX: usize = 2_048;
 pub(crate) struct PopCall {
     pub(crate) client: Client,
     /// The tokens from the previous response, which this Pop acknowledges.
-    pub(crate) previous: Vec<Token>,
-    pub(crate) share: Option<KeyShard>,
+    pub(crate) ack_tokens: Vec<Token>,
+    pub(crate) key_shard: Option<KeyShard>,
     /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
     pub(crate) round: u64,
     pub(crate) messages_max: u64,

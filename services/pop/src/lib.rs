@@ -103,7 +103,7 @@ pub async fn start(
     options.validate()?;
     let metrics = Metrics::new(metrics);
     let peers = PeerSelector::new(ctx.clone());
-    let table = DispatcherTable::new(options.dispatched_max, metrics.dispatched.clone());
+    let table = DispatcherTable::new(options.subscriptions_max, metrics.dispatched.clone());
     let (topic_changes, subscription_changes) = invalidation::watch(&ctx, &table);
     let topics = TopicResolver::new(peers.clone(), topic_changes, options.auto_create_topics);
     let positions = PositionClient::new(peers.clone(), subscription_changes);
@@ -116,11 +116,11 @@ pub async fn start(
         topics: topics.clone(),
         dead_letters,
         table: table.clone(),
-        memory: MemoryBudget::new(options.held_bytes_max.bytes()),
+        memory: MemoryBudget::new(options.buffer_bytes_max.bytes()),
         metrics: metrics.clone(),
         shutdown: shutdown.clone(),
         clock_origin: Instant::now(),
-        idle_after: options.idle_after,
+        idle_timeout: options.idle_timeout,
     });
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
@@ -165,5 +165,5 @@ fn status(table: &DispatcherTable) -> GetStatusResponse {
     #[allow(clippy::cast_precision_loss, reason = "the value is informational")]
     let dispatched = *table.count().borrow() as f64;
     let stats = [("dispatched".to_owned(), dispatched)].into();
-    GetStatusResponse { figures: stats, ..GetStatusResponse::default() }
+    GetStatusResponse { stats, ..GetStatusResponse::default() }
 }

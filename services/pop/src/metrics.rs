@@ -56,7 +56,7 @@ impl Metrics {
         let to = registry.sub_registry_with_prefix("pop");
         to.register("pops", "Pops handled by dispatchers on this server", metrics.pops.clone());
         to.register(
-            "bare_pops",
+            "anonymous_pops",
             "Pops with neither a client ID nor tokens; messages are lost if such a response is lost",
             metrics.anonymous_pops.clone(),
         );
@@ -70,10 +70,14 @@ impl Metrics {
             "Messages moved to dead letter topics, by outcome",
             metrics.dead_letters.clone(),
         );
-        to.register("dispatched", "Subscriptions dispatched by this server", metrics.dispatched.clone());
-        to.register("damaged", "Corrupt records received from stores", metrics.corrupt_records.clone());
+        to.register("subscriptions", "Subscriptions dispatched by this server", metrics.dispatched.clone());
         to.register(
-            "reads_elsewhere",
+            "corrupt_records",
+            "Corrupt records received from stores",
+            metrics.corrupt_records.clone(),
+        );
+        to.register(
+            "remote_reads",
             "Reads served by a store in another datacenter",
             metrics.remote_reads.clone(),
         );

@@ -17,23 +17,23 @@ pub struct Options {
     /// Maximum number of subscriptions that this server dispatches at once. Beyond it, a call that would
     /// acquire another one fails with `UNAVAILABLE`. The default, 100,000, is twice the planned total, so
     /// that one server can take over all subscriptions.
-    pub dispatched_max: usize,
+    pub subscriptions_max: usize,
     /// Soft limit on the memory for cached messages of all dispatched subscriptions. Above it, dispatchers
     /// read in small batches and evict messages that no Pop is waiting for. Default: 512 MiB.
-    pub held_bytes_max: ByteSize,
+    pub buffer_bytes_max: ByteSize,
     /// How long a dispatcher keeps a subscription that receives no calls and has no pending work. At least 1
     /// s. Default: 10 minutes.
     #[serde(with = "humantime_serde")]
-    pub idle_after: Duration,
+    pub idle_timeout: Duration,
 }
 
 impl Default for Options {
     fn default() -> Self {
         Self {
             auto_create_topics: true,
-            dispatched_max: 100_000,
-            held_bytes_max: ByteSize::mib(512),
-            idle_after: Duration::from_secs(600),
+            subscriptions_max: 100_000,
+            buffer_bytes_max: ByteSize::mib(512),
+            idle_timeout: Duration::from_secs(600),
         }
     }
 }
@@ -44,11 +44,11 @@ impl Options {
     /// # Errors
     /// Returns [`StartError::Options`], which names the invalid configuration key.
     pub fn validate(&self) -> Result<(), StartError> {
-        if self.dispatched_max == 0 {
-            return Err(StartError::Options("dispatched-max: must be at least 1"));
+        if self.subscriptions_max == 0 {
+            return Err(StartError::Options("subscriptions-max: must be at least 1"));
         }
-        if self.idle_after < Duration::from_secs(1) {
-            return Err(StartError::Options("idle-after: must be at least 1s"));
+        if self.idle_timeout < Duration::from_secs(1) {
+            return Err(StartError::Options("idle-timeout: must be at least 1s"));
         }
         Ok(())
     }

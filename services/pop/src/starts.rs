@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use trunkline_types::TopicId;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::start::At;
+use trunkline_wire::v1::start_position::At;
 use trunkline_wire::{Status, status};
 
 use crate::stores::StoreClient;

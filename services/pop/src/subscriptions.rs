@@ -222,9 +222,9 @@ impl SubscriptionHandler {
 }
 
 /// Returns the start position in `options`. The default is `Latest`.
-fn requested_start(options: &v1::SubscriptionOptions) -> v1::start::At {
+fn requested_start(options: &v1::SubscriptionOptions) -> v1::start_position::At {
     let at = options.start.as_ref().and_then(|start| start.at);
-    at.unwrap_or(v1::start::At::Latest(v1::Latest {}))
+    at.unwrap_or(v1::start_position::At::Latest(v1::Latest {}))
 }
 
 /// Returns the highest ID up to which all IDs are acknowledged.

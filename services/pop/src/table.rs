@@ -55,7 +55,7 @@ pub(crate) struct Registration {
 pub(crate) enum ClaimError {
     /// It is already claimed or dispatched.
     Taken,
-    /// The table has reached `pop.dispatched-max`.
+    /// The table has reached `pop.subscriptions-max`.
     Full,
 }
 

@@ -13,9 +13,9 @@ use trunkline_delivery::dispatcher::{Client, KeyShard, Token, subscription_check
 use trunkline_ports::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEAD_LETTER_ATTEMPTS_MAX,
-    DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_BYTES_MAX,
-    POP_MESSAGES_MAX, PREVIOUS_TOKENS_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX,
-    RETRY_DELAY_MAX, TOKENS_MAX,
+    DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
+    POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
+    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
@@ -50,11 +50,11 @@ pub(crate) fn deadline(context: &CallContext) -> Instant {
 pub(crate) fn pop(request: &v1::PopRequest) -> Result<(TopicName, ConsumerName), Status> {
     let names = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("client_id", request.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
-    at_most("previous", request.previous.len(), PREVIOUS_TOKENS_MAX, "tokens")?;
+    at_most("ack_tokens", request.ack_tokens.len(), POP_ACK_TOKENS_MAX, "tokens")?;
     at_most("max_messages", request.max_messages as usize, POP_MESSAGES_MAX, "messages")?;
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), POP_BYTES_MAX, "bytes")?;
     wait(request.wait)?;
-    share("share", request.share)?;
+    key_shard("key_shard", request.key_shard)?;
     Ok(names)
 }
 
@@ -73,15 +73,15 @@ pub(crate) fn names_and_tokens(
 }
 
 /// Validates a key shard selection.
-pub(crate) fn share(field: &str, value: Option<v1::Share>) -> Result<Option<KeyShard>, Status> {
-    let Some(v1::Share { member, members }) = value else { return Ok(None) };
+pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Option<KeyShard>, Status> {
+    let Some(v1::KeyShard { index: member, count: members }) = value else { return Ok(None) };
     if !(1..=KEY_SHARDS_MAX).contains(&members) {
-        return Err(invalid(format!("{field}.members"), format!("must be 1 to {KEY_SHARDS_MAX}")));
+        return Err(invalid(format!("{field}.count"), format!("must be 1 to {KEY_SHARDS_MAX}")));
     }
     if member >= members {
         return Err(invalid(
-            format!("{field}.member"),
-            format!("is {member}, must be below members, {members}"),
+            format!("{field}.index"),
+            format!("is {member}, must be below count, {members}"),
         ));
     }
     Ok(Some(KeyShard { member, members }))
@@ -113,7 +113,7 @@ pub(crate) fn pop_call(
     key: &SubscriptionKey,
     deadline: Instant,
 ) -> Result<PopCall, Status> {
-    let client = match (request.client_id.as_str(), request.previous.is_empty()) {
+    let client = match (request.client_id.as_str(), request.ack_tokens.is_empty()) {
         (name, _) if round > 0 => Client::Stream(name.into()),
         ("", true) => Client::Anonymous,
         ("", false) => Client::TokensOnly,
@@ -123,8 +123,8 @@ pub(crate) fn pop_call(
     let wait = wait(request.wait)?.min(DEADLINE_MAX);
     Ok(PopCall {
         client,
-        previous: tokens("previous", &request.previous, key)?,
-        share: share("share", request.share)?,
+        ack_tokens: tokens("ack_tokens", &request.ack_tokens, key)?,
+        key_shard: key_shard("key_shard", request.key_shard)?,
         round,
         messages_max: u64::from(request.max_messages.max(1)),
         bytes_max: content_bytes_max(request.max_bytes),
@@ -155,14 +155,14 @@ pub(crate) fn token(field: impl Fn() -> String, bytes: &[u8], check: u32) -> Res
 }
 
 /// Validates a start position. A time is truncated to milliseconds, the resolution of commit times.
-fn start(field: &str, start: Option<v1::Start>) -> Result<Option<v1::start::At>, Status> {
+fn start(field: &str, start: Option<v1::StartPosition>) -> Result<Option<v1::start_position::At>, Status> {
     match start.and_then(|start| start.at) {
-        Some(v1::start::At::MessageId(0)) => {
+        Some(v1::start_position::At::MessageId(0)) => {
             Err(invalid(format!("{field}.message_id"), "must be at least 1"))
         }
-        Some(v1::start::At::Time(time)) => {
+        Some(v1::start_position::At::Time(time)) => {
             let ms = timestamp::to_ms(&time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
-            Ok(Some(v1::start::At::Time(timestamp::from_ms(ms))))
+            Ok(Some(v1::start_position::At::Time(timestamp::from_ms(ms))))
         }
         at => Ok(at),
     }
@@ -171,7 +171,7 @@ fn start(field: &str, start: Option<v1::Start>) -> Result<Option<v1::start::At>,
 /// Validates subscription options and fills in the defaults, so that equivalent options compare equal.
 pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::SubscriptionOptions, Status> {
     let options = options.unwrap_or_default();
-    let at = start("options.start", options.start)?.unwrap_or(v1::start::At::Latest(v1::Latest {}));
+    let at = start("options.start", options.start)?.unwrap_or(v1::start_position::At::Latest(v1::Latest {}));
     let ack_deadline = match options.ack_deadline {
         None => ACK_DEADLINE_DEFAULT,
         Some(value) => duration("options.ack_deadline", value)?,
@@ -189,7 +189,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<v1::Su
         return Err(invalid("options.dead_letter", "has no meaning in IMMEDIATE, which delivers once"));
     }
     Ok(v1::SubscriptionOptions {
-        start: Some(v1::Start { at: Some(at) }),
+        start: Some(v1::StartPosition { at: Some(at) }),
         ack_deadline: whole_ms(ack_deadline),
         ack_mode: ack_mode.into(),
         retry: options.retry.map(retry).transpose()?.flatten(),
@@ -203,7 +203,7 @@ fn whole_ms(duration: Duration) -> Option<prost_types::Duration> {
 }
 
 /// Validates a retry policy. Returns `None` if it has no delay.
-fn retry(value: v1::Retry) -> Result<Option<v1::Retry>, Status> {
+fn retry(value: v1::RetryPolicy) -> Result<Option<v1::RetryPolicy>, Status> {
     let min = duration("options.retry.min", value.min.unwrap_or_default())?;
     let max = value.max.map_or(Ok(min), |max| duration("options.retry.max", max))?;
     if max > RETRY_DELAY_MAX {
@@ -214,10 +214,10 @@ fn retry(value: v1::Retry) -> Result<Option<v1::Retry>, Status> {
         return Err(invalid("options.retry.min", "must be at most options.retry.max"));
     }
     let is_none = max.as_millis() == 0;
-    Ok((!is_none).then(|| v1::Retry { min: whole_ms(min), max: whole_ms(max) }))
+    Ok((!is_none).then(|| v1::RetryPolicy { min: whole_ms(min), max: whole_ms(max) }))
 }
 
-fn dead_letter(value: v1::DeadLetter) -> Result<v1::DeadLetter, Status> {
+fn dead_letter(value: v1::DeadLetterPolicy) -> Result<v1::DeadLetterPolicy, Status> {
     let name = TopicName::new(value.topic);
     let name = name.map_err(|problem| invalid("options.dead_letter.topic", problem.to_string()))?;
     let attempts = if value.attempts == 0 { DEAD_LETTER_ATTEMPTS_DEFAULT } else { value.attempts };
@@ -225,7 +225,7 @@ fn dead_letter(value: v1::DeadLetter) -> Result<v1::DeadLetter, Status> {
         let problem = format!("is {attempts}, at most {DEAD_LETTER_ATTEMPTS_MAX} are allowed");
         return Err(invalid("options.dead_letter.attempts", problem));
     }
-    Ok(v1::DeadLetter { topic: name.as_str().to_owned(), attempts })
+    Ok(v1::DeadLetterPolicy { topic: name.as_str().to_owned(), attempts })
 }
 
 /// Rejects options whose dead letter topic is the subscription's own topic.
@@ -337,7 +337,7 @@ mod tests {
             (|pop| pop.consumer.push('/'), "consumer contains '/', allowed are A-Z a-z 0-9 . _ -"),
             (|pop| pop.client_id = "x".repeat(256), "client_id is 256, at most 255 bytes are allowed"),
             (
-                |pop| pop.previous = vec![Default::default(); 2_001],
+                |pop| pop.ack_tokens = vec![Default::default(); 2_001],
                 "previous is 2001, at most 2000 tokens are allowed",
             ),
             (|pop| pop.max_messages = 1_001, "max_messages is 1001, at most 1000 messages are allowed"),
@@ -369,19 +369,22 @@ mod tests {
             signature: 0,
         };
         let deadline = Instant::now() + Duration::from_secs(1);
-        let client = |client_id: &str, previous: Vec<Vec<u8>>| {
-            let previous = previous.into_iter().map(Into::into).collect();
-            let request = v1::PopRequest { client_id: client_id.to_owned(), previous, ..valid_pop() };
+        let client = |client_id: &str, ack_tokens: Vec<Vec<u8>>| {
+            let ack_tokens = ack_tokens.into_iter().map(Into::into).collect();
+            let request = v1::PopRequest { client_id: client_id.to_owned(), ack_tokens, ..valid_pop() };
             pop_call(&request, 0, &key, deadline).map(|call| call.client)
         };
         assert_eq!(client("", Vec::new()).unwrap(), Client::Anonymous);
         assert_eq!(client("", vec![token.encode()]).unwrap(), Client::TokensOnly);
         assert_eq!(client("a", Vec::new()).unwrap(), Client::Named("a".into()));
-        assert_eq!(problem(&client("a", vec![vec![9]]).unwrap_err()), "previous[0] is not a delivery token");
+        assert_eq!(
+            problem(&client("a", vec![vec![9]]).unwrap_err()),
+            "ack_tokens[0] is not a delivery token"
+        );
         let foreign = trunkline_delivery::dispatcher::DeliveryToken { check: check ^ 1, ..token }.encode();
         assert!(
             problem(&client("a", vec![foreign]).unwrap_err())
-                .starts_with("previous[0] belongs to another subscription")
+                .starts_with("ack_tokens[0] belongs to another subscription")
         );
     }
 
@@ -396,11 +399,11 @@ mod tests {
         };
         let error = options(Some(deadline(601))).unwrap_err();
         assert_eq!(problem(&error), "options.ack_deadline must be 1 s to 600 s");
-        let zero = v1::Start { at: Some(v1::start::At::MessageId(0)) };
+        let zero = v1::StartPosition { at: Some(v1::start_position::At::MessageId(0)) };
         let start = Some(zero);
         assert!(options(Some(v1::SubscriptionOptions { start, ..Default::default() })).is_err());
-        let retry = v1::Retry { min: Some(prost_types::Duration { seconds: 2, nanos: 7 }), max: None };
-        let dead_letter = v1::DeadLetter { topic: "dead".to_owned(), attempts: 0 };
+        let retry = v1::RetryPolicy { min: Some(prost_types::Duration { seconds: 2, nanos: 7 }), max: None };
+        let dead_letter = v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 0 };
         let requested = v1::SubscriptionOptions {
             ack_mode: v1::AckMode::Explicit.into(),
             retry: Some(retry),
@@ -409,7 +412,7 @@ mod tests {
         };
         let normalized = options(Some(requested.clone())).unwrap();
         let two = Some(prost_types::Duration { seconds: 2, nanos: 0 });
-        assert_eq!(normalized.retry, Some(v1::Retry { min: two, max: two }), "whole milliseconds");
+        assert_eq!(normalized.retry, Some(v1::RetryPolicy { min: two, max: two }), "whole milliseconds");
         assert_eq!(normalized.dead_letter.as_ref().map(|to| to.attempts), Some(5));
         assert_eq!(options(Some(normalized.clone())).unwrap(), normalized);
         let ack_mode = v1::AckMode::Immediate.into();

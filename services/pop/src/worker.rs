@@ -282,8 +282,8 @@ impl Worker {
         let pop = Pop {
             number: self.callers.register_pop(reply),
             client: call.client,
-            acked_tokens: call.previous,
-            shard: call.share,
+            acked_tokens: call.ack_tokens,
+            shard: call.key_shard,
             round: call.round,
             messages_max: call.messages_max,
             bytes_max: call.bytes_max,
@@ -333,7 +333,7 @@ impl Worker {
             }
             CommitResult::Rejected(current) => {
                 self.newer_route = current.map(|current| Route::from(*current));
-                ("refused", Event::CommitRejected { number })
+                ("rejected", Event::CommitRejected { number })
             }
             CommitResult::Failed(error) => {
                 debug!(topic = %self.key.topic, %error, "commit failed, retrying");
@@ -448,7 +448,7 @@ impl Worker {
 
     /// Returns the time at which the worker's next timer is due.
     fn wake_at(&self) -> Instant {
-        let idle_timeout = if self.reservation.bytes() > 0 { EVICT_AFTER } else { self.context.idle_after };
+        let idle_timeout = if self.reservation.bytes() > 0 { EVICT_AFTER } else { self.context.idle_timeout };
         let idle_at = (self.last_call + idle_timeout).max(Instant::now() + HOUSEKEEPING_INTERVAL);
         let dispatcher_at =
             self.dispatcher.wake_at().map(|at_ms| self.context.clock_origin + Duration::from_millis(at_ms));
@@ -479,7 +479,7 @@ impl Worker {
             self.dispatcher.evict();
         }
         self.reservation.set(self.dispatcher.cached_bytes());
-        if unused >= self.context.idle_after && self.dispatcher.is_idle() && !self.ended {
+        if unused >= self.context.idle_timeout && self.dispatcher.is_idle() && !self.ended {
             self.step(Event::Release);
         }
     }

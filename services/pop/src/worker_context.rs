@@ -30,6 +30,6 @@ pub(crate) struct WorkerContext {
     /// The origin of the dispatchers' millisecond clock. It is shared so that their periodic commits coincide
     /// and can be batched.
     pub(crate) clock_origin: Instant,
-    /// See `Options::idle_after`.
-    pub(crate) idle_after: Duration,
+    /// See `Options::idle_timeout`.
+    pub(crate) idle_timeout: Duration,
 }

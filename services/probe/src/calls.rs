@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_client::api::start::At;
-use trunkline_client::api::{ListTopicsRequest, PopResponse, Start, SubscriptionOptions};
+use trunkline_client::api::start_position::At;
+use trunkline_client::api::{ListTopicsRequest, PopResponse, StartPosition, SubscriptionOptions};
 use trunkline_client::{Client, Status};
 use trunkline_slo::{Event, Operation, PlannedCall, TopicEvent};
 use trunkline_wire::status::failed_precondition;
@@ -91,7 +91,7 @@ async fn subscribe_and_pop(client: &Client, topic: &str, consumer: &str) -> Resu
     if last < 2 {
         return Ok(false);
     }
-    let start = Some(Start { at: Some(At::MessageId(last - 1)) });
+    let start = Some(StartPosition { at: Some(At::MessageId(last - 1)) });
     let options = SubscriptionOptions { start, ..SubscriptionOptions::default() };
     client.subscribe(topic, consumer, options).await?;
     let mut subscriber = client.subscriber(topic, consumer);

@@ -28,11 +28,11 @@ enum Component {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Coverage {
     /// The kind of component, for example "ordering groups".
-    pub what: &'static str,
+    pub component: &'static str,
     /// The number of covered components.
     pub covered: usize,
     /// The total number of components of this kind.
-    pub of: usize,
+    pub total: usize,
 }
 
 /// Returns the common prefix of a probe's topic names.
@@ -88,12 +88,12 @@ pub(crate) fn coverage(
     let groups = seen.iter().filter(is_group).count();
     let (ordering, position) = (usize::from(map.ordering_groups), usize::from(map.position_groups));
     [
-        Coverage { what: "ordering groups", covered: groups, of: ordering },
-        Coverage { what: "position groups", covered: positions.len(), of: position },
+        Coverage { component: "ordering groups", covered: groups, total: ordering },
+        Coverage { component: "position groups", covered: positions.len(), total: position },
         Coverage {
-            what: "stores as coordinator",
+            component: "stores as coordinator",
             covered: seen.len() - groups,
-            of: all_components(map).len() - ordering,
+            total: all_components(map).len() - ordering,
         },
     ]
 }
@@ -141,8 +141,8 @@ mod tests {
                     (topic, consumer(Some(&map), topic, "nyc", number))
                 })
                 .collect();
-            for Coverage { what, covered, of } in coverage(&map, &names, &subscriptions) {
-                assert_eq!(covered, of, "{what}");
+            for Coverage { component, covered, total } in coverage(&map, &names, &subscriptions) {
+                assert_eq!(covered, total, "{component}");
             }
         }
     }

@@ -57,7 +57,7 @@ struct OutcomeLabel {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct TrendLabel {
-    pace: &'static str,
+    trend: &'static str,
 }
 
 /// The probe's metrics. Clones share the same series.
@@ -150,8 +150,8 @@ impl Metrics {
         for kind in Violation::ALL.map(Violation::as_str) {
             self.violations.get_or_create(&KindLabel { kind }).inc_by(0);
         }
-        LagTrend::ALL.into_iter().for_each(|pace| self.subscriptions(pace, 0));
-        for kind in ["stored", "refused", "unknown"] {
+        LagTrend::ALL.into_iter().for_each(|trend| self.subscriptions(trend, 0));
+        for kind in ["stored", "rejected", "unknown"] {
             self.pushes.get_or_create(&KindLabel { kind }).inc_by(0);
         }
     }
@@ -186,7 +186,7 @@ impl Metrics {
     pub(crate) fn record_push(&self, status: &PushStatus) {
         let kind = match status {
             PushStatus::Stored { .. } => "stored",
-            PushStatus::Rejected => "refused",
+            PushStatus::Rejected => "rejected",
             PushStatus::Unknown => "unknown",
         };
         self.pushes.get_or_create(&KindLabel { kind }).inc();
@@ -200,8 +200,8 @@ impl Metrics {
         self.violations.get_or_create(&KindLabel { kind: violation.as_str() }).inc();
     }
 
-    pub(crate) fn subscriptions(&self, pace: LagTrend, count: usize) {
-        let gauge = self.subscriptions.get_or_create(&TrendLabel { pace: pace.as_str() });
+    pub(crate) fn subscriptions(&self, trend: LagTrend, count: usize) {
+        let gauge = self.subscriptions.get_or_create(&TrendLabel { trend: trend.as_str() });
         gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 

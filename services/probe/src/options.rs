@@ -13,12 +13,12 @@ pub struct Options {
     pub endpoints: String,
     /// How often a message is pushed. At 1s the probes of three datacenters are less than 1 % of the planned load.
     #[serde(with = "humantime_serde")]
-    pub every: Duration,
+    pub interval: Duration,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { endpoints: String::new(), every: Duration::from_secs(1) }
+        Self { endpoints: String::new(), interval: Duration::from_secs(1) }
     }
 }
 
@@ -28,8 +28,8 @@ impl Options {
     /// # Errors
     /// Returns a message that names the invalid configuration key.
     pub fn validate(&self) -> Result<(), String> {
-        if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.every) {
-            return Err("every: must be between 100ms and 60s".to_owned());
+        if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.interval) {
+            return Err("interval: must be between 100ms and 60s".to_owned());
         }
         if self.endpoints.is_empty() { Ok(()) } else { self.parse_endpoints().map(drop) }
     }
@@ -50,8 +50,8 @@ mod tests {
     #[test]
     fn errors_name_the_config_key() {
         assert_eq!(Options::default().validate(), Ok(()));
-        let every = Options { every: Duration::from_millis(99), ..Options::default() };
-        assert_eq!(every.validate(), Err("every: must be between 100ms and 60s".to_owned()));
+        let interval = Options { interval: Duration::from_millis(99), ..Options::default() };
+        assert_eq!(interval.validate(), Err("interval: must be between 100ms and 60s".to_owned()));
         let endpoints = Options { endpoints: "nyc".to_owned(), ..Options::default() };
         let expected = "endpoints: \"nyc\" is not DATACENTER=HOST:PORT".to_owned();
         assert_eq!(endpoints.validate(), Err(expected));

@@ -19,7 +19,7 @@ body{font:15px/1.5 system-ui,sans-serif;margin:2em auto;max-width:70em;padding:0
 h1{font-size:1.4em;padding:.5em .7em;border-radius:.3em}h2{font-size:1.1em;margin:1.8em 0 .4em}\
 table{border-collapse:collapse}th,td{padding:.25em .8em;text-align:right;border-bottom:1px solid #ddd}\
 th:first-child,td:first-child{text-align:left}th{font-weight:600}\
-.kept{background:#d9f2dc}.broken{background:#f9c9c4}.not_measured{background:#e8e8e8}\
+.met{background:#d9f2dc}.violated{background:#f9c9c4}.not_measured{background:#e8e8e8}\
 li{margin:.2em 0}small{color:#666}\
 </style></head><body>";
 
@@ -70,8 +70,8 @@ fn body(
     budgets_table(page, report, datacenters)?;
     if let Some(covered) = covered {
         write!(page, "<p><small>Its messages go through")?;
-        for (Coverage { what, covered, of }, comma) in covered.iter().zip(["", ",", ","]) {
-            write!(page, "{comma} {covered} of {of} {what}")?;
+        for (Coverage { component, covered, total }, comma) in covered.iter().zip(["", ",", ","]) {
+            write!(page, "{comma} {covered} of {total} {component}")?;
         }
         write!(page, ".</small></p>")?;
     }
@@ -158,7 +158,7 @@ fn budgets_table(page: &mut String, report: &Report, datacenters: &[String]) -> 
         match line.alert {
             Some(alert) => write!(
                 page,
-                "<td class=\"broken\">{:.1} ×, for {}</td></tr>",
+                "<td class=\"violated\">{:.1} ×, for {}</td></tr>",
                 line.burn_rate,
                 format_duration(alert.long)
             )?,
@@ -252,14 +252,14 @@ mod tests {
             error: None,
             trace: 3,
         }));
-        let covered = Coverage { what: "stores", covered: 1, of: 2 };
+        let covered = Coverage { component: "stores", covered: 1, total: 2 };
         let page = html("nyc-probe", Some(&PageData { recorder, covered: Some([covered; 3]) }));
         for part in [
-            "<h1 class=\"broken\">nyc-probe: a promise is broken</h1>",
-            "<td class=\"broken\">– <small>2 bad</small></td>",
+            "<h1 class=\"violated\">nyc-probe: a promise is broken</h1>",
+            "<td class=\"violated\">– <small>2 bad</small></td>",
             "<th>&lt;sea&gt;</th>",
             "pop at nyc: &lt;b&gt; <small>0 s ago, trace 00000000000000010000000000000002</small>",
-            "<span class=\"kept\">1 messages of 100 MB</span>",
+            "<span class=\"met\">1 messages of 100 MB</span>",
             "through 1 of 2 stores, 1 of 2 stores, 1 of 2 stores.",
         ] {
             assert!(page.contains(part), "{part} is not in {page}");

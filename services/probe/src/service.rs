@@ -75,7 +75,7 @@ pub async fn start(
         // leave topics behind.
         name: home.clone(),
         home: Some(home),
-        push_interval: options.every,
+        push_interval: options.interval,
         first_large_transfer_at: Some(FIRST_LARGE_TRANSFER_DELAY),
         map: None,
     };

@@ -29,13 +29,13 @@ struct JsonSummary<'a> {
     indicators: Vec<JsonIndicator<'a>>,
     violations: BTreeMap<&'static str, u64>,
     stored: u64,
-    refused: u64,
+    rejected: u64,
     unknown: u64,
     /// Omitted if the cluster map is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     covered: Option<&'a [Coverage; 3]>,
     /// The number of 100 MB transfers that arrived intact.
-    large_whole: u64,
+    large_succeeded: u64,
     large_failed: u64,
     /// The most recent incidents, newest first.
     incidents: Vec<JsonIncident<'a>>,
@@ -43,13 +43,13 @@ struct JsonSummary<'a> {
 
 #[derive(Debug, Serialize)]
 struct JsonIncident<'a> {
-    what: &'a str,
+    description: &'a str,
     trace: Option<&'a str>,
 }
 
 #[derive(Debug, Serialize)]
 struct JsonIndicator<'a> {
-    what: &'static str,
+    indicator: &'static str,
     /// The datacenter in which the operation was called or the message was pushed.
     at: &'a str,
     /// The datacenter in which the message was read.
@@ -65,7 +65,7 @@ struct JsonIndicator<'a> {
 
 impl<'a> From<&'a Incident> for JsonIncident<'a> {
     fn from(incident: &'a Incident) -> Self {
-        Self { what: &incident.description, trace: incident.trace.as_deref() }
+        Self { description: &incident.description, trace: incident.trace.as_deref() }
     }
 }
 
@@ -87,10 +87,10 @@ impl Summary {
             indicators: lines.iter().map(|line| self.row(line)).collect(),
             violations: violations.iter().map(|entry| (entry.violation.as_str(), entry.count)).collect(),
             stored: messages.stored,
-            refused: messages.rejected,
+            rejected: messages.rejected,
             unknown: messages.unknown,
             covered: self.covered.as_ref(),
-            large_whole: large.succeeded,
+            large_succeeded: large.succeeded,
             large_failed: large.failed,
             incidents: incidents.iter().map(JsonIncident::from).collect(),
         };
@@ -98,12 +98,12 @@ impl Summary {
     }
 
     fn row(&self, line: &IndicatorReport) -> JsonIndicator<'_> {
-        let (what, at, to) = match line.indicator {
+        let (indicator, at, to) = match line.indicator {
             Indicator::Operation { datacenter, operation } => (operation.as_str(), datacenter, None),
-            Indicator::Freshness { from, to } => ("fresh", from, Some(to)),
+            Indicator::Freshness { from, to } => ("freshness", from, Some(to)),
         };
         JsonIndicator {
-            what,
+            indicator,
             at: &self.datacenters[at],
             to: to.map(|to| self.datacenters[to].as_str()),
             verdict: line.verdict.as_str(),
@@ -205,15 +205,15 @@ impl fmt::Display for Summary {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} {}", self.covered, self.of, self.what)
+        write!(f, "{} of {} {}", self.covered, self.total, self.component)
     }
 }
 
 fn verdict_label(verdict: Verdict) -> &'static str {
     match verdict {
-        Verdict::Met => "kept",
+        Verdict::Met => "met",
         Verdict::NotMeasured => "not measured",
-        Verdict::Violated => "BROKEN",
+        Verdict::Violated => "VIOLATED",
     }
 }
 
@@ -243,7 +243,7 @@ mod tests {
         }
         let now = Duration::from_secs(60);
         let report = evaluator.report(now, now);
-        let covered = Coverage { what: "stores", covered: 1, of: 2 };
+        let covered = Coverage { component: "stores", covered: 1, total: 2 };
         Summary { report, datacenters, covered: Some([covered; 3]), cleanup_error: None }
     }
 
@@ -252,7 +252,7 @@ mod tests {
         let text = summary(0).to_string();
         let line = text.lines().find(|line| line.starts_with("list topics at nyc")).expect("a line of it");
         let words: Vec<&str> = line.split_whitespace().skip(4).collect();
-        assert_eq!(words, ["500", "ms", "12", "0", "0", "20.1", "20.1", "kept"], "{text}");
+        assert_eq!(words, ["500", "ms", "12", "0", "0", "20.1", "20.1", "met"], "{text}");
         assert!(text.ends_with("\nNot everything could be measured.\n"), "{text}");
         let broken = summary(3).to_string();
         assert!(broken.contains("  list_topics at nyc: UNREACHABLE (trace 0000000000000001"), "{broken}");
@@ -262,9 +262,9 @@ mod tests {
     #[test]
     fn json_is_one_object() {
         let json = summary(3).json();
-        let row = "{\"what\":\"list_topics\",\"at\":\"nyc\",\"verdict\":\"broken\",\"good\":9,\"bad\":3,\
+        let row = "{\"indicator\":\"list_topics\",\"at\":\"nyc\",\"verdict\":\"violated\",\"good\":9,\"bad\":3,\
                    \"not_measured\":0,\"p50_ms\":20.1,\"p99_ms\":20.1}";
-        assert!(json.starts_with("{\"verdict\":\"broken\",\"seconds\":60,\"indicators\":["), "{json}");
+        assert!(json.starts_with("{\"verdict\":\"violated\",\"seconds\":60,\"indicators\":["), "{json}");
         assert!(json.contains(row) && json.contains("\"lost\":0") && !json.contains('\n'), "{json}");
     }
 }

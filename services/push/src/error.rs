@@ -60,14 +60,18 @@ pub(crate) fn topic_not_found_in_time(name: impl std::fmt::Display) -> Status {
 pub(crate) fn order_not_kept(taken: u64) -> Status {
     let message =
         "the coordinator has changed, so later messages could overtake earlier ones; open a new stream";
-    status::with_metadata(&status::unavailable(reason::ORDER_NOT_KEPT, message), "taken", taken.to_string())
+    status::with_metadata(
+        &status::unavailable(reason::ORDER_NOT_KEPT, message),
+        "accepted",
+        taken.to_string(),
+    )
 }
 
 /// Like [`order_not_kept`], but for a server that is shutting down.
 pub(crate) fn stream_drained(taken: u64) -> Status {
     let status =
         status::unavailable(reason::DRAINING, "this push server is shutting down; open a new stream");
-    status::with_metadata(&status, "taken", taken.to_string())
+    status::with_metadata(&status, "accepted", taken.to_string())
 }
 
 /// The result of a single message that was not sent because its stream's order can no longer be guaranteed.
@@ -139,6 +143,6 @@ mod tests {
         assert!(!status::is_not_stored(&coordinator_lost()));
         assert!(!status::is_not_stored(&topic_deleted()));
         assert!(!status::is_not_stored(&order_not_kept(3)));
-        assert_eq!(status::metadata_of(&order_not_kept(3), "taken").as_deref(), Some("3"));
+        assert_eq!(status::metadata_of(&order_not_kept(3), "accepted").as_deref(), Some("3"));
     }
 }

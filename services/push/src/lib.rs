@@ -83,11 +83,7 @@ pub async fn start(
         internal: Router::new(),
         public: grpc::router(&server),
         status: Arc::new(move || GetStatusResponse {
-            figures: stats
-                .stats()
-                .into_iter()
-                .map(|(name, value)| (name.to_owned(), as_f64(value)))
-                .collect(),
+            stats: stats.stats().into_iter().map(|(name, value)| (name.to_owned(), as_f64(value))).collect(),
             ..GetStatusResponse::default()
         }),
         ready: Arc::new(move || !ready.admission.is_draining() && ready.coordinators.any_reachable()),

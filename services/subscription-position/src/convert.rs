@@ -30,10 +30,10 @@ pub(crate) fn consumer(name: String) -> Result<ConsumerName, Malformed> {
 pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Options, Malformed> {
     let options = options.unwrap_or_default();
     let start = match options.start.and_then(|start| start.at) {
-        None | Some(v1::start::At::Latest(_)) => Start::Latest,
-        Some(v1::start::At::Earliest(_)) => Start::Earliest,
-        Some(v1::start::At::MessageId(id)) => Start::Id(id),
-        Some(v1::start::At::Time(at)) => {
+        None | Some(v1::start_position::At::Latest(_)) => Start::Latest,
+        Some(v1::start_position::At::Earliest(_)) => Start::Earliest,
+        Some(v1::start_position::At::MessageId(id)) => Start::Id(id),
+        Some(v1::start_position::At::Time(at)) => {
             Start::Time(timestamp::to_ms(&at).ok_or(Malformed("options.start.time"))?)
         }
     };
@@ -56,7 +56,7 @@ pub(crate) fn options(options: Option<v1::SubscriptionOptions>) -> Result<Option
     Ok(Options { start, ack_mode, ack_deadline_ms, retry, dead_letter })
 }
 
-fn retry(value: v1::Retry) -> Result<Retry, Malformed> {
+fn retry(value: v1::RetryPolicy) -> Result<Retry, Malformed> {
     let ms = |value: Option<prost_types::Duration>| {
         let value = duration::to_std(value.unwrap_or_default()).filter(|delay| *delay <= RETRY_DELAY_MAX);
         value.and_then(|delay| u32::try_from(delay.as_millis()).ok()).ok_or(Malformed("options.retry"))
@@ -65,7 +65,7 @@ fn retry(value: v1::Retry) -> Result<Retry, Malformed> {
     if retry.min_ms <= retry.max_ms { Ok(retry) } else { Err(Malformed("options.retry")) }
 }
 
-fn dead_letter(value: v1::DeadLetter) -> Result<DeadLetter, Malformed> {
+fn dead_letter(value: v1::DeadLetterPolicy) -> Result<DeadLetter, Malformed> {
     if !(1..=DEAD_LETTER_ATTEMPTS_MAX).contains(&value.attempts) {
         return Err(Malformed("options.dead_letter"));
     }
@@ -190,10 +190,10 @@ pub(crate) fn to_dispatcher(dispatcher: &DispatcherNode) -> internal::Dispatcher
 
 fn encode_options(options: &Options) -> v1::SubscriptionOptions {
     let at = match options.start {
-        Start::Latest => v1::start::At::Latest(v1::Latest {}),
-        Start::Earliest => v1::start::At::Earliest(v1::Earliest {}),
-        Start::Id(id) => v1::start::At::MessageId(id),
-        Start::Time(ms) => v1::start::At::Time(timestamp::from_ms(ms)),
+        Start::Latest => v1::start_position::At::Latest(v1::Latest {}),
+        Start::Earliest => v1::start_position::At::Earliest(v1::Earliest {}),
+        Start::Id(id) => v1::start_position::At::MessageId(id),
+        Start::Time(ms) => v1::start_position::At::Time(timestamp::from_ms(ms)),
     };
     let duration = |ms: u32| prost_types::Duration::try_from(Duration::from_millis(ms.into())).ok();
     let ack_mode = match options.ack_mode {
@@ -204,13 +204,15 @@ fn encode_options(options: &Options) -> v1::SubscriptionOptions {
     let Retry { min_ms, max_ms } = options.retry;
     let dead_letter = options.dead_letter.as_ref();
     v1::SubscriptionOptions {
-        start: Some(v1::Start { at: Some(at) }),
+        start: Some(v1::StartPosition { at: Some(at) }),
         ack_deadline: duration(options.ack_deadline_ms),
         ack_mode: ack_mode.into(),
         retry: (options.retry != Retry::default())
-            .then(|| v1::Retry { min: duration(min_ms), max: duration(max_ms) }),
-        dead_letter: dead_letter
-            .map(|to| v1::DeadLetter { topic: to.topic.as_str().to_owned(), attempts: to.attempts_max }),
+            .then(|| v1::RetryPolicy { min: duration(min_ms), max: duration(max_ms) }),
+        dead_letter: dead_letter.map(|to| v1::DeadLetterPolicy {
+            topic: to.topic.as_str().to_owned(),
+            attempts: to.attempts_max,
+        }),
     }
 }
 
@@ -243,7 +245,7 @@ mod tests {
         for seconds in [-1, 0, 601] {
             assert!(options(Some(deadline(seconds))).is_err(), "{seconds}");
         }
-        let retry = |min, max| v1::Retry {
+        let retry = |min, max| v1::RetryPolicy {
             min: Some(prost_types::Duration { seconds: min, nanos: 0 }),
             max: Some(prost_types::Duration { seconds: max, nanos: 0 }),
         };
@@ -252,7 +254,7 @@ mod tests {
             assert!(options(Some(v1::SubscriptionOptions { retry, ..Default::default() })).is_err(), "{min}");
         }
         for attempts in [0, 1_001] {
-            let dead_letter = Some(v1::DeadLetter { topic: "dead".to_owned(), attempts });
+            let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts });
             assert!(options(Some(v1::SubscriptionOptions { dead_letter, ..Default::default() })).is_err());
         }
         assert!(ranges(&[internal::Range { from: 3, to: 3 }]).is_err());

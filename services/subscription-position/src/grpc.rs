@@ -314,7 +314,7 @@ impl PositionHandlers {
 
     /// Counts a rejected proposal and returns `error`.
     fn reject(&self, call: &'static str, error: Status) -> Status {
-        self.groups.metrics.record_proposal(call, "refused");
+        self.groups.metrics.record_proposal(call, "rejected");
         error
     }
 }

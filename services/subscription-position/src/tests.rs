@@ -99,8 +99,8 @@ impl Cluster {
         Some(voter.envelope())
     }
 
-    fn create(&self, consumer: &str, at: v1::start::At, start_id: u64) -> CreateSubscriptionRequest {
-        let start = Some(v1::Start { at: Some(at) });
+    fn create(&self, consumer: &str, at: v1::start_position::At, start_id: u64) -> CreateSubscriptionRequest {
+        let start = Some(v1::StartPosition { at: Some(at) });
         let options = v1::SubscriptionOptions { start, ..v1::SubscriptionOptions::default() };
         CreateSubscriptionRequest {
             envelope: self.envelope(),
@@ -186,8 +186,8 @@ impl Cluster {
     }
 }
 
-fn latest() -> v1::start::At {
-    v1::start::At::Latest(v1::Latest {})
+fn latest() -> v1::start_position::At {
+    v1::start_position::At::Latest(v1::Latest {})
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,7 +197,7 @@ async fn any_voter_creates_acquires_and_commits() {
     assert!(created.created);
     let again = cluster.call(1, CREATE_SUBSCRIPTION, &cluster.create("c", latest(), 77)).await.unwrap();
     assert_eq!((again.created, &again.subscription), (false, &created.subscription));
-    let other = cluster.create("c", v1::start::At::MessageId(5), 5);
+    let other = cluster.create("c", v1::start_position::At::MessageId(5), 5);
     let differs = cluster.call(2, CREATE_SUBSCRIPTION, &other).await.unwrap_err();
     assert_eq!(
         (differs.code(), status::reason_of(&differs).as_deref()),

@@ -22,7 +22,7 @@ def test_unechoed_delivery_comes_first_again(client):
     client.pop()
     (again,) = client.pop()
     assert (ids([again]), again.attempt) == ([1], 2)
-    assert ids(client.pop(previous=[again.token])) == [2]
+    assert ids(client.pop(ack_tokens=[again.token])) == [2]
 
 
 def test_explicit_mode_needs_an_ack(client):
@@ -34,7 +34,7 @@ def test_explicit_mode_needs_an_ack(client):
     for _ in range(2):
         client.Ack(tokens=[first.token, third.token])
         assert client.position() == 1
-    client.poll(previous=[second.token])
+    client.poll(ack_tokens=[second.token])
     wait_until(lambda: client.position() == 3)
 
 
@@ -150,7 +150,7 @@ def test_share_selects_keys_by_hash(client):
     client.push(*[{"key": key} for key in keys])
     for member in range(3):
         expected = [key for key in keys if xxh3_64_intdigest(key.encode()) % 3 == member]
-        delivered = client.pop(len(expected), share={"member": member, "members": 3})
+        delivered = client.pop(len(expected), key_shard={"index": member, "count": 3})
         assert [one.message.message.key for one in delivered] == expected
 
 
@@ -177,7 +177,7 @@ def test_token_of_a_deleted_topic_is_rejected(client):
     client.subscribe()
     client.push(b"new")
     with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
-        client.Pop(previous=stale)
+        client.Pop(ack_tokens=stale)
     with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
         client.Ack(tokens=stale)
     assert payloads(client.pop()) == [b"new"]

@@ -49,7 +49,7 @@ def test_lost_coordinator_ends_a_push_stream(processes):
         with fails("UNAVAILABLE", "ORDER_NOT_KEPT") as raised:
             stream.wait_for_end()
     # The rejected message has a result, or its index is at least `taken`.
-    assert int(raised.value.metadata["taken"]) == 2 + len(stream.unread["results"])
+    assert int(raised.value.metadata["accepted"]) == 2 + len(stream.unread["results"])
     assert client.push(b"d") == [4]
 
 
@@ -62,7 +62,7 @@ def test_shutdown_ends_streams_with_draining(processes):
         pushing.results(1)
         (delivery,) = consuming.take(1)
         processes.stop("nyc-front")
-        with fails("UNAVAILABLE", "DRAINING", metadata={"taken": "1"}):
+        with fails("UNAVAILABLE", "DRAINING", metadata={"accepted": "1"}):
             pushing.wait_for_end()
         with fails("UNAVAILABLE", "DRAINING"):
             consuming.wait_for_end()

@@ -51,12 +51,12 @@ INVALID = [
     ("Seek", "seek_id", {"to": {"earliest": {}}, "seek_id": "s" * 65}),
     ("ListSubscriptions", "page_size", {"page_size": 1001}),
     ("Pop", "client_id", {"client_id": "c" * 256}),
-    ("Pop", "previous", {"previous": [b"t"] * 2001}),
+    ("Pop", "ack_tokens", {"ack_tokens": [b"t"] * 2001}),
     ("Pop", "max_messages", {"max_messages": 1001}),
     ("Pop", "max_bytes", {"max_bytes": 4 * MIB + 1}),
-    ("Pop", "share.members", {"share": {"members": 1025}}),
-    ("Pop", "share.member", {"share": {"member": 2, "members": 2}}),
-    ("Pop", "share.members", {"share": {"members": 0}}),
+    ("Pop", "key_shard.count", {"key_shard": {"count": 1025}}),
+    ("Pop", "key_shard.index", {"key_shard": {"index": 2, "count": 2}}),
+    ("Pop", "key_shard.count", {"key_shard": {"count": 0}}),
     ("Release", "tokens", {}),
     ("Release", "tokens", {"tokens": [b"t"] * 1001}),
     ("Nack", "tokens", {"tokens": [b"t"] * 1001}),
@@ -107,7 +107,7 @@ INVALID_STARTS = [
     ("start.client_id", {"client_id": "c" * 256}),
     ("start.from", {"from": 1}),
     ("start.topic_id", {"topic_id": 1}),
-    ("start.share", {"consumer": "", "share": {"members": 2}}),
+    ("start.key_shard", {"consumer": "", "key_shard": {"count": 2}}),
 ]
 
 

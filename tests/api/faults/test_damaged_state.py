@@ -156,7 +156,7 @@ def delete(path):
         ("nyc-id", "documents/cluster-map", flip, False),
         ("nyc-position", "store/*.log", flip, False),
         ("nyc-position", "identity.json", flip, False),
-        ("nyc-store1", "boot.json", delete, False),
+        ("nyc-store1", "incarnation.json", delete, False),
         ("nyc-store1", "store/CURRENT", flip, False),
         ("nyc-store1", "store/MANIFEST-*", flip, False),
         ("nyc-store1", "store/MANIFEST-*", truncate, False),

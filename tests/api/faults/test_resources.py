@@ -188,13 +188,13 @@ def test_absent_share_members_cost_little_cpu(dev):
         client = dev.client(topic=topic)
         client.subscribe()
         client.push(*[{"key": f"k{n}"} for n in range(backlog)], batch=1000)
-        shares = [{"member": member, "members": 64} for member in range(32)]
-        for share in shares:
-            while client.Pop(share=share, max_messages=1000).deliveries:
+        shards = [{"index": member, "count": 64} for member in range(32)]
+        for shard in shards:
+            while client.Pop(key_shard=shard, max_messages=1000).deliveries:
                 pass
         with contextlib.ExitStack() as streams:
-            for share in shares:
-                streams.enter_context(client.consume(credit=1000, share=share))
+            for shard in shards:
+                streams.enter_context(client.consume(credit=1000, key_shard=shard))
             client.push(*[b"warm-up"] * 10, batch=1)
             before = dev.cpu_seconds("dev")
             client.push(*[b"x"] * 100, batch=1)

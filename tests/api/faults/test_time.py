@@ -26,7 +26,7 @@ def test_seek_skips_nothing_while_voters_are_behind(processes):
     client = processes.launch(["nyc"]).client()
     client.subscribe()
     client.push(b"x")
-    # Order time continues from its last committed value, so it is behind by at least this downtime.
+    # Commit time continues from its last committed value, so it is behind by at least this downtime.
     processes.kill("nyc-id")
     time.sleep(3)
     processes.restart("nyc-id", env=faketime_env(FAKETIME="-1h"))

@@ -157,7 +157,7 @@ pub(crate) fn state_files(input: &mut Input<'_>) {
     let folder = scratch();
     let open = || Directory::open(folder.path(), Role::MessageId);
     let directory = open().expect("the directory is new");
-    let files = ["identity.json", "boot.json", "fingerprint.json", "sequence.json"];
+    let files = ["identity.json", "incarnation.json", "fingerprint.json", "sequence.json"];
     let name = files[input.below(files.len())];
     change_file(&directory, &folder.path().join(name), input);
     drop(directory);

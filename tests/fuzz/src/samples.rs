@@ -194,7 +194,7 @@ fn set_map_version(request: &mut Tree, version: u64) {
 /// Fields that hold the same kind of value under different names share their samples.
 fn key(field: Field) -> (&'static str, bool) {
     let name = match field.name() {
-        "tokens" | "previous" | "acks" | "releases" => "token",
+        "tokens" | "ack_tokens" | "acks" | "releases" => "token",
         "old" | "new" => "node",
         other => other,
     };

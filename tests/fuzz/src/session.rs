@@ -66,7 +66,7 @@ pub(crate) fn map() -> ClusterMap {
 /// Returns options with which even the short workload produces Raft snapshots.
 pub(crate) fn options() -> Options {
     let mut options = Options::default();
-    (options.consensus.snapshot_entries, options.consensus.entries_kept) = (12, 4);
+    (options.consensus.snapshot_entries, options.consensus.trailing_entries) = (12, 4);
     options
 }
 

@@ -83,11 +83,11 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
 async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
     let consumer = "explicit";
     let options = message!(SubscriptionOptions {
-        start: message!(Start { at: v1::start::At::MessageId(1) }),
+        start: message!(StartPosition { at: v1::start_position::At::MessageId(1) }),
         ack_deadline: seconds(60),
         ack_mode: v1::AckMode::Explicit,
-        retry: message!(Retry { min: seconds(1), max: seconds(2) }),
-        dead_letter: message!(DeadLetter { topic: "letters", attempts: 2_u32 })
+        retry: message!(RetryPolicy { min: seconds(1), max: seconds(2) }),
+        dead_letter: message!(DeadLetterPolicy { topic: "letters", attempts: 2_u32 })
     });
     near.create_topic("letters").await?;
     let subscribe = message!(SubscribeRequest { topic: TOPIC, consumer: consumer, options: options });
@@ -139,7 +139,7 @@ async fn administer(near: &Client, far: &Client) -> Result<(), Status> {
     near.call(topic_service::UPDATE_TOPIC, &update).await?;
     near.call(topic_service::GET_TOPIC, &message!(GetTopicRequest { topic: TOPIC })).await?;
     near.call(topic_service::LIST_TOPICS, &message!(ListTopicsRequest { page_size: 1_u32 })).await?;
-    let to = message!(Start { at: v1::start::At::MessageId(2) });
+    let to = message!(StartPosition { at: v1::start_position::At::MessageId(2) });
     far.call(pop_service::SEEK, &message!(SeekRequest { topic: TOPIC, consumer: consumer, to: to })).await?;
     let update = message!(UpdateSubscriptionRequest {
         topic: TOPIC,

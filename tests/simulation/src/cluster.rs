@@ -187,7 +187,7 @@ impl Cluster {
     /// Returns a value from a node's status, or `None` if its service is not running or has no such value.
     pub fn stat(&self, name: &str, stat: &str) -> Option<f64> {
         let service = self.running.get(name)?.service.lock().unwrap_or_else(PoisonError::into_inner);
-        (service.as_ref()?.status)().figures.get(stat).copied()
+        (service.as_ref()?.status)().stats.get(stat).copied()
     }
 
     /// Returns the names of all nodes, running or not.

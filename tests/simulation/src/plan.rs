@@ -134,7 +134,7 @@ pub struct Subscriber {
     pub mode: Mode,
     /// Whether it uses `Consume` instead of `Pop`.
     pub by_stream: bool,
-    /// Whether it acknowledges with `Ack` instead of the tokens in `previous`.
+    /// Whether it acknowledges with `Ack` instead of the tokens in `ack_tokens`.
     pub acks: bool,
     /// If set, one in this many responses is treated as lost.
     pub loses_one_in: Option<u64>,
@@ -223,8 +223,8 @@ impl Plan {
         options.push.chunk_bytes = ByteSize(CHUNK_BYTES);
         if self.small_limits {
             options.consensus.snapshot_entries = 100;
-            options.consensus.entries_kept = 20;
-            options.message_id.fact_runs_kept = 20;
+            options.consensus.trailing_entries = 20;
+            options.message_id.event_history_max = 20;
         }
         options
     }

@@ -104,7 +104,7 @@ impl RaftCluster {
         self.world.log(format_args!("{} starts, {starts}", node.name));
         let options = trunkline_consensus::Options {
             snapshot_entries: SNAPSHOT_ENTRIES,
-            entries_kept: ENTRIES_KEPT,
+            trailing_entries: ENTRIES_KEPT,
             ..trunkline_consensus::Options::default()
         };
         let opened = trunkline_consensus::open(

@@ -50,7 +50,7 @@ impl ClusterUsage {
         let sum_of = |name: &str, role: Option<Role>| {
             let matching =
                 statuses.iter().filter(|status| role.is_none_or(|role| status.role == role.as_str()));
-            let values: Vec<f64> = matching.filter_map(|status| status.figures.get(name).copied()).collect();
+            let values: Vec<f64> = matching.filter_map(|status| status.stats.get(name).copied()).collect();
             (!values.is_empty()).then(|| values.iter().sum())
         };
         let sum = |name| sum_of(name, None);
@@ -86,44 +86,40 @@ impl ClusterUsage {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_wire::internal::{GetStatusResponse, NodeStatus, ReplicationStatus, WanWay};
+    use trunkline_wire::internal::{GetStatusResponse, NodeStatus, ReplicationStatus, WanLinkStatus};
 
     use super::*;
 
-    fn node(figures: &[(&str, f64)], records_behind: u64) -> NodeStatus {
-        let figures = figures.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+    fn node(stats: &[(&str, f64)], records_behind: u64) -> NodeStatus {
+        let stats = stats.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
         let stream = ReplicationStatus { records_behind, ..ReplicationStatus::default() };
-        let status = GetStatusResponse { figures, replication: vec![stream], ..GetStatusResponse::default() };
+        let status = GetStatusResponse { stats, replication: vec![stream], ..GetStatusResponse::default() };
         NodeStatus { status: Some(status), ..NodeStatus::default() }
     }
 
     #[test]
     fn usage_is_summed_over_nodes() {
-        let link = WanWay { from: "a".into(), to: "b".into(), delay_us: 5_000, bytes: 1 };
-        let back = WanWay { from: "b".into(), to: "a".into(), delay_us: 5_000, bytes: 1 };
+        let link = WanLinkStatus { from: "a".into(), to: "b".into(), delay_us: 5_000, bytes: 1 };
+        let back = WanLinkStatus { from: "b".into(), to: "a".into(), delay_us: 5_000, bytes: 1 };
         let nodes =
             vec![node(&[("raft_bytes", 3.0), ("wan_bytes", 7.0)], 2), node(&[("raft_bytes", 4.0)], 0)];
         let response = StatusResponse { nodes, wan: vec![link, back], ..StatusResponse::default() };
-        let figures = ClusterUsage::from_status(response);
-        assert_eq!(
-            (figures.raft_bytes, figures.wan_bytes, figures.cpu_seconds),
-            (Some(7.0), Some(7.0), None)
-        );
-        assert_eq!(figures.records_behind, Some(2));
-        assert_eq!(figures.distances.visible_min("a", "b"), Duration::from_millis(15));
+        let stats = ClusterUsage::from_status(response);
+        assert_eq!((stats.raft_bytes, stats.wan_bytes, stats.cpu_seconds), (Some(7.0), Some(7.0), None));
+        assert_eq!(stats.records_behind, Some(2));
+        assert_eq!(stats.distances.visible_min("a", "b"), Duration::from_millis(15));
     }
 
     #[test]
     fn position_bytes_are_counted_separately() {
         let of = |role: Role, bytes| {
-            let figures = [("raft_bytes".to_owned(), bytes)].into();
-            let status =
-                GetStatusResponse { role: role.to_string(), figures, ..GetStatusResponse::default() };
+            let stats = [("raft_bytes".to_owned(), bytes)].into();
+            let status = GetStatusResponse { role: role.to_string(), stats, ..GetStatusResponse::default() };
             NodeStatus { status: Some(status), ..NodeStatus::default() }
         };
         let nodes = vec![of(Role::SubscriptionPosition, 3.0), of(Role::MessageId, 4.0)];
-        let figures = ClusterUsage::from_status(StatusResponse { nodes, ..StatusResponse::default() });
-        assert_eq!((figures.raft_bytes, figures.position_bytes), (Some(7.0), Some(3.0)));
+        let stats = ClusterUsage::from_status(StatusResponse { nodes, ..StatusResponse::default() });
+        assert_eq!((stats.raft_bytes, stats.position_bytes), (Some(7.0), Some(3.0)));
     }
 
     #[test]

@@ -64,6 +64,6 @@ async fn list_prints_table_or_json() {
 
 #[tokio::test(start_paused = true)]
 async fn confirm_fails_on_unreachable_voter() {
-    let (exit, _, err) = Fixture::new().run("order-time confirm").await;
+    let (exit, _, err) = Fixture::new().run("commit-time confirm").await;
     assert!(exit == Exit::Failed && err.contains("no response from sea-id"), "{exit:?} {err}");
 }

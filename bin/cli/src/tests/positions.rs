@@ -2,9 +2,9 @@
 
 use prost_types::Duration as Seconds;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::start::At;
+use trunkline_wire::v1::start_position::At;
 use trunkline_wire::v1::{
-    DeleteSubscriptionResponse, ReadResponse, SeekResponse, Start, Subscription, SubscriptionOptions,
+    DeleteSubscriptionResponse, ReadResponse, SeekResponse, StartPosition, Subscription, SubscriptionOptions,
     SubscriptionStatus, UpdateSubscriptionResponse,
 };
 
@@ -45,7 +45,7 @@ fn start_server() -> (Fixture, RequestLog) {
     let [seek, update, delete, read] = std::array::from_fn(|_| requests.clone());
     let router = Router::new()
         .unary(pop_service::SEEK, move |_, request| {
-            record(&seek, format!("{:?}", request.to.and_then(|to: Start| to.at)));
+            record(&seek, format!("{:?}", request.to.and_then(|to: StartPosition| to.at)));
             async move { Ok(SeekResponse { subscription: Some(subscription(&request.consumer, 41)) }) }
         })
         .unary(pop_service::UPDATE_SUBSCRIPTION, move |_, request| {

@@ -9,7 +9,7 @@ use trunkline_transport::WanBytes;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{DatacenterName, Node, NodeId, Role};
 use trunkline_wire::internal::{
-    GetStatusRequest, GetStatusResponse, NodeStatus, StatusResponse, WanWay, node_service,
+    GetStatusRequest, GetStatusResponse, NodeStatus, StatusResponse, WanLinkStatus, node_service,
 };
 
 use super::{AdminState, pages};
@@ -83,7 +83,7 @@ pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
     if let Some(wan) = &state.wan
         && let Some(status) = nodes.first_mut().and_then(|first| first.status.as_mut())
     {
-        status.figures.extend(pages::usage_stats(wan));
+        status.stats.extend(pages::usage_stats(wan));
     }
     let cut_off = state.wan.iter().flat_map(|wan| wan.cut_off()).map(|datacenter| datacenter.0).collect();
     let wan = state.wan.iter().flat_map(|wan| wan.bytes()).map(wan_link).collect();
@@ -97,9 +97,9 @@ pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
     }
 }
 
-fn wan_link(wan_link: WanBytes) -> WanWay {
+fn wan_link(wan_link: WanBytes) -> WanLinkStatus {
     let delay_us = u64::try_from(wan_link.delay.as_micros()).unwrap_or(u64::MAX);
-    WanWay { from: wan_link.from.0, to: wan_link.to.0, delay_us, bytes: wan_link.bytes }
+    WanLinkStatus { from: wan_link.from.0, to: wan_link.to.0, delay_us, bytes: wan_link.bytes }
 }
 
 /// Queries one node. An unreachable node, or a different node at its address, is reported in the `error`

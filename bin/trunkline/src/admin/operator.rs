@@ -9,7 +9,7 @@ use trunkline_ports::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{Incarnation, NodeId, Role};
 use trunkline_wire::internal::order_service::{CONFIRM_COMMIT_TIME, DECLARE_DATACENTER};
 use trunkline_wire::internal::{
-    AdminConfirmOrderTimeResponse, ConfirmCommitTimeRequest, DeclareDatacenterRequest,
+    AdminConfirmCommitTimeResponse, ConfirmCommitTimeRequest, DeclareDatacenterRequest,
     DeclareDatacenterResponse, Envelope, OrderDeclareDatacenterRequest,
 };
 use trunkline_wire::{Code, Status};
@@ -28,7 +28,7 @@ fn envelope(state: &AdminState) -> Envelope {
 
 /// Sends the confirmation to every message-id node. Leaders of groups with a stalled commit clock then resume
 /// it.
-pub(super) async fn confirm_commit_time(state: &AdminState) -> AdminConfirmOrderTimeResponse {
+pub(super) async fn confirm_commit_time(state: &AdminState) -> AdminConfirmCommitTimeResponse {
     let (map, request) =
         (state.map.borrow().clone(), ConfirmCommitTimeRequest { envelope: Some(envelope(state)) });
     let calls = map.nodes_of(Role::MessageId).map(|node| {
@@ -38,11 +38,11 @@ pub(super) async fn confirm_commit_time(state: &AdminState) -> AdminConfirmOrder
             (node, state.network.call(&peer, CONFIRM_COMMIT_TIME, request, options).await)
         }
     });
-    let mut response = AdminConfirmOrderTimeResponse::default();
+    let mut response = AdminConfirmCommitTimeResponse::default();
     for (node, result) in join_all(calls).await {
         match result {
             Ok(result) => response.groups += result.groups,
-            Err(_) => response.silent.push(node.name.clone()),
+            Err(_) => response.unreachable.push(node.name.clone()),
         }
     }
     response

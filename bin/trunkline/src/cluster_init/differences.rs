@@ -24,7 +24,7 @@ pub(super) fn check(file: &MapFile, map: &ClusterMap) -> Result<(), StartupError
         let name = &datacenter.name;
         match file.datacenters.iter().find(|listed| listed.name == *name) {
             Some(listed) => check_round_trips(listed, map).and_then(|()| check_nodes(file, map, name))?,
-            None if datacenter.arrival.is_some() => {}
+            None if datacenter.join_stage.is_some() => {}
             None => {
                 return Err(StartupError::new(format!(
                     "the file lacks {name}; datacenters cannot be removed"
@@ -79,7 +79,7 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
         }
         let is_original = |node: &&Node| {
             let is_leaving = map.replacing.as_ref().is_some_and(|replacement| replacement.old == node.id);
-            node.place.is_none() && !is_leaving && !is_copying(map, datacenter)
+            node.inherited_slot.is_none() && !is_leaving && !is_copying(map, datacenter)
         };
         let is_listed =
             |node: &Node| listed().any(|entry| entry.name == node.name && entry.address == node.address);
@@ -92,7 +92,7 @@ fn check_nodes(file: &MapFile, map: &ClusterMap, datacenter: &DatacenterName) ->
 
 /// While a new datacenter copies, `cluster add` accepts new nodes in place of its lost ones.
 fn is_copying(map: &ClusterMap, datacenter: &DatacenterName) -> bool {
-    map.datacenter(datacenter).is_some_and(|existing| existing.arrival == Some(JoinStage::Copying))
+    map.datacenter(datacenter).is_some_and(|existing| existing.join_stage == Some(JoinStage::Copying))
 }
 
 fn changed(member: &Node) -> StartupError {

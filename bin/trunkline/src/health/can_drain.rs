@@ -13,7 +13,7 @@ use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, IdentifyRequest,
 use crate::map_poller::decode;
 
 /// Stats that are nonzero while a store is still catching up.
-const CATCH_UP_STATS: [&str; 2] = ["logs_lacking", "indexes_copying"];
+const CATCH_UP_STATS: [&str; 2] = ["logs_incomplete", "indexes_copying"];
 
 /// Checks the node whose internal listener is at `address`.
 ///
@@ -43,7 +43,7 @@ pub(super) async fn check(network: &Network, address: &str, options: CallOptions
 async fn healthy_id(network: &Network, node: &Node, options: CallOptions) -> Option<NodeId> {
     let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
     let status = network.call(&peer, node_service::GET_STATUS, &GetStatusRequest {}, options).await.ok()?;
-    let lacks = CATCH_UP_STATS.iter().any(|stat| status.figures.get(*stat).is_some_and(|count| *count > 0.0));
+    let lacks = CATCH_UP_STATS.iter().any(|stat| status.stats.get(*stat).is_some_and(|count| *count > 0.0));
     (status.node == node.id.0 && status.ready && !lacks).then_some(node.id)
 }
 

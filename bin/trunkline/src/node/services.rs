@@ -135,7 +135,7 @@ fn with_stats(
     let base_status = service.status;
     let status = move || {
         let mut status = base_status();
-        status.figures.extend(stats());
+        status.stats.extend(stats());
         status
     };
     Service { status: Arc::new(status), ..service }

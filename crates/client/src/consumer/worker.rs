@@ -87,7 +87,7 @@ impl Worker {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
             client_id: format!("{:016x}", random()),
-            share: options.share,
+            key_shard: options.key_shard,
             ..ConsumeStart::default()
         };
         Self {

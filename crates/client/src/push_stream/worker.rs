@@ -180,7 +180,7 @@ impl Worker {
     /// Handles the in-flight messages of an ended stream. A message is queued again if it was certainly not
     /// stored, or if it has a producer ID and `reopen` is set. All other messages fail.
     fn requeue_or_fail(&mut self, end: StreamEnd) {
-        let taken = metadata_of(&end.status, "taken").and_then(|taken| taken.parse::<u64>().ok());
+        let taken = metadata_of(&end.status, "accepted").and_then(|taken| taken.parse::<u64>().ok());
         let is_rejected = is_not_stored(&end.status);
         let mut not_stored_count = 0;
         for (index, (mut pending, _)) in end.in_flight.into_iter().rev() {

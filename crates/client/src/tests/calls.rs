@@ -8,7 +8,7 @@ use trunkline_wire::Code;
 use trunkline_wire::status::{
     failed_precondition, is_not_stored, not_stored, overloaded, reason, reason_of, unavailable,
 };
-use trunkline_wire::v1::{AckLevel, ListTopicsRequest, Message, Start};
+use trunkline_wire::v1::{AckLevel, ListTopicsRequest, Message, StartPosition};
 
 use super::{Fixture, sleep_ms};
 
@@ -217,8 +217,8 @@ async fn seek_retries_share_one_id() {
     for name in ["nyc", "mci"] {
         fixture.server(name).fail_calls([unavailable(reason::NO_QUORUM, "cut off")]);
     }
-    fixture.client.seek("t", "c", Start::default()).await.expect("the seek succeeds");
-    fixture.client.seek("t", "c", Start::default()).await.expect("the seek succeeds");
+    fixture.client.seek("t", "c", StartPosition::default()).await.expect("the seek succeeds");
+    fixture.client.seek("t", "c", StartPosition::default()).await.expect("the seek succeeds");
     let seeks: Vec<String> = ["nyc", "mci", "sea"].iter().flat_map(|at| fixture.server(at).seeks()).collect();
     let first = seeks.iter().filter(|name| **name == seeks[0]).count();
     let names: BTreeSet<&String> = seeks.iter().collect();

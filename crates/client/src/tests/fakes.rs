@@ -197,7 +197,7 @@ impl FakeServer {
             })
             .unary(pop_service::POP, move |_, request| {
                 let mut state = pop.lock().expect("not poisoned");
-                state.previous.push(request.previous);
+                state.previous.push(request.ack_tokens);
                 state.next_token += 1;
                 let delivery = Delivery { token: vec![state.next_token].into(), ..Delivery::default() };
                 let response = state.failures.pop_front().map_or(Ok(()), Err);

@@ -32,7 +32,7 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
 }
 
 fn order_not_kept(taken: u64) -> Status {
-    with_metadata(&unavailable(reason::ORDER_NOT_KEPT, "moved"), "taken", taken.to_string())
+    with_metadata(&unavailable(reason::ORDER_NOT_KEPT, "moved"), "accepted", taken.to_string())
 }
 
 #[tokio::test(start_paused = true)]

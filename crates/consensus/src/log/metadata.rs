@@ -98,17 +98,20 @@ impl LogMetadata {
         ids
     }
 
-    pub(crate) fn to_message(&self) -> wire::RaftLogShape {
+    pub(crate) fn to_message(&self) -> wire::RaftLogMetadata {
         let run =
             |&(first, ref leader)| wire::RaftLogRun { first, leader: Some(convert::from_leader(leader)) };
-        wire::RaftLogShape {
+        wire::RaftLogMetadata {
             purged: self.purged.as_ref().map(convert::from_log_id),
             runs: self.runs.iter().map(run).collect(),
         }
     }
 
     /// Decodes stored metadata. `last` is the index of the last entry on disk.
-    pub(crate) fn from_message(message: &wire::RaftLogShape, last: Option<u64>) -> Result<Self, Malformed> {
+    pub(crate) fn from_message(
+        message: &wire::RaftLogMetadata,
+        last: Option<u64>,
+    ) -> Result<Self, Malformed> {
         let mut runs = VecDeque::new();
         for run in &message.runs {
             let leader = run.leader.as_ref().ok_or(Malformed("shape.leader"))?;
@@ -188,7 +191,7 @@ mod tests {
         let mut full = metadata(&[(1, 0), (2, 1), (2, 2)]);
         full.purge(id(1, 0));
         assert_eq!(LogMetadata::from_message(&full.to_message(), Some(2)), Ok(full));
-        let message = wire::RaftLogShape::default();
+        let message = wire::RaftLogMetadata::default();
         assert_eq!(LogMetadata::from_message(&message, Some(2)), Err(Malformed("shape.runs")));
     }
 }

@@ -134,7 +134,7 @@ fn outcome_of(
         AppendResponse::PartialSuccess(upto)
             if upto > last || upto.map(|id| id.index()) > last.map(|id| id.index()) =>
         {
-            Err(Malformed("appended.upto"))
+            Err(Malformed("appended.partial_success"))
         }
         AppendResponse::PartialSuccess(upto) => Ok(Ok(upto)),
         AppendResponse::Conflict => match previous {

@@ -8,8 +8,8 @@ use trunkline_ports::{CallOptions, Consensus as _, Peer, TrafficClass};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, MemoryStorage};
 use trunkline_types::GroupId;
-use trunkline_wire::internal::raft_service::KNOWS;
-use trunkline_wire::internal::{Envelope, RaftKnowsRequest};
+use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
+use trunkline_wire::internal::{Envelope, RaftGetMembershipRequest};
 use trunkline_wire::{Code, Status};
 
 use crate::nodes::{Cluster, GROUP, Voter, converge, leader, within};
@@ -23,12 +23,12 @@ fn has_leader(voter: &Voter) -> bool {
 async fn query_initialized(
     cluster: &Cluster,
     voter: &Voter,
-    request: RaftKnowsRequest,
+    request: RaftGetMembershipRequest,
 ) -> Result<bool, Status> {
     let address = cluster.map.node(voter.id).expect("a node of the map").address.as_str();
     let to = Peer::new(address, TrafficClass::Consensus);
     let options = CallOptions::until(within(1_000));
-    let response = voter.node.ctx.network.call(&to, KNOWS, &request, options).await;
+    let response = voter.node.ctx.network.call(&to, GET_MEMBERSHIP, &request, options).await;
     response.map(|response| response.initialized)
 }
 
@@ -85,7 +85,7 @@ async fn query_rejects_unknown_group_or_cluster() {
     let mut cluster = Cluster::new(three_datacenters(), no_balancing());
     let id = cluster.ids()[1];
     let voter = cluster.start(id).await;
-    let request = |group: GroupId, envelope: Envelope| RaftKnowsRequest {
+    let request = |group: GroupId, envelope: Envelope| RaftGetMembershipRequest {
         envelope: Some(envelope),
         group: group.to_u32(),
     };

@@ -76,7 +76,7 @@ async fn replacement_voter_counts_for_quorum() {
 
 #[tokio::test(start_paused = true)]
 async fn replacement_voter_receives_snapshot() {
-    let options = Options { snapshot_entries: 20, entries_kept: 5, ..no_balancing() };
+    let options = Options { snapshot_entries: 20, trailing_entries: 5, ..no_balancing() };
     let mut cluster = Cluster::new(three_datacenters(), options);
     let voters = crash_and_replace(&mut cluster, 2).await;
     let index = propose(&voters[0], 50).await;

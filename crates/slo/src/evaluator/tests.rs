@@ -217,5 +217,5 @@ fn one_violation_fails_the_report() {
         broken,
         [&ViolationReport { violation: Violation::Corrupted, count: 1, verdict: Verdict::Violated }]
     );
-    assert_eq!(report.incidents[0].description, "altered, probe-0: ID 1 does not match its checksum");
+    assert_eq!(report.incidents[0].description, "corrupted, probe-0: ID 1 does not match its checksum");
 }

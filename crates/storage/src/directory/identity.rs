@@ -12,7 +12,7 @@ use super::{DirectoryError, SequenceFile, Synced, document};
 use crate::error::REMEDY;
 
 const IDENTITY_FILE: &str = "identity.json";
-const INCARNATION_FILE: &str = "boot.json";
+const INCARNATION_FILE: &str = "incarnation.json";
 /// The version of everything in the directory. Raise it with every incompatible change of stored data.
 /// `deploy/earlier` looks for the last commit that changed this line.
 const FORMAT: u64 = 2;

@@ -83,8 +83,11 @@ fn invalid_directory_gives_one_line_error() {
         (Box::new(identity(zero_id)), "a node's id is not 0"),
         (Box::new(identity(r#"{"format": 9, "shape": "unheard of"}"#)), "has format 9; this version knows"),
         (Box::new(identity("{")), "cannot be understood"),
-        (Box::new(|path| fs::write(path.join("boot.json"), "{").unwrap()), "boot.json is corrupt"),
-        (Box::new(|path| fs::remove_file(path.join("boot.json")).unwrap()), "it is missing"),
+        (
+            Box::new(|path| fs::write(path.join("incarnation.json"), "{").unwrap()),
+            "incarnation.json is corrupt",
+        ),
+        (Box::new(|path| fs::remove_file(path.join("incarnation.json")).unwrap()), "it is missing"),
         (
             Box::new(|path| {
                 fs::remove_file(path.join("identity.json")).unwrap();
@@ -123,7 +126,7 @@ fn interrupted_save_keeps_old_document() {
 fn every_flipped_bit_is_detected() {
     let temporary = tempfile::tempdir().unwrap();
     open(temporary.path()).unwrap().save("map", br#"{"version": 1}"#).unwrap();
-    for name in ["identity.json", "boot.json", "documents/map"] {
+    for name in ["identity.json", "incarnation.json", "documents/map"] {
         let path = temporary.path().join(name);
         let intact = fs::read(&path).unwrap();
         serde_json::from_slice::<serde_json::Value>(&intact).unwrap();
@@ -147,7 +150,7 @@ fn copies_are_recognized_until_accepted() {
     let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let open = |path: &Path| Directory::open(path, Role::MessageId).unwrap();
     let copy_files = |from: &Path, to: &Path| {
-        for name in ["identity.json", "boot.json", "fingerprint.json"] {
+        for name in ["identity.json", "incarnation.json", "fingerprint.json"] {
             fs::copy(from.join(name), to.join(name)).unwrap();
         }
     };

@@ -120,9 +120,9 @@ impl Metrics {
             Unit::Seconds,
             self.commit.clone(),
         );
-        registry.register("group_batches", "Batches that shared one fsync", self.group.clone());
+        registry.register("batches_per_commit", "Batches that shared one fsync", self.group.clone());
         registry.register_with_unit(
-            "waiting",
+            "write_queue",
             "What waits for the writer",
             Unit::Bytes,
             self.waiting.clone(),
@@ -143,7 +143,7 @@ impl Metrics {
         registry.register("replays", "Reads of many old rows at once", self.replays.clone());
         registry.register("file_reads", "Reads of files since the start", self.file_reads.clone());
         registry.register(
-            "filtered",
+            "bloom_filter_skips",
             "Tables that a filter has saved from being looked into since the start",
             self.filtered.clone(),
         );

@@ -63,7 +63,7 @@ impl Shared {
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),
             replays: permits(options.parallel_replays),
-            replay_limiter: ReplayLimiter::new(options.replayed_per_second),
+            replay_limiter: ReplayLimiter::new(options.replay_rate_limit),
             tuning,
             integrity,
             failed: OnceLock::new(),

@@ -51,7 +51,7 @@ pub(super) fn database_options(options: &Options, memory: &SharedMemory) -> rock
     database.set_max_open_files(i32::try_from(options.open_files_max).unwrap_or(i32::MAX));
     database.set_max_background_jobs(i32::try_from(options.background_jobs).unwrap_or(i32::MAX));
     database.set_bytes_per_sync(BYTES_PER_SYNC);
-    if let Some(limit) = options.flushed_per_second {
+    if let Some(limit) = options.flush_rate_limit {
         let bytes = i64::try_from(limit.bytes()).unwrap_or(i64::MAX);
         database.set_ratelimiter(bytes, FLUSH_STEP_MICROS, FLUSH_FAIRNESS);
         // The page cache would merge the small writes into bursts again.
@@ -189,14 +189,14 @@ mod tests {
 
     #[test]
     fn flush_uses_configured_rate_limit() {
-        for flushed_per_second in [None, Some(ByteSize::mib(64))] {
+        for flush_rate_limit in [None, Some(ByteSize::mib(64))] {
             let directory = tempfile::tempdir().unwrap();
-            let options = Options { flushed_per_second, ..Options::small() };
+            let options = Options { flush_rate_limit, ..Options::small() };
             let (database, db_options) =
                 open(directory.path(), &[], &options, &SharedMemory::new(&options)).unwrap();
             database.flush().unwrap();
             let limited = db_options.get_ticker_count(Ticker::RateLimiterBytesWrite);
-            assert_eq!(limited > 0, flushed_per_second.is_some());
+            assert_eq!(limited > 0, flush_rate_limit.is_some());
         }
     }
 }

@@ -181,7 +181,7 @@ impl Tamper for ForgetsGenerations {
     fn request(&self, path: &'static str, request: Bytes) -> Bytes {
         if path == pop_service::POP.path() {
             return edit(request, |pop: &mut PopRequest| {
-                self.renew(&pop.topic, &pop.consumer, &mut pop.previous);
+                self.renew(&pop.topic, &pop.consumer, &mut pop.ack_tokens);
             });
         }
         if path == pop_service::ACK.path() {
@@ -229,7 +229,7 @@ impl Tamper for AcksLastResponse {
         }
         edit(request, |pop: &mut PopRequest| {
             if let Some(last) = lock(&self.last).get(&caller(pop)) {
-                pop.previous.clone_from(last);
+                pop.ack_tokens.clone_from(last);
             }
         })
     }

@@ -62,7 +62,7 @@ pub enum GrowError {
 impl Datacenter {
     /// Returns `true` if the datacenter has finished joining, and so counts toward durability.
     pub fn is_active(&self) -> bool {
-        !matches!(self.arrival, Some(JoinStage::Copying | JoinStage::Voting))
+        !matches!(self.join_stage, Some(JoinStage::Copying | JoinStage::Voting))
     }
 }
 
@@ -81,7 +81,7 @@ impl ClusterMap {
     /// Returns the map version at which the newest datacenters became active, or `None` if no added
     /// datacenter has.
     pub fn grown_since(&self) -> Option<u64> {
-        let since = |datacenter: &Datacenter| match datacenter.arrival {
+        let since = |datacenter: &Datacenter| match datacenter.join_stage {
             Some(JoinStage::Since(version)) => Some(version),
             Some(JoinStage::Copying | JoinStage::Voting) | None => None,
         };
@@ -146,7 +146,7 @@ impl ClusterMap {
             |node: &&Node| new.iter().any(|datacenter| datacenter.name == node.datacenter);
         next.nodes.extend(wanted.nodes.iter().filter(is_in_new_datacenter).cloned());
         let copying =
-            |datacenter| Datacenter { arrival: Some(JoinStage::Copying), lost: false, ..datacenter };
+            |datacenter| Datacenter { join_stage: Some(JoinStage::Copying), lost: false, ..datacenter };
         next.datacenters.extend(new.into_iter().map(copying));
         next.validate()?;
         Ok(Some(next))
@@ -157,7 +157,7 @@ impl ClusterMap {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         let copies = |node: &&mut Node| {
             let datacenter = self.datacenter(&node.datacenter);
-            datacenter.is_some_and(|datacenter| datacenter.arrival == Some(JoinStage::Copying))
+            datacenter.is_some_and(|datacenter| datacenter.join_stage == Some(JoinStage::Copying))
         };
         for node in next.nodes.iter_mut().filter(copies) {
             if let Some(new) = wanted.nodes.iter().find(|new| new.name == node.name && new.id != node.id) {
@@ -179,15 +179,16 @@ impl ClusterMap {
     /// if no datacenter is joining.
     pub fn advance_growth(&self) -> Option<Self> {
         let version = self.version + 1;
-        let copies = self.datacenters.iter().any(|datacenter| datacenter.arrival == Some(JoinStage::Copying));
-        let arrival = if copies { JoinStage::Voting } else { JoinStage::Since(version) };
-        self.is_growing().then(|| Self { version, ..self.clone().with_join_stage(arrival) })
+        let copies =
+            self.datacenters.iter().any(|datacenter| datacenter.join_stage == Some(JoinStage::Copying));
+        let join_stage = if copies { JoinStage::Voting } else { JoinStage::Since(version) };
+        self.is_growing().then(|| Self { version, ..self.clone().with_join_stage(join_stage) })
     }
 
     /// Sets the stage of all joining datacenters.
-    pub(super) fn with_join_stage(mut self, arrival: JoinStage) -> Self {
+    pub(super) fn with_join_stage(mut self, join_stage: JoinStage) -> Self {
         let others = self.datacenters.iter_mut().filter(|datacenter| !datacenter.is_active());
-        others.for_each(|datacenter| datacenter.arrival = Some(arrival));
+        others.for_each(|datacenter| datacenter.join_stage = Some(join_stage));
         self
     }
 }

@@ -142,7 +142,7 @@ impl ClusterMap {
     /// and treats joining datacenters as active once they have finished copying.
     pub fn voting_map(&self) -> Self {
         let is_copied =
-            self.datacenters.iter().all(|datacenter| datacenter.arrival != Some(JoinStage::Copying));
+            self.datacenters.iter().all(|datacenter| datacenter.join_stage != Some(JoinStage::Copying));
         if is_copied { self.target() } else { self.with_new_node() }
     }
 
@@ -174,7 +174,7 @@ impl ClusterMap {
             return Err(ReplaceError::ReplacementInProgress(name));
         }
         self.check_replacement(old_node, &new)?;
-        let new = Node { place: Some(old_node.slot()), ..new };
+        let new = Node { inherited_slot: Some(old_node.slot()), ..new };
         if before.is_some_and(|before| before.new == new) {
             return Ok(None);
         }
@@ -224,7 +224,7 @@ impl ClusterMap {
         }
         let Some(Replacement { old, new, since }) = &self.replacing else { return Ok(()) };
         let can_replace =
-            |old: &Node| self.check_replacement(old, new).is_ok() && new.place == Some(old.slot());
+            |old: &Node| self.check_replacement(old, new).is_ok() && new.inherited_slot == Some(old.slot());
         let is_valid = self.node(*old).is_some_and(can_replace) && (1..=self.version).contains(since);
         if is_valid { Ok(()) } else { Err(InvalidMap::Replacement(name_of(new.id))) }
     }
@@ -337,10 +337,10 @@ mod tests {
     #[test]
     fn replaced_node_cannot_rejoin() {
         let mut back = started().finish_replacement().unwrap();
-        (back.nodes[0].place, back.nodes[0].id) = (Some(back.nodes[0].id), OLD);
+        (back.nodes[0].inherited_slot, back.nodes[0].id) = (Some(back.nodes[0].id), OLD);
         assert_eq!(back.validate(), Err(InvalidMap::Replaced("nyc-message-id".to_owned())));
         let mut misplaced = started();
-        misplaced.replacing.as_mut().unwrap().new.place = None;
+        misplaced.replacing.as_mut().unwrap().new.inherited_slot = None;
         assert_eq!(misplaced.validate(), Err(InvalidMap::Replacement("nyc-message-store".to_owned())));
     }
 }

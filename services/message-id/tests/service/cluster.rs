@@ -51,7 +51,7 @@ impl Cluster {
         for voter in &cluster.voters {
             voter.map.clone().wait_for(Option::is_some).await.unwrap();
             until("every group has a leader", || (voter.service.ready)()).await;
-            let streams = || (voter.service.status)().figures["message_id_relay_streams_up"];
+            let streams = || (voter.service.status)().stats["message_id_relay_streams_up"];
             until("voters reach each other", || streams() > 1.0).await;
         }
         cluster
@@ -108,7 +108,7 @@ impl Cluster {
 
     /// Returns a metric from the status of the voter in `datacenter`.
     pub fn metric(&self, datacenter: &str, name: &str) -> f64 {
-        (self.voter(datacenter).service.status)().figures[name]
+        (self.voter(datacenter).service.status)().stats[name]
     }
 
     /// Returns the datacenter of the leader of the group under test.

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, DATACENTERS, until};
 use crate::store::{FakeStore, log_report};
 
 const DAY_MS: i64 = 24 * 3_600 * 1_000;
-const STALLED_GAUGE: &str = "message_id_order_time_held";
+const STALLED_GAUGE: &str = "message_id_commit_clock_stalled";
 
 /// A cluster whose stores all connect to the group's leader, so that they do not depend on the other voters.
 struct Fixture {
@@ -53,7 +53,7 @@ impl Fixture {
     /// Returns how far the commit time is ahead of the true time, in milliseconds.
     fn ahead_ms(&self) -> f64 {
         let true_ms = EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap();
-        self.cluster.metric(&self.leader, "message_id_order_time_ms") - true_ms as f64
+        self.cluster.metric(&self.leader, "message_id_commit_time_ms") - true_ms as f64
     }
 
     fn is_stalled(&self) -> bool {

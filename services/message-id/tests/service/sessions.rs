@@ -197,7 +197,7 @@ async fn digest_mismatch_restarts_reports() {
 #[tokio::test(start_paused = true)]
 async fn leader_counts_incomplete_logs() {
     let (cluster, _, stores) = with_stores().await;
-    let (leader, lacking) = (cluster.leader(), "message_id_logs_lacking");
+    let (leader, lacking) = (cluster.leader(), "message_id_logs_incomplete");
     assert_eq!(cluster.metric(&leader, lacking), 0.0);
     stores[1].report_incomplete(1, &[log(&cluster, &stores[0].node)]).await;
     until("the incomplete log is counted", || cluster.metric(&leader, lacking) == 1.0).await;

@@ -274,7 +274,7 @@ impl CopyValidator {
         if copied.id == 0 || copied.id > ids.total {
             return Err(Malformed("times.id"));
         }
-        Ok((topic, copied.id, number(copied.commit_time_ms, "times.order_time_ms")?))
+        Ok((topic, copied.id, number(copied.commit_time_ms, "times.commit_time_ms")?))
     }
 
     fn ordered(&mut self, message: &internal::RecordsOrdered) -> Result<SourceRuns, Malformed> {
@@ -409,7 +409,7 @@ mod tests {
             ("no sequence", Some("producer_sequence"), |frame| frame.sequences[0].producer_sequence = 0),
             ("a time of no such topic", Some("times.topic_id"), |frame| frame.times[0].topic_id = 1),
             ("a time of an unknown ID", Some("times.id"), |frame| frame.times[1].id = 4),
-            ("no time", Some("times.order_time_ms"), |frame| frame.times[1].commit_time_ms = u64::MAX),
+            ("no time", Some("times.commit_time_ms"), |frame| frame.times[1].commit_time_ms = u64::MAX),
             ("a log twice", Some("logs.log"), |frame| frame.logs[1] = log(1, 3, 2)),
         ];
         for (name, expected, change) in cases {

@@ -17,17 +17,18 @@ impl Worker {
         let groups = || self.layout.plans.iter().flat_map(|plan| plan.groups.iter().copied());
         let lacks_index =
             |group: &u16| self.index_copies.contains_key(group) || self.catalog.event_index(*group) == 0;
-        let records_lacking: u64 = groups().map(|group| self.catalog.missing_record_count(group)).sum();
-        let counted_since = groups().map(|group| self.catalog.expansion_version(group)).min().unwrap_or(0);
+        let records_missing: u64 = groups().map(|group| self.catalog.missing_record_count(group)).sum();
+        let expansion_version =
+            groups().map(|group| self.catalog.expansion_version(group)).min().unwrap_or(0);
         // All but the first two counts describe what a new store still has to copy.
         let counts = [
             ("logs_open", open),
             ("topics", topics),
-            ("logs_lacking", self.catalog.incomplete_log_count()),
+            ("logs_incomplete", self.catalog.incomplete_log_count()),
             ("indexes_copying", self.index_copies.len()),
-            ("groups_lacking", groups().filter(lacks_index).count()),
-            ("records_lacking", usize::try_from(records_lacking).unwrap_or(usize::MAX)),
-            ("counted_since", usize::try_from(counted_since).unwrap_or(usize::MAX)),
+            ("indexes_missing", groups().filter(lacks_index).count()),
+            ("records_missing", usize::try_from(records_missing).unwrap_or(usize::MAX)),
+            ("expansion_version", usize::try_from(expansion_version).unwrap_or(usize::MAX)),
         ];
         self.stats.publish(replication, counts, &self.metrics);
     }

@@ -83,7 +83,7 @@ async fn ordering_stall_causes_no_overtaking() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_store_catches_up_from_disk() {
-    let options = Options { recent_records_bytes: 100_000, catch_up_bytes: 1 << 16, ..Options::default() };
+    let options = Options { record_cache_bytes: 100_000, catch_up_bytes: 1 << 16, ..Options::default() };
     let mut cluster =
         Cluster::with_options(MapBuilder::three_datacenters(), options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");

@@ -33,7 +33,7 @@ fn acknowledged_messages_survive_random_faults() {
 /// Runs one random scenario, and returns the number of logs that were closed.
 async fn run_scenario(seed: u64) -> usize {
     let random = Random::new(seed);
-    let options = Options { recent_records_bytes: 30_000, catch_up_bytes: 1 << 16, ..Options::default() };
+    let options = Options { record_cache_bytes: 30_000, catch_up_bytes: 1 << 16, ..Options::default() };
     let builder = MapBuilder::three_datacenters();
     let mut cluster = Cluster::with_options(builder, options, Duration::from_millis(random.below(3))).await;
     cluster.orderer.close_ended();

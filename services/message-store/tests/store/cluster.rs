@@ -187,7 +187,7 @@ impl Cluster {
     }
 
     pub(crate) fn stat(&self, name: &str, stat: &str) -> f64 {
-        (self.running[name].service.status)().figures[stat]
+        (self.running[name].service.status)().stats[stat]
     }
 
     /// Returns a store's replication status for its sources in the datacenter `from`.

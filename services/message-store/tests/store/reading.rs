@@ -41,8 +41,8 @@ async fn read_reports_unknown_topic() {
 
 /// Interleaves two topics in one log, so that each message is its own run. Reads them all, and returns the
 /// number of disk reads.
-async fn cold_reads_of_interleaved_topics(recent_records_bytes: usize) -> f64 {
-    let options = Options { recent_records_bytes, ..Options::default() };
+async fn cold_reads_of_interleaved_topics(record_cache_bytes: usize) -> f64 {
+    let options = Options { record_cache_bytes, ..Options::default() };
     let cluster =
         Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
             .await;
@@ -60,7 +60,7 @@ async fn cold_reads_of_interleaved_topics(recent_records_bytes: usize) -> f64 {
         assert_eq!(cluster.read_all(store, topics[1], 300).await.len(), 300);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.stat(TWO, "cold_reads")
+    cluster.stat(TWO, "disk_reads")
 }
 
 #[tokio::test(start_paused = true)]
@@ -78,7 +78,7 @@ async fn cache_serves_many_short_runs() {
 
 #[tokio::test(start_paused = true)]
 async fn small_cache_serves_fresh_messages() {
-    let options = Options { recent_records_bytes: 300_000, ..Options::default() };
+    let options = Options { record_cache_bytes: 300_000, ..Options::default() };
     let cluster =
         Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::from_millis(1))
             .await;
@@ -92,10 +92,10 @@ async fn small_cache_serves_fresh_messages() {
         assert_eq!((read.records.len(), read.watermark), (1, n + 1));
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!((cluster.stat(TWO, "cold_reads"), cluster.stat(TWO, "reads")), (0.0, 100.0));
+    assert_eq!((cluster.stat(TWO, "disk_reads"), cluster.stat(TWO, "cache_reads")), (0.0, 100.0));
     cluster.read(TWO, topic, 1, Duration::ZERO).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(cluster.stat(TWO, "cold_reads"), 1.0, "the first has left memory");
+    assert_eq!(cluster.stat(TWO, "disk_reads"), 1.0, "the first has left memory");
 }
 
 #[tokio::test(start_paused = true)]

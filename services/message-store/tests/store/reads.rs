@@ -81,8 +81,8 @@ async fn ready_reads_overtake_waiting_reads() {
 #[tokio::test(start_paused = true)]
 async fn window_bounds_results_in_flight() {
     // From memory, and from disk.
-    for recent_records_bytes in [64 << 20, 100_000] {
-        let options = Options { recent_records_bytes, ..Options::default() };
+    for record_cache_bytes in [64 << 20, 100_000] {
+        let options = Options { record_cache_bytes, ..Options::default() };
         let cluster =
             Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
         let topic = cluster.orderer.create_topic("t");
@@ -112,7 +112,7 @@ async fn window_bounds_results_in_flight() {
 
 #[tokio::test(start_paused = true)]
 async fn replays_do_not_block_fresh_reads() {
-    let options = Options { recent_records_bytes: 100_000, ..Options::default() };
+    let options = Options { record_cache_bytes: 100_000, ..Options::default() };
     let cluster =
         Cluster::with_options(MapBuilder::with_datacenters(&["nyc"]), options, Duration::ZERO).await;
     let (old, fresh) = (cluster.orderer.create_topic("old"), cluster.orderer.create_topic("fresh"));

@@ -39,7 +39,7 @@ async fn cluster_with_history(builder: MapBuilder) -> (Cluster, trunkline_types:
 
 async fn wait_until_copied(cluster: &Cluster, store: &str) {
     let done = async || {
-        let left = ["logs_lacking", "indexes_copying"].map(|stat| cluster.stat(store, stat));
+        let left = ["logs_incomplete", "indexes_copying"].map(|stat| cluster.stat(store, stat));
         (left == [0.0, 0.0]).then_some(())
     };
     eventually(LONG, "the new store to lack nothing", done).await;

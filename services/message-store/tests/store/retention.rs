@@ -243,7 +243,7 @@ async fn discarded_records_are_purged() {
 
 #[tokio::test(start_paused = true)]
 async fn size_excess_is_reported_across_restarts() {
-    let options = Options { recent_records_bytes: 300_000, ..Options::default() };
+    let options = Options { record_cache_bytes: 300_000, ..Options::default() };
     let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1);
     let mut cluster = Cluster::with_options(builder, options, Duration::from_millis(1)).await;
     let topic = cluster.orderer.create_topic("t");

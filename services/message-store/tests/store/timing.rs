@@ -57,8 +57,8 @@ async fn fresh_reads_use_the_cache() {
             cluster.read_all(store, topic, 100).await;
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(cluster.stat(store, "cold_reads"), 0.0);
-        assert!(cluster.stat(store, "reads") > 0.0);
+        assert_eq!(cluster.stat(store, "disk_reads"), 0.0);
+        assert!(cluster.stat(store, "cache_reads") > 0.0);
     }
 }
 
@@ -67,7 +67,7 @@ async fn periodic_work_runs_under_load() {
     let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
     let topic = cluster.orderer.create_topic("t");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before = cluster.stat(ONE, "reads");
+    let before = cluster.stat(ONE, "cache_reads");
     let read_forever = async || loop {
         cluster.read(ONE, topic, 1, Duration::ZERO).await;
     };
@@ -85,5 +85,5 @@ async fn periodic_work_runs_under_load() {
         () = time => {}
         _ = readers => {}
     }
-    assert!(cluster.stat(ONE, "reads") > before, "nothing was published in more than a second");
+    assert!(cluster.stat(ONE, "cache_reads") > before, "nothing was published in more than a second");
 }

@@ -31,7 +31,7 @@ pub(super) enum MessageSource {
     /// Pops from a subscription.
     Subscription {
         names: SubscriptionNames,
-        share: Option<v1::Share>,
+        key_shard: Option<v1::KeyShard>,
         /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
         /// can detect a lost response.
         round: u64,
@@ -55,8 +55,8 @@ impl MessageSource {
         let topic = validate::topic(&start.topic).map_err(|error| prefix_with_start(&error))?;
         validate::at_most("start.client_id", start.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
         if start.consumer.is_empty() {
-            if start.share.is_some() {
-                return Err(invalid("start.share", "has no meaning without a consumer"));
+            if start.key_shard.is_some() {
+                return Err(invalid("start.key_shard", "has no meaning without a consumer"));
             }
             let from = validate::message_id("start.from", start.from)?;
             return Ok(Self::Topic { name: topic, id: start.topic_id, from });
@@ -66,7 +66,7 @@ impl MessageSource {
             return Err(invalid(field, "has no meaning with a consumer, which has a position"));
         }
         let consumer = validate::consumer(&start.consumer).map_err(|error| prefix_with_start(&error))?;
-        validate::share("start.share", start.share)?;
+        validate::key_shard("start.key_shard", start.key_shard)?;
         let random = || service.ctx.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
         let names = Arc::new((topic, consumer));
@@ -77,7 +77,7 @@ impl MessageSource {
             keep_deliveries: false,
             release_deliveries: false,
         };
-        Ok(Self::Subscription { names, share: start.share, round: 1, close_guard })
+        Ok(Self::Subscription { names, key_shard: start.key_shard, round: 1, close_guard })
     }
 
     /// Returns the subscription's names, or `None` if the stream reads without a subscription.
@@ -121,13 +121,13 @@ impl MessageSource {
         let max_messages = u32::try_from(messages.min(POP_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
         let (max_bytes, wait) = (bytes.min(POP_BYTES_MAX as u64), prost_types::Duration::try_from(WAIT).ok());
         match self {
-            Self::Subscription { names, share, round, close_guard } => {
+            Self::Subscription { names, key_shard, round, close_guard } => {
                 let request = v1::PopRequest {
                     client_id: close_guard.name.to_string(),
                     max_messages,
                     max_bytes,
                     wait,
-                    share: *share,
+                    key_shard: *key_shard,
                     ..v1::PopRequest::default()
                 };
                 let (names, round) = (names.clone(), *round);

@@ -260,9 +260,9 @@ async fn invalid_start_ends_stream() {
         (Code::FailedPrecondition, reason::NOT_SUBSCRIBED.to_owned())
     );
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    let share = Some(v1::Share { member: 2, members: 2 });
-    let mut invalid_shard = cluster.consume("nyc", v1::ConsumeStart { share, ..start() }, 1).await;
-    assert_eq!(invalid_shard.end().await.message(), "start.share.member is 2, must be below members, 2");
+    let key_shard = Some(v1::KeyShard { index: 2, count: 2 });
+    let mut invalid_shard = cluster.consume("nyc", v1::ConsumeStart { key_shard, ..start() }, 1).await;
+    assert_eq!(invalid_shard.end().await.message(), "start.key_shard.index is 2, must be below count, 2");
     let nameless = v1::ConsumeStart { topic: String::new(), ..start() };
     let mut nameless = cluster.consume("nyc", nameless, 1).await;
     assert_eq!(nameless.end().await.message(), "start.topic must not be empty");
@@ -278,8 +278,8 @@ async fn sharded_stream_gets_only_its_keys() {
     cluster.push_keys("t", &keys.iter().map(String::as_str).collect::<Vec<_>>());
     let mut got = Vec::new();
     for member in 0..2 {
-        let share = Some(v1::Share { member, members: 2 });
-        let mut consumer = cluster.consume("nyc", v1::ConsumeStart { share, ..start() }, 100).await;
+        let key_shard = Some(v1::KeyShard { index: member, count: 2 });
+        let mut consumer = cluster.consume("nyc", v1::ConsumeStart { key_shard, ..start() }, 100).await;
         let deliveries = consumer.deliveries().await;
         let hash = |delivery: &v1::Delivery| {
             let received = delivery.message.as_ref().unwrap().message.as_ref().unwrap();

@@ -12,7 +12,8 @@ async fn rejects_the_most_negative_duration() {
     let (topic, consumer) = ("t".to_owned(), "c".to_owned());
     let read = v1::ReadRequest { topic: topic.clone(), wait: min, ..Default::default() };
     let pop = v1::PopRequest { topic, consumer, wait: min, ..Default::default() };
-    let retry = v1::SubscriptionOptions { retry: Some(v1::Retry { min, max: None }), ..Default::default() };
+    let retry =
+        v1::SubscriptionOptions { retry: Some(v1::RetryPolicy { min, max: None }), ..Default::default() };
     let token = [bytes::Bytes::from_static(b"x")];
     for (error, field) in [
         (cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap_err(), "wait"),

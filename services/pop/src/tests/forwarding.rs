@@ -68,7 +68,7 @@ async fn anonymous_pop_survives_lost_forwarded_reply() {
     cluster.network.cut_one_way(&pop("nyc"), &pop("sea"));
     let deliveries = cluster.pop("sea", "", Vec::new(), 2, 0).await.unwrap();
     assert_eq!(ids(&deliveries), [1, 2], "a new dispatcher redelivers the messages of the lost reply");
-    assert_eq!(cluster.metric("sea", "pop_bare_pops"), 1);
+    assert_eq!(cluster.metric("sea", "pop_anonymous_pops"), 1);
 }
 
 #[tokio::test(start_paused = true)]

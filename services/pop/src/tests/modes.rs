@@ -5,7 +5,7 @@ use super::*;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn options(mode: v1::AckMode) -> v1::SubscriptionOptions {
-    let start = Some(v1::Start { at: Some(EARLIEST) });
+    let start = Some(v1::StartPosition { at: Some(EARLIEST) });
     v1::SubscriptionOptions { start, ack_mode: mode.into(), ..v1::SubscriptionOptions::default() }
 }
 
@@ -146,12 +146,12 @@ async fn expired_range_repeats_until_acknowledged() {
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     cluster.push("t", 9);
     cluster.trim("t", 6);
-    let pop = async |at: &str, previous: Vec<bytes::Bytes>| {
+    let pop = async |at: &str, ack_tokens: Vec<bytes::Bytes>| {
         let request = v1::PopRequest {
             topic: "t".to_owned(),
             consumer: "c".to_owned(),
             client_id: "a".to_owned(),
-            previous,
+            ack_tokens,
             max_messages: 2,
             ..v1::PopRequest::default()
         };

@@ -48,9 +48,9 @@ async fn idle_subscription_is_released_and_reacquired() {
     cluster.push("t", 2);
     let first = cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap();
     cluster.pop("nyc", "a", tokens(&first), 1, 0).await.unwrap();
-    assert_eq!(cluster.metric("nyc", "pop_dispatched"), 1);
+    assert_eq!(cluster.metric("nyc", "pop_subscriptions"), 1);
     tokio::time::sleep(Duration::from_secs(1_200)).await;
-    assert_eq!(cluster.metric("nyc", "pop_dispatched"), 0);
+    assert_eq!(cluster.metric("nyc", "pop_subscriptions"), 0);
     let reads = cluster.reads();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(cluster.reads(), reads, "a released subscription causes no reads");

@@ -58,9 +58,9 @@ async fn previous_fits_tokens_of_full_response() {
     let (topic, consumer, client_id) = ("t".to_owned(), "c".to_owned(), "a".to_owned());
     let mut pop = v1::PopRequest { topic, consumer, client_id, max_messages: 1_000, ..Default::default() };
     let full = cluster.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
-    pop.previous = tokens(&full.deliveries);
-    pop.previous.extend(full.expired.into_iter().map(|range| range.token));
-    assert_eq!(pop.previous.len(), 1_001);
+    pop.ack_tokens = tokens(&full.deliveries);
+    pop.ack_tokens.extend(full.expired.into_iter().map(|range| range.token));
+    assert_eq!(pop.ack_tokens.len(), 1_001);
     let rest = cluster.call("nyc", pop_service::POP, &pop, Duration::from_secs(10)).await.unwrap();
     assert_eq!((ids(&rest.deliveries), rest.expired), (vec![1_003], vec![]));
 }
@@ -106,7 +106,7 @@ async fn brief_lag_causes_no_remote_read() {
     }
     local_stores.iter().for_each(|store| cluster.limit_watermark(store, 3));
     assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&first), 9, 9_000).await.unwrap()), [2, 3]);
-    assert_eq!(cluster.metric("nyc", "pop_reads_elsewhere_total"), 0);
+    assert_eq!(cluster.metric("nyc", "pop_remote_reads_total"), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +127,7 @@ async fn lagging_store_delays_only_one_message() {
     }
     assert!(took[0] >= READ_THROUGH_AFTER, "{took:?}");
     assert!(took[1..].iter().all(|took| *took < READ_THROUGH_AFTER / 4), "{took:?}");
-    assert_eq!(cluster.metric("nyc", "pop_reads_elsewhere_total"), 0);
+    assert_eq!(cluster.metric("nyc", "pop_remote_reads_total"), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -174,7 +174,7 @@ async fn deleted_topic_is_not_delivered_from_memory() {
     }
     cluster.delete("t");
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert_eq!(cluster.metric("nyc", "pop_dispatched"), 0);
+    assert_eq!(cluster.metric("nyc", "pop_subscriptions"), 0);
     for at in ["nyc", "sea"] {
         let ended = cluster.pop(at, at, Vec::new(), 1, 0).await.unwrap_err();
         assert_eq!(reason_of(&ended).1, reason::NOT_SUBSCRIBED, "{at}");

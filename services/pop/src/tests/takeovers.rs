@@ -77,7 +77,7 @@ async fn replaced_dispatcher_redirects_callers() {
     assert_eq!(ids(&taken), [1, 2, 3, 4]);
     modes::ack(&cluster, "nyc", &tokens(&taken)).await.unwrap();
     cluster.network.heal_all();
-    // The tokens in `previous` cause a commit. Its rejection reveals the new dispatcher.
+    // The tokens in `ack_tokens` cause a commit. Its rejection reveals the new dispatcher.
     let (mut previous, mut got) = (tokens(&first), Vec::new());
     for _ in 0..10 {
         let deliveries = cluster.pop("sea", "s", previous, 1, 0).await.unwrap();
@@ -115,7 +115,7 @@ async fn draining_server_commits_and_releases() {
 
 #[tokio::test(start_paused = true)]
 async fn full_server_leaves_the_subscription_to_another() {
-    let cluster = TestCluster::with(crate::Options { dispatched_max: 1, ..Default::default() }).await;
+    let cluster = TestCluster::with(crate::Options { subscriptions_max: 1, ..Default::default() }).await;
     for consumer in ["c", "second"] {
         cluster.subscribe("nyc", "t", consumer, EARLIEST).await.unwrap();
     }

@@ -8,7 +8,9 @@ use trunkline_wire::{Status, v1};
 use super::{at_most, consumer, options, start, topic};
 
 /// Validates a Seek. Returns the subscription's names and the target position.
-pub(crate) fn seek(request: &v1::SeekRequest) -> Result<(TopicName, ConsumerName, v1::start::At), Status> {
+pub(crate) fn seek(
+    request: &v1::SeekRequest,
+) -> Result<(TopicName, ConsumerName, v1::start_position::At), Status> {
     let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
     match start("to", request.to)? {
@@ -112,8 +114,8 @@ mod tests {
         Some(prost_types::Duration { seconds, nanos: 0 })
     }
 
-    fn latest() -> v1::Start {
-        v1::Start { at: Some(v1::start::At::Latest(v1::Latest {})) }
+    fn latest() -> v1::StartPosition {
+        v1::StartPosition { at: Some(v1::start_position::At::Latest(v1::Latest {})) }
     }
 
     fn update(paths: &[&str], ack_deadline: Option<prost_types::Duration>) -> v1::UpdateSubscriptionRequest {
@@ -125,7 +127,7 @@ mod tests {
 
     #[test]
     fn update_applies_masked_or_set_options() {
-        let dead_letter = Some(v1::DeadLetter { topic: "dead".to_owned(), attempts: 3 });
+        let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 3 });
         let current = v1::SubscriptionOptions {
             start: Some(latest()),
             ack_deadline: seconds(7),
@@ -182,15 +184,16 @@ mod tests {
             to,
             seek_id: seek_id.to_owned(),
         };
-        let to = |at| Some(v1::Start { at: Some(at) });
-        let time = |seconds| v1::start::At::Time(prost_types::Timestamp { seconds, nanos: 1_999_999 });
+        let to = |at| Some(v1::StartPosition { at: Some(at) });
+        let time =
+            |seconds| v1::start_position::At::Time(prost_types::Timestamp { seconds, nanos: 1_999_999 });
         assert_eq!(
             seek(&request(to(time(5)), "x")).unwrap().2,
-            v1::start::At::Time(prost_types::Timestamp { seconds: 5, nanos: 1_000_000 })
+            v1::start_position::At::Time(prost_types::Timestamp { seconds: 5, nanos: 1_000_000 })
         );
         for (request, expected) in [
             (request(None, ""), "to must be set to latest, earliest, a message ID or a time"),
-            (request(to(v1::start::At::MessageId(0)), ""), "to.message_id must be at least 1"),
+            (request(to(v1::start_position::At::MessageId(0)), ""), "to.message_id must be at least 1"),
             (request(to(time(-5)), ""), "to.time is before 1970, or is not a valid timestamp"),
             (request(Some(latest()), &"x".repeat(65)), "seek_id is 65, at most 64 bytes are allowed"),
         ] {

@@ -11,7 +11,7 @@ use trunkline_ports::Router;
 use trunkline_testkit::{SimulatedNetwork, SimulatedProcess};
 use trunkline_wire::Status;
 use trunkline_wire::status::{invalid, not_found, not_stored};
-use trunkline_wire::v1::start::At;
+use trunkline_wire::v1::start_position::At;
 use trunkline_wire::v1::{
     AckLevel, AckRequest, AckResponse, CreateTopicResponse, DeleteSubscriptionResponse, DeleteTopicResponse,
     Delivery, GetReceiptRequest, GetReceiptResponse, GetTopicResponse, ListTopicsResponse, Message,

@@ -48,17 +48,21 @@ const CASES: [FaultCase; 9] = [
         description: "one message is acknowledged and lost",
         red: &["lost"],
     },
-    FaultCase { fault: Fault::DuplicatesMessage, description: "one message gets two IDs", red: &["doubled"] },
+    FaultCase {
+        fault: Fault::DuplicatesMessage,
+        description: "one message gets two IDs",
+        red: &["duplicated"],
+    },
     FaultCase {
         fault: Fault::SwapsMessages,
         description: "two messages stand the other way round at sea",
         red: &["reordered"],
     },
-    FaultCase { fault: Fault::CorruptsByte, description: "one byte is another at sea", red: &["altered"] },
+    FaultCase { fault: Fault::CorruptsByte, description: "one byte is another at sea", red: &["corrupted"] },
     FaultCase {
         fault: Fault::ForgetsAck,
         description: "a position is set back by one message",
-        red: &["went_back"],
+        red: &["redelivered_after_ack"],
     },
     FaultCase {
         fault: Fault::StarvesProbe,

@@ -113,7 +113,7 @@ async fn coordinator_crash_ends_stream() {
         (ended.code(), reason_of(&ended).as_deref()),
         (Code::Unavailable, Some(reason::ORDER_NOT_KEPT))
     );
-    assert_eq!(metadata_of(&ended, "taken").as_deref(), Some("3"));
+    assert_eq!(metadata_of(&ended, "accepted").as_deref(), Some("3"));
     assert_eq!(second.received_count(), 0, "nothing is moved silently");
 }
 
@@ -151,7 +151,7 @@ async fn rejection_moves_next_stream_to_sibling() {
     assert!(remaining.iter().all(|entry| error(entry).is_some_and(|cause| is_not_stored(&cause))));
     let ended = ended.expect_err("what follows would go to another log");
     assert_eq!(reason_of(&ended).as_deref(), Some(reason::ORDER_NOT_KEPT));
-    assert_eq!((metadata_of(&ended, "taken").as_deref(), second.received_count()), (Some("3"), 0));
+    assert_eq!((metadata_of(&ended, "accepted").as_deref(), second.received_count()), (Some("3"), 0));
     let mut next = open(&cluster).await;
     next.0.send(&request("orders", AckLevel::Local, &[1])).await.expect("sent");
     assert!(error(&results(&mut next, 1).await[0]).is_none());
@@ -222,7 +222,7 @@ async fn draining_ends_stream_after_results() {
     let (remaining, ended) = end(&mut stream).await;
     let ended = ended.expect_err("ended");
     assert_eq!((remaining.len(), reason_of(&ended).as_deref()), (0, Some(reason::DRAINING)));
-    assert_eq!(metadata_of(&ended, "taken").as_deref(), Some("2"));
+    assert_eq!(metadata_of(&ended, "accepted").as_deref(), Some("2"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -77,7 +77,7 @@ impl PositionHandlers {
         };
         self.groups
             .metrics
-            .record_proposal("commit", if subscription.is_none() { "committed" } else { "refused" });
+            .record_proposal("commit", if subscription.is_none() { "committed" } else { "rejected" });
         // The revision is read from the current state and not from this entry, so it is as recent as this
         // voter.
         let revision = member.state.read().find(topic_id, &consumer).map_or(0, |current| current.revision);

@@ -152,7 +152,7 @@ async fn replay_reads_only_requested_payloads_uncached() {
 #[tokio::test(start_paused = true)]
 async fn replay_is_throttled_during_writes() {
     let directory = tempfile::tempdir().unwrap();
-    let options = Options { replayed_per_second: ByteSize(1_000), ..Options::small() };
+    let options = Options { replay_rate_limit: ByteSize(1_000), ..Options::small() };
     let store = open_with(directory.path(), &options);
     let mut batch = Batch::new();
     batch.put(SMALL, key(1, 1), noise(1, 100_000));

@@ -277,9 +277,9 @@ async fn flushed_store() -> TempDir {
     flushed_at(None).await
 }
 
-async fn flushed_at(flushed_per_second: Option<ByteSize>) -> TempDir {
+async fn flushed_at(flush_rate_limit: Option<ByteSize>) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let options = Options { write_buffer: ByteSize::mib(1), flushed_per_second, ..Options::small() };
+    let options = Options { write_buffer: ByteSize::mib(1), flush_rate_limit, ..Options::small() };
     let store = open_with(directory.path(), &options).unwrap();
     for number in 0..600 {
         let mut batch = put(INDEX, &numbered(number), noise(number, 3_000));

@@ -102,7 +102,7 @@ fn tail_and_describe(dev: &Dev) {
     let status = rows(&dev.cli(&["status", "--json"]));
     let stores: Vec<_> = status.iter().filter(|row| row["role"] == "message-store").collect();
     let reports_free_space =
-        |row: &&Value| row["figures"]["storage_free_bytes"].as_f64().is_some_and(|free| free > 0.0);
+        |row: &&Value| row["stats"]["storage_free_bytes"].as_f64().is_some_and(|free| free > 0.0);
     assert!(stores.len() == 6 && stores.iter().all(reports_free_space), "{stores:?}");
     let subscriptions = rows(&dev.cli(&["subscriptions", "list", "--json"]));
     assert_eq!(subscriptions[0]["consumer"].as_str(), Some("billing"));

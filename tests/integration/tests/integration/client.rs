@@ -5,7 +5,7 @@ use std::time::Duration;
 use trunkline_client::{Client, Options, StreamOptions};
 use trunkline_integration::connect::rust_client;
 use trunkline_integration::{DATACENTERS, Dev, eventually};
-use trunkline_wire::v1::{AckLevel, Earliest, Message, Start, SubscriptionOptions, start};
+use trunkline_wire::v1::{AckLevel, Earliest, Message, StartPosition, SubscriptionOptions, start_position};
 
 const TOPIC: &str = "roaming";
 
@@ -29,7 +29,7 @@ async fn push(client: &Client, text: &str) -> String {
 async fn client_fails_over_between_datacenters() {
     let mut dev = Dev::start("none").await;
     let client = rust_client(dev.clients(), Options::default());
-    let earliest = Start { at: Some(start::At::Earliest(Earliest {})) };
+    let earliest = StartPosition { at: Some(start_position::At::Earliest(Earliest {})) };
     let options = SubscriptionOptions { start: Some(earliest), ..SubscriptionOptions::default() };
     client.subscribe(TOPIC, "reader", options).await.expect("subscribed");
     let mut subscriber = client.subscriber(TOPIC, "reader");

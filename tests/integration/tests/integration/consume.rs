@@ -9,7 +9,8 @@ use trunkline_client::{ConsumeOptions, Consumer, Delivery, Event, Options};
 use trunkline_integration::Dev;
 use trunkline_integration::connect::rust_client;
 use trunkline_wire::v1::{
-    AckLevel, AckMode, DeadLetter, Earliest, Message, Start, SubscriptionOptions, start,
+    AckLevel, AckMode, DeadLetterPolicy, Earliest, Message, StartPosition, SubscriptionOptions,
+    start_position,
 };
 
 const TOPIC: &str = "orders";
@@ -20,9 +21,9 @@ const POISON: &str = "poison";
 
 fn options() -> SubscriptionOptions {
     SubscriptionOptions {
-        start: Some(Start { at: Some(start::At::Earliest(Earliest {})) }),
+        start: Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) }),
         ack_mode: AckMode::Explicit.into(),
-        dead_letter: Some(DeadLetter { topic: "orders-dead".to_owned(), attempts: 3 }),
+        dead_letter: Some(DeadLetterPolicy { topic: "orders-dead".to_owned(), attempts: 3 }),
         ..SubscriptionOptions::default()
     }
 }

@@ -114,8 +114,8 @@ impl Machines {
         let mut lines =
             stdout.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         lines.any(|line| {
-            let is_zero = |stat: &str| line["figures"][stat] == 0.0;
-            let is_copied = is_zero("groups_lacking") && is_zero("records_lacking");
+            let is_zero = |stat: &str| line["stats"][stat] == 0.0;
+            let is_copied = is_zero("indexes_missing") && is_zero("records_missing");
             line["name"] == store && line["error"].is_null() && is_copied
         })
     }

@@ -9,7 +9,7 @@ use trunkline_integration::connect::rust_client;
 use trunkline_integration::{DATACENTERS, Dev, eventually};
 use trunkline_runtime::OsProcess;
 use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{AckLevel, Earliest, Message, Start, SubscriptionOptions, start};
+use trunkline_wire::v1::{AckLevel, Earliest, Message, StartPosition, SubscriptionOptions, start_position};
 
 const TOPIC: &str = "orders";
 
@@ -132,7 +132,7 @@ async fn subscriber_resumes_on_recreated_topic() {
     let client = rust_client(dev.clients(), Options::default());
     let message = |text: &str| Message { payload: text.to_owned().into(), ..Message::default() };
     let earliest = || {
-        let start = Some(Start { at: Some(start::At::Earliest(Earliest {})) });
+        let start = Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) });
         SubscriptionOptions { start, ..SubscriptionOptions::default() }
     };
     client.subscribe(TOPIC, "reader", earliest()).await.expect("subscribed");

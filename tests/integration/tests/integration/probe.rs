@@ -79,15 +79,18 @@ async fn probe_covers_all_pairs_and_cleans_up() {
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let report: Value = serde_json::from_str(&stdout).expect("one object");
     // Accept any verdict, because latency depends on the test machine.
-    let code = ["kept", "broken", "not_measured"].iter().position(|verdict| report["verdict"] == *verdict);
+    let code = ["met", "violated", "not_measured"].iter().position(|verdict| report["verdict"] == *verdict);
     assert_eq!(output.status.code(), code.and_then(|code| i32::try_from(code).ok()), "{stdout}");
     assert!(report["violations"].as_object().expect("by kind").values().all(|times| times == 0), "{stdout}");
-    assert_eq!((&report["large_whole"], &report["large_failed"]), (&1.into(), &0.into()), "{stdout}");
-    let seen_pairs =
-        report["indicators"].as_array().expect("all").iter().filter(|indicator| indicator["what"] == "fresh");
+    assert_eq!((&report["large_succeeded"], &report["large_failed"]), (&1.into(), &0.into()), "{stdout}");
+    let seen_pairs = report["indicators"]
+        .as_array()
+        .expect("all")
+        .iter()
+        .filter(|indicator| indicator["indicator"] == "freshness");
     assert_eq!(seen_pairs.filter(|pair| pair["good"].as_u64() > Some(0)).count(), 9, "{stdout}");
     for covered in report["covered"].as_array().expect("the admin listener tells the map") {
-        assert_eq!(covered["covered"], covered["of"], "{covered}");
+        assert_eq!(covered["covered"], covered["total"], "{covered}");
     }
     eventually(TIMEOUT, "its topics to be gone", async || {
         dev.at("nyc").list_topics().await.is_ok_and(|topics| topics.is_empty()).then_some(())

@@ -91,8 +91,8 @@ async fn replacement_store_recovers_all_messages() {
     assert!(again.contains("nyc-store-1 is replaced by node"), "{again}");
     eventually(WAIT, "the new store to lack nothing", async || {
         let store = node(&dev, "nyc-store-1");
-        let stats = &store["figures"];
-        let copied = stats["logs_lacking"] == 0.0 && stats["indexes_copying"] == 0.0;
+        let stats = &store["stats"];
+        let copied = stats["logs_incomplete"] == 0.0 && stats["indexes_copying"] == 0.0;
         (store["error"].is_null() && copied && stats["topics"].as_f64() > Some(1.0)).then_some(())
     })
     .await;

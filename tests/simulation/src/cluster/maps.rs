@@ -69,9 +69,9 @@ impl MapUpdater {
         let mut turn = usize::try_from(ctx.identity.node.0 % 1_024).unwrap_or(0);
         loop {
             let address = addresses[turn % addresses.len()].as_str();
-            let version_known = ctx.map().version;
+            let known_version = ctx.map().version;
             let request =
-                GetMapRequest { version_known, wait_ms: u32::try_from(LONG_POLL.as_millis()).unwrap_or(0) };
+                GetMapRequest { known_version, wait_ms: u32::try_from(LONG_POLL.as_millis()).unwrap_or(0) };
             let options = CallOptions::until(Instant::now() + 2 * LONG_POLL);
             let peer = Peer::new(address, TrafficClass::Calls);
             match ctx.network.call(&peer, node_service::GET_MAP, &request, options).await {
@@ -90,7 +90,7 @@ pub(super) fn router(ctx: &NodeContext) -> Router {
         let mut maps = ctx.map.clone();
         async move {
             let wait = Duration::from_millis(request.wait_ms.into());
-            let _ = timeout(wait, maps.wait_for(|map| map.version > request.version_known)).await;
+            let _ = timeout(wait, maps.wait_for(|map| map.version > request.known_version)).await;
             let map = maps.borrow().clone();
             let map = serde_json::to_vec(map.as_ref()).expect("a map is plain data");
             Ok(GetMapResponse { map: map.into() })

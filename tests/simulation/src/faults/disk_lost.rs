@@ -189,7 +189,8 @@ impl Injector {
         }
         let stat = |name: &str| self.cluster().stat(&new.name, name).unwrap_or(-1.0);
         let topics = u32::try_from(self.plan.topics).unwrap_or(0).into();
-        let is_behind = || stat("topics") < topics || stat("logs_lacking") + stat("indexes_copying") != 0.0;
+        let is_behind =
+            || stat("topics") < topics || stat("logs_incomplete") + stat("indexes_copying") != 0.0;
         while is_behind() {
             sleep(RETRY_INTERVAL).await;
         }

@@ -9,7 +9,7 @@ use trunkline_testkit::Random;
 use trunkline_wire::method::Unary;
 use trunkline_wire::v1::{
     AckMode, AckRequest, DeleteSubscriptionRequest, Delivery, Earliest, GetSubscriptionRequest, PopRequest,
-    SeekRequest, Start, SubscribeRequest, SubscriptionOptions, pop_service, start,
+    SeekRequest, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, start_position,
 };
 use trunkline_wire::{Code, Message, Status};
 
@@ -75,7 +75,7 @@ impl ReplayClient {
     }
 }
 
-/// Pops forever. Acknowledges through `previous` or with `Ack`, sometimes after a delay.
+/// Pops forever. Acknowledges through `ack_tokens` or with `Ack`, sometimes after a delay.
 pub(super) async fn pop(shared: Arc<LoadContext>, plan: plan::Replayer) {
     let mut replayer = ReplayClient::new(shared, plan, "pops");
     let mut previous: Vec<(Era, u64, bytes::Bytes)> = Vec::new();
@@ -91,7 +91,7 @@ pub(super) async fn pop(shared: Arc<LoadContext>, plan: plan::Replayer) {
             topic,
             consumer,
             client_id: "replayer".to_owned(),
-            previous: previous.drain(..).map(|(_, _, token)| token).collect(),
+            ack_tokens: previous.drain(..).map(|(_, _, token)| token).collect(),
             max_messages: if is_slow {
                 1 + u32::try_from(replayer.random.below(60)).unwrap_or(0)
             } else {
@@ -99,7 +99,7 @@ pub(super) async fn pop(shared: Arc<LoadContext>, plan: plan::Replayer) {
             },
             max_bytes: 0,
             wait: WAIT.try_into().ok(),
-            share: None,
+            key_shard: None,
         };
         if let Ok(response) = replayer.call(pop_service::POP, &request).await {
             previous = response
@@ -145,7 +145,7 @@ impl ReplayClient {
         let (topic, consumer) = self.names();
         let tokens = previous.iter().map(|(_, _, token)| token.clone()).collect();
         let response = self.call(pop_service::ACK, &AckRequest { topic, consumer, tokens }).await;
-        // Otherwise the same tokens are sent again in the next pop's `previous`.
+        // Otherwise the same tokens are sent again in the next pop's `ack_tokens`.
         if response.is_ok_and(|_| self.random.one_in(2)) {
             previous.clear();
         }
@@ -178,7 +178,7 @@ pub(super) async fn rewind(shared: Arc<LoadContext>, plan: plan::Replayer) {
 impl ReplayClient {
     async fn create(&mut self) {
         let ((topic, consumer), ack_deadline) = (self.names(), ACK_DEADLINE.try_into().ok());
-        let start = Some(Start { at: Some(start::At::Earliest(Earliest {})) });
+        let start = Some(StartPosition { at: Some(start_position::At::Earliest(Earliest {})) });
         let ack_mode = if self.plan.explicit { AckMode::Explicit } else { AckMode::OnNextPop }.into();
         let options = SubscriptionOptions { start, ack_deadline, ack_mode, ..SubscriptionOptions::default() };
         let request = SubscribeRequest { topic, consumer, options: Some(options) };
@@ -206,7 +206,7 @@ impl ReplayClient {
         let stable_since = self.with(|replayed| replayed.stable_since.take());
         let (topic, consumer) = self.names();
         let id = if self.random.one_in(4) { 1 } else { 1 + self.random.below(position + 1) };
-        let to = Some(Start { at: Some(start::At::MessageId(id)) });
+        let to = Some(StartPosition { at: Some(start_position::At::MessageId(id)) });
         let request = SeekRequest { topic, consumer, to, seek_id: format!("{:x}", self.random.bits()) };
         let subscription =
             self.call_until_ok(pop_service::SEEK, &request).await.subscription.unwrap_or_default();

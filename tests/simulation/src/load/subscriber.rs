@@ -1,5 +1,5 @@
 //! A subscriber that pops one subscription and fails over between pop servers. It acknowledges through
-//! `previous` or with `Ack`.
+//! `ack_tokens` or with `Ack`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,9 +8,9 @@ use trunkline_delivery::dispatcher::Token;
 use trunkline_testkit::Client;
 use trunkline_wire::Code;
 use trunkline_wire::v1::{
-    AckMode, AckRequest, DeadLetter, Delivery, Earliest, ExpiredRange, ExtendDeadlineRequest,
-    GetSubscriptionRequest, Latest, NackRequest, PopRequest, ReceivedMessage, Start, SubscribeRequest,
-    SubscriptionOptions, pop_service, start,
+    AckMode, AckRequest, DeadLetterPolicy, Delivery, Earliest, ExpiredRange, ExtendDeadlineRequest,
+    GetSubscriptionRequest, Latest, NackRequest, PopRequest, ReceivedMessage, StartPosition,
+    SubscribeRequest, SubscriptionOptions, pop_service, start_position,
 };
 
 use super::{ERROR_BACKOFF, LoadContext, dead_letters};
@@ -95,14 +95,18 @@ impl Subscriber {
 
     async fn subscribe(&mut self) -> bool {
         let late = self.plan.latest_after.is_some();
-        let at = if late { start::At::Latest(Latest {}) } else { start::At::Earliest(Earliest {}) };
+        let at = if late {
+            start_position::At::Latest(Latest {})
+        } else {
+            start_position::At::Earliest(Earliest {})
+        };
         let ack_deadline = ACK_DEADLINE.try_into().ok();
         let options = SubscriptionOptions {
-            start: Some(Start { at: Some(at) }),
+            start: Some(StartPosition { at: Some(at) }),
             ack_deadline,
             ack_mode: self.mode().into(),
             dead_letter: (self.plan.mode == Mode::Explicit)
-                .then(|| DeadLetter { topic: dead_letters::TOPIC.to_owned(), attempts: ATTEMPTS }),
+                .then(|| DeadLetterPolicy { topic: dead_letters::TOPIC.to_owned(), attempts: ATTEMPTS }),
             ..SubscriptionOptions::default()
         };
         let (topic, consumer) = (self.topic(), self.plan.consumer.clone());
@@ -143,11 +147,11 @@ impl Subscriber {
             topic: self.topic(),
             consumer: self.plan.consumer.clone(),
             client_id: self.plan.client_id.clone(),
-            previous: self.previous.iter().map(|delivery| delivery.token.clone()).collect(),
+            ack_tokens: self.previous.iter().map(|delivery| delivery.token.clone()).collect(),
             max_messages: 1 + u32::try_from(self.random.below(40)).unwrap_or(0),
             max_bytes: 0,
             wait: WAIT.try_into().ok(),
-            share: None,
+            key_shard: None,
         };
         let requested_at = self.shared.oracle.now();
         self.record_acks(&self.previous.clone());

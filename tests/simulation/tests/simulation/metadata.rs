@@ -81,7 +81,7 @@ async fn check_changes(writer: &Client, reader: &Client, topic: &str, delay: Dur
     assert_eq!(subscriptions(reader, topic).await, 1);
     assert_eq!(pop(reader, topic, "a").await.unwrap(), 1);
 
-    let to = Some(v1::Start { at: Some(v1::start::At::MessageId(4)) });
+    let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(4)) });
     let request =
         v1::SeekRequest { topic: topic.to_owned(), consumer: "c".to_owned(), to, ..Default::default() };
     writer.call(pop_service::SEEK, &request).await.unwrap();
@@ -238,7 +238,7 @@ fn repeated_seek_returns_the_current_position() {
         nyc.subscribe("t", "c").await.unwrap();
         push(nyc, "t", AckLevel::Everywhere).await;
         let (topic, consumer) = ("t".to_owned(), "c".to_owned());
-        let to = Some(v1::Start { at: Some(v1::start::At::MessageId(1)) });
+        let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
         let seek_id = "once".to_owned();
         let seek = v1::SeekRequest { topic: topic.clone(), consumer: consumer.clone(), to, seek_id };
         nyc.call(pop_service::SEEK, &seek).await.unwrap();

@@ -94,10 +94,10 @@ fn stores_leave_isolated_voter() {
 #[test]
 fn returning_store_delays_no_consumer() {
     // If the voters keep few order events, the store has to copy its index.
-    for event_runs_kept in [Options::default().message_id.fact_runs_kept, 8] {
+    for event_runs_kept in [Options::default().message_id.event_history_max, 8] {
         Simulation::check(1, |world| async move {
             let mut options = Options::default();
-            options.message_id.fact_runs_kept = event_runs_kept;
+            options.message_id.event_history_max = event_runs_kept;
             let (mut cluster, mut pair) = Pair::start(&world, options).await;
             for store in ["sea-message-store-1", "sea-message-store-2"] {
                 cluster.crash(store);

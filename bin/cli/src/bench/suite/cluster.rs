@@ -89,7 +89,7 @@ pub(super) enum Caches {
     /// Caches sized for a known load. See docs/planet.md.
     Planned {
         recent_bytes: u64,
-        flushed_per_second: u64,
+        flush_rate_limit: u64,
     },
 }
 
@@ -119,9 +119,9 @@ impl Cluster {
         match caches {
             Caches::Standard => {}
             Caches::Small => drop(command.arg("--small-caches")),
-            Caches::Planned { recent_bytes, flushed_per_second } => {
-                command.args(["--recent-records", &recent_bytes.to_string()]);
-                command.args(["--flushed-per-second", &flushed_per_second.to_string()]);
+            Caches::Planned { recent_bytes, flush_rate_limit } => {
+                command.args(["--record-cache-bytes", &recent_bytes.to_string()]);
+                command.args(["--flush-rate-limit", &flush_rate_limit.to_string()]);
                 command.envs(HUGE_PAGES);
             }
         }

@@ -150,9 +150,9 @@ async fn watch(
 /// one disk, and each forecast covers all of it.
 #[allow(clippy::cast_precision_loss, reason = "few nodes")]
 fn forecast_growth(status: &StatusResponse) -> Option<f64> {
-    let figures = status.nodes.iter().filter_map(|node| node.status.as_ref()).map(|status| &status.figures);
+    let stats = status.nodes.iter().filter_map(|node| node.status.as_ref()).map(|status| &status.stats);
     let values: Vec<f64> =
-        figures.filter_map(|figures| figures.get("storage_growth_bytes_per_day").copied()).collect();
+        stats.filter_map(|stats| stats.get("storage_growth_bytes_per_day").copied()).collect();
     (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64 / DAY_SECONDS)
 }
 
@@ -182,9 +182,9 @@ mod tests {
 
     #[test]
     fn forecast_is_mean_per_second() {
-        let node = |figures: &[(&str, f64)]| {
-            let figures = figures.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
-            let status = Some(GetStatusResponse { figures, ..GetStatusResponse::default() });
+        let node = |stats: &[(&str, f64)]| {
+            let stats = stats.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+            let status = Some(GetStatusResponse { stats, ..GetStatusResponse::default() });
             NodeStatus { status, ..NodeStatus::default() }
         };
         let growth = |value| node(&[("storage_growth_bytes_per_day", value), ("storage_free_bytes", 1.0)]);

@@ -17,9 +17,9 @@ impl TestCluster {
         at: &str,
         topic: &str,
         consumer: &str,
-        start: v1::start::At,
+        start: v1::start_position::At,
     ) -> Result<v1::Subscription, Status> {
-        let start = Some(v1::Start { at: Some(start) });
+        let start = Some(v1::StartPosition { at: Some(start) });
         let options = v1::SubscriptionOptions { start, ..v1::SubscriptionOptions::default() };
         self.subscribe_with(at, topic, consumer, options).await
     }
@@ -46,11 +46,11 @@ impl TestCluster {
         &self,
         at: &str,
         client: &str,
-        previous: Vec<bytes::Bytes>,
+        ack_tokens: Vec<bytes::Bytes>,
         max_messages: u32,
         wait_ms: u64,
     ) -> Result<Vec<v1::Delivery>, Status> {
-        self.pop_as("c", at, client, previous, max_messages, wait_ms).await
+        self.pop_as("c", at, client, ack_tokens, max_messages, wait_ms).await
     }
 
     /// Like [`Self::pop`], for the given consumer.
@@ -59,7 +59,7 @@ impl TestCluster {
         consumer: &str,
         at: &str,
         client: &str,
-        previous: Vec<bytes::Bytes>,
+        ack_tokens: Vec<bytes::Bytes>,
         max_messages: u32,
         wait_ms: u64,
     ) -> Result<Vec<v1::Delivery>, Status> {
@@ -67,11 +67,11 @@ impl TestCluster {
             topic: "t".to_owned(),
             consumer: consumer.to_owned(),
             client_id: client.to_owned(),
-            previous,
+            ack_tokens,
             max_messages,
             max_bytes: 0,
             wait: prost_types::Duration::try_from(Duration::from_millis(wait_ms)).ok(),
-            share: None,
+            key_shard: None,
         };
         let response = self.call(at, pop_service::POP, &request, Duration::from_secs(10)).await?;
         assert!(response.expired.is_empty());
@@ -109,13 +109,13 @@ impl TestCluster {
     pub(in crate::tests) async fn seek(
         &self,
         at: &str,
-        to: v1::start::At,
+        to: v1::start_position::At,
         seek_id: &str,
     ) -> Result<v1::Subscription, Status> {
         let request = v1::SeekRequest {
             topic: "t".to_owned(),
             consumer: "c".to_owned(),
-            to: Some(v1::Start { at: Some(to) }),
+            to: Some(v1::StartPosition { at: Some(to) }),
             seek_id: seek_id.to_owned(),
         };
         let response = self.call(at, pop_service::SEEK, &request, Duration::from_secs(10)).await?;

@@ -25,10 +25,10 @@ const PERSISTENT_FAULTS: [(Fault, &str, Labels); 3] = [
 /// Faults that affect one message, each with its `kind` label.
 const ONE_SHOT_FAULTS: [(Fault, &str); 5] = [
     (Fault::Lose, "lost"),
-    (Fault::Duplicate, "doubled"),
+    (Fault::Duplicate, "duplicated"),
     (Fault::Reorder, "reordered"),
-    (Fault::Corrupt, "altered"),
-    (Fault::Redeliver, "went_back"),
+    (Fault::Corrupt, "corrupted"),
+    (Fault::Redeliver, "redelivered_after_ack"),
 ];
 
 /// Starts a probe in its own process. Returns the process and its admin address.
@@ -39,7 +39,7 @@ fn probe(dev: &Dev, proxy: &FaultProxy) -> (Child, String) {
     let text = format!(
         "[cluster]\nname = \"dev\"\nseeds = {:?}\n\n[node]\ndatacenter = \"nyc\"\n\n\
          [listen]\nprobe = \"127.0.0.1:{port}\"\nadmin = {admin:?}\n\n\
-         [probe]\nevery = \"100ms\"\nendpoints = {:?}\n",
+         [probe]\ninterval = \"100ms\"\nendpoints = {:?}\n",
         dev.seeds(),
         proxy.endpoints
     );
@@ -89,7 +89,7 @@ async fn each_fault_raises_its_own_alert() {
     }
     let good = "sum(trunkline_probe_messages_total{outcome=\"good\"}) > 300";
     eventually(TIMEOUT, "messages to come", async || prometheus.query(good).first().copied()).await;
-    let broken = "TrunklinePromiseBroken";
+    let broken = "TrunklineGuaranteeViolated";
     assert!(!prometheus.has_fired(broken, &[]));
 
     ONE_SHOT_FAULTS.iter().for_each(|(fault, _)| proxy.inject(*fault));
