@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trunkline_ports::Process;
 use trunkline_ports::process::TaskGuard;
-use trunkline_types::invariants::{ACKED_IS_ORDERED, HONEST_ERRORS, ONE_ORDER};
+use trunkline_types::invariants::{EVENTUAL_ORDERING, TOTAL_ORDER, TRUTHFUL_ERRORS};
 use trunkline_wire::status::is_not_stored;
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
@@ -163,17 +163,20 @@ fn check(outcomes: &Outcomes, acked: &BTreeMap<String, String>, clients: &[Clien
         popped.range(..=highest).map(|(id, payload)| (*id, payload.clone())).collect()
     };
     let sequence = upto(first);
-    assert!(sequence.iter().map(|(id, _)| *id).eq(1..=highest), "{ONE_ORDER}: IDs are dense from 1");
+    assert!(
+        sequence.iter().map(|(id, _)| *id).eq(1..=highest),
+        "{TOTAL_ORDER}: IDs must be consecutive from 1"
+    );
     for client in clients {
-        assert_eq!(upto(&outcomes.popped[client.name()]), sequence, "{ONE_ORDER}: {}", client.name());
+        assert_eq!(upto(&outcomes.popped[client.name()]), sequence, "{TOTAL_ORDER}: {}", client.name());
     }
     let payloads: BTreeSet<&String> = sequence.iter().map(|(_, payload)| payload).collect();
-    assert_eq!(payloads.len(), sequence.len(), "{ACKED_IS_ORDERED}: a message has two IDs");
+    assert_eq!(payloads.len(), sequence.len(), "{EVENTUAL_ORDERING}: a message has two IDs");
     let missing: Vec<&String> = acked.keys().filter(|payload| !payloads.contains(payload)).collect();
-    assert!(missing.is_empty(), "{ACKED_IS_ORDERED}: acknowledged and missing: {missing:?}");
+    assert!(missing.is_empty(), "{EVENTUAL_ORDERING}: acknowledged and missing: {missing:?}");
     let rejected: Vec<&String> =
         outcomes.rejected.iter().filter(|payload| payloads.contains(payload)).collect();
-    assert!(rejected.is_empty(), "{HONEST_ERRORS}: refused as not stored, and delivered: {rejected:?}");
+    assert!(rejected.is_empty(), "{TRUTHFUL_ERRORS}: reported as not stored, but delivered: {rejected:?}");
 }
 
 fn lock(outcomes: &Mutex<Outcomes>) -> MutexGuard<'_, Outcomes> {
@@ -228,7 +231,7 @@ async fn consume(worker: Worker) {
             let before = popped.insert(received.message_id, payload.clone());
             assert!(
                 before.is_none_or(|before| before == payload),
-                "{ONE_ORDER}: ID {} has two contents",
+                "{TOTAL_ORDER}: ID {} has two contents",
                 received.message_id
             );
         }

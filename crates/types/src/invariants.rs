@@ -21,35 +21,35 @@ impl fmt::Display for Invariant {
 }
 
 macro_rules! invariants {
-    ($($constant:ident = $id:literal, $name:literal, $says:literal;)*) => {
-        $(#[doc = $says] pub const $constant: Invariant = Invariant { id: $id, name: $name, description: $says };)*
+    ($($constant:ident = $id:literal, $name:literal, $description:literal;)*) => {
+        $(#[doc = $description] pub const $constant: Invariant = Invariant { id: $id, name: $name, description: $description };)*
         /// All invariants, in the order of their IDs.
         pub const ALL: &[Invariant] = &[$($constant),*];
     };
 }
 
 invariants! {
-    ACKED_IS_DURABLE = "I1", "acked is durable",
+    DURABILITY = "I1", "durability",
         "A push acknowledged at LOCAL or above is fsynced on two stores, or on one if the deployment has only one.";
-    ORDERED_SURVIVES_A_DATACENTER = "I2", "ordered survives a datacenter",
+    DATACENTER_REDUNDANCY = "I2", "datacenter redundancy",
         "A message with an ID is durable in two datacenters, so losing either neither loses nor renumbers it.";
-    ONE_ORDER = "I3", "one order",
+    TOTAL_ORDER = "I3", "total order",
         "A (topic, ID) pair always refers to the same bytes in every datacenter. IDs have no gaps and are never reused.";
-    ACKED_IS_ORDERED = "I4", "acked is eventually ordered",
+    EVENTUAL_ORDERING = "I4", "eventual ordering",
         "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable.";
-    NOTHING_HIDES = "I5", "nothing hides behind a position",
+    NO_SKIPPED_MESSAGES = "I5", "no skipped messages",
         "A position advances only past IDs that were delivered, skipped by the subscriber, or reported as expired.";
-    ONCE_PER_SEQUENCE = "I6", "once per producer sequence",
+    DEDUPLICATION = "I6", "deduplication",
         "Exactly one of all pushes with the same (topic, producer, sequence) gets an ID, in whichever datacenter they arrive.";
-    PUSH_IS_LOCAL = "I7", "push is local",
+    LOCAL_AVAILABILITY = "I7", "local availability",
         "LOCAL pushes to an existing topic succeed while two replicas of its bucket, one of them local, are connected.";
     PRODUCER_ORDER = "I8", "producer order",
         "A PushStream's messages are ordered as sent, unless its coordinator fails or its datacenter is partitioned.";
-    REAL_TIME = "I8b", "real time",
+    REAL_TIME_ORDER = "I8b", "real-time order",
         "If m1 was acknowledged at ORDERED before the push of m2 began in any datacenter, then ID(m1) < ID(m2).";
-    HONEST_ERRORS = "I9", "honest errors",
+    TRUTHFUL_ERRORS = "I9", "truthful errors",
         "Every error states whether the push was definitely not stored. Such a push is never delivered.";
-    NO_DELETION_ON_ABSENCE = "I10", "nothing is deleted on absence",
+    EXPLICIT_DELETION = "I10", "explicit deletion",
         "Data is deleted only by a committed trim or deletion, never because its metadata is missing.";
 }
 

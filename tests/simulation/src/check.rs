@@ -7,17 +7,17 @@ mod fixtures;
 mod g1_read_your_writes;
 mod g2_stale_voter_stops;
 mod g3_time_recovers;
-mod i10_nothing_is_deleted_on_absence;
-mod i1_acked_is_durable;
-mod i2_ordered_survives_a_datacenter;
-mod i3_one_order;
-mod i4_acked_is_eventually_ordered;
-mod i5_nothing_hides_behind_a_position;
-mod i6_once_per_producer_sequence;
-mod i7_push_is_local;
+mod i10_explicit_deletion;
+mod i1_durability;
+mod i2_datacenter_redundancy;
+mod i3_total_order;
+mod i4_eventual_ordering;
+mod i5_no_skipped_messages;
+mod i6_deduplication;
+mod i7_local_availability;
 mod i8_producer_order;
-mod i8b_real_time;
-mod i9_honest_errors;
+mod i8b_real_time_order;
+mod i9_truthful_errors;
 
 use std::fmt;
 
@@ -67,17 +67,17 @@ pub(crate) const SLOW_CLIENTS_ARE_BOUNDED: Invariant = Invariant {
 };
 
 const CHECKS: [(Invariant, Check); 14] = [
-    (invariants::ACKED_IS_DURABLE, i1_acked_is_durable::check),
-    (invariants::ORDERED_SURVIVES_A_DATACENTER, i2_ordered_survives_a_datacenter::check),
-    (invariants::ONE_ORDER, i3_one_order::check),
-    (invariants::ACKED_IS_ORDERED, i4_acked_is_eventually_ordered::check),
-    (invariants::NOTHING_HIDES, i5_nothing_hides_behind_a_position::check),
-    (invariants::ONCE_PER_SEQUENCE, i6_once_per_producer_sequence::check),
-    (invariants::PUSH_IS_LOCAL, i7_push_is_local::check),
+    (invariants::DURABILITY, i1_durability::check),
+    (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
+    (invariants::TOTAL_ORDER, i3_total_order::check),
+    (invariants::EVENTUAL_ORDERING, i4_eventual_ordering::check),
+    (invariants::NO_SKIPPED_MESSAGES, i5_no_skipped_messages::check),
+    (invariants::DEDUPLICATION, i6_deduplication::check),
+    (invariants::LOCAL_AVAILABILITY, i7_local_availability::check),
     (invariants::PRODUCER_ORDER, i8_producer_order::check),
-    (invariants::REAL_TIME, i8b_real_time::check),
-    (invariants::HONEST_ERRORS, i9_honest_errors::check),
-    (invariants::NO_DELETION_ON_ABSENCE, i10_nothing_is_deleted_on_absence::check),
+    (invariants::REAL_TIME_ORDER, i8b_real_time_order::check),
+    (invariants::TRUTHFUL_ERRORS, i9_truthful_errors::check),
+    (invariants::EXPLICIT_DELETION, i10_explicit_deletion::check),
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),

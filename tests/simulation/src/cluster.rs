@@ -97,7 +97,7 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Starts every node with the unmodified services and default options, and waits until all are ready.
+    /// Starts every node with the unmodified services and default options, and waits until all nodes are ready.
     ///
     /// # Panics
     /// Panics if a node does not start.
@@ -124,7 +124,7 @@ impl Cluster {
         }
     }
 
-    /// Starts every node that is not running, and waits until all are ready.
+    /// Starts every node that is not running, and waits until all nodes are ready.
     ///
     /// # Panics
     /// Panics if a node does not start.
@@ -274,7 +274,7 @@ impl Cluster {
             let ready = async || running.is_ready().then_some(());
             eventually(START_TIMEOUT, &format!("{name} to be ready"), ready).await;
         }
-        self.world.log("all are ready");
+        self.world.log("all nodes are ready");
     }
 
     /// Crashes a node's machine. Unsynced writes may be lost.

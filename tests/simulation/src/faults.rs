@@ -101,15 +101,15 @@ impl FaultKind {
             Self::Outage => "datacenter outage",
             Self::OutageTwice => "outage twice in a row",
             Self::OutageInCatchUp => "outage during catch-up",
-            Self::VoterAway => "voter away",
-            Self::StoreAway => "store away",
+            Self::VoterAway => "voter down",
+            Self::StoreAway => "store down",
             Self::RelaySwitch => "relay switch",
             Self::LeaderChange => "leader change",
             Self::ClockJump => "clock jump",
             Self::DiskFull => "disk full",
             Self::DiskLost => "disk lost",
             Self::DirectoryRestored => "directory restored",
-            Self::OnlyRemoteReplicaLost => "only holder elsewhere lost",
+            Self::OnlyRemoteReplicaLost => "only remote replica lost",
             Self::VoterRestored => "voter restored",
         }
     }

@@ -120,7 +120,7 @@ impl Oracle {
         };
         let topic = self.end(message, outcome);
         if let Some(id) = id.filter(|_| !result.duplicate) {
-            self.record_id(topic, id, message, "an answer");
+            self.record_id(topic, id, message, "a push result");
         }
     }
 

@@ -402,10 +402,10 @@ impl fmt::Display for Plan {
             self.producers.len(),
             kinds.join(", "),
             match self.lasting_failure {
-                LastingFailure::Nothing => "all return",
-                LastingFailure::Store => "a store stays dead",
-                LastingFailure::Datacenter => "a datacenter stays dead",
-                LastingFailure::Bridge => "a bridge stays",
+                LastingFailure::Nothing => "all nodes recover",
+                LastingFailure::Store => "a store stays down",
+                LastingFailure::Datacenter => "a datacenter stays down",
+                LastingFailure::Bridge => "two datacenters stay connected only through the third",
             },
         )
     }

@@ -164,11 +164,11 @@ impl RaftCluster {
             assert_eq!(at.get(entry), Some(index), "{entry:?} was committed");
         }
         for entry in &results.rejected {
-            assert!(!at.contains_key(entry), "{entry:?} was certainly not proposed, and is there");
+            assert!(!at.contains_key(entry), "{entry:?} was reported as not proposed, but is in the log");
         }
         let (committed, rejected, unknown) =
             (results.committed.len(), results.rejected.len(), results.unknown.len());
-        self.world.log(format_args!("{committed} committed, {rejected} refused, {unknown} unknown"));
+        self.world.log(format_args!("{committed} committed, {rejected} rejected, {unknown} unknown"));
         assert!(committed > 200, "{committed} committed");
     }
 }
@@ -186,7 +186,7 @@ impl ProposalResults {
                 self.unknown.push(entry);
             }
             Err(error) => {
-                world.log(format_args!("{entry} is refused: {error}"));
+                world.log(format_args!("{entry} was rejected: {error}"));
                 self.rejected.push(entry);
             }
         }

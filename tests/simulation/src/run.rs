@@ -165,12 +165,12 @@ impl Run {
         let crashed = self.inject_lasting_failure().await;
         self.stop_load().await;
         if let Some(dead) = crashed {
-            self.settle("while some stay dead").await;
+            self.settle("during the lasting failure").await;
             self.revive(&dead);
             self.load.resume_pushing();
             self.stop_load().await;
         }
-        self.settle("all has returned").await;
+        self.settle("after recovery").await;
         self.load.read_by_time(QUIESCE_TIME).await;
         self.load.read_everything(Duration::from_secs(60)).await;
         let copies = self.wait_for_purge().await;
@@ -212,7 +212,7 @@ impl Run {
         // A replacement node may wait forever for lost data. Continue the run, so that the checks can report
         // the loss.
         if tokio::time::timeout_at(until + RECOVERY_TIMEOUT, all).await.is_err() {
-            let error = format!("the faults are not undone after {} s", RECOVERY_TIMEOUT.as_secs());
+            let error = format!("the faults have not ended after {} s", RECOVERY_TIMEOUT.as_secs());
             self.errors.lock().unwrap_or_else(PoisonError::into_inner).push(error);
         }
         self.world.network.heal_all();
@@ -282,7 +282,7 @@ impl Run {
         datacenters.remove(index(random, datacenters.len()));
         let [one, other] = [0, 1].map(|at| Side::datacenter(datacenters[at]));
         self.world.network.cut(&one, &other);
-        self.world.log(format_args!("{one:?} and {other:?} see each other no more"));
+        self.world.log(format_args!("{one:?} and {other:?} are disconnected from each other"));
         self.record_fault(
             FaultKind::Bridge,
             BTreeSet::new(),
@@ -305,7 +305,7 @@ impl Run {
         dead.iter().for_each(|name| cluster.start_node(name));
         let now = self.oracle.now();
         self.oracle.with(|record| record.faults.last_mut().map(|fault| fault.until = Some(now)));
-        self.world.log("all return");
+        self.world.log("all nodes recover");
     }
 
     async fn stop_load(&self) {

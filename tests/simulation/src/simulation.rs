@@ -83,7 +83,7 @@ impl Simulation {
             .start_paused(true)
             .rng_seed(RngSeed::from_bytes(&self.seed.to_le_bytes()))
             .build()
-            .expect("a runtime without I/O needs nothing that could be missing");
+            .expect("a runtime without I/O always builds");
         let output = runtime.block_on(async {
             let random = Random::new(self.seed);
             let network = SimulatedNetwork::new(&random);
@@ -194,7 +194,7 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    #[allow(clippy::disallowed_methods, reason = "it watches real time, from outside of the simulation")]
+    #[allow(clippy::disallowed_methods, reason = "the watchdog measures real time, outside the simulation")]
     fn start(seed: u64) -> Self {
         let (heartbeat, watched) = mpsc::channel();
         std::thread::spawn(move || {

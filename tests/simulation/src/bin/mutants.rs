@@ -24,10 +24,11 @@ const FINDING_CHARACTERS_MAX: usize = 160;
 
 const USAGE: &str =
     "mutants [--seeds N] [--threads N] [--table FILE] [--only WORDS] | mutants --only WORDS --seed N";
-const HEADER: &str = "# Deliberately broken builds, and what caught them\n\n\
-    Written by `make mutants`. Each row names a plausible bug (`crates/testkit/src/mutants.rs`), a seed under which it\n\
-    is caught, and the checks that failed first. The correct build passes that seed. The next run tries it first.\n\n\
-    | mutant | caught by | seed | first finding |\n|---|---|---|---|\n";
+const HEADER: &str = "# Mutants\n\n\
+    A mutant is a build with one deliberate bug (`crates/testkit/src/mutants.rs`), which the [simulator](testing.md#the-simulator)\n\
+    must detect. `make mutants` generates this table. Each row has a seed that exposes the bug, and the checks that fail with it.\n\
+    The correct build passes that seed.\n\n\
+    | mutant | caught by | seed | first violation |\n|---|---|---|---|\n";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -215,7 +216,7 @@ fn replay(mutant: Mutant, seed: u64) {
     let (history, findings) =
         Simulation::new(seed).with_full_history().run(|world| Scenario::of(mutant).run(world, hooks));
     history.for_each(print);
-    findings.iter().for_each(|finding| print(&format!("WRONG  {finding}")));
+    findings.iter().for_each(|finding| print(&format!("FAILED  {finding}")));
 }
 
 fn row(mutant: Mutant, seed: u64, violations: &[String]) -> String {

@@ -74,7 +74,7 @@ impl Campaign {
             println(&format!("{cpu:.1} s of CPU: {rate:.0} simulated seconds per CPU second"));
         }
         let rare = if self.replay { Vec::new() } else { progress.report.coverage_gaps() };
-        rare.iter().for_each(|rare| println(&format!("too rare: {rare}")));
+        rare.iter().for_each(|rare| println(&format!("insufficient coverage: {rare}")));
         if !progress.failed_seeds.is_empty() {
             println(&format!(
                 "{} of {} seeds failed: {:?}",
@@ -136,7 +136,7 @@ impl Campaign {
         if !outcomes.failures.is_empty() {
             progress.failed_seeds.push(seed);
             println(&format!("    {}", outcomes.plan));
-            outcomes.failures.iter().for_each(|wrong| println(&format!("    WRONG  {wrong}")));
+            outcomes.failures.iter().for_each(|wrong| println(&format!("    FAILED  {wrong}")));
         }
         self.print_progress_bar(progress.done, progress.failed_seeds.len());
     }

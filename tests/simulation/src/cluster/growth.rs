@@ -37,18 +37,20 @@ impl Cluster {
             match self.request_add_datacenters(wanted).await {
                 Ok(response) if response.done => break,
                 Ok(_) => {}
-                Err(status) => self.world.log(format_args!("no datacenter is added yet: {status}")),
+                Err(status) => {
+                    self.world.log(format_args!("the datacenter has not been added yet: {status}"))
+                }
             }
             sleep(RETRY_INTERVAL).await;
         }
-        self.world.log("all datacenters count");
+        self.world.log("all datacenters are active");
         self.map = ClusterMap { cluster: self.map.cluster, ..wanted.clone() };
     }
 
     async fn request_add_datacenters(&self, wanted: &ClusterMap) -> Result<AddDatacentersResponse, Status> {
         let map = serde_json::to_vec(wanted).expect("a map is plain data");
         let request = AddDatacentersRequest { cluster: self.map.cluster.0, map: map.into() };
-        let voter = self.map.nodes_of(Role::MessageId).next().expect("there is one");
+        let voter = self.map.nodes_of(Role::MessageId).next().expect("the map has a voter");
         let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
         let network = self.world.network.network(&self.clients);
         let options = CallOptions::until(Instant::now() + CALL_TIMEOUT);

@@ -136,7 +136,7 @@ impl Injector {
             }
             sleep(RETRY_INTERVAL).await;
         }
-        self.world.log(format_args!("{} has its place", new.name));
+        self.world.log(format_args!("{} has replaced the lost node", new.name));
         loop {
             attempt += 1;
             if let Ok(map) = self.fetch_map(attempt).await

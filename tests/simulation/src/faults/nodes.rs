@@ -35,7 +35,7 @@ impl Injector {
     }
 
     async fn pause_for(&self, kind: FaultKind, node: &str, min_ms: u64, max_ms: u64) {
-        let fault = self.record_start(kind, [node.to_owned()], [], &format!("{node} stands still"));
+        let fault = self.record_start(kind, [node.to_owned()], [], &format!("{node} is paused"));
         let process = self.cluster().process(node).cloned();
         self.busy().insert(node.to_owned());
         process.iter().for_each(|process| process.pause());

@@ -24,7 +24,7 @@ impl Injector {
         let Some(replica) = self.any_node(|node| node.role == Role::MessageStore && is_remote(node)) else {
             return;
         };
-        let description = format!("{replica} alone has what {origin} takes");
+        let description = format!("{replica} is the only remote replica of the logs of {origin}");
         let fault = self.record_start(
             FaultKind::OnlyRemoteReplicaLost,
             [replica.clone()],

@@ -47,6 +47,8 @@ fn record_dead_letter(shared: &LoadContext, dead_letter: &ReceivedMessage) {
             let subscription = record.subscriptions.entry((topic, consumer)).or_default();
             subscription.dead_letters.entry(id).or_default().insert(dead_letter.message_id);
         }
-        _ => record.unexpected.push(format!("dead letter {} is nobody's", dead_letter.message_id)),
+        _ => {
+            record.unexpected.push(format!("dead letter {} matches no subscription", dead_letter.message_id))
+        }
     });
 }

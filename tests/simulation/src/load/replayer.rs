@@ -216,7 +216,7 @@ impl ReplayClient {
         });
         let (topic, generation) = (self.plan.topic, subscription.generation);
         self.shared.world.log(format_args!(
-            "{} of {topic} goes back to {id}, generation {generation}",
+            "{} of {topic} seeks back to {id}, generation {generation}",
             self.plan.consumer
         ));
     }

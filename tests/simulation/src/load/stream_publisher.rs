@@ -101,7 +101,7 @@ async fn run_stream(
                 sender.send(&request).await.map_err(|_| Status::unknown("the stream has ended"))?;
             }
             () = tokio::time::sleep_until(last_activity + 2 * PUSH_TIMEOUT), if !in_flight.is_empty() => {
-                return Err(Status::deadline_exceeded("the stream answers nothing"));
+                return Err(Status::deadline_exceeded("the stream does not respond"));
             }
             () = tokio::time::sleep(ERROR_BACKOFF), if in_flight.is_empty() && !may_send => {}
         }

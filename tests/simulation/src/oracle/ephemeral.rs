@@ -55,7 +55,7 @@ impl EphemeralTopics {
     /// Records that a read starting at ID `from` reported `range` as expired.
     pub fn record_expired(&mut self, range: Range<u64>, from: u64, now: Duration, disks: &Disks) {
         if range.start != from || range.start >= range.end {
-            self.violations.push(format!("a read from {from} on says that {range:?} is expired"));
+            self.violations.push(format!("a read from ID {from} reported {range:?} as expired"));
         }
         self.expired_below = self.expired_below.max(range.end);
         let acked = (FIRST_EPHEMERAL_MESSAGE..)
@@ -79,17 +79,18 @@ impl EphemeralTopics {
         let mut next = expired.last().map_or(from, |range| range.to);
         for &(id, message) in read {
             if id != next {
-                self.violations.push(format!("a read from {from} on gives {id} where {next} belongs"));
+                self.violations.push(format!("a read from ID {from} returned {id} instead of {next}"));
             }
             next = id + 1;
             let recorded = *self.ids.entry(id).or_insert(message);
             if recorded != message {
                 self.violations
-                    .push(format!("ID {id} of a topic that keeps briefly is {recorded} and {message}"));
+                    .push(format!("ID {id} of the short-retention topic is both {recorded} and {message}"));
             }
             if self.push(message).is_none_or(|push| !push.is_short_retention) {
-                self.violations
-                    .push(format!("ID {id} of a topic that keeps briefly is {message}, of another"));
+                self.violations.push(format!(
+                    "ID {id} of the short-retention topic is {message}, which was pushed to another topic"
+                ));
             }
         }
     }
@@ -101,10 +102,10 @@ impl EphemeralTopics {
         ids.sort_unstable();
         ids.dedup();
         if ids.len() > 1 {
-            self.violations.push(format!("one answer has messages of the topics {ids:?}"));
+            self.violations.push(format!("one response contains messages of the topics {ids:?}"));
         }
         if read.iter().any(|(_, message)| self.push(*message).is_none_or(|push| push.is_short_retention)) {
-            self.violations.push("a topic that was created again has messages of another".to_owned());
+            self.violations.push("the re-created topic contains messages of another topic".to_owned());
         }
     }
 
@@ -115,14 +116,15 @@ impl EphemeralTopics {
             let age = reported_at.saturating_sub(*sent);
             if age + EXPIRY_TOLERANCE < self.retention {
                 let (age, kept) = (age.as_millis(), self.retention.as_millis());
-                findings.push(format!("ID {id} was expired after {age} ms, and is kept for {kept} ms"));
+                findings.push(format!("ID {id} expired after {age} ms, but the retention is {kept} ms"));
             }
             if *copies < datacenters {
-                findings.push(format!("ID {id} was expired, and had been on disk in {copies} datacenter(s)"));
+                findings.push(format!("ID {id} expired after reaching only {copies} datacenter(s)"));
             }
         }
         if self.leftover > 0 {
-            findings.push(format!("{} messages are on disk at the end that should have gone", self.leftover));
+            findings
+                .push(format!("{} messages that should have been deleted are still on disk", self.leftover));
         }
         findings
     }
@@ -156,13 +158,13 @@ mod tests {
         assert_eq!(
             topics.findings(3),
             [
-                "ID 2 was expired after 2000 ms, and is kept for 5000 ms",
-                "ID 2 was expired, and had been on disk in 2 datacenter(s)"
+                "ID 2 expired after 2000 ms, but the retention is 5000 ms",
+                "ID 2 expired after reaching only 2 datacenter(s)"
             ]
         );
         topics.expired.remove(&2);
         topics.leftover = 7;
-        assert_eq!(topics.findings(2), ["7 messages are on disk at the end that should have gone"]);
+        assert_eq!(topics.findings(2), ["7 messages that should have been deleted are still on disk"]);
     }
 
     #[test]

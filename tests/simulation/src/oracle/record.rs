@@ -85,7 +85,7 @@ pub struct PushAttempt {
 }
 
 /// The error for the pushes in flight when a publisher abandons its stream in the middle of a payload.
-pub const PUBLISHER_ABORTED: &str = "its publisher has vanished";
+pub const PUBLISHER_ABORTED: &str = "its publisher stopped before the result";
 
 /// The result of a push, as its client observed it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ impl Run {
     /// If too few nodes are alive to guarantee that, it only waits for a fixed time.
     pub(super) async fn settle(&self, when: &str) {
         if !self.is_progress_guaranteed() {
-            self.world.log(format_args!("{when}: nothing is promised"));
+            self.world.log(format_args!("{when}: no liveness guarantee applies"));
             sleep(NO_GUARANTEE_WAIT).await;
             return;
         }

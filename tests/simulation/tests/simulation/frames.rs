@@ -52,20 +52,20 @@ async fn publish(client: Client, process: trunkline_ports::Process) {
             client
                 .push(&topic(number), "a message", AckLevel::Local, PUSH_TIMEOUT)
                 .await
-                .expect("all is well");
+                .expect("no fault is active");
         });
     }
 }
 
 /// Acknowledges the `previous` tokens, pops, and returns the new tokens.
 async fn pop(client: &Client, topic: &str, consumer: &str, previous: Vec<Bytes>) -> Vec<Bytes> {
-    let popped = client.pop(topic, consumer, previous).await.expect("all is well");
+    let popped = client.pop(topic, consumer, previous).await.expect("no fault is active");
     popped.deliveries.into_iter().map(|delivery| delivery.token).collect()
 }
 
 async fn subscribe(client: Client, topic: String) {
     let consumer = format!("at-{}", client.name());
-    client.subscribe(&topic, &consumer).await.expect("all is well");
+    client.subscribe(&topic, &consumer).await.expect("no fault is active");
     let mut previous = Vec::new();
     loop {
         previous = pop(&client, &topic, &consumer, previous).await;
@@ -75,7 +75,7 @@ async fn subscribe(client: Client, topic: String) {
 /// Polls one of the [`POLLED_SUBSCRIPTIONS`] subscriptions. Their pops are spread evenly over time.
 async fn poll(client: Client, number: u32) {
     let (topic, consumer) = (polled_topic(number), format!("polls-{number}"));
-    client.subscribe(&topic, &consumer).await.expect("all is well");
+    client.subscribe(&topic, &consumer).await.expect("no fault is active");
     sleep(POLL_INTERVAL / POLLED_SUBSCRIPTIONS * number).await;
     let mut ticks = interval(POLL_INTERVAL);
     let mut previous = Vec::new();
@@ -118,7 +118,7 @@ async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
     let cluster = Cluster::start(world, &map).await;
     sleep(WARM_UP).await;
-    let idle = total("frames a second of an idle cluster", &rates(world).await, 1.0);
+    let idle = total("frames per second in an idle cluster", &rates(world).await, 1.0);
     (cluster, idle)
 }
 
@@ -128,7 +128,7 @@ async fn count(world: World) {
     let process = cluster.clients().process();
     let mut tasks = Vec::new();
     for number in 0..TOPICS {
-        clients[0].create_topic(&topic(number)).await.expect("all is well");
+        clients[0].create_topic(&topic(number)).await.expect("no fault is active");
         for client in &clients {
             let subscriber = subscribe(client.clone(), topic(number));
             tasks.push(process.spawn("subscriber", subscriber).abort_on_drop());
@@ -149,7 +149,7 @@ async fn count_polled(world: World) {
     let clients = cluster.clients_everywhere();
     let process = cluster.clients().process();
     for number in 0..POLLED_TOPICS {
-        clients[0].create_topic(&polled_topic(number)).await.expect("all is well");
+        clients[0].create_topic(&polled_topic(number)).await.expect("no fault is active");
     }
     let polls = (0..POLLED_SUBSCRIPTIONS)
         .zip(clients.iter().cycle())
@@ -162,7 +162,7 @@ async fn count_polled(world: World) {
             client
                 .push(&polled_topic(number), "a message", AckLevel::Local, PUSH_TIMEOUT)
                 .await
-                .expect("all is well");
+                .expect("no fault is active");
         }
     };
     let _publisher = process.spawn("publisher", publisher).abort_on_drop();

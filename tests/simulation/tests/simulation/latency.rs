@@ -55,7 +55,7 @@ async fn publish(client: Client, topic: String, level: AckLevel, start: Instant,
         ticks.tick().await;
         let at = start.elapsed();
         let payload = format!("{} {}", client.name(), at.as_micros());
-        client.push(&topic, &payload, level, PUSH_TIMEOUT).await.expect("all is well");
+        client.push(&topic, &payload, level, PUSH_TIMEOUT).await.expect("no fault is active");
         if at > WARM_UP {
             latencies.add(format!("{level:?} at {}", client.name()), start.elapsed() - at);
         }
@@ -67,7 +67,7 @@ async fn read(client: Client, topic: String, start: Instant, latencies: Latencie
     loop {
         let wait = PUSH_TIMEOUT.try_into().ok();
         let request = ReadRequest { topic: topic.clone(), from, wait, ..ReadRequest::default() };
-        let response = client.call(pop_service::READ, &request).await.expect("all is well");
+        let response = client.call(pop_service::READ, &request).await.expect("no fault is active");
         from = response.next;
         for received in response.messages {
             let payload = received.message.unwrap_or_default().payload;
@@ -89,7 +89,7 @@ async fn measure(world: &World, map: &ClusterMap) -> Latencies {
     let mut tasks = Vec::new();
     for number in 0..TOPICS {
         let topic = format!("topic-{number}");
-        clients[0].create_topic(&topic).await.expect("all is well");
+        clients[0].create_topic(&topic).await.expect("no fault is active");
         // Stagger the publishers over the push interval so that they do not wait for the same batch.
         sleep(PUSH_INTERVAL / TOPICS).await;
         let level = if number % 2 == 0 { AckLevel::Local } else { AckLevel::Ordered };
@@ -144,11 +144,12 @@ async fn listed(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
     let cluster = Cluster::start(&world, &map).await;
     let clients = cluster.clients_everywhere();
-    let lists =
-        async |client: &Client, topic| client.list_topics().await.expect("all is well").contains(&topic);
+    let lists = async |client: &Client, topic| {
+        client.list_topics().await.expect("no fault is active").contains(&topic)
+    };
     for (number, creator) in (0..TOPICS).zip(clients.iter().cycle()) {
         let topic = format!("topic-{number}");
-        creator.create_topic(&topic).await.expect("all is well");
+        creator.create_topic(&topic).await.expect("no fault is active");
         let created = Instant::now();
         assert!(lists(creator, topic.clone()).await, "{topic} at {}, where it was created", creator.name());
         for client in &clients {

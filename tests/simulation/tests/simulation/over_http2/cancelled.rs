@@ -19,8 +19,8 @@ async fn call_and_cancel(harness: Harness, id: u64, streaming: bool, after: u64)
             .network
             .open(&Peer::new(ADDRESS, TrafficClass::Calls), SILENT, CallOptions::default())
             .await;
-        let (sender, mut receiver) = opened.expect("all is well");
-        sender.send(&numbers(&[id])).await.expect("all is well");
+        let (sender, mut receiver) = opened.expect("no fault is active");
+        sender.send(&numbers(&[id])).await.expect("no fault is active");
         let _ = timeout(millis(after), async { while let Ok(Some(_)) = receiver.next().await {} }).await;
     } else {
         let _ = timeout(millis(after), harness.work(task, millis(60_000))).await;

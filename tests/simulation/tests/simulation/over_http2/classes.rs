@@ -50,7 +50,7 @@ async fn flood_one_class(world: World) {
     // Send more than the link can carry, to a reader that is also too slow.
     harness.service.state().read_delay = millis(100);
     let opened = harness.network.open(&Peer::new(ADDRESS, busy), SINK, CallOptions::default()).await;
-    let (sender, _receiver) = opened.expect("all is well");
+    let (sender, _receiver) = opened.expect("no fault is active");
     let flood = harness.client.process().spawn("flood", async move {
         let frame = Frame { map: vec![3; 200_000].into() };
         while sender.send(&frame).await.is_ok() {}

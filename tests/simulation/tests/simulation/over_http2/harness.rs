@@ -274,7 +274,7 @@ impl Harness {
     /// Establishes the connection of `class` by making one successful call.
     pub(crate) async fn connect(&self, class: TrafficClass) {
         let task = WorkRequest { id: 0, work_ms: 0, request_bytes: 0, response_bytes: 0 };
-        self.work_as(class, task, millis(5_000)).await.expect("all is well");
+        self.work_as(class, task, millis(5_000)).await.expect("no fault is active");
     }
 
     /// Opens a [`SOURCE`] stream, and sends heartbeats until the returned guard is dropped.

@@ -67,7 +67,7 @@ async fn to_a_slow_handler(harness: &Harness, frame_bytes: u64) -> u64 {
     harness.service.state().read_delay = Duration::from_secs(100_000);
     let peer = Peer::new(ADDRESS, TrafficClass::Calls);
     let (sender, _receiver) =
-        harness.network.open(&peer, SINK, CallOptions::default()).await.expect("all is well");
+        harness.network.open(&peer, SINK, CallOptions::default()).await.expect("no fault is active");
     let sent = Arc::new(AtomicU64::new(0));
     let counter = sent.clone();
     let frame = Frame { map: vec![1; usize::try_from(frame_bytes).expect("small")].into() };
@@ -86,7 +86,7 @@ async fn to_a_slow_handler(harness: &Harness, frame_bytes: u64) -> u64 {
 /// Blocks the server by not reading, then checks that no frame is missing. Returns the peak number of bytes
 /// in flight.
 async fn to_a_slow_caller(harness: &Harness, frame_bytes: u64) -> u64 {
-    let (_heartbeats, mut receiver) = harness.source(1, frame_bytes, 0).await.expect("all is well");
+    let (_heartbeats, mut receiver) = harness.source(1, frame_bytes, 0).await.expect("no fault is active");
     let sent = || harness.service.state().sent;
     let peak = wait_until_blocked("to the client", frame_bytes + 8, sent, || 0).await;
     assert_calls_succeed(harness, TrafficClass::Replication, 200).await;

@@ -54,9 +54,9 @@ async fn read_until(harness: &Harness, mut last: u64, until: Instant, reopened: 
 async fn time_to_detect_cut(harness: &Harness) -> u128 {
     let peer = Peer::new(ADDRESS, TrafficClass::Records);
     let (sender, mut receiver) =
-        harness.network.open(&peer, SILENT, CallOptions::default()).await.expect("all is well");
-    sender.send(&numbers(&[1])).await.expect("all is well");
-    receiver.next().await.expect("all is well").expect("the first frame");
+        harness.network.open(&peer, SILENT, CallOptions::default()).await.expect("no fault is active");
+    sender.send(&numbers(&[1])).await.expect("no fault is active");
+    receiver.next().await.expect("no fault is active").expect("the first frame");
     let kept = timeout(millis(20_000), receiver.next()).await;
     assert!(kept.is_err(), "an idle stream must stay open: {kept:?}");
     match harness.world.random.below(4) {

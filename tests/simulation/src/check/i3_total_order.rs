@@ -8,12 +8,12 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     let mut findings: Findings = record
         .unexpected
         .iter()
-        .map(|description| format!("nobody has pushed what is {description}"))
+        .map(|description| format!("received content that was never pushed: {description}"))
         .collect();
     for (name, seen) in record.sightings.iter().filter(|(_, seen)| seen.len() > 1) {
         let messages: Vec<String> =
             seen.iter().map(|seen| format!("{} by {}", seen.message, seen.by)).collect();
-        findings.push(format!("{name} stands for {}", messages.join(" and ")));
+        findings.push(format!("{name} identifies {}", messages.join(" and ")));
     }
     for (message, ids) in record.ids().into_iter().filter(|(_, ids)| ids.len() > 1) {
         findings.push(format!("{message} has the IDs {ids:?}"));
@@ -21,7 +21,10 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     for (name, seen) in &record.sightings {
         let others =
             seen.iter().filter(|seen| record.push(seen.message).is_none_or(|push| push.topic != name.topic));
-        findings.extend(others.map(|seen| format!("{name} stands for {}, of another topic", seen.message)));
+        findings
+            .extend(others.map(|seen| {
+                format!("{name} identifies {}, which was pushed to another topic", seen.message)
+            }));
     }
     check_final_reads(record, &mut findings);
     findings
@@ -33,8 +36,10 @@ fn check_final_reads(record: &RunRecord, findings: &mut Findings) {
     for ((datacenter, topic), rows) in &record.final_reads {
         let datacenter_name = &record.deployment.names[*datacenter];
         if let Some((at, (id, _))) = rows.iter().enumerate().find(|(at, (id, _))| *id != *at as u64 + 1) {
-            findings
-                .push(format!("{datacenter_name} reads ID {id} of topic {topic} where {} belongs", at + 1));
+            findings.push(format!(
+                "{datacenter_name} reads ID {id} of topic {topic} where {} was expected",
+                at + 1
+            ));
         }
         let first = record.final_reads.iter().find(|((_, other), _)| other == topic);
         if let Some(((other, _), _)) = first.filter(|(_, expected)| *expected != rows) {
@@ -45,7 +50,8 @@ fn check_final_reads(record: &RunRecord, findings: &mut Findings) {
         let range =
             TopicMessageId { topic: *topic, id: highest + 1 }..TopicMessageId { topic: topic + 1, id: 0 };
         if let Some((beyond, _)) = record.sightings.range(range).next() {
-            findings.push(format!("{datacenter_name} reads up to ID {highest} only, and {beyond} was seen"));
+            findings
+                .push(format!("{datacenter_name} reads only up to ID {highest}, although {beyond} was seen"));
         }
         for (id, message) in rows {
             let sightings = record.sightings.get(&TopicMessageId { topic: *topic, id: *id });
@@ -86,7 +92,7 @@ mod tests {
         let mut record = good();
         observe_id(&mut record, 2, MessageNumber(0));
         let findings = check(&record);
-        assert!(findings.contains(&"topic 0 ID 2 stands for #1 by a pop and #0 by a pop".to_owned()));
+        assert!(findings.contains(&"topic 0 ID 2 identifies #1 by a pop and #0 by a pop".to_owned()));
         assert!(findings.contains(&"#0 has the IDs [1, 2]".to_owned()));
     }
 

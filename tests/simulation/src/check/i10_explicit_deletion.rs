@@ -23,14 +23,14 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         let datacenter = &record.deployment.names[receipt.datacenter];
         if is_durable && is_missing {
             findings.push(format!(
-                "{} was acknowledged, and {datacenter} says {:?}",
+                "{} was acknowledged, but its receipt in {datacenter} is {:?}",
                 receipt.message, receipt.state
             ));
         }
         let has_other_id = ids.get(&receipt.message).is_some_and(|ids| !ids.contains(&receipt.id));
         if receipt.state == ReceiptState::Ordered && has_other_id {
             findings.push(format!(
-                "{} is ID {} to {datacenter}, and another elsewhere",
+                "{} has ID {} in {datacenter}, but a different ID elsewhere",
                 receipt.message, receipt.id
             ));
         }
@@ -69,8 +69,8 @@ mod tests {
             check(&record),
             [
                 "expired: [1, 2) of topic 0",
-                "#0 was acknowledged, and sea says NeverStored",
-                "#0 is ID 2 to sea, and another elsewhere",
+                "#0 was acknowledged, but its receipt in sea is NeverStored",
+                "#0 has ID 2 in sea, but a different ID elsewhere",
                 "topic 0 ID 1 is on disk in 2 datacenter(s) at the end"
             ]
         );

@@ -21,7 +21,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         if !enough(&copies) {
             let datacenter_count = copies.datacenters();
             findings.push(format!(
-                "{name} was seen by {} while on disk in {datacenter_count} datacenter(s)",
+                "{name} was seen by {} while durable in only {datacenter_count} datacenter(s)",
                 seen.by
             ));
         }
@@ -65,7 +65,7 @@ mod tests {
         record.final_copies.insert(message, copies(&[(0, 0), (2, 1)]));
         assert_eq!(check(&record), Findings::new());
         record.sightings.values_mut().next().unwrap()[0].copies = copies(&[(0, 0), (0, 1)]);
-        assert_eq!(check(&record), ["topic 0 ID 1 was seen by a pop while on disk in 1 datacenter(s)"]);
+        assert_eq!(check(&record), ["topic 0 ID 1 was seen by a pop while durable in only 1 datacenter(s)"]);
         record.final_copies.clear();
         assert_eq!(check(&record).len(), 2);
     }
@@ -80,7 +80,11 @@ mod tests {
         }
         for (since, expected) in [(8, 0), (6, 1)] {
             record.sightings.values_mut().for_each(|seen| seen[0].destroyed = vec![((1, 0), ms(since))]);
-            assert_eq!(check(&record).len(), expected, "the first was sent at 7, the disk gone at {since}");
+            assert_eq!(
+                check(&record).len(),
+                expected,
+                "the first message was sent at 7, and the disk was lost at {since}"
+            );
         }
     }
 }

@@ -52,7 +52,7 @@ fn check_skipped_ids(label: &str, base: u64, subscription: &Subscription, findin
             if subscription.acknowledged.get(&id).is_none_or(|at| *at > reported.at) {
                 let at = reported.at.as_millis();
                 findings.push(format!(
-                    "the position of {label} was {} at {at} ms, and nobody had acknowledged {id}",
+                    "the position of {label} was {} at {at} ms, but ID {id} was not acknowledged",
                     reported.position
                 ));
             }
@@ -64,13 +64,14 @@ fn check_skipped_ids(label: &str, base: u64, subscription: &Subscription, findin
 fn check_dead_lettered_once(label: &str, subscription: &Subscription, findings: &mut Findings) {
     for (id, letters) in subscription.dead_letters.iter().filter(|(_, letters)| letters.len() > 1) {
         findings
-            .push(format!("{id} of {label} was moved to the dead letter topic more than once: {letters:?}"));
+            .push(format!("{id} of {label} was moved to the dead-letter topic more than once: {letters:?}"));
     }
 }
 
 fn check_at_most_once(label: &str, subscription: &Subscription, findings: &mut Findings) {
     for (id, times) in subscription.delivery_counts.iter().filter(|(_, times)| **times > 1) {
-        findings.push(format!("{label} was to get each ID at most once, and got {id} {times} times"));
+        findings
+            .push(format!("{label} must receive each ID at most once, but received ID {id} {times} times"));
     }
 }
 
@@ -86,7 +87,7 @@ fn check_key_exclusivity(label: &str, subscription: &Subscription, findings: &mu
         if let Some(other) = others {
             let (key, at) = (hold.key, hold.from.as_millis());
             findings.push(format!(
-                "{} of {label} got {} of key {key} at {at} ms, while {} had {} of it",
+                "{} of {label} got {} of key {key} at {at} ms, while {} held {} of that key",
                 hold.client, hold.id, other.client, other.id
             ));
         }
@@ -107,8 +108,7 @@ fn check_seeks(label: &str, replayed: &RewoundSubscription, findings: &mut Findi
         for id in *from + 1..=reported.position {
             if first.get(&(*generation, id)).is_none_or(|at| *at > reported.at) {
                 findings.push(format!(
-                    "the position of {label} was {} at {} ms in generation {generation}, and nobody had acknowledged {id} \
-                     in it",
+                    "the position of {label} was {} at {} ms in generation {generation}, but ID {id} was not acknowledged",
                     reported.position,
                     reported.at.as_millis()
                 ));
@@ -185,7 +185,7 @@ mod tests {
         subscription(&mut record).positions.push(ReportedPosition { at: ms(26), position: 3 });
         assert_eq!(
             check(&record),
-            ["the position of alone of topic 0 was 3 at 26 ms, and nobody had acknowledged 3"]
+            ["the position of alone of topic 0 was 3 at 26 ms, but ID 3 was not acknowledged"]
         );
     }
 
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(
             check(&record),
             [
-                "the position of sought of topic 0 was 3 at 40 ms in generation 1, and nobody had acknowledged 2 in it"
+                "the position of sought of topic 0 was 3 at 40 ms in generation 1, but ID 2 was not acknowledged"
             ]
         );
     }
@@ -219,7 +219,7 @@ mod tests {
         replayed.delivered = [((9, 0), 1), ((9, 0), 2), ((9, 0), 3), ((9, 1), 2)].into();
         assert_eq!(replayed.undelivered(1..=3), [3]);
         replayed.stable_since = None;
-        assert_eq!(replayed.undelivered(1..=3), [2, 3], "the era is unknown during a seek");
+        assert_eq!(replayed.undelivered(1..=3), [2, 3], "the generation is unknown during a seek");
         let recreated = RewoundSubscription {
             deleted: true,
             stable_since: Some(ms(7)),
@@ -241,7 +241,7 @@ mod tests {
         subscription(&mut record).dead_letters = [(3, [8, 9].into())].into();
         assert_eq!(
             check(&record),
-            ["3 of alone of topic 0 was moved to the dead letter topic more than once: {8, 9}"]
+            ["3 of alone of topic 0 was moved to the dead-letter topic more than once: {8, 9}"]
         );
     }
 
@@ -258,7 +258,10 @@ mod tests {
         subscription(&mut record).delivery_counts = [(1, 1), (2, 2)].into();
         assert_eq!(check(&record), Findings::new());
         subscription(&mut record).mode = Mode::Immediate;
-        assert_eq!(check(&record), ["alone of topic 0 was to get each ID at most once, and got 2 2 times"]);
+        assert_eq!(
+            check(&record),
+            ["alone of topic 0 must receive each ID at most once, but received ID 2 2 times"]
+        );
     }
 
     #[test]

@@ -24,13 +24,14 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         let PushOutcome::Acked(acked) = &push.outcome else { continue };
         if acked.copies.stores() < min_stores {
             let (level, copies) = (acked.reached, acked.copies.stores());
-            findings
-                .push(format!("{message} was acknowledged at {level:?} while on disk on {copies} store(s)"));
+            findings.push(format!(
+                "{message} was acknowledged at {level:?} while durable on only {copies} store(s)"
+            ));
         }
         let datacenters = acked.copies.datacenters();
         if acked.reached == AckLevel::Everywhere && datacenters < record.deployment.names.len() {
             findings.push(format!(
-                "{message} was acknowledged at Everywhere while on disk in {datacenters} datacenter(s)"
+                "{message} was acknowledged at Everywhere while durable in only {datacenters} datacenter(s)"
             ));
         }
         // For a duplicate, the original message is the one that must stay on disk.
@@ -59,7 +60,7 @@ mod tests {
         let early = Acked { reached: AckLevel::Local, copies: copies(&[(0, 0)]), ..Acked::default() };
         let early = push(&mut record, 0, 1, PushOutcome::Acked(early));
         record.final_copies.insert(early, copies(&[(0, 0), (0, 1)]));
-        assert_eq!(check(&record), ["#2 was acknowledged at Local while on disk on 1 store(s)"]);
+        assert_eq!(check(&record), ["#2 was acknowledged at Local while durable on only 1 store(s)"]);
         record.final_copies.remove(&good);
         assert_eq!(check(&record).len(), 2);
     }
@@ -69,6 +70,9 @@ mod tests {
         let mut record = record();
         let message = push(&mut record, 0, 1, acked(AckLevel::Everywhere, Some(1)));
         record.final_copies.insert(message, copies(&[(0, 0), (1, 0), (2, 0)]));
-        assert_eq!(check(&record), ["#0 was acknowledged at Everywhere while on disk in 2 datacenter(s)"]);
+        assert_eq!(
+            check(&record),
+            ["#0 was acknowledged at Everywhere while durable in only 2 datacenter(s)"]
+        );
     }
 }

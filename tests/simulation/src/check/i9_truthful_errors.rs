@@ -9,9 +9,9 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     for (message, push) in record.messages() {
         let PushOutcome::Rejected(error) = &push.outcome else { continue };
         if let Some(ids) = ids.get(&message) {
-            findings.push(format!("{message} was refused ({error}) and has ID {ids:?}"));
+            findings.push(format!("{message} was reported as not stored ({error}) but has ID {ids:?}"));
         } else if record.final_copies.contains_key(&message) {
-            findings.push(format!("{message} was refused ({error}) and is on disk"));
+            findings.push(format!("{message} was reported as not stored ({error}) but is on disk"));
         }
     }
     findings
@@ -30,8 +30,8 @@ mod tests {
         observe_id(&mut record, 1, unknown);
         assert_eq!(check(&record), Findings::new());
         record.final_copies.insert(refused, copies(&[(0, 0)]));
-        assert_eq!(check(&record), ["#0 was refused (Unavailable) and is on disk"]);
+        assert_eq!(check(&record), ["#0 was reported as not stored (Unavailable) but is on disk"]);
         observe_id(&mut record, 2, refused);
-        assert_eq!(check(&record), ["#0 was refused (Unavailable) and has ID [2]"]);
+        assert_eq!(check(&record), ["#0 was reported as not stored (Unavailable) but has ID [2]"]);
     }
 }

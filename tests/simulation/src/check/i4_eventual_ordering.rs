@@ -26,8 +26,7 @@ pub(super) fn check(record: &RunRecord) -> Findings {
         .collect();
     if record.is_finished() && !lost.is_empty() {
         let examples = &lost[..lost.len().min(EXAMPLES_MAX)];
-        findings
-            .push(format!("{} acknowledged messages were never seen under an ID: {examples:?}", lost.len()));
+        findings.push(format!("{} acknowledged messages never got an ID: {examples:?}", lost.len()));
     }
     findings
 }
@@ -42,13 +41,10 @@ mod tests {
     fn detects_acked_message_without_id() {
         let mut record = record();
         let message = local_push(&mut record, 0, 1);
-        assert_eq!(
-            check(&record),
-            ["1 acknowledged messages were never seen under an ID: [MessageNumber(0)]"]
-        );
+        assert_eq!(check(&record), ["1 acknowledged messages never got an ID: [MessageNumber(0)]"]);
         observe_id(&mut record, 1, message);
         assert_eq!(check(&record), Findings::new());
-        let (when, took) = ("all has returned".to_owned(), ms(60_000));
+        let (when, took) = ("after recovery".to_owned(), ms(60_000));
         record.settled.push(LivenessResult {
             when,
             took,
@@ -57,7 +53,7 @@ mod tests {
         });
         assert_eq!(
             check(&record),
-            ["all has returned: 1 acknowledged messages have no ID after 60 s: [MessageNumber(0)]"]
+            ["after recovery: 1 acknowledged messages have no ID after 60 s: [MessageNumber(0)]"]
         );
     }
 }

@@ -25,10 +25,10 @@ pub(super) fn check(record: &RunRecord) -> Findings {
     for (message, push) in record.messages() {
         let PushOutcome::Acked(acked) = &push.outcome else { continue };
         if let (true, Some(id)) = (acked.duplicate, acked.id) {
-            findings.extend(check_original(record, message, id, "an answer"));
+            findings.extend(check_original(record, message, id, "a push result"));
         }
         if acked.duplicate && push.producer_seq.is_none() {
-            findings.push(format!("{message} has no producer, and was called a duplicate"));
+            findings.push(format!("{message} has no producer, but was reported as a duplicate"));
         }
     }
     for receipt in record.receipts.iter().filter(|receipt| receipt.state == ReceiptState::Duplicate) {
@@ -51,11 +51,13 @@ fn check_original(record: &RunRecord, message: MessageNumber, id: u64, by: &str)
     let other = other.collect::<Vec<_>>();
     match (named.is_some(), other.first()) {
         (true, None) => None,
-        (true, Some(other)) => {
-            Some(format!("{message} is a duplicate of ID {id} to {by}, which is {other}, of another name"))
-        }
+        (true, Some(other)) => Some(format!(
+            "{message} is a duplicate of ID {id} according to {by}, but that is {other}, which has another deduplication key"
+        )),
         (false, _) if !record.is_finished() => None,
-        (false, _) => Some(format!("{message} is a duplicate of ID {id} to {by}, which nobody has seen")),
+        (false, _) => {
+            Some(format!("{message} is a duplicate of ID {id} according to {by}, but no client saw that ID"))
+        }
     }
 }
 
@@ -101,24 +103,29 @@ mod tests {
             [format!("sequence 5 of producer {producer} in topic 0 has IDs #0 as [1] and #1 as [2]")]
         );
         set_sequence(&mut record, MessageNumber(1), 6);
-        assert_eq!(check(&record).len(), 2, "of another sequence, and so no duplicate");
+        assert_eq!(check(&record).len(), 2, "a different sequence number is not a duplicate");
     }
 
     #[test]
     fn detects_duplicate_with_wrong_original() {
         let mut record = good();
         record.receipts[0].id = 0;
-        assert_eq!(check(&record), ["#1 is a duplicate of ID 0 to sea, which nobody has seen"]);
+        assert_eq!(check(&record), ["#1 is a duplicate of ID 0 according to sea, but no client saw that ID"]);
         let mut record = good();
         let other = local_push(&mut record, 4, 5);
         observe_id(&mut record, 2, other);
         record.receipts[0].id = 2;
-        assert_eq!(check(&record), ["#1 is a duplicate of ID 2 to sea, which is #2, of another name"]);
+        assert_eq!(
+            check(&record),
+            [
+                "#1 is a duplicate of ID 2 according to sea, but that is #2, which has another deduplication key"
+            ]
+        );
         let mut record = good();
         record.pushes[1].producer_seq = None;
         assert_eq!(
             check(&record).last().unwrap(),
-            "#1 is a duplicate of ID 1 to sea, which is #0, of another name"
+            "#1 is a duplicate of ID 1 according to sea, but that is #0, which has another deduplication key"
         );
     }
 }
