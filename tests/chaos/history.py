@@ -16,7 +16,7 @@ fault     kind, start, description
 exit      node, code, log, and the faults that can explain it: disk_full, damaged
 log       node, line: an error in the log of a node
 memory    node, bytes: a new peak
-recovery  start, missing: what still did not work when the time was up
+recovery  start, missing: the checks that still failed at the timeout
 """
 
 import json

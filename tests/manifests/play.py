@@ -1,8 +1,8 @@
-"""New York as deploy/kubernetes/nyc says, run with Podman: tests/manifests/run play
+"""Runs deploy/kubernetes/nyc with Podman: tests/manifests/run play
 
-`make manifests` leaves it out: it needs Podman with netavark and aardvark-dns, root, and what `make image` makes. Podman runs Pods. What
-makes them in Kubernetes it does not know, nor variables that name others: both are done here. Probes by gRPC it leaves out.
-New York is alone, so the map names no other datacenter.
+`make manifests` skips this, because it needs root, Podman with netavark and aardvark-dns, and the images of `make image`.
+Podman runs only Pods, so this script expands StatefulSets, Deployments and references between environment variables itself.
+gRPC probes are omitted. The cluster map contains only nyc.
 """
 
 import copy
@@ -21,19 +21,19 @@ DOMAIN = "trunkline.svc.cluster.local"
 PATIENCE_SECONDS = 180
 
 
-class Refused(Exception):
-    """What a command said that failed."""
+class CommandFailed(Exception):
+    """A command failed. Holds its standard error."""
 
 
 def podman(*arguments, text=None):
     done = subprocess.run(["podman", *arguments], input=text, capture_output=True, text=True)
     if done.returncode != 0:
-        raise Refused(done.stderr)
+        raise CommandFailed(done.stderr)
     return done.stdout
 
 
 def pods(datacenter):
-    """What Kubernetes would make of StatefulSets and Deployments."""
+    """Yields the pods that Kubernetes would create for the StatefulSets and Deployments."""
     for workload, _, _ in datacenter.workloads():
         for number in range(1, workload["spec"]["replicas"] + 1):
             yield pod(workload, number)
@@ -47,7 +47,7 @@ def pod(workload, number):
     for claim in workload["spec"].get("volumeClaimTemplates", []):
         name = claim["metadata"]["name"]
         spec["volumes"].append({"name": name, "persistentVolumeClaim": {"claimName": f"{name}-{metadata['name']}"}})
-    # The address is not known yet, and the name leads to it.
+    # The pod's address is not known yet, so use its name.
     fields = {
         "metadata.name": metadata["name"],
         "metadata.namespace": "trunkline",
@@ -56,7 +56,7 @@ def pod(workload, number):
     }
     for container in spec["containers"]:
         container["image"] = re.sub(r".*/(.*):.*", r"localhost/\1:latest", container["image"])
-        # Podman would take them from the machine, of which all pods have the same.
+        # Podman would bind these ports on the host, which all pods share.
         del container["ports"]
         known = {}
         for variable in container["env"]:
@@ -68,14 +68,14 @@ def pod(workload, number):
 
 
 def names(datacenter, pod):
-    """By which Services others find it."""
+    """Returns the names of the Services that select the pod."""
     labels = pod["metadata"]["labels"].items()
     services = [service for service in datacenter.of_kind("Service") if service["spec"]["selector"].items() <= labels]
     return [name for service in services for name in (service["metadata"]["name"], f"{service['metadata']['name']}.{DOMAIN}")]
 
 
 def map_of_one():
-    """The map of all, without the other datacenters."""
+    """Returns the cluster map without the other datacenters."""
     lines = (ROOT / "deploy/compose/config/map-full.toml").read_text().splitlines()
     lines = [line for line in lines if '"mci' not in line and '"sea' not in line]
     return re.sub(r", round-trip-ms = {.*?}", "", "\n".join(lines))
@@ -115,7 +115,7 @@ class Play(unittest.TestCase):
             try:
                 self.trunkline("push", "played", "hello", *clients)
                 break
-            except Refused as why:
+            except CommandFailed as why:
                 self.assertLess(time.monotonic(), deadline, why)
                 time.sleep(1)
         self.trunkline("subscribe", "played", "alice", "--from", "earliest", *clients)

@@ -1,6 +1,6 @@
-"""What must hold for the manifests of a datacenter, beyond what Kubernetes' own schemas say.
+"""Rules for the manifests of a datacenter that the Kubernetes schemas do not check.
 
-Each rule is a function from a `Datacenter` to its complaints, so that it can be tested on manifests that were spoiled.
+Each rule is a function from a `Datacenter` to its complaints, so that it can be tested on deliberately broken manifests.
 """
 
 import re
@@ -14,7 +14,7 @@ UNITS = {"Mi": 2**20, "Gi": 2**30, "m": 2**20, "g": 2**30}
 
 @dataclass
 class Datacenter:
-    """All that is rendered for one."""
+    """The rendered manifests of one datacenter."""
 
     name: str
     documents: list
@@ -23,19 +23,19 @@ class Datacenter:
         return [document for document in self.documents if document["kind"] in kinds]
 
     def workloads(self):
-        """With the pod and the one container of each."""
+        """Yields each workload with its pod and its only container."""
         for workload in self.of_kind(*WORKLOADS):
             pod = workload["spec"]["template"]["spec"]
             yield workload, pod, pod["containers"][0]
 
     def files(self, pod):
-        """What is mounted into its container, by name."""
+        """Returns the files that are mounted into the workload's container, by name."""
         maps = {document["metadata"]["name"]: document["data"] for document in self.of_kind("ConfigMap")}
         mounted = [volume["configMap"]["name"] for volume in pod["volumes"] if "configMap" in volume]
         return {file: text for name in mounted for file, text in maps.get(name, {}).items()}
 
     def config(self, pod, container):
-        """The file that a node is started with; None for what is no node."""
+        """Returns a node's configuration file, or None if the workload is not a node."""
         arguments = container.get("args", [])
         if "--config" not in arguments:
             return None
@@ -53,18 +53,18 @@ def labels(workload):
 
 
 def selects(selector, found):
-    """Whether labels of a selector are all among those that were found."""
+    """Returns whether the labels match the selector."""
     return selector.items() <= found.items()
 
 
 def size(text):
-    """`6Gi` of Kubernetes, `6g` of compose."""
+    """Parses a size in Kubernetes (`6Gi`) or Compose (`6g`) notation."""
     number, unit = re.fullmatch(r"(\d+)(\w+)", text).groups()
     return int(number) * UNITS[unit]
 
 
 def resources(datacenter):
-    """Memory is promised in full; a processor is never taken away from who has something to do."""
+    """Memory is fully reserved, and CPU is never throttled."""
     for workload, _, container in datacenter.workloads():
         given = container.get("resources", {})
         limits, requests = given.get("limits", {}), given.get("requests", {})
@@ -75,40 +75,40 @@ def resources(datacenter):
 
 
 def probes(datacenter):
-    """Whether it is alive must not depend on others, whether it is ready may."""
+    """Liveness must not depend on other nodes. Readiness may."""
     for workload, _, container in datacenter.workloads():
         wanted = ["livenessProbe", "readinessProbe"]
         if container["name"] == "node":
             wanted.append("startupProbe")
             for probe in ("livenessProbe", "startupProbe"):
                 if container.get(probe, {}).get("grpc", {}).get("service") != "alive":
-                    yield f"{named(workload)}: {probe} must ask for the service `alive`, which waits for nobody"
+                    yield f"{named(workload)}: {probe} must check the service `alive`, which does not depend on other nodes"
         yield from (f"{named(workload)}: no {probe}" for probe in wanted if probe not in container)
 
 
 def security(datacenter):
     for workload, pod, container in datacenter.workloads():
         of_pod, own = pod.get("securityContext", {}), container.get("securityContext", {})
-        held = {
+        rules = {
             "must not be root": of_pod.get("runAsNonRoot") and of_pod.get("runAsUser"),
             "must have seccomp's default profile": of_pod.get("seccompProfile") == {"type": "RuntimeDefault"},
-            "must not get more rights": own.get("allowPrivilegeEscalation") is False,
+            "must not allow privilege escalation": own.get("allowPrivilegeEscalation") is False,
             "must not have capabilities": own.get("capabilities") == {"drop": ["ALL"]},
-            "must not write to its image": own.get("readOnlyRootFilesystem"),
-            "must not have a token of Kubernetes": pod.get("automountServiceAccountToken") is False,
+            "must have a read-only root file system": own.get("readOnlyRootFilesystem"),
+            "must not mount a service account token": pod.get("automountServiceAccountToken") is False,
         }
-        yield from (f"{named(workload)}: {rule}" for rule, holds in held.items() if not holds)
+        yield from (f"{named(workload)}: {rule}" for rule, holds in rules.items() if not holds)
 
 
 def ports(datacenter):
-    """A node's ports are those of its file; probes and its own address name them."""
+    """A node's ports match its configuration file, its probes and its advertised address."""
     for workload, pod, container in datacenter.workloads():
         open_ports = {port["containerPort"] for port in container["ports"]}
         names = {port["name"] for port in container["ports"]}
-        yield from (f"{named(workload)}: {name} is longer than 15 letters" for name in names if len(name) > 15)
+        yield from (f"{named(workload)}: {name} is longer than 15 characters" for name in names if len(name) > 15)
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             asked = [how.get("port") for how in container.get(probe, {}).values() if isinstance(how, dict)]
-            yield from (f"{named(workload)}: {probe} asks port {port}" for port in asked if port not in open_ports | names)
+            yield from (f"{named(workload)}: {probe} uses the undeclared port {port}" for port in asked if port not in open_ports | names)
         if container["name"] != "node":
             continue
         config = datacenter.config(pod, container)
@@ -117,16 +117,16 @@ def ports(datacenter):
             continue
         listens = {key: int(address.rsplit(":", 1)[1]) for key, address in config["listen"].items()}
         if set(listens.values()) != open_ports:
-            yield f"{named(workload)}: has ports {sorted(open_ports)}, its file {sorted(listens.values())}"
+            yield f"{named(workload)}: has ports {sorted(open_ports)}, but its configuration has {sorted(listens.values())}"
         role = container["args"][1]
         key = f"TRUNKLINE_ADVERTISE__{role.replace('-', '_').upper()}"
-        told = [variable.get("value", "") for variable in container["env"] if variable["name"] == key]
-        if not told or not told[0].endswith(f":{listens.get(role)}"):
+        values = [variable.get("value", "") for variable in container["env"] if variable["name"] == key]
+        if not values or not values[0].endswith(f":{listens.get(role)}"):
             yield f"{named(workload)}: {key} must name port {listens.get(role)}"
 
 
 def environment(datacenter):
-    """`$(NAME)` is replaced only where NAME stands before it."""
+    """`$(NAME)` is expanded only if NAME is defined earlier."""
     for workload, _, container in datacenter.workloads():
         known = set()
         for variable in container.get("env", []):
@@ -136,8 +136,8 @@ def environment(datacenter):
             known.add(variable["name"])
 
 
-def endings(datacenter):
-    """Who is stopped has time to finish."""
+def termination(datacenter):
+    """The termination grace period is long enough for a clean shutdown."""
     for workload, pod, container in datacenter.workloads():
         pause = container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", ["", "0"])[1]
         config = datacenter.config(pod, container) or {}
@@ -148,18 +148,18 @@ def endings(datacenter):
 
 
 def budgets(datacenter):
-    """Each has one, and none can hold up the draining of a machine for ever."""
+    """Each workload has one disruption budget, and no budget can block a drain forever."""
     all_budgets = datacenter.of_kind("PodDisruptionBudget")
     for workload, _, _ in datacenter.workloads():
         own = [budget["spec"] for budget in all_budgets if selects(budget["spec"]["selector"]["matchLabels"], labels(workload))]
         if len(own) != 1:
             yield f"{named(workload)}: has {len(own)} budgets, not one"
         elif own[0].get("maxUnavailable", 0) < 1 or own[0].get("unhealthyPodEvictionPolicy") != "AlwaysAllow":
-            yield f"{named(workload)}: its budget can block for ever"
+            yield f"{named(workload)}: its budget can block a drain forever"
 
 
-def apart(datacenter):
-    """What holds the same data is never on one machine, what does the same work is not if there are others."""
+def anti_affinity(datacenter):
+    """Stateful replicas never share a machine. Stateless replicas prefer separate machines."""
     for workload, pod, _ in datacenter.workloads():
         spread = [rule["topologyKey"] for rule in pod.get("topologySpreadConstraints", [])]
         if "kubernetes.io/hostname" not in spread:
@@ -173,13 +173,13 @@ def apart(datacenter):
 
 
 def services(datacenter):
-    """Each leads to pods, by ports that they have."""
+    """Each Service selects pods, and targets ports that they declare."""
     for service in datacenter.of_kind("Service"):
         selector = dict(service["spec"]["selector"])
         selector.pop("apps.kubernetes.io/pod-index", None)
         found = [container for workload, _, container in datacenter.workloads() if selects(selector, labels(workload))]
         if not found:
-            yield f"{named(service)}: leads to no pod"
+            yield f"{named(service)}: selects no pod"
         for port in service["spec"]["ports"]:
             wanted = port.get("targetPort", port["port"])
             there = {value for container in found for open_port in container["ports"] for value in open_port.values()}
@@ -187,15 +187,15 @@ def services(datacenter):
                 yield f"{named(service)}: no pod has port {wanted}"
 
 
-def closed(datacenter):
-    """What no policy allows is forbidden."""
+def default_deny(datacenter):
+    """A network policy denies all traffic by default."""
     nothing = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
     if all(policy["spec"] != nothing for policy in datacenter.of_kind("NetworkPolicy")):
-        yield f"{datacenter.name}: no policy forbids what none allows"
+        yield f"{datacenter.name}: has no default-deny network policy"
 
 
 def pods(datacenter):
-    """The names of pods that have lasting ones, with the port for other nodes and whether they keep data."""
+    """Yields each pod that has a stable name, with its internal port and whether it stores data."""
     for workload, _, container in datacenter.workloads():
         if workload["kind"] == "StatefulSet":
             port = next(port["containerPort"] for port in container["ports"] if port["name"] == "nodes")
@@ -205,7 +205,7 @@ def pods(datacenter):
 
 
 def names(datacenter):
-    """Pods that keep data are the nodes of the map; each with a lasting name is found by it."""
+    """The stateful pods are the nodes of the cluster map, and each stable name has a Service."""
     files = (datacenter.files(pod) for _, pod, _ in datacenter.workloads())
     text = next((mounted["map-full.toml"] for mounted in files if "map-full.toml" in mounted), "nodes = []")
     nodes = tomllib.loads(text)["nodes"]
@@ -219,7 +219,7 @@ def names(datacenter):
             yield f"{name}: no Service has its name and port {port}"
 
 
-RULES = [resources, probes, security, ports, environment, endings, budgets, apart, services, closed, names]
+RULES = [resources, probes, security, ports, environment, termination, budgets, anti_affinity, services, default_deny, names]
 
 
 def check(datacenter):

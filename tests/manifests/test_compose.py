@@ -1,4 +1,4 @@
-"""The files of deploy/compose: what each container is held to, and that datacenters differ by their names only."""
+"""Checks the limits of the containers in deploy/compose, and that the datacenters differ only in their names."""
 
 import copy
 import itertools
@@ -14,10 +14,10 @@ import yaml
 FOLDER = Path(__file__).resolve().parents[2] / "deploy/compose"
 DATACENTERS = ("nyc", "mci", "sea")
 ONE_SHOT = "cluster-init"
-# Of a connection, a file of a store, a call: what a node may have open.
+# The number of file descriptors that a node needs for its connections and files.
 OPEN_FILES_MIN = 65_536
 DRAIN_SECONDS = 10
-# What a service of a datacenter may say of its own. The rest is that of its kind, in nodes.yml.
+# The keys that a datacenter's service may set itself. It inherits all others from nodes.yml.
 OWN = {"extends", "environment", "volumes", "profiles", "depends_on"}
 
 
@@ -26,24 +26,24 @@ def kinds():
 
 
 def default(text):
-    """`65536` of `${OPEN_FILES:-65536}`."""
+    """Returns the default of a variable, such as `65536` for `${OPEN_FILES:-65536}`."""
     return re.sub(r"\$\{\w+:-(.*)\}", r"\1", str(text))
 
 
 def complaints(name, service):
-    """What a container of this kind could do to its machine, or to what it has under way."""
-    held = {
-        "must have a limit of memory": "mem_limit" in service,
-        "must have a limit of processors": "cpus" in service,
-        "must come back by itself": service.get("restart") == ("on-failure" if name == ONE_SHOT else "unless-stopped"),
-        "must have an init, which passes signals on": service.get("init"),
-        "must not write to its image": service.get("read_only"),
+    """Yields the missing settings that would let a container harm its host or lose calls in flight."""
+    rules = {
+        "must have a memory limit": "mem_limit" in service,
+        "must have a CPU limit": "cpus" in service,
+        "must have a restart policy": service.get("restart") == ("on-failure" if name == ONE_SHOT else "unless-stopped"),
+        "must have an init, which forwards signals": service.get("init"),
+        "must have a read-only root file system": service.get("read_only"),
         "must not have capabilities": service.get("cap_drop") == ["ALL"],
         "must be allowed enough open files": int(default(service.get("ulimits", {}).get("nofile", 0))) >= OPEN_FILES_MIN,
-        "must have time to finish": int(service.get("stop_grace_period", "10s").removesuffix("s")) > DRAIN_SECONDS,
-        "must not fill the disk with its log": {"max-size", "max-file"} <= service.get("logging", {}).get("options", {}).keys(),
+        "must have a grace period longer than the drain timeout": int(service.get("stop_grace_period", "10s").removesuffix("s")) > DRAIN_SECONDS,
+        "must rotate its log": {"max-size", "max-file"} <= service.get("logging", {}).get("options", {}).keys(),
     }
-    return [f"{name}: {rule}" for rule, holds in held.items() if not holds]
+    return [f"{name}: {rule}" for rule, holds in rules.items() if not holds]
 
 
 def works(tool):
@@ -51,11 +51,11 @@ def works(tool):
 
 
 class Compose(unittest.TestCase):
-    def test_each_kind_is_held(self):
+    def test_each_kind_has_limits(self):
         for name, service in kinds().items():
             self.assertEqual(complaints(name, service), [])
 
-    def test_whatever_is_left_out_is_found(self):
+    def test_missing_limit_is_reported(self):
         store = kinds()["message-store"]
         for key in ("mem_limit", "cpus", "restart", "init", "read_only", "cap_drop", "ulimits", "stop_grace_period", "logging"):
             with self.subTest(key=key):
@@ -63,7 +63,7 @@ class Compose(unittest.TestCase):
                 del spoiled[key]
                 self.assertEqual(len(complaints("message-store", spoiled)), 1)
 
-    def test_a_node_has_as_long_to_finish_as_its_file_says(self):
+    def test_grace_period_covers_drain_timeout(self):
         for file in FOLDER.glob("config/*.toml"):
             drain = tomllib.loads(file.read_text()).get("node", {}).get("drain-timeout", f"{DRAIN_SECONDS}s")
             self.assertEqual(drain, f"{DRAIN_SECONDS}s", file.name)
@@ -74,13 +74,13 @@ class Compose(unittest.TestCase):
             text = (FOLDER / f"{name}.yml").read_text().replace(city, "CITY").replace(name, "NAME")
             self.assertEqual(text, of_nyc)
 
-    def test_every_service_is_of_a_kind(self):
+    def test_every_service_extends_a_kind(self):
         for name, service in yaml.safe_load((FOLDER / "nyc.yml").read_text())["services"].items():
             self.assertEqual(service.keys() - OWN, set(), name)
             self.assertEqual(service["extends"]["file"], "nodes.yml", name)
 
-    def test_docker_takes_them(self):
-        """By the older tool and the newer one, where they are installed."""
+    def test_compose_accepts_the_files(self):
+        """Uses Compose v1 and v2, if they are installed."""
         tools = [tool for tool in (["docker-compose"], ["docker", "compose"]) if works(tool)]
         for tool, datacenter in itertools.product(tools, DATACENTERS):
             command = [*tool, "--env-file", f"{datacenter}.env", "--file", f"{datacenter}.yml", "config", "--quiet"]

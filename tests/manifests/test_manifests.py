@@ -1,4 +1,4 @@
-"""The manifests of deploy/kubernetes: they render, Kubernetes takes them, and they fit the rest of deploy/."""
+"""Checks that the manifests of deploy/kubernetes render, match the Kubernetes schemas and agree with the rest of deploy/."""
 
 import copy
 import functools
@@ -15,18 +15,18 @@ import rules
 ROOT = Path(__file__).resolve().parents[2]
 MANIFESTS = ROOT / "deploy/kubernetes"
 OPTIONS = ("load-balancers", "monitoring")
-# From the first in which all that we use is on by default to the newest known here.
+# From the oldest version that enables all features we use by default, to the newest with a schema.
 VERSIONS = ("1.28", schemas.latest_version())
-# Kinds of the Prometheus Operator, of which Kubernetes has no schema.
+# The Prometheus Operator's kinds, which have no Kubernetes schema.
 UNKNOWN = ("ServiceMonitor", "PrometheusRule")
 
-# It reads a megabyte for each document otherwise.
+# Without a cache, the validator reads a megabyte for each document.
 schemas.schema_contents = functools.cache(schemas.schema_contents)
 
 
 @functools.cache
 def render(datacenter, *components):
-    """A datacenter as its folder says, with components that it leaves out."""
+    """Renders a datacenter's overlay, with optional components added."""
     with tempfile.TemporaryDirectory(dir=MANIFESTS) as folder:
         text = yaml.safe_load((MANIFESTS / datacenter / "kustomization.yaml").read_text())
         text["components"] += [f"../{component}" for component in components]
@@ -36,32 +36,32 @@ def render(datacenter, *components):
 
 
 class Manifests(unittest.TestCase):
-    def test_each_datacenter_keeps_the_rules(self):
+    def test_each_datacenter_follows_the_rules(self):
         for datacenter in (render("nyc"), render("nyc", *OPTIONS), render("mci"), render("sea")):
             with self.subTest(datacenter=datacenter.name):
                 self.assertEqual(rules.check(datacenter), [])
 
-    def test_kubernetes_takes_them(self):
+    def test_manifests_match_schemas(self):
         for datacenter in (render("nyc"), render("nyc", *OPTIONS), render("mci"), render("sea")):
             for document in datacenter.documents:
                 for version in VERSIONS if document["kind"] not in UNKNOWN else ():
                     with self.subTest(version=version, kind=document["kind"], name=rules.named(document)):
                         schemas.validate(document, version, strict=True)
 
-    def test_a_field_that_kubernetes_does_not_know_is_refused(self):
+    def test_unknown_field_is_rejected(self):
         document = copy.deepcopy(render("nyc").of_kind("StatefulSet")[0])
         document["spec"]["replica"] = 3
         for version in VERSIONS:
             with self.assertRaises(schemas.ValidationError):
                 schemas.validate(document, version, strict=True)
 
-    def test_everything_that_is_to_be_set_is_set(self):
+    def test_settings_are_applied(self):
         documents = render("nyc", *OPTIONS).documents
         text = yaml.safe_dump([document for document in documents if document["kind"] != "ConfigMap"])
         for left in ("NETWORK", "DOMAIN"):
             self.assertNotIn(left, text)
 
-    def test_nodes_have_the_memory_that_compose_gives_them(self):
+    def test_memory_limits_match_compose(self):
         services = yaml.safe_load((ROOT / "deploy/compose/nodes.yml").read_text())["services"]
         for workload, _, container in render("nyc").workloads():
             name = rules.labels(workload)[rules.COMPONENT]
@@ -75,7 +75,7 @@ class Manifests(unittest.TestCase):
 
 
 def workload(datacenter, name):
-    """A workload of the datacenter, its pod and its container."""
+    """Returns a workload of the datacenter, its pod and its container."""
     return next(found for found in datacenter.workloads() if rules.named(found[0]) == f"nyc-{name}")
 
 
@@ -84,15 +84,15 @@ def without(datacenter, kind, name):
 
 
 def configured(datacenter, kind, old, new):
-    """Changes the file that nodes of a kind are given."""
+    """Edits the configuration file of one kind of node."""
     _, pod, _ = workload(datacenter, kind)
     for found in datacenter.of_kind("ConfigMap"):
         if rules.named(found) == pod["volumes"][0]["configMap"]["name"]:
             found["data"] = {name: text.replace(old, new) for name, text in found["data"].items()}
 
 
-# What may go wrong, and the rule that must say so.
-SPOILED = [
+# Deliberate mistakes, each with the rule that must report it.
+MISTAKES = [
     ("resources", lambda nyc: workload(nyc, "push")[2]["resources"].pop("limits")),
     ("resources", lambda nyc: workload(nyc, "push")[2]["resources"]["requests"].update(memory="1Mi")),
     ("resources", lambda nyc: workload(nyc, "message-store")[2]["resources"]["limits"].update(cpu="2")),
@@ -107,15 +107,15 @@ SPOILED = [
     ("ports", lambda nyc: workload(nyc, "push")[2]["ports"][0].update(name="subscription-position")),
     ("ports", lambda nyc: workload(nyc, "push")[1]["volumes"].clear()),
     ("environment", lambda nyc: workload(nyc, "pop")[2]["env"].reverse()),
-    ("endings", lambda nyc: workload(nyc, "edge")[1].update(terminationGracePeriodSeconds=20)),
-    ("endings", lambda nyc: configured(nyc, "pop", "[node]", '[node]\ndrain-timeout = "60s"')),
+    ("termination", lambda nyc: workload(nyc, "edge")[1].update(terminationGracePeriodSeconds=20)),
+    ("termination", lambda nyc: configured(nyc, "pop", "[node]", '[node]\ndrain-timeout = "60s"')),
     ("budgets", lambda nyc: without(nyc, "PodDisruptionBudget", "pop")),
     ("budgets", lambda nyc: nyc.of_kind("PodDisruptionBudget")[0]["spec"].update(maxUnavailable=0)),
-    ("apart", lambda nyc: workload(nyc, "message-store")[1].pop("affinity")),
-    ("apart", lambda nyc: workload(nyc, "push")[1]["topologySpreadConstraints"].pop()),
+    ("anti_affinity", lambda nyc: workload(nyc, "message-store")[1].pop("affinity")),
+    ("anti_affinity", lambda nyc: workload(nyc, "push")[1]["topologySpreadConstraints"].pop()),
     ("services", lambda nyc: nyc.of_kind("Service")[0]["spec"]["selector"].update({rules.COMPONENT: "proxy"})),
     ("services", lambda nyc: nyc.of_kind("Service")[0]["spec"]["ports"][0].update(targetPort=80)),
-    ("closed", lambda nyc: without(nyc, "NetworkPolicy", "nothing")),
+    ("default_deny", lambda nyc: without(nyc, "NetworkPolicy", "nothing")),
     ("names", lambda nyc: workload(nyc, "message-id")[0]["spec"].update(replicas=4)),
     ("names", lambda nyc: workload(nyc, "message-id")[0]["spec"].pop("ordinals")),
     ("names", lambda nyc: configured(nyc, "message-id", "nyc-message-store-2", "nyc-message-store-9")),
@@ -124,13 +124,13 @@ SPOILED = [
 
 
 class Rules(unittest.TestCase):
-    def test_each_rule_finds_what_it_is_there_for(self):
-        for number, (rule, spoil) in enumerate(SPOILED):
+    def test_each_mistake_is_reported(self):
+        for number, (rule, make_mistake) in enumerate(MISTAKES):
             with self.subTest(rule=rule, number=number):
                 nyc = copy.deepcopy(render("nyc"))
-                spoil(nyc)
+                make_mistake(nyc)
                 complaints = rules.check(nyc)
                 self.assertTrue(any(complaint.startswith(f"{rule}: ") for complaint in complaints), complaints)
 
-    def test_no_rule_is_left_out(self):
-        self.assertEqual({rule for rule, _ in SPOILED}, {rule.__name__ for rule in rules.RULES})
+    def test_every_rule_is_tested(self):
+        self.assertEqual({rule for rule, _ in MISTAKES}, {rule.__name__ for rule in rules.RULES})

@@ -1,4 +1,4 @@
-"""The unit of deploy/systemd, as far as systemd can judge it without running it."""
+"""Checks the unit in deploy/systemd with systemd-analyze, without running it."""
 
 import shutil
 import subprocess
@@ -7,26 +7,26 @@ import unittest
 from pathlib import Path
 
 UNIT = Path(__file__).resolve().parents[2] / "deploy/systemd/trunkline@.service"
-# Out of 100, as `systemd-analyze security` counts.
+# The exposure score of `systemd-analyze security`, out of 100.
 EXPOSURE_MAX = "20"
 
 
 @unittest.skipUnless(shutil.which("systemd-analyze"), "systemd-analyze is not installed")
 class Unit(unittest.TestCase):
     def judge(self, change, *command):
-        """What systemd says of the unit, with a program that is on every machine."""
+        """Runs systemd-analyze on the unit, with its executable replaced by one that every machine has."""
         with tempfile.TemporaryDirectory() as folder:
             unit = Path(folder) / UNIT.name
             unit.write_text(change(UNIT.read_text().replace("/usr/local/bin/trunkline", "/bin/true")))
             return subprocess.run(["systemd-analyze", *command, unit], capture_output=True, text=True)
 
-    def test_systemd_understands_it(self):
+    def test_unit_is_valid(self):
         judged = self.judge(lambda text: text, "verify", "--man=no")
         self.assertEqual((judged.returncode, judged.stderr), (0, ""))
         judged = self.judge(lambda text: text.replace("PrivateTmp=", "PrivateTemp="), "verify", "--man=no")
         self.assertIn("PrivateTemp", judged.stderr)
 
-    def test_it_is_hardened(self):
+    def test_unit_is_hardened(self):
         command = ("security", "--offline=true", f"--threshold={EXPOSURE_MAX}")
         self.assertEqual(self.judge(lambda text: text, *command).returncode, 0)
         without = self.judge(lambda text: text.replace("ProtectSystem=strict", "").replace("SystemCallFilter=", "#"), *command)

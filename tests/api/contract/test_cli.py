@@ -1,4 +1,4 @@
-"""The command line does what it reports."""
+"""The behavior of the command-line client."""
 
 import os
 
