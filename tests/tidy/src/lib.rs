@@ -6,13 +6,13 @@
 //! - [`alerts`] checks that every alert has a runbook.
 //! - [`manifests`] checks the dependencies between crates.
 //! - [`sources`] checks Rust files.
-//! - [`guarantees`] checks that the documented guarantees link to existing tests.
+//! - [`links`] checks the links and file paths in Markdown pages.
 //! - [`protos`] checks protobuf files.
 //! - [`spelling`] checks for American spelling.
 //! - [`tree`] lists the repository's files and packages.
 
 pub mod alerts;
-pub mod guarantees;
+pub mod links;
 pub mod manifests;
 pub mod protos;
 pub mod sources;

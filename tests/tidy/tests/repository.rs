@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 
 use trunkline_tidy::tree::{self, File};
-use trunkline_tidy::{Violation, alerts, guarantees, manifests, protos, sources, spelling};
+use trunkline_tidy::{Violation, alerts, links, manifests, protos, sources, spelling};
 
 #[track_caller]
 fn assert_none(violations: Vec<Violation>) {
@@ -126,8 +126,12 @@ fn every_alert_has_a_runbook() {
 }
 
 #[test]
-fn guarantees_cite_existing_tests() {
-    assert_none(guarantees::check(&files(&["guarantees.md"])[0], &files(&[".rs"])));
+fn markdown_references_exist() {
+    let read = |path: &str| {
+        let path = tree::root().join(path);
+        path.exists().then(|| fs::read_to_string(path).unwrap_or_default())
+    };
+    assert_none(files(&[".md"]).iter().flat_map(|page| links::check(page, read)).collect());
 }
 
 #[test]
