@@ -1,0 +1,60 @@
+"""Runs the `console` blocks of the documentation, each page on a new cluster, and compares their output.
+
+In such a block, a line that starts with `$ ` is a shell command, and the lines below it are its expected output.
+Timestamps and the width of spaces may differ, and `…` matches any text within a line.
+"""
+
+import os
+import re
+import subprocess
+
+import pytest
+from client import TIMEOUT
+from cluster import BINARY, ROOT, Dev
+
+PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md"]
+
+
+def transcript(page):
+    """Returns the commands of a page, each with its expected output."""
+    blocks = re.findall(r"^```console\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
+    return re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
+
+
+def normalize(output):
+    output = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME", output)
+    return "\n".join(" ".join(line.split()) for line in output.splitlines())
+
+
+def matches(expected, actual):
+    pattern = ".*".join(map(re.escape, normalize(expected).split("…")))
+    return re.fullmatch(pattern, normalize(actual)) is not None
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_print_the_documented_output(page, tmp_path):
+    commands = transcript(page)
+    assert commands
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/trunkline").symlink_to(BINARY)
+    with Dev(tmp_path) as cluster:
+        env = cluster.launch(wan="real").cli_env() | {"PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}"}
+        for command, expected in commands:
+            done = subprocess.run(
+                ["bash", "-o", "pipefail", "-c", command],
+                cwd=tmp_path,
+                env=env,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=2 * TIMEOUT,
+            )
+            assert done.returncode == 0 and matches(expected, done.stdout), f"$ {command}\n{done.stdout}"
+        cluster.assert_no_panic()
+
+
+def test_only_timestamps_spaces_and_ellipses_may_differ():
+    expected = "  1  2027-01-15T08:00:00.827Z  a lamp\nreceipt …\n"
+    assert matches(expected, "1 2030-02-02T10:00:00Z a lamp\nreceipt abc\n")
+    assert not matches(expected, "2 2030-02-02T10:00:00Z a lamp\nreceipt abc\n")
+    assert not matches(expected, "1 2030-02-02T10:00:00Z a lamp\nreceipt abc\nwarning\n")
