@@ -349,7 +349,7 @@ impl SloEvaluator {
                 format!("{operation} at {}", self.datacenters[datacenter])
             }
             Indicator::Freshness { from, to } => {
-                format!("fresh from {} to {}", self.datacenters[from], self.datacenters[to])
+                format!("freshness from {} to {}", self.datacenters[from], self.datacenters[to])
             }
         }
     }

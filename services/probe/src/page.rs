@@ -36,7 +36,7 @@ pub(crate) fn html(name: &str, data: Option<&PageData>) -> String {
     let name = Escaped(name);
     // Writing to a `String` cannot fail.
     let _ = match data {
-        None => write!(page, "<h1 class=\"not_measured\">{name} cannot measure yet</h1>"),
+        None => write!(page, "<h1 class=\"not_measured\">{name} has not started measuring</h1>"),
         Some(data) => {
             let report = data.recorder.report(WINDOW);
             body(&mut page, &name, &report, data.recorder.datacenters(), data.covered.as_ref())
@@ -54,14 +54,16 @@ fn body(
     covered: Option<&[Coverage; 3]>,
 ) -> fmt::Result {
     let headline = match report.verdict {
-        Verdict::Met => "every promise is kept",
-        Verdict::NotMeasured => "not everything could be measured",
-        Verdict::Violated => "a promise is broken",
+        Verdict::Met => "all SLOs are met",
+        Verdict::NotMeasured => "some SLOs could not be measured",
+        Verdict::Violated => "an SLO is violated",
     };
     write!(page, "<h1 class=\"{}\">{name}: {headline}</h1>", report.verdict.as_str())?;
     write!(
         page,
-        "<p>The last five minutes, as seen from outside. It has measured for {}.</p>",
+        "<p>The probe has run for {}. Colors show the last five minutes: <span class=\"met\">met</span>, \
+         <span class=\"violated\">violated</span> or <span class=\"not_measured\">too few measurements</span>. \
+         Latencies cover up to an hour, and one slow event does not violate an SLO.</p>",
         format_duration(report.now)
     )?;
     freshness_table(page, report, datacenters)?;
@@ -69,14 +71,14 @@ fn body(
     violations_table(page, report)?;
     budgets_table(page, report, datacenters)?;
     if let Some(covered) = covered {
-        write!(page, "<p><small>Its messages go through")?;
+        write!(page, "<p><small>Coverage:")?;
         for (Coverage { component, covered, total }, comma) in covered.iter().zip(["", ",", ","]) {
             write!(page, "{comma} {covered} of {total} {component}")?;
         }
         write!(page, ".</small></p>")?;
     }
     if !report.incidents.is_empty() {
-        write!(page, "<h2>What went wrong last</h2><ul>")?;
+        write!(page, "<h2>Recent incidents</h2><ul>")?;
         for incident in &report.incidents {
             let since = format_duration(report.now.saturating_sub(incident.at));
             write!(page, "<li>{} <small>{since} ago", Escaped(&incident.description))?;
@@ -96,8 +98,8 @@ fn freshness_table(page: &mut String, report: &Report, datacenters: &[String]) -
         Indicator::Operation { .. } => None,
     };
     let all: BTreeSet<usize> = report.indicators.iter().filter_map(from).collect();
-    write!(page, "<h2>Messages can be read everywhere within 1 s (99 % took at most …)</h2>")?;
-    write!(page, "<table><tr><th>pushed at</th>")?;
+    write!(page, "<h2>Time until a message is readable, p99 (objective: 1 s)</h2>")?;
+    write!(page, "<table><tr><th>pushed in ↓, read in →</th>")?;
     all.iter().try_for_each(|&to| write!(page, "<th>{}</th>", Escaped(&datacenters[to])))?;
     for &from in &all {
         write!(page, "</tr><tr><td>{}</td>", Escaped(&datacenters[from]))?;
@@ -113,8 +115,8 @@ fn operations_table(page: &mut String, report: &Report, datacenters: &[String]) 
     };
     let timed = report.indicators.iter().filter_map(timed);
     let (places, operations): (BTreeSet<usize>, BTreeSet<Operation>) = timed.unzip();
-    write!(page, "<h2>Operations succeed within 500 ms (99 % took at most …)</h2>")?;
-    write!(page, "<table><tr><th>called at</th>")?;
+    write!(page, "<h2>Latency of operations, p99 (objective: 500 ms)</h2>")?;
+    write!(page, "<table><tr><th>operation</th>")?;
     places.iter().try_for_each(|&place| write!(page, "<th>{}</th>", Escaped(&datacenters[place])))?;
     for operation in operations {
         write!(page, "</tr><tr><td>{}</td>", operation.as_str().replace('_', " "))?;
@@ -126,29 +128,37 @@ fn operations_table(page: &mut String, report: &Report, datacenters: &[String]) 
 
 fn violations_table(page: &mut String, report: &Report) -> fmt::Result {
     let messages = report.pushes;
-    write!(page, "<h2>Of {} messages not one may be …</h2><table><tr><th></th>", messages.stored)?;
+    write!(page, "<h2>Correctness violations in {} messages</h2><table><tr><th></th>", messages.stored)?;
     for entry in &report.violations {
         write!(page, "<th>{}</th>", entry.violation.as_str().replace('_', " "))?;
     }
-    write!(page, "</tr><tr><td>seen</td>")?;
+    write!(page, "</tr><tr><td>count</td>")?;
     for entry in &report.violations {
         write!(page, "<td class=\"{}\">{}</td>", entry.verdict.as_str(), entry.count)?;
     }
-    write!(page, "</tr></table><p><small>{} more pushes were refused, ", messages.rejected)?;
-    write!(page, "{} may have been stored. {} acknowledged messages ", messages.unknown, report.overdue)?;
-    write!(page, "wait for their ID for more than a minute.</small></p>")?;
+    write!(page, "</tr></table><p><small>Failed pushes: {} rejected, ", messages.rejected)?;
+    write!(page, "{} with an unknown outcome. ", messages.unknown)?;
+    write!(
+        page,
+        "{} acknowledged messages have had no ID for more than a minute.</small></p>",
+        report.overdue
+    )?;
     if let Some(verdict) = report.large.verdict() {
-        let LargeTransferCounts { succeeded: whole, failed, .. } = report.large;
-        write!(page, "<p><span class=\"{}\">{whole} messages of 100 MB</span> got whole ", verdict.as_str())?;
-        write!(page, "from one datacenter to another, {failed} did not.</p>")?;
+        let LargeTransferCounts { succeeded, failed, .. } = report.large;
+        write!(page, "<p>Transfers of 100 MB between datacenters: ")?;
+        write!(
+            page,
+            "<span class=\"{}\">{succeeded} succeeded, {failed} failed</span>.</p>",
+            verdict.as_str()
+        )?;
     }
     Ok(())
 }
 
 /// Writes the table of error budgets. Indicators with a full budget share one row.
 fn budgets_table(page: &mut String, report: &Report, datacenters: &[String]) -> fmt::Result {
-    write!(page, "<h2>Error budgets of 28 days</h2><table>")?;
-    write!(page, "<tr><th></th><th>left</th><th>burns, this hour</th></tr>")?;
+    write!(page, "<h2>Error budgets (28 days)</h2><table>")?;
+    write!(page, "<tr><th></th><th>remaining</th><th>burn rate, last hour</th></tr>")?;
     let mut spent: Vec<&IndicatorReport> =
         report.indicators.iter().filter(|line| line.budget_left < 1.0).collect();
     spent.sort_by(|a, b| a.budget_left.total_cmp(&b.budget_left));
@@ -158,16 +168,16 @@ fn budgets_table(page: &mut String, report: &Report, datacenters: &[String]) -> 
         match line.alert {
             Some(alert) => write!(
                 page,
-                "<td class=\"violated\">{:.1} ×, for {}</td></tr>",
+                "<td class=\"violated\">{:.1} × (alert on the {} window)</td></tr>",
                 line.burn_rate,
                 format_duration(alert.long)
             )?,
             None => write!(page, "<td>{:.1} ×</td></tr>", line.burn_rate)?,
         }
     }
-    let whole = report.indicators.len() - spent.len();
+    let unspent = report.indicators.len() - spent.len();
     let others = if spent.is_empty() { "all" } else { "all others" };
-    write!(page, "<tr><td>{others} ({whole})</td><td>100 %</td><td></td></tr></table>")
+    write!(page, "<tr><td>{others} ({unspent})</td><td>100 %</td><td></td></tr></table>")
 }
 
 /// Returns the display name of an indicator.
@@ -255,16 +265,16 @@ mod tests {
         let covered = Coverage { component: "stores", covered: 1, total: 2 };
         let page = html("nyc-probe", Some(&PageData { recorder, covered: Some([covered; 3]) }));
         for part in [
-            "<h1 class=\"violated\">nyc-probe: a promise is broken</h1>",
+            "<h1 class=\"violated\">nyc-probe: an SLO is violated</h1>",
             "<td class=\"violated\">– <small>2 bad</small></td>",
             "<th>&lt;sea&gt;</th>",
             "pop at nyc: &lt;b&gt; <small>0 s ago, trace 00000000000000010000000000000002</small>",
-            "<span class=\"met\">1 messages of 100 MB</span>",
-            "through 1 of 2 stores, 1 of 2 stores, 1 of 2 stores.",
+            "<span class=\"met\">1 succeeded, 0 failed</span>",
+            "Coverage: 1 of 2 stores, 1 of 2 stores, 1 of 2 stores.",
         ] {
             assert!(page.contains(part), "{part} is not in {page}");
         }
-        assert!(html("nyc-probe", None).contains("nyc-probe cannot measure yet"));
+        assert!(html("nyc-probe", None).contains("nyc-probe has not started measuring"));
     }
 
     #[test]

@@ -128,7 +128,7 @@ async fn progress(recorder: &Recorder, bar: &ProgressBar, duration: Duration) {
         bar.set_position(u64::try_from(recorder.now().as_millis()).unwrap_or(u64::MAX));
         let report = recorder.report(duration);
         let broken = report.violated_count();
-        bar.set_message(format!("{} messages, {broken} promises broken", report.pushes.stored));
+        bar.set_message(format!("{} messages, {broken} SLOs violated", report.pushes.stored));
     }
 }
 
@@ -157,5 +157,5 @@ async fn delete_topics(ctx: Arc<ProbeContext>) -> Option<String> {
     let _ = ctx.failover_client.delete_topic(&ctx.large_topic()).await;
     let deleting = ctx.topics.iter().map(|topic| ctx.failover_client.delete_topic(&topic.name));
     let failed = join_all(deleting).await.into_iter().find_map(Result::err)?;
-    Some(format!("topics that begin with {} are left: {}", ctx.prefix, failed.message()))
+    Some(format!("could not delete the topics with the prefix {}: {}", ctx.prefix, failed.message()))
 }

@@ -117,7 +117,7 @@ impl Summary {
 
     fn table(&self) -> Table {
         let mut table = Table::new();
-        let headings = ["what", "within", "good", "bad", "not measured", "p50 ms", "p99 ms", ""];
+        let headings = ["indicator", "target", "good", "bad", "not measured", "p50 ms", "p99 ms", ""];
         table.load_preset(NOTHING).set_header(headings.map(str::to_uppercase));
         for (number, column) in table.column_iter_mut().enumerate() {
             column.set_padding((0, 2));
@@ -150,22 +150,19 @@ impl fmt::Display for Summary {
             writeln!(f, "{}", line.trim_end())?;
         }
         let Report { violations, pushes: messages, large, incidents, overdue, .. } = &self.report;
-        write!(f, "\nOf {} messages", messages.stored)?;
+        write!(f, "\nCorrectness violations in {} messages:", messages.stored)?;
         for (entry, comma) in violations.iter().zip(std::iter::once("").chain(std::iter::repeat(","))) {
             write!(f, "{comma} {} {}", entry.count, entry.violation.as_str().replace('_', " "))?;
         }
         writeln!(f, ".")?;
-        let (refused, unknown) = (messages.rejected, messages.unknown);
-        writeln!(f, "{refused} more pushes were refused, {unknown} may have been stored.")?;
+        let (rejected, unknown) = (messages.rejected, messages.unknown);
+        writeln!(f, "Failed pushes: {rejected} rejected, {unknown} with an unknown outcome.")?;
         if large.verdict().is_some() {
-            let (whole, failed) = (large.succeeded, large.failed);
-            writeln!(
-                f,
-                "{whole} messages of 100 MB got whole from one datacenter to another, {failed} did not."
-            )?;
+            let (succeeded, failed) = (large.succeeded, large.failed);
+            writeln!(f, "Transfers of 100 MB between datacenters: {succeeded} succeeded, {failed} failed.")?;
         }
         if *overdue > 0 {
-            writeln!(f, "{overdue} acknowledged messages wait for their ID for more than a minute.")?;
+            writeln!(f, "{overdue} acknowledged messages have had no ID for more than a minute.")?;
         }
         let is_old = |line: &IndicatorReport| {
             matches!(line.indicator, Indicator::Operation { operation: Operation::ReadOld, .. })
@@ -173,20 +170,20 @@ impl fmt::Display for Summary {
         if !self.report.indicators.iter().any(is_old) {
             writeln!(
                 f,
-                "No message became old enough to be read from disk: that takes more than ten minutes."
+                "Reads of old messages were not measured, because that needs a run of more than ten minutes."
             )?;
         }
         match &self.covered {
             Some([first, second, third]) => {
-                writeln!(f, "The messages went through {first}, {second}, {third}.")?;
+                writeln!(f, "Coverage: {first}, {second}, {third}.")?;
             }
-            None => writeln!(f, "What they went through is not known: no admin listener has answered.")?,
+            None => writeln!(f, "Coverage is unknown, because no admin address responded.")?,
         }
         if !incidents.is_empty() {
-            writeln!(f, "\nThe last things that went wrong, the newest first:")?;
+            writeln!(f, "\nRecent incidents, newest first:")?;
         }
-        for Incident { description: what, trace, .. } in incidents {
-            write!(f, "  {what}")?;
+        for Incident { description, trace, .. } in incidents {
+            write!(f, "  {description}")?;
             match trace {
                 Some(trace) => writeln!(f, " (trace {trace})")?,
                 None => writeln!(f)?,
@@ -196,9 +193,9 @@ impl fmt::Display for Summary {
             writeln!(f, "\n{cleanup_error}")?;
         }
         match self.verdict() {
-            Verdict::Met => writeln!(f, "\nEvery promise is kept."),
-            Verdict::NotMeasured => writeln!(f, "\nNot everything could be measured."),
-            Verdict::Violated => writeln!(f, "\nBroken promises: {}.", self.report.violated_count()),
+            Verdict::Met => writeln!(f, "\nAll SLOs are met."),
+            Verdict::NotMeasured => writeln!(f, "\nSome SLOs could not be measured."),
+            Verdict::Violated => writeln!(f, "\nViolated SLOs: {}.", self.report.violated_count()),
         }
     }
 }
@@ -250,13 +247,14 @@ mod tests {
     #[test]
     fn text_has_table_and_verdict() {
         let text = summary(0).to_string();
-        let line = text.lines().find(|line| line.starts_with("list topics at nyc")).expect("a line of it");
+        let line =
+            text.lines().find(|line| line.starts_with("list topics at nyc")).expect("the table has this row");
         let words: Vec<&str> = line.split_whitespace().skip(4).collect();
         assert_eq!(words, ["500", "ms", "12", "0", "0", "20.1", "20.1", "met"], "{text}");
-        assert!(text.ends_with("\nNot everything could be measured.\n"), "{text}");
+        assert!(text.ends_with("\nSome SLOs could not be measured.\n"), "{text}");
         let broken = summary(3).to_string();
         assert!(broken.contains("  list_topics at nyc: UNREACHABLE (trace 0000000000000001"), "{broken}");
-        assert!(broken.ends_with("\nBroken promises: 1.\n"), "{broken}");
+        assert!(broken.ends_with("\nViolated SLOs: 1.\n"), "{broken}");
     }
 
     #[test]

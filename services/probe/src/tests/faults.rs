@@ -24,50 +24,54 @@ struct FaultCase {
     /// The description in the generated table.
     description: &'static str,
     /// Exactly the indicators that must be violated. If empty, the probe must report that it cannot measure.
-    red: &'static [&'static str],
+    violated: &'static [&'static str],
 }
 
 const CASES: [FaultCase; 9] = [
     FaultCase {
         fault: Fault::SlowLink,
-        description: "a link at 1.2 s: what others push can be read at sea that much later",
-        red: &["from nyc to sea", "from mci to sea"],
+        description: "replication to sea is delayed by 1.2 s",
+        violated: &["from nyc to sea", "from mci to sea"],
     },
     FaultCase {
         fault: Fault::SlowStore,
-        description: "a slow store: LOCAL pushes at nyc take 600 ms",
-        red: &["push local at nyc", "push local at nyc or elsewhere"],
+        description: "LOCAL pushes in nyc take 600 ms",
+        violated: &["push local at nyc", "push local at nyc or elsewhere"],
     },
     FaultCase {
         fault: Fault::RejectsPushes,
-        description: "refused pushes: nyc takes no LOCAL ones",
-        red: &["push local at nyc", "push local at nyc or elsewhere"],
+        description: "nyc rejects LOCAL pushes",
+        violated: &["push local at nyc", "push local at nyc or elsewhere"],
     },
     FaultCase {
         fault: Fault::LosesMessage,
         description: "one message is acknowledged and lost",
-        red: &["lost"],
+        violated: &["lost"],
     },
     FaultCase {
         fault: Fault::DuplicatesMessage,
         description: "one message gets two IDs",
-        red: &["duplicated"],
+        violated: &["duplicated"],
     },
     FaultCase {
         fault: Fault::SwapsMessages,
-        description: "two messages stand the other way round at sea",
-        red: &["reordered"],
+        description: "two messages are swapped in sea",
+        violated: &["reordered"],
     },
-    FaultCase { fault: Fault::CorruptsByte, description: "one byte is another at sea", red: &["corrupted"] },
+    FaultCase {
+        fault: Fault::CorruptsByte,
+        description: "one byte is corrupted in sea",
+        violated: &["corrupted"],
+    },
     FaultCase {
         fault: Fault::ForgetsAck,
-        description: "a position is set back by one message",
-        red: &["redelivered_after_ack"],
+        description: "a committed acknowledgement is forgotten",
+        violated: &["redelivered_after_ack"],
     },
     FaultCase {
         fault: Fault::StarvesProbe,
-        description: "the probe gets a fifth of the processor time",
-        red: &[],
+        description: "the probe gets only 20% of the CPU time",
+        violated: &[],
     },
 ];
 
@@ -80,7 +84,7 @@ async fn detection_seconds(case: &FaultCase, extra_delay: u64) -> u64 {
     let report = recorder.report(WINDOW);
     assert_eq!(report.verdict, Verdict::Met, "{report:?}");
     fixture.cluster.inject(case.fault);
-    let mut red = None;
+    let mut detected_after = None;
     for second in 1..=60 {
         if case.fault == Fault::StarvesProbe {
             fixture.process.pause();
@@ -92,31 +96,35 @@ async fn detection_seconds(case: &FaultCase, extra_delay: u64) -> u64 {
         }
         let report = recorder.report(WINDOW);
         let broken = violated(&probe, &report);
-        let others = broken.iter().find(|name| !case.red.contains(&name.as_str()));
+        let others = broken.iter().find(|name| !case.violated.contains(&name.as_str()));
         assert_eq!(others, None, "{}: {:?}", case.description, report.incidents);
-        if broken.len() == case.red.len() && report.verdict != Verdict::Met {
-            red = red.or(Some(second));
+        if broken.len() == case.violated.len() && report.verdict != Verdict::Met {
+            detected_after = detected_after.or(Some(second));
         }
     }
-    red.unwrap_or_else(|| panic!("{} does not show: {:?}", case.description, recorder.report(WINDOW)))
+    detected_after
+        .unwrap_or_else(|| panic!("{} was not detected: {:?}", case.description, recorder.report(WINDOW)))
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_fault_is_detected_precisely() {
-    let mut table = "\n| fault | what turns red | after, at most |\n|---|---|---:|\n".to_owned();
+    let mut table = "\n| fault | violated indicators | detected within |\n|---|---|---:|\n".to_owned();
     for case in CASES {
         let mut worst = 0;
         for extra_delay in EXTRA_DELAYS_SECS {
             worst = worst.max(detection_seconds(&case, extra_delay).await);
         }
-        let red =
-            if case.red.is_empty() { "“could not be measured”".to_owned() } else { case.red.join(", ") };
-        let _ = writeln!(table, "| {} | {red} | {worst} s |", case.description);
+        let indicators = if case.violated.is_empty() {
+            "none; the verdict is not measured".to_owned()
+        } else {
+            case.violated.join(", ")
+        };
+        let _ = writeln!(table, "| {} | {indicators} | {worst} s |", case.description);
     }
     table.push('\n');
     let page = fs::read_to_string(PAGE).expect(PAGE);
-    let (before, rest) = page.split_once(MARKERS[0]).expect("the table has its place");
-    let (current, after) = rest.split_once(MARKERS[1]).expect("the table has an end");
+    let (before, rest) = page.split_once(MARKERS[0]).expect("the page has the start marker");
+    let (current, after) = rest.split_once(MARKERS[1]).expect("the page has the end marker");
     if env::var_os(WRITE).is_some() {
         let page = [before, MARKERS[0], &table, MARKERS[1], after].concat();
         fs::write(PAGE, page).expect(PAGE);

@@ -53,7 +53,7 @@ async fn partition_delays_only_affected_pairs() {
     let (late, good) = (messages(&dev, "nyc", "mci", "late"), messages(&dev, "nyc", "mci", "good"));
     assert!(late * 4 < good, "{late} of {good} messages from nyc to mci are late");
     eventually(TIMEOUT, "the page to say so", async || {
-        dev.page("/").contains("nyc-probe: a promise is broken").then_some(())
+        dev.page("/").contains("nyc-probe: an SLO is violated").then_some(())
     })
     .await;
     let metrics = dev.page("/metrics");

@@ -65,7 +65,7 @@ async fn browser_renders_probe_page() {
     }
     let mut dev = Dev::start_with("real", &["--probe"]).await;
     let wanted = env::var_os(PICTURE).map(PathBuf::from);
-    let shows = if wanted.is_some() { "every promise is kept" } else { "It has measured for" };
+    let shows = if wanted.is_some() { "all SLOs are met" } else { "The probe has run for" };
     eventually(TIMEOUT * 5, shows, async || dev.page("/").contains(shows).then_some(())).await;
     let picture =
         wanted.map_or_else(|| dev.directory().join("page.png"), |wanted| Path::new(ROOT).join(wanted));
