@@ -3,7 +3,7 @@
 rule_files: [trunkline.yml]
 evaluation_interval: 1h
 # The interval exceeds Prometheus's lookback, so alerts need ratios from the same evaluation.
-group_eval_order: [trunkline-shares, trunkline-budgets, trunkline-causes]
+group_eval_order: [trunkline-ratios, trunkline-budgets, trunkline-causes]
 
 tests:
   - name: three percent of bad pops for days raise a ticket and do not page

@@ -3,7 +3,7 @@
 rule_files: [trunkline.yml]
 evaluation_interval: 1m
 # Without this, promtool evaluates the groups in any order, and alerts may use ratios that are a minute old.
-group_eval_order: [trunkline-shares, trunkline-budgets, trunkline-promises, trunkline-measuring, trunkline-causes]
+group_eval_order: [trunkline-ratios, trunkline-budgets, trunkline-slos, trunkline-probes, trunkline-causes]
 
 tests:
   - name: a single bad event does not alert

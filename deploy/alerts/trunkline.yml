@@ -7,7 +7,7 @@
 
 groups:
   # The fraction of bad events. Events that a probe could not measure are excluded.
-  - name: trunkline-shares
+  - name: trunkline-ratios
     rules:
       - record: trunkline:operations_bad:ratio5m
         expr: >-
@@ -98,7 +98,7 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the messages pushed in {{ $labels.from }} cannot be popped in {{ $labels.to }} within 1 s"
           runbook: docs/operations/alerts.md#trunklinemessageslateslowly
 
-  - name: trunkline-promises
+  - name: trunkline-slos
     rules:
       - alert: TrunklineGuaranteeViolated
         expr: >-
@@ -124,7 +124,7 @@ groups:
           runbook: docs/operations/alerts.md#trunklinelargemessagesfail
 
   # Missing measurements can hide an outage.
-  - name: trunkline-measuring
+  - name: trunkline-probes
     rules:
       - alert: TrunklineNotMeasured
         expr: >-
