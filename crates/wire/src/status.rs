@@ -14,39 +14,60 @@ use trunkline_types::limits::{DISK_FULL_RETRY, STATUS_BYTES_MAX};
 /// The domain of every `ErrorInfo`.
 pub const DOMAIN: &str = "trunkline";
 
-/// Values of `ErrorInfo.reason` that clients act on. docs/errors.md describes all of them.
+/// The values of `ErrorInfo.reason`.
+///
+/// Each doc comment starts with the status codes that the reason comes with. `make reference` copies the
+/// comments into docs/reference/errors.md.
 pub mod reason {
-    /// The subscription does not exist.
+    /// `INVALID_ARGUMENT`: A field is invalid.
+    pub const INVALID: &str = "INVALID";
+    /// `NOT_FOUND`: The requested resource does not exist.
+    pub const NOT_FOUND: &str = "NOT_FOUND";
+    /// `FAILED_PRECONDITION`: The subscription does not exist. Call `Subscribe` before `Pop`.
     pub const NOT_SUBSCRIBED: &str = "NOT_SUBSCRIBED";
-    /// A delivery token is no longer valid, for example because the message was redelivered to another
-    /// client.
+    /// `FAILED_PRECONDITION`: A delivery token is no longer valid, for example because the message was
+    /// redelivered to another client.
     pub const DELIVERY_EXPIRED: &str = "DELIVERY_EXPIRED";
-    /// A newer Pop with the same client ID has replaced this one.
-    pub const REPLACED: &str = "REPLACED";
-    /// The topic or subscription already exists with different options.
-    pub const OPTIONS_DIFFER: &str = "OPTIONS_DIFFER";
-    /// A queue or memory budget is full. Retry after the delay in `RetryInfo`.
-    pub const OVERLOADED: &str = "OVERLOADED";
-    /// A store's free disk space is below its reserve.
-    pub const DISK_FULL: &str = "DISK_FULL";
-    /// A producer has too many gaps in its sequence numbers, or a topic has too many producers.
-    pub const PRODUCER_LIMIT: &str = "PRODUCER_LIMIT";
-    /// A node that the call needs cannot be reached.
-    pub const UNREACHABLE: &str = "UNREACHABLE";
-    /// A Raft group has no reachable quorum.
-    pub const NO_QUORUM: &str = "NO_QUORUM";
-    /// A push did not reach the requested ack level in time.
-    pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";
-    /// A push stream has ended because the order of its messages could no longer be guaranteed.
-    pub const ORDER_NOT_KEPT: &str = "ORDER_NOT_KEPT";
-    /// One side of a call between nodes has outdated or inconsistent state, such as an older cluster map.
-    pub const STALE: &str = "STALE";
-    /// The server is shutting down. Retry on another one.
-    pub const DRAINING: &str = "DRAINING";
-    /// Fetch was called for a message that has no large payload.
+    /// `FAILED_PRECONDITION`: `Fetch` was called for a message whose payload is delivered inline.
     pub const NOT_LARGE: &str = "NOT_LARGE";
-    /// The calling node has been replaced in the cluster map. Used only between nodes.
+    /// `FAILED_PRECONDITION`: A newer `Pop` with the same client ID replaced this one. A client can have only
+    /// one `Pop` in flight.
+    pub const REPLACED: &str = "REPLACED";
+    /// `FAILED_PRECONDITION`, `ALREADY_EXISTS`: The subscription or topic already exists with different
+    /// options.
+    pub const OPTIONS_DIFFER: &str = "OPTIONS_DIFFER";
+    /// `FAILED_PRECONDITION`, `UNAVAILABLE`: The call relied on outdated or inconsistent state, such as an
+    /// older cluster map. Retry.
+    pub const STALE: &str = "STALE";
+    /// `RESOURCE_EXHAUSTED`, `UNAVAILABLE`: A queue or memory budget is full. Retry after the delay in
+    /// `RetryInfo`. With `UNAVAILABLE`, the pop server has reached `pop.subscriptions-max`; use another
+    /// server.
+    pub const OVERLOADED: &str = "OVERLOADED";
+    /// `RESOURCE_EXHAUSTED`: The producer has too many gaps in its sequence numbers, or the topic has too
+    /// many producers. Waiting does not help.
+    pub const PRODUCER_LIMIT: &str = "PRODUCER_LIMIT";
+    /// `RESOURCE_EXHAUSTED`: A store's free disk space is below its reserve. Another datacenter may accept
+    /// the push.
+    pub const DISK_FULL: &str = "DISK_FULL";
+    /// `UNAVAILABLE`: A node does not respond, or the connection to it was lost. If several nodes were tried,
+    /// none returned a more specific error.
+    pub const UNREACHABLE: &str = "UNREACHABLE";
+    /// `UNAVAILABLE`: A Raft group has no reachable quorum. In a datacenter that is cut off, this affects
+    /// creations, commits and ORDERED pushes.
+    pub const NO_QUORUM: &str = "NO_QUORUM";
+    /// `UNAVAILABLE`: The push did not reach its ack level before the deadline. `PushResult` has the level
+    /// that it reached, and a receipt if the message is stored.
+    pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";
+    /// `UNAVAILABLE`: A `PushStream` ended because its coordinator failed or rejects pushes, and another
+    /// store is taking over.
+    pub const ORDER_NOT_KEPT: &str = "ORDER_NOT_KEPT";
+    /// `UNAVAILABLE`: The server is shutting down. Use another one.
+    pub const DRAINING: &str = "DRAINING";
+    /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
+    /// Any code: The call was rejected, and no more specific reason applies. The code and the message give
+    /// the cause.
+    pub const REFUSED: &str = "REFUSED";
 }
 
 fn with_info(code: Code, message: impl Into<String>, reason: &str) -> Status {
@@ -60,7 +81,7 @@ pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Status {
     let (field, problem) = (field.into(), problem.into());
     let message = format!("{field} {problem}");
     let mut details = ErrorDetails::with_bad_request_violation(field, problem);
-    details.set_error_info("INVALID", DOMAIN, [("stored".to_owned(), "no".to_owned())]);
+    details.set_error_info(reason::INVALID, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
     Status::with_error_details(Code::InvalidArgument, message, details)
 }
 
@@ -86,7 +107,7 @@ pub fn already_exists(message: impl Into<String>) -> Status {
 
 /// Returns `NOT_FOUND`.
 pub fn not_found(message: impl Into<String>) -> Status {
-    with_info(Code::NotFound, message, "NOT_FOUND")
+    with_info(Code::NotFound, message, reason::NOT_FOUND)
 }
 
 /// Returns `RESOURCE_EXHAUSTED` with reason `OVERLOADED`, a retry delay and `stored = "no"`, for a request
@@ -110,11 +131,11 @@ pub fn producer_limit(message: impl Into<String>) -> Status {
     with_info(Code::ResourceExhausted, message, reason::PRODUCER_LIMIT)
 }
 
-/// Returns a copy of the error with `stored = "no"`. An error without a reason gets the reason `STARTUP_ERROR_EXIT_CODE`.
+/// Returns a copy of the error with `stored = "no"`. An error without a reason gets the reason `REFUSED`.
 pub fn not_stored(status: &Status) -> Status {
     let mut details = status.get_error_details();
     let mut metadata = details.error_info().map(|info| info.metadata.clone()).unwrap_or_default();
-    let reason = details.error_info().map_or_else(|| "REFUSED".to_owned(), |info| info.reason.clone());
+    let reason = details.error_info().map_or_else(|| reason::REFUSED.to_owned(), |info| info.reason.clone());
     metadata.insert("stored".to_owned(), "no".to_owned());
     details.set_error_info(reason, DOMAIN, metadata);
     Status::with_error_details(status.code(), status.message(), details)
