@@ -5,54 +5,54 @@
 //! durable in two datacenters. Applying it gives them message IDs and produces order events, which voters
 //! stream to the stores.
 //!
-//! - [`entry`]: the Raft entries and their encoding.
-//! - [`state`]: the state that results from applying entries. Its tables are [`topics`], [`logs`] and
-//!   [`producers`].
-//! - [`event`] and [`history`]: order events, retained until they are durable in two datacenters.
-//! - [`retention`] and [`trims`]: when messages expire, and how they are removed.
-//! - [`snapshot`]: the encoding of the whole state.
-//! - [`leader`]: decides what to propose. Its inputs are the state, [`sessions`], [`runs`] and [`replicas`].
-//! - [`commit_time`]: commit time, which dates messages, and retention time, which expires them.
-//! - [`mod@digest`]: the checksum of a report session.
+//! - [`GroupState`] is the replicated state machine. It applies an [`Entry`], of which [`Assignment`] is the
+//!   most frequent. Its tables are [`TopicTable`], [`LogTable`], [`ProducerTable`] and [`EventHistory`].
+//! - [`Leader`] decides what to propose. Its inputs are the state, the group's [`Replicas`], and each store's
+//!   [`Report`]s and [`StoreProgress`].
+//! - [`OrderEvent`] is the output that stores receive.
+//! - [`CommitClock`] keeps the commit time, which dates messages, and the retention time, which expires them.
 //!
 //! **Invariant** (I3): entries carry no IDs, and each is validated against the state when it is applied.
 //! Late, repeated and reordered proposals from any leader are therefore harmless.
 //!
 //! **Invariant** (I10): a store counts as having a record only if it has reported so in a live session.
 
-pub mod commit_time;
-pub mod digest;
-pub mod entry;
-pub mod event;
-pub mod history;
-pub mod leader;
-pub mod logs;
-pub mod producers;
-pub mod replicas;
-pub mod retention;
-pub mod runs;
-pub mod sessions;
-pub mod snapshot;
-pub mod state;
-pub mod topics;
-pub mod trims;
+mod assignment;
+mod commit_time;
+mod digest;
+mod discards;
+mod encoding;
+mod entry;
+mod event;
+mod history;
+mod layout;
+mod leader;
+mod logs;
+mod predecessor;
+mod producers;
+mod replicas;
+mod report;
+mod retention;
+mod run;
+mod snapshot;
+mod state;
+mod topics;
 
+pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
 pub use commit_time::{CommitClock, EntryTime, VoterClocks, agreed_clock};
 pub use digest::digest;
-pub use entry::{
-    Entry, InvalidEntry, LogPart, LogReference, PartRun, Predecessor, ProducerReference, RunKind, Trim,
-    TrimPart,
-};
+pub use entry::{ApplyResult, Entry, InvalidApplyResult, InvalidEntry, Trim, TrimPart};
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
-pub use history::HistoryRead;
-pub use leader::{
-    Leader, LogReport, Proposal, ProposalId, Report, ReportOutcome, ReportSource, StoreProgress,
-    TopicProgress,
-};
-pub use logs::{LogDependency, OpenLog};
+pub use history::{EventHistory, HistoryRead};
+pub use layout::GroupLayout;
+pub use leader::{Leader, Proposal, ProposalId, ReportOutcome};
+pub use logs::{LogDependency, LogTable, OpenLog};
+pub use predecessor::Predecessor;
 pub use producers::{LastPush, Producer, ProducerTable};
 pub use replicas::{Replica, Replicas};
+pub use report::{LogReport, Report, ReportSource, StoreProgress, TopicProgress};
 pub use retention::Retention;
-pub use runs::Run;
-pub use state::{ApplyResult, GroupLayout, GroupState};
-pub use topics::{Topic, TopicStatus};
+pub use run::Run;
+pub use snapshot::InvalidSnapshot;
+pub use state::GroupState;
+pub use topics::{Topic, TopicStatus, TopicTable};

@@ -10,13 +10,17 @@ use trunkline_ordering::group::{
     Topic, TopicProgress,
 };
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
-use trunkline_types::{Bucket, LogId, TopicId};
+use trunkline_types::{Bucket, LogId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
 use trunkline_wire::internal::{self, order_event};
 use trunkline_wire::v1;
 
 fn log_id(log: Option<internal::LogId>) -> Result<LogId, Malformed> {
     log.ok_or(Malformed("log"))?.try_into()
+}
+
+fn sequence(value: u64, field: &'static str) -> Result<Sequence, Malformed> {
+    number(value, field).map(Sequence)
 }
 
 /// Decodes and validates a store's report.
@@ -39,8 +43,8 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
     Ok(LogReport {
         log: log_id(report.log)?,
         predecessor: report.predecessor.map(predecessor).transpose()?,
-        from: number(report.from, "report.from")?,
-        durable_end: number(report.durable_end, "report.held")?,
+        from: sequence(report.from, "report.from")?,
+        durable_end: sequence(report.durable_end, "report.durable_end")?,
         runs: report.runs.into_iter().map(run).collect::<Result<_, Malformed>>()?,
     })
 }
@@ -52,10 +56,12 @@ fn predecessor(predecessor: internal::Predecessor) -> Result<Predecessor, Malfor
 
 /// Decodes and validates a store's progress report.
 pub(crate) fn store_progress(progress: internal::StoreProgress) -> Result<StoreProgress, Malformed> {
-    let ended =
-        progress.ended.into_iter().map(|log| Ok((log_id(log.log)?, number(log.durable_end, "ended.held")?)));
+    let ended = progress
+        .ended
+        .into_iter()
+        .map(|log| Ok((log_id(log.log)?, sequence(log.durable_end, "ended.durable_end")?)));
     Ok(StoreProgress {
-        event_index: number(progress.event_index, "held.facts_index")?,
+        event_index: number(progress.event_index, "progress.event_index")?,
         ended: ended.collect::<Result<_, Malformed>>()?,
         incomplete: progress
             .incomplete
@@ -67,11 +73,11 @@ pub(crate) fn store_progress(progress: internal::StoreProgress) -> Result<StoreP
 }
 
 fn topic_progress(progress: internal::TopicProgress) -> Result<(TopicId, TopicProgress), Malformed> {
-    let readable = number(progress.readable_end, "topics.readable")?;
-    let beyond = number(progress.excess_below, "topics.beyond")?;
+    let readable_end = number(progress.readable_end, "topics.readable_end")?;
+    let excess_below = number(progress.excess_below, "topics.excess_below")?;
     Ok((
         TopicId(progress.topic_id),
-        TopicProgress { readable_end: readable, excess_below: beyond, bytes_limit: progress.bytes_limit },
+        TopicProgress { readable_end, excess_below, bytes_limit: progress.bytes_limit },
     ))
 }
 
@@ -110,7 +116,7 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
         OrderEvent::Ordered { number, from, runs, .. } => {
             order_event::Kind::Ordered(internal::RecordsOrdered {
                 number: *number,
-                from: *from,
+                from: from.0,
                 runs: runs.iter().map(ordered_run).collect(),
             })
         }
@@ -121,7 +127,7 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
             })
         }
         OrderEvent::LogClosed { number, end, .. } => {
-            order_event::Kind::LogClosed(internal::LogClosed { number: *number, end: *end })
+            order_event::Kind::LogClosed(internal::LogClosed { number: *number, end: end.0 })
         }
         OrderEvent::TopicConfigured { topic, options, .. } => {
             let options = v1::TopicOptions::decode(&options[..]).unwrap_or_default();
@@ -129,7 +135,7 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
             order_event::Kind::TopicConfigured(internal::TopicConfigured { topic_id, options })
         }
         OrderEvent::Trimmed { topic, below } => {
-            order_event::Kind::Trimmed(internal::Trimmed { topic_id: topic.0, below: *below })
+            order_event::Kind::Trimmed(internal::Trimmed { topic_id: topic.0, below: below.0 })
         }
         OrderEvent::DurableEverywhere { index } => {
             order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })
@@ -252,11 +258,11 @@ mod tests {
         for oversized in [max + 1, u64::MAX] {
             let cases = [
                 (report_error(oversized, 1, 1, 1), "report.from"),
-                (report_error(1, oversized, 1, 1), "report.held"),
+                (report_error(1, oversized, 1, 1), "report.durable_end"),
                 (report_error(1, 1, oversized, 1), "run.count"),
                 (report_error(1, 1, 1, oversized), "predecessor.end"),
-                (progress_error(oversized, 1), "held.facts_index"),
-                (progress_error(1, oversized), "ended.held"),
+                (progress_error(oversized, 1), "progress.event_index"),
+                (progress_error(1, oversized), "ended.durable_end"),
             ];
             for (error, field) in cases {
                 assert_eq!(error, Some(Malformed(field)), "{oversized}");

@@ -15,7 +15,7 @@ use trunkline_ordering::group::{
 };
 use trunkline_ports::{Committed, Leadership, ProposeError};
 use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, PROGRESS_INTERVAL};
-use trunkline_types::{ClusterMap, Incarnation, NodeId, TopicId};
+use trunkline_types::{ClusterMap, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
 
@@ -50,7 +50,7 @@ enum Event {
     PeriodicTasksDue,
     ProposalCompleted(ProposalResult),
     /// A position query has completed. For each topic, all IDs below the value are acknowledged.
-    PositionsReceived(BTreeMap<TopicId, u64>),
+    PositionsReceived(BTreeMap<TopicId, MessageId>),
     /// An operator has confirmed the clocks.
     ClocksConfirmed,
     MapChanged,
@@ -81,7 +81,7 @@ struct LeaderDriver {
     periodic_tasks_at: Instant,
     confirmations: watch::Receiver<u64>,
     /// The query of subscription positions that is in flight, if any.
-    position_query: Option<BoxFuture<'static, BTreeMap<TopicId, u64>>>,
+    position_query: Option<BoxFuture<'static, BTreeMap<TopicId, MessageId>>>,
     position_query_at: Instant,
 }
 

@@ -8,7 +8,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
-use trunkline_types::{GroupId, TopicId};
+use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::position_service::LOWEST_POSITIONS;
 use trunkline_wire::internal::{LowestPositionsRequest, LowestPositionsResponse};
@@ -24,7 +24,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// `at_most` lists the topics, each with an upper bound, which is also the result for a topic without
 /// subscriptions.
-pub(crate) async fn acknowledged(ctx: NodeContext, at_most: Vec<(TopicId, u64)>) -> BTreeMap<TopicId, u64> {
+pub(crate) async fn acknowledged(
+    ctx: NodeContext,
+    at_most: Vec<(TopicId, MessageId)>,
+) -> BTreeMap<TopicId, MessageId> {
     let mut below = BTreeMap::from_iter(at_most);
     let topics: Vec<TopicId> = below.keys().copied().collect();
     let groups = (0..ctx.map().position_groups).map(GroupId::position);
@@ -41,7 +44,11 @@ pub(crate) async fn acknowledged(ctx: NodeContext, at_most: Vec<(TopicId, u64)>)
 
 /// Queries one group, trying its voters from the nearest to the farthest. Returns `None` if it gets no
 /// complete response.
-async fn query_group(ctx: &NodeContext, group: GroupId, topics: &[TopicId]) -> Option<Vec<(TopicId, u64)>> {
+async fn query_group(
+    ctx: &NodeContext,
+    group: GroupId,
+    topics: &[TopicId],
+) -> Option<Vec<(TopicId, MessageId)>> {
     let request = LowestPositionsRequest {
         envelope: Some(ctx.envelope()),
         group: group.to_u32(),
@@ -63,13 +70,16 @@ async fn query_group(ctx: &NodeContext, group: GroupId, topics: &[TopicId]) -> O
 
 /// Returns the first unacknowledged ID of each topic that has subscriptions, or `None` unless `response` is
 /// valid and covers exactly `topics`.
-fn decode_response(response: &LowestPositionsResponse, topics: &[TopicId]) -> Option<Vec<(TopicId, u64)>> {
+fn decode_response(
+    response: &LowestPositionsResponse,
+    topics: &[TopicId],
+) -> Option<Vec<(TopicId, MessageId)>> {
     if !response.topics.iter().map(|entry| TopicId(entry.topic_id)).eq(topics.iter().copied()) {
         return None;
     }
     let subscribed = response.topics.iter().filter(|entry| !entry.no_subscriptions);
     subscribed
-        .map(|entry| Some((TopicId(entry.topic_id), number(entry.position, "position").ok()? + 1)))
+        .map(|entry| Some((TopicId(entry.topic_id), MessageId(number(entry.position, "position").ok()?) + 1)))
         .collect()
 }
 
@@ -83,7 +93,10 @@ mod tests {
     fn response_must_cover_all_topics() {
         let lowest = |topic_id, none, position| LowestPosition { topic_id, no_subscriptions: none, position };
         let decode = |topics| decode_response(&LowestPositionsResponse { topics }, &[TopicId(1), TopicId(2)]);
-        assert_eq!(decode(vec![lowest(1, true, 0), lowest(2, false, 7)]), Some(vec![(TopicId(2), 8)]));
+        assert_eq!(
+            decode(vec![lowest(1, true, 0), lowest(2, false, 7)]),
+            Some(vec![(TopicId(2), MessageId(8))])
+        );
         assert_eq!(decode(vec![lowest(2, false, 7)]), None);
         assert_eq!(decode(vec![]), None);
         assert_eq!(decode(vec![lowest(1, true, 0), lowest(2, false, u64::MAX)]), None);

@@ -133,7 +133,8 @@ pub(crate) async fn update(
             let topic = Some(topic_message(id, &request.name, &options));
             let (age_ms, now_ms) = (retention.max_age_ms(), member.view.retention_ms());
             let expired = member.read(|state| Some(state.topics().get(id)?.older_than(age_ms, now_ms)));
-            let expired_below = expired.filter(|_| update::sets_age(&request.update_mask)).unwrap_or(0);
+            let expired_below =
+                expired.filter(|_| update::sets_age(&request.update_mask)).unwrap_or_default().0;
             return Ok(OrderUpdateTopicResponse { topic, group: member.id().to_u32(), index, expired_below });
         }
         // The topic was changed or deleted concurrently. Catch up with that before retrying.
@@ -198,7 +199,7 @@ pub(crate) async fn find(
     let found = |existing: Option<&Topic>| OrderFindTopicResponse {
         found: existing.is_some(),
         topic: existing.map(topic),
-        next_id: existing.map_or(0, |existing| existing.next_id),
+        next_id: existing.map_or(0, |existing| existing.next_id.0),
         ..OrderFindTopicResponse::default()
     };
     let clocks = voter.clocks.estimates(voter.ctx.process.wall_clock_ms());

@@ -3,10 +3,16 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::{Bucket, LogId, NodeId, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
-use super::entry::{Predecessor, log_name, node_number};
+use super::encoding::{log_id, node_id};
+use super::predecessor::Predecessor;
 use super::retention::Retention;
+
+/// Upper bounds on the wire size of events, excluding topic names and options.
+const EVENT_BYTES: usize = 96;
+const RUN_BYTES: usize = 72;
+const PRODUCER_BYTES: usize = 20;
 
 /// One effect of an applied Raft entry that stores need to know. Add new variants at the end, because a
 /// variant's index is its tag in snapshots.
@@ -33,7 +39,7 @@ pub enum OrderEvent {
         /// The number by which later events refer to the log. It is never reused.
         number: u32,
         /// The log's ID.
-        #[serde(with = "log_name")]
+        #[serde(with = "log_id")]
         log: LogId,
         /// The preceding log, if there is one and the group knows it.
         predecessor: Option<Predecessor>,
@@ -45,14 +51,14 @@ pub enum OrderEvent {
         /// The log's bucket.
         bucket: Bucket,
         /// The sequence of the first record.
-        from: u64,
+        from: Sequence,
         /// The records and their IDs, in log order.
         runs: Vec<OrderedRun>,
     },
     /// A node's older incarnations have ended and append no more records.
     IncarnationsEnded {
         /// The node.
-        #[serde(with = "node_number")]
+        #[serde(with = "node_id")]
         node: NodeId,
         /// All incarnations with a lower counter have ended.
         counter: u32,
@@ -62,10 +68,10 @@ pub enum OrderEvent {
         /// The log's number.
         number: u32,
         /// The log's ID.
-        #[serde(with = "log_name")]
+        #[serde(with = "log_id")]
         log: LogId,
         /// The log's final, exclusive end.
-        end: u64,
+        end: Sequence,
     },
     /// The group has dropped the deduplication state of some producers.
     ProducersForgotten {
@@ -88,7 +94,7 @@ pub enum OrderEvent {
         /// The trimmed topic.
         topic: TopicId,
         /// The first message ID that remains.
-        below: u64,
+        below: MessageId,
     },
     /// Earlier events are durable in every datacenter. Stores may delete the records that those events
     /// discarded and the remains of the topics that they deleted.
@@ -113,10 +119,15 @@ pub struct OrderedRun {
 }
 
 impl OrderedRun {
+    /// Returns `true` if the records got no message IDs.
+    pub fn is_discarded(&self) -> bool {
+        self.first_id == 0
+    }
+
     /// Returns `true` if the records were discarded because earlier messages have the same deduplication
     /// keys.
     pub fn is_duplicate(&self) -> bool {
-        self.first_id == 0 && self.producer_seq.is_some()
+        self.is_discarded() && self.producer_seq.is_some()
     }
 }
 
@@ -136,23 +147,16 @@ impl OrderEvent {
     }
 
     /// Returns the event's size in runs, the unit in which event limits are measured.
-    pub fn run_count(&self) -> usize {
+    pub(super) fn run_count(&self) -> usize {
         match self {
             Self::Ordered { runs, .. } => runs.len(),
             Self::ProducersForgotten { producers, .. } => producers.len(),
             _ => 1,
         }
     }
-}
 
-/// Upper bounds on the wire size of events, excluding topic names and options.
-const EVENT_BYTES: usize = 96;
-const RUN_BYTES: usize = 72;
-const PRODUCER_BYTES: usize = 20;
-
-impl OrderEvent {
     /// Returns an upper bound on the event's wire size in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         EVENT_BYTES
             + match self {
                 Self::TopicCreated { name, options, .. } => name.len() + options.len(),

@@ -35,7 +35,7 @@ pub enum HistoryRead {
 
 impl EventHistory {
     /// Appends the events of the entry at `index`. An entry without events is not stored.
-    pub fn push(&mut self, index: u64, commit_time_ms: u64, events: Vec<OrderEvent>) {
+    pub(super) fn push(&mut self, index: u64, commit_time_ms: u64, events: Vec<OrderEvent>) {
         if events.is_empty() {
             return;
         }
@@ -44,7 +44,7 @@ impl EventHistory {
     }
 
     /// Drops all events at or below `index`.
-    pub fn trim(&mut self, index: u64) {
+    pub(super) fn trim(&mut self, index: u64) {
         while let Some(oldest) = self.entries.front().filter(|oldest| oldest.index <= index) {
             self.first_index = oldest.index + 1;
             self.runs -= run_count(&oldest.events);
@@ -53,7 +53,7 @@ impl EventHistory {
     }
 
     /// Returns the lowest index from which the history is complete.
-    pub fn first_index(&self) -> u64 {
+    pub(super) fn first_index(&self) -> u64 {
         self.first_index
     }
 
@@ -63,7 +63,7 @@ impl EventHistory {
     }
 
     /// Returns the index of the oldest retained entry.
-    pub fn oldest(&self) -> Option<u64> {
+    pub(super) fn oldest(&self) -> Option<u64> {
         self.entries.front().map(|oldest| oldest.index)
     }
 
@@ -74,7 +74,7 @@ impl EventHistory {
 
     /// Returns the events from index `from` on, as many as fit in one message but at least one entry's.
     /// `applied` is the group's last applied index.
-    pub fn since(&self, from: u64, applied: u64) -> HistoryRead {
+    pub(super) fn since(&self, from: u64, applied: u64) -> HistoryRead {
         if from < self.first_index {
             return HistoryRead::Trimmed { from: self.first_index };
         }
@@ -95,7 +95,7 @@ impl EventHistory {
 
     /// Returns the highest index, at most `bound`, to which the history can be trimmed while retaining at
     /// least `runs_kept` runs. Returns 0 if there is none.
-    pub fn trim_index_keeping(&self, runs_kept: usize, bound: u64) -> u64 {
+    pub(super) fn trim_index_keeping(&self, runs_kept: usize, bound: u64) -> u64 {
         let mut left = self.runs;
         let mut index = 0;
         for entry in self.entries.iter().take_while(|entry| entry.index <= bound) {
@@ -109,7 +109,7 @@ impl EventHistory {
     }
 
     /// Rebuilds the history from a snapshot's (index, commit time, events) entries.
-    pub fn from_parts(from: u64, entries: Vec<(u64, u64, Vec<OrderEvent>)>) -> Self {
+    pub(super) fn from_parts(from: u64, entries: Vec<(u64, u64, Vec<OrderEvent>)>) -> Self {
         let mut history = Self { first_index: from, ..Self::default() };
         for (index, commit_time_ms, events) in entries {
             history.push(index, commit_time_ms, events);
@@ -182,7 +182,7 @@ mod tests {
             topic: TopicId(counter << 16),
             name: "t".repeat(200),
             options: vec![0; 16 << 10],
-            retention: crate::group::Retention::default(),
+            retention: crate::group::retention::Retention::default(),
         };
         (1..=600).for_each(|index| history.push(index, 0, vec![created(index)]));
         let (mut next, mut received) = (0, 0);

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::OPEN_LOGS_PER_GROUP_MAX;
-use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId, Ordinal};
+use trunkline_types::{LogId, NodeId, Ordinal, Sequence};
 
-use super::entry::{LogReference, Predecessor};
-use super::runs::Run;
+use super::assignment::LogReference;
+use super::predecessor::Predecessor;
+use super::run::Run;
+use crate::closed_logs::ClosedLogs;
 
 /// The log, if any, that must be ordered before an origin log's records get IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,12 +28,12 @@ pub struct OpenLog {
     /// The log's ID.
     pub log_id: LogId,
     /// The first sequence that is not ordered yet. It starts at 1.
-    pub ordered: u64,
+    pub ordered: Sequence,
     /// The predecessor that must be ordered first.
     pub dependency: LogDependency,
     /// Once a successor has been opened: the exclusive end that it declared for this log, and the Raft index
     /// at which that was recorded.
-    pub declared_end: Option<(u64, u64)>,
+    pub declared_end: Option<(Sequence, u64)>,
     /// The last ordered record, as a run of length 1. A later `Continuation` run refers to it.
     pub last: Option<Run>,
 }
@@ -44,8 +46,7 @@ pub struct LogTable {
     last_number: u32,
     open: BTreeMap<u32, OpenLog>,
     numbers: BTreeMap<LogId, u32>,
-    /// The closed logs, each encoded as `incarnation counter << 32 | ordinal`.
-    closed: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
+    closed: ClosedLogs,
     /// For each node: the counter below which its incarnations have ended, and the Raft index at which that
     /// was committed.
     ended: BTreeMap<NodeId, (u32, u64)>,
@@ -53,7 +54,7 @@ pub struct LogTable {
 
 /// The reason why a part of an assignment has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PartRejection {
+pub(super) enum PartRejection {
     /// The log is closed.
     Closed,
     /// No open log has this number. The log is closed, or the number was never assigned.
@@ -92,23 +93,21 @@ impl LogTable {
 
     /// Returns `true` if the log has been closed.
     pub fn is_closed(&self, log: &LogId) -> bool {
-        self.closed
-            .get(&(log.bucket, log.node, log.lane))
-            .is_some_and(|closed| closed.contains(closed_key(log)))
+        self.closed.contains(log)
     }
 
     /// Returns the log's first unordered sequence. It is 1 for a log that has not been opened, and `None` for
     /// a closed log.
-    pub fn ordered(&self, log: &LogId) -> Option<u64> {
+    pub fn ordered(&self, log: &LogId) -> Option<Sequence> {
         match self.find(log) {
             Some(open) => Some(open.ordered),
-            None => (!self.is_closed(log)).then_some(1),
+            None => (!self.is_closed(log)).then_some(Sequence::FIRST),
         }
     }
 
     /// Returns the counter below which the incarnations of `node` have ended, and the Raft index at which
     /// that was committed.
-    pub fn ended(&self, node: NodeId) -> Option<(u32, u64)> {
+    pub(super) fn ended(&self, node: NodeId) -> Option<(u32, u64)> {
         self.ended.get(&node).copied()
     }
 
@@ -117,7 +116,7 @@ impl LogTable {
     ///
     /// A replica's progress report counts toward closing the log only if its event index has reached this
     /// index.
-    pub fn closable_from(&self, log: &LogId) -> Option<u64> {
+    pub(super) fn closable_from(&self, log: &LogId) -> Option<u64> {
         let open = self.find(log)?;
         let by_incarnation = self.ended(log.node).filter(|&(counter, _)| log.incarnation.counter < counter);
         let by_successor = open.declared_end.filter(|&(end, _)| open.ordered == end);
@@ -125,7 +124,7 @@ impl LogTable {
     }
 
     /// Returns `true` if the log's dependency is satisfied, so that its records may get IDs.
-    pub fn may_order(&self, log: &LogId, dependency: LogDependency) -> bool {
+    pub(super) fn may_order(&self, log: &LogId, dependency: LogDependency) -> bool {
         match dependency {
             LogDependency::Unknown => false,
             LogDependency::First => true,
@@ -133,7 +132,7 @@ impl LogTable {
             LogDependency::After(predecessor) => {
                 let log_id = LogId { ordinal: Ordinal(predecessor.ordinal), ..*log };
                 match self.find(&log_id) {
-                    Some(open) => open.ordered >= predecessor.end,
+                    Some(open) => open.ordered >= Sequence(predecessor.end),
                     None => self.is_closed(&log_id),
                 }
             }
@@ -180,7 +179,7 @@ impl LogTable {
         let later = LogId { ordinal: Ordinal(log_id.ordinal.0.saturating_add(1)), ..log_id };
         let declared_end = self.find(&later).and_then(|later| match later.dependency {
             LogDependency::After(predecessor) if predecessor.ordinal == log_id.ordinal.0 => {
-                Some((predecessor.end, index))
+                Some((Sequence(predecessor.end), index))
             }
             _ => None,
         });
@@ -214,7 +213,7 @@ impl LogTable {
             }
         };
         let open = self.open.get_mut(&number).expect("every indexed number belongs to an open log");
-        open.declared_end.get_or_insert((predecessor.end, index));
+        open.declared_end.get_or_insert((Sequence(predecessor.end), index));
     }
 
     fn open(&mut self, log_id: LogId, dependency: LogDependency) -> Result<u32, PartRejection> {
@@ -225,7 +224,7 @@ impl LogTable {
         self.numbers.insert(log_id, self.last_number);
         self.open.insert(
             self.last_number,
-            OpenLog { log_id, ordered: 1, dependency, declared_end: None, last: None },
+            OpenLog { log_id, ordered: Sequence::FIRST, dependency, declared_end: None, last: None },
         );
         Ok(self.last_number)
     }
@@ -245,7 +244,7 @@ impl LogTable {
     }
 
     /// Closes a log and returns its ID, if it has ended and is ordered exactly up to `end`.
-    pub(super) fn close(&mut self, number: u32, end: u64) -> Option<LogId> {
+    pub(super) fn close(&mut self, number: u32, end: Sequence) -> Option<LogId> {
         let open = self.open.get(&number)?;
         let log_id = open.log_id;
         if open.ordered != end || self.closable_from(&log_id).is_none() {
@@ -253,8 +252,7 @@ impl LogTable {
         }
         self.open.remove(&number);
         self.numbers.remove(&log_id);
-        let key = closed_key(&log_id);
-        self.closed.entry((log_id.bucket, log_id.node, log_id.lane)).or_default().insert(key..key + 1);
+        self.closed.insert(&log_id);
         Some(log_id)
     }
 
@@ -262,8 +260,8 @@ impl LogTable {
         self.last_number
     }
 
-    pub(super) fn closed(&self) -> impl Iterator<Item = (&(Bucket, NodeId, Lane), &IntervalSet)> + '_ {
-        self.closed.iter()
+    pub(super) fn closed(&self) -> &ClosedLogs {
+        &self.closed
     }
 
     pub(super) fn ended_incarnations(&self) -> impl Iterator<Item = (NodeId, (u32, u64))> + '_ {
@@ -274,7 +272,7 @@ impl LogTable {
     pub(super) fn from_parts(
         last_number: u32,
         open: BTreeMap<u32, OpenLog>,
-        closed: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
+        closed: ClosedLogs,
         ended: BTreeMap<NodeId, (u32, u64)>,
     ) -> Self {
         let numbers = open.iter().map(|(&number, log)| (log.log_id, number)).collect();
@@ -291,9 +289,4 @@ pub(super) fn dependency_of(log: &LogId, predecessor: Option<Predecessor>) -> Op
         }
         _ => None,
     }
-}
-
-/// Returns the value that represents the log in the set of closed logs.
-fn closed_key(log: &LogId) -> u64 {
-    u64::from(log.incarnation.counter) << 32 | u64::from(log.ordinal.0)
 }

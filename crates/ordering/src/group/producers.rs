@@ -11,7 +11,7 @@ use std::time::Duration;
 use trunkline_types::limits::{GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::{IntervalSet, ProducerId, ProducerSeq, TopicId};
 
-use super::entry::ProducerReference;
+use super::assignment::ProducerReference;
 
 /// The deduplication state of one producer in one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Producer {
     ///
     /// A generated producer ID expires regardless of `age_ms`, because it exists only to make retries
     /// idempotent.
-    pub fn is_expired(&self, retention_ms: u64, age_ms: u64) -> bool {
+    pub(super) fn is_expired(&self, retention_ms: u64, age_ms: u64) -> bool {
         let ms = |kept: Duration| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
         let kept = if self.id.is_generated() {
             ms(GENERATED_PRODUCER_KEPT_MIN)
@@ -85,7 +85,10 @@ impl ProducerTable {
     }
 
     /// Returns the producers that sort after `last` by (topic, producer number), in that order.
-    pub fn after(&self, last: (TopicId, u32)) -> impl Iterator<Item = ((TopicId, u32), &Producer)> + '_ {
+    pub(super) fn after(
+        &self,
+        last: (TopicId, u32),
+    ) -> impl Iterator<Item = ((TopicId, u32), &Producer)> + '_ {
         let topics = self.topics.range(last.0..);
         topics.flat_map(move |(&topic, table)| {
             let from = if topic == last.0 { Bound::Excluded(last.1) } else { Bound::Unbounded };

@@ -29,6 +29,11 @@ pub struct Replicas {
     others_are_copying: bool,
 }
 
+/// A value that grows as a store makes progress: a sequence, a message ID or a Raft index. Its default is 0.
+pub(super) trait Progress: Copy + Default + Ord {}
+
+impl<T: Copy + Default + Ord> Progress for T {}
+
 impl Replicas {
     /// Creates the replica set from the number of datacenters and the replicas of each bucket.
     pub fn new(datacenters: usize, buckets: BTreeMap<Bucket, Vec<Replica>>) -> Self {
@@ -47,8 +52,8 @@ impl Replicas {
         Self { lost, ..self }
     }
 
-    /// Sets whether stores that are not replicas yet are copying the group's data. If so,
-    /// [`Replicas::reached_by_all`] returns 0, because those stores still need old events.
+    /// Sets whether stores that are not replicas yet are copying the group's data. If so, the group keeps
+    /// recent events even after all replicas have them, because those stores still need them.
     #[must_use]
     pub fn with_copying_stores(self, others_are_copying: bool) -> Self {
         Self { others_are_copying, ..self }
@@ -63,27 +68,31 @@ impl Replicas {
     }
 
     /// Returns the replaced stores, with the map version that first announced each replacement.
-    pub fn retired(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+    pub(super) fn retired(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         self.retired.iter().map(|(&store, &version)| (store, version))
     }
 
     /// Returns the replicas of `bucket`, or an empty slice if it belongs to another group.
-    pub fn for_bucket(&self, bucket: Bucket) -> &[Replica] {
+    pub(super) fn for_bucket(&self, bucket: Bucket) -> &[Replica] {
         self.buckets.get(&bucket).map_or(&[], Vec::as_slice)
     }
 
     /// Returns `true` if `store` is a replica of any of the group's buckets and has not been replaced.
-    pub fn contains(&self, store: NodeId) -> bool {
+    pub(super) fn contains(&self, store: NodeId) -> bool {
         !self.retired.contains_key(&store)
             && self.buckets.values().flatten().any(|replica| replica.store == store)
     }
 
-    fn reached(&self, replica: &Replica, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
-        if self.retired.contains_key(&replica.store) { 0 } else { reached(replica.store).unwrap_or(0) }
+    fn reached<T: Progress>(&self, replica: &Replica, reached: impl Fn(NodeId) -> Option<T>) -> T {
+        if self.retired.contains_key(&replica.store) {
+            T::default()
+        } else {
+            reached(replica.store).unwrap_or_default()
+        }
     }
 
     /// Returns the group's buckets in ascending order.
-    pub fn buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
+    pub(super) fn buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
         self.buckets.keys().copied()
     }
 
@@ -93,9 +102,13 @@ impl Replicas {
     /// `reached` returns a store's progress. `None` means that the store has not reported, and counts as 0.
     ///
     /// **Invariant** (I2): nothing is ordered beyond this value.
-    pub fn reached_by_two(&self, bucket: Bucket, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
-        let mut per_datacenter = vec![0; self.datacenters];
-        let mut stores = (0, 0);
+    pub(super) fn reached_by_two<T: Progress>(
+        &self,
+        bucket: Bucket,
+        reached: impl Fn(NodeId) -> Option<T>,
+    ) -> T {
+        let mut per_datacenter = vec![T::default(); self.datacenters];
+        let mut stores = (T::default(), T::default());
         let replicas = self.for_bucket(bucket);
         for replica in replicas {
             let upto = self.reached(replica, &reached);
@@ -104,7 +117,9 @@ impl Replicas {
                 *best = upto.max(*best);
             }
         }
-        let datacenters = per_datacenter.iter().fold((0, 0), |highest, &upto| highest_two(highest, upto));
+        let datacenters = per_datacenter
+            .iter()
+            .fold((T::default(), T::default()), |highest, &upto| highest_two(highest, upto));
         let by_datacenters = if self.datacenters >= 2 { datacenters.1 } else { datacenters.0 };
         let by_stores = if replicas.len() >= 2 { stores.1 } else { stores.0 };
         by_datacenters.min(by_stores)
@@ -114,32 +129,40 @@ impl Replicas {
     /// is not lost. Returns 0 if one of those datacenters has not reported.
     ///
     /// **Invariant** (I10): nothing is trimmed beyond this value.
-    pub fn reached_by_every_datacenter(
+    pub(super) fn reached_by_every_datacenter<T: Progress>(
         &self,
         bucket: Bucket,
-        reached: impl Fn(NodeId) -> Option<u64>,
-    ) -> u64 {
-        let mut per_datacenter = vec![0; self.datacenters];
+        reached: impl Fn(NodeId) -> Option<T>,
+    ) -> T {
+        let mut per_datacenter = vec![T::default(); self.datacenters];
         for replica in self.for_bucket(bucket) {
             if let Some(best) = per_datacenter.get_mut(replica.datacenter) {
                 *best = self.reached(replica, &reached).max(*best);
             }
         }
         let counts = per_datacenter.into_iter().enumerate().filter(|(at, _)| !self.lost.contains(at));
-        counts.map(|(_, best)| best).min().unwrap_or(0)
+        counts.map(|(_, best)| best).min().unwrap_or_default()
     }
 
     /// Returns the highest value that all replicas of `bucket` have reached. Returns 0 if one has not
     /// reported, or if other stores are still copying.
-    pub fn reached_by_all(&self, bucket: Bucket, reached: impl Fn(NodeId) -> Option<u64>) -> u64 {
+    pub(super) fn reached_by_all<T: Progress>(
+        &self,
+        bucket: Bucket,
+        reached: impl Fn(NodeId) -> Option<T>,
+    ) -> T {
         if self.others_are_copying {
-            return 0;
+            return T::default();
         }
-        self.for_bucket(bucket).iter().map(|replica| self.reached(replica, &reached)).min().unwrap_or(0)
+        self.for_bucket(bucket)
+            .iter()
+            .map(|replica| self.reached(replica, &reached))
+            .min()
+            .unwrap_or_default()
     }
 }
 
-fn highest_two((first, second): (u64, u64), value: u64) -> (u64, u64) {
+fn highest_two<T: Progress>((first, second): (T, T), value: T) -> (T, T) {
     if value > first { (value, first) } else { (first, second.max(value)) }
 }
 

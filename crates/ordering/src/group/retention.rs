@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::MessageId;
 
 /// For messages within the retention age, samples are at most that age divided by this number apart.
 const RETENTION_DIVISOR: u64 = 64;
@@ -49,23 +50,23 @@ impl Default for Retention {
 
 /// A sparse index from retention time to the message IDs that a topic had assigned by then.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgeIndex {
+pub(super) struct AgeIndex {
     /// (retention time, ID) pairs, ascending in both. All lower IDs were assigned at or before that time.
-    samples: VecDeque<(u64, u64)>,
+    samples: VecDeque<(u64, MessageId)>,
 }
 
 impl AgeIndex {
     /// Adds a sample if one is due. The IDs below `id` were assigned at or before `at_ms`, and `id` is
     /// assigned at `now_ms`. `kept_ms` is the topic's retention age.
-    pub(super) fn record(&mut self, at_ms: u64, id: u64, now_ms: u64, kept_ms: u64) {
+    pub(super) fn record(&mut self, at_ms: u64, id: MessageId, now_ms: u64, kept_ms: u64) {
         let spacing_ms = (kept_ms / RETENTION_DIVISOR).min(SPACING_MS);
         // Always sample before an idle period. Otherwise the messages before it would appear as young as
         // those after it.
         let idle_follows = now_ms >= at_ms.saturating_add(spacing_ms);
-        let is_due = |(last, _): &(u64, u64)| {
+        let is_due = |(last, _): &(u64, MessageId)| {
             at_ms > *last && (idle_follows || at_ms >= last.saturating_add(spacing_ms))
         };
-        if id <= 1 || !self.samples.back().is_none_or(is_due) {
+        if id <= MessageId::FIRST || !self.samples.back().is_none_or(is_due) {
             return;
         }
         self.samples.push_back((at_ms, id));
@@ -77,7 +78,7 @@ impl AgeIndex {
     /// Drops samples so that their spacing grows with their age.
     fn thin_out(&mut self, now_ms: u64, kept_ms: u64) {
         let before = std::mem::take(&mut self.samples);
-        let mut kept: VecDeque<(u64, u64)> = VecDeque::with_capacity(before.len() + THINNED_EVERY);
+        let mut kept: VecDeque<(u64, MessageId)> = VecDeque::with_capacity(before.len() + THINNED_EVERY);
         for (at, sample) in before.iter().enumerate().rev() {
             // A sample is dropped if its neighbors are close enough without it.
             let earlier = at.checked_sub(1).map(|at| before[at].0);
@@ -97,13 +98,13 @@ impl AgeIndex {
     }
 
     /// Returns an ID below which all IDs were assigned at or before `at_ms`, or 1 if no sample is that old.
-    pub(super) fn assigned_by(&self, at_ms: u64) -> u64 {
+    pub(super) fn assigned_by(&self, at_ms: u64) -> MessageId {
         let count = self.samples.partition_point(|(sample, _)| *sample <= at_ms);
-        count.checked_sub(1).map_or(1, |last| self.samples[last].1)
+        count.checked_sub(1).map_or(MessageId::FIRST, |last| self.samples[last].1)
     }
 
     /// Drops the samples that cover only IDs below `id`, which have been trimmed.
-    pub(super) fn forget_below(&mut self, id: u64) {
+    pub(super) fn forget_below(&mut self, id: MessageId) {
         while self.samples.front().is_some_and(|(_, sample_id)| *sample_id <= id) {
             self.samples.pop_front();
         }
@@ -125,13 +126,16 @@ mod tests {
     fn lookup_uses_preceding_sample() {
         let mut ages = AgeIndex::default();
         for (at, id) in [(0, 1), (1_000, 5), (1_001, 6), (1_100, 9), (2_000, 20)] {
-            ages.record(at, id, at + 1, 64 * 100);
+            ages.record(at, MessageId(id), at + 1, 64 * 100);
         }
         for (by, below) in [(0, 1), (999, 1), (1_000, 5), (1_099, 5), (1_100, 9), (9_999, 20)] {
-            assert_eq!(ages.assigned_by(by), below, "by {by}");
+            assert_eq!(ages.assigned_by(by), MessageId(below), "by {by}");
         }
-        ages.forget_below(9);
-        assert_eq!((ages.assigned_by(1_999), ages.assigned_by(2_000), ages.len()), (1, 20, 1));
+        ages.forget_below(MessageId(9));
+        assert_eq!(
+            (ages.assigned_by(1_999), ages.assigned_by(2_000), ages.len()),
+            (MessageId(1), MessageId(20), 1)
+        );
     }
 
     #[test]
@@ -140,11 +144,11 @@ mod tests {
         let (age, day) = (60_000, 24 * 3_600_000);
         // One ID per second for three weeks.
         for second in 1..=21 * 24 * 3_600 {
-            ages.record(second * 1_000, second, (second + 1) * 1_000, age);
+            ages.record(second * 1_000, MessageId(second), (second + 1) * 1_000, age);
         }
         let now = 21 * day;
         for old in [age, 10 * age, 100 * age, 900 * age] {
-            let (estimate, exact) = (ages.assigned_by(now - old), (now - old) / 1_000);
+            let (estimate, exact) = (ages.assigned_by(now - old).0, (now - old) / 1_000);
             let too_long = (exact - estimate) * 1_000;
             assert!(
                 estimate <= exact && too_long <= old / 16 + age / 32,
@@ -159,10 +163,10 @@ mod tests {
         let (mut ages, day) = (AgeIndex::default(), 24 * 3_600);
         // One ID per second for three days, under a retention of 100 days.
         for second in 1..=3 * day {
-            ages.record(second * 1_000, second + 1, (second + 1) * 1_000, 100 * day * 1_000);
+            ages.record(second * 1_000, MessageId(second + 1), (second + 1) * 1_000, 100 * day * 1_000);
         }
         for age in [1, 20, 600, 3_600, day, 2 * day] {
-            let (expired, due) = (ages.assigned_by((3 * day - age) * 1_000) - 1, 3 * day - age);
+            let (expired, due) = (ages.assigned_by((3 * day - age) * 1_000).0 - 1, 3 * day - age);
             assert!((due - age / 15..=due).contains(&expired), "{age} s: {expired} of {due}");
         }
         assert!(ages.len() <= 300, "{}", ages.len());
@@ -178,7 +182,7 @@ mod tests {
             let mut ages = AgeIndex::default();
             let (mut now, mut next, mut given) = (0, 1, Vec::new());
             for (elapsed, count, kept) in steps {
-                ages.record(now, next, now + elapsed, kept);
+                ages.record(now, MessageId(next), now + elapsed, kept);
                 now += elapsed;
                 given.extend((next..next + count).map(|id| (id, now)));
                 next += count;
@@ -186,7 +190,7 @@ mod tests {
             }
             let below = ages.assigned_by(by);
             for (id, at) in given {
-                prop_assert!(id >= below || at <= by, "{id} was given at {at}, not by {by}");
+                prop_assert!(id >= below.0 || at <= by, "{id} was given at {at}, not by {by}");
             }
         }
 
@@ -198,12 +202,12 @@ mod tests {
             let mut ages = AgeIndex::default();
             let (mut now, mut given) = (0, Vec::new());
             for (id, gap) in (1..).zip(gaps) {
-                ages.record(now, id + 1, now + gap, 64 * 100);
+                ages.record(now, MessageId(id + 1), now + gap, 64 * 100);
                 given.push((id, now));
                 now += gap;
             }
             for (id, at) in given.into_iter().filter(|(_, at)| at + 200 <= now) {
-                prop_assert!(id < ages.assigned_by(at + 200), "{id} was given at {at}");
+                prop_assert!(id < ages.assigned_by(at + 200).0, "{id} was given at {at}");
             }
         }
     }

@@ -3,104 +3,25 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
 use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
-use trunkline_types::{Bucket, EXPANSION_FENCE, NodeId, ProducerSeq, TopicId, TopicName};
+use trunkline_types::{Bucket, EXPANSION_FENCE, MessageId, NodeId, ProducerSeq, TopicId, TopicName, hash64};
 
+use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
-use super::entry::{Assignment, Entry, LogPart, PartRun, RunKind};
+use super::discards::DiscardTracker;
+use super::entry::{ApplyResult, Entry, Trim};
 use super::event::{OrderEvent, OrderedRun};
 use super::history::{EventHistory, HistoryRead};
+use super::layout::GroupLayout;
 use super::logs::{LogDependency, LogTable, OpenLog};
 use super::producers::{LastPush, ProducerTable, is_valid_range};
 use super::retention::Retention;
-use super::runs::Run;
+use super::run::Run;
+use super::snapshot::{InvalidSnapshot, Snapshot};
 use super::topics::{Topic, TopicStatus, TopicTable};
-use super::trims::DiscardTracker;
 
-/// Determines which buckets an ordering group orders. It is fixed when the cluster is initialized.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupLayout {
-    /// This group's number.
-    pub group: u16,
-    /// The number of ordering groups in the cluster.
-    pub groups: u16,
-    /// The number of buckets in the cluster.
-    pub buckets: u32,
-}
-
-impl GroupLayout {
-    /// Returns `true` if this group orders `bucket`.
-    pub fn owns(&self, bucket: Bucket) -> bool {
-        bucket.0 % self.groups == self.group && u32::from(bucket.0) < self.buckets
-    }
-
-    /// Returns this group's buckets in ascending order.
-    pub fn own_buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
-        let last = u16::try_from(self.buckets - 1).unwrap_or(u16::MAX);
-        (self.group..=last).step_by(usize::from(self.groups)).map(Bucket)
-    }
-}
-
-/// The result of applying an entry, which is returned to its proposer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ApplyResult {
-    /// The result of `CreateTopic`: the topic that now has the requested name.
-    Topic {
-        /// The topic's ID.
-        id: TopicId,
-        /// The topic's encoded options, which may differ from the requested ones if it already existed.
-        options: Vec<u8>,
-        /// Whether this entry created the topic.
-        created: bool,
-    },
-    /// `CreateTopic` failed because the group has reached its topic limit.
-    TooManyTopics,
-    /// `CreateTopic` failed because the name is invalid or belongs to another group.
-    InvalidTopicName,
-    /// The result of `DeleteTopic`: `true` if the topic existed.
-    Deleted(bool),
-    /// The result of `Assign`.
-    Assigned {
-        /// The number of records that were sequenced, whether they got an ID or were discarded.
-        records: u64,
-    },
-    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim` and `Fence`: the number of
-    /// changes that took effect.
-    Changed(u64),
-    /// The result of `ConfigureTopic`.
-    Configured {
-        /// The topic's ID.
-        id: TopicId,
-        /// The topic's encoded options after this entry.
-        options: Vec<u8>,
-        /// Whether the compare-and-swap succeeded. If not, another update came first.
-        accepted: bool,
-    },
-    /// `ConfigureTopic` failed because the topic does not exist.
-    TopicNotFound,
-}
-
-/// The bytes cannot be decoded as an [`ApplyResult`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the apply result is malformed or from another version")]
-pub struct InvalidApplyResult;
-
-impl ApplyResult {
-    /// Encodes the result for the consensus layer.
-    pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("writing to memory cannot fail")
-    }
-
-    /// Decodes the result of [`ApplyResult::encode`].
-    ///
-    /// # Errors
-    /// Returns [`InvalidApplyResult`] if the bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, InvalidApplyResult> {
-        postcard::from_bytes(bytes).map_err(|_| InvalidApplyResult)
-    }
-}
+/// Stands in for the first message ID of a run whose records get no IDs.
+const DISCARDED: MessageId = MessageId(0);
 
 /// The replicated state of an ordering group.
 ///
@@ -111,16 +32,16 @@ impl ApplyResult {
 /// sequenced gets an ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
-    pub(super) layout: GroupLayout,
-    pub(super) applied: u64,
-    pub(super) time: EntryTime,
-    pub(super) topics: TopicTable,
-    pub(super) logs: LogTable,
-    pub(super) producers: ProducerTable,
-    pub(super) history: EventHistory,
-    pub(super) discards: DiscardTracker,
+    layout: GroupLayout,
+    applied: u64,
+    time: EntryTime,
+    topics: TopicTable,
+    logs: LogTable,
+    producers: ProducerTable,
+    history: EventHistory,
+    discards: DiscardTracker,
     /// The fenced stores, each with the map version of its fence.
-    pub(super) fences: BTreeMap<NodeId, u64>,
+    fences: BTreeMap<NodeId, u64>,
 }
 
 impl GroupState {
@@ -137,6 +58,50 @@ impl GroupState {
             discards: DiscardTracker::default(),
             fences: BTreeMap::new(),
         }
+    }
+
+    /// Restores the state from the result of [`GroupState::snapshot`]. `layout` is the layout that the
+    /// snapshot must have.
+    ///
+    /// # Errors
+    /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
+    /// another group.
+    pub fn restore(layout: GroupLayout, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
+        let Snapshot { layout, applied, time, topics, logs, history, producers, discards, fences } =
+            Snapshot::decode(layout, snapshot)?;
+        Ok(Self {
+            layout,
+            applied,
+            time,
+            topics: topics.into(),
+            logs: logs.into(),
+            producers: producers.into(),
+            history: history.into(),
+            discards,
+            fences: fences.into_iter().map(|(store, version)| (NodeId(store), version)).collect(),
+        })
+    }
+
+    /// Encodes the whole state as a Raft snapshot.
+    pub fn snapshot(&self) -> Vec<u8> {
+        let Self { layout, applied, time, topics, logs, producers, history, discards, fences } = self;
+        let snapshot = Snapshot {
+            layout: *layout,
+            applied: *applied,
+            time: *time,
+            topics: topics.into(),
+            logs: logs.into(),
+            history: history.into(),
+            producers: producers.into(),
+            discards: *discards,
+            fences: fences.iter().map(|(store, version)| (store.0, *version)).collect(),
+        };
+        snapshot.encode()
+    }
+
+    /// Returns a hash of the state, which is equal on all voters that have applied the same entries.
+    pub fn hash(&self) -> u64 {
+        hash64(&self.snapshot())
     }
 
     /// Returns the layout that determines this group's buckets.
@@ -174,7 +139,7 @@ impl GroupState {
         &self.history
     }
 
-    /// Returns the fenced stores, each with the map version of its fence.
+    /// Returns the stores that an [`Entry::Fence`] has fenced, each with the map version of its fence.
     pub fn fences(&self) -> &BTreeMap<NodeId, u64> {
         &self.fences
     }
@@ -185,7 +150,13 @@ impl GroupState {
         self.fences.values().copied().max().unwrap_or(0)
     }
 
-    /// Returns the next batch of events from index `from` on. See `EventHistory::since`.
+    /// Returns the state that controls when stores may delete discarded records.
+    pub(super) fn discards(&self) -> &DiscardTracker {
+        &self.discards
+    }
+
+    /// Returns the events from Raft index `from` on: as many as fit in one message to a store, but at least
+    /// those of one entry.
     pub fn events_since(&self, from: u64) -> HistoryRead {
         self.history.since(from, self.applied)
     }
@@ -322,7 +293,7 @@ impl GroupState {
 
     /// Sequences the records of `part` that come next in its log, and returns their number.
     fn assign_part(&mut self, index: u64, part: &LogPart, events: &mut Vec<OrderEvent>) -> u64 {
-        if let super::entry::LogReference::Id { log_id, .. } = &part.log
+        if let LogReference::Id { log_id, .. } = &part.log
             && !self.layout.owns(log_id.bucket)
         {
             return 0;
@@ -336,7 +307,7 @@ impl GroupState {
         }
         let runs_max = ENTRY_EVENT_RUNS_MAX.saturating_sub(events.iter().map(OrderEvent::run_count).sum());
         let (runs, last) = self.sequence_part(index, &log, part, runs_max);
-        self.discards.record_discard(index, runs.iter().any(|run| run.first_id == 0));
+        self.discards.record_discard(index, runs.iter().any(OrderedRun::is_discarded));
         let records = runs.iter().map(|run| run.count).sum();
         if records > 0 {
             events.push(OrderEvent::Ordered { number, bucket: log.log_id.bucket, from: log.ordered, runs });
@@ -371,13 +342,13 @@ impl GroupState {
             }
             let Some(run) = self.expand_run(log.log_id.bucket, previous, run, skipped) else { break };
             // Stores reject larger sequences and IDs, and sums of them could overflow.
-            let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id);
-            if run.count > PEER_NUMBER_MAX.saturating_sub(ordered.max(next_id)) {
+            let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id.0);
+            if run.count > PEER_NUMBER_MAX.saturating_sub(ordered.0.max(next_id)) {
                 break;
             }
             let count = match (self.topics.status(run.topic), run.producer_seq) {
                 (TopicStatus::Unknown, _) => break,
-                (TopicStatus::Deleted, _) => sequenced.push(run.topic, 0, run.count, None),
+                (TopicStatus::Deleted, _) => sequenced.push(run.topic, DISCARDED, run.count, None),
                 (TopicStatus::Live, None) => {
                     let first_id = self
                         .topics
@@ -436,7 +407,7 @@ impl GroupState {
             let first_id = if is_new {
                 self.topics.assign_ids(run.topic, count, now.retention_ms).expect("the topic is live")
             } else {
-                0
+                DISCARDED
             };
             sequenced.push(run.topic, first_id, count, Some(first.plus(done)));
             done += count;
@@ -444,9 +415,37 @@ impl GroupState {
         done
     }
 
-    /// Returns the longest time for which the topic retains a message, or 0 if it does not exist.
-    pub(super) fn max_age_ms(&self, topic: TopicId) -> u64 {
-        self.topics.get(topic).map_or(0, |topic| topic.retention.max_age_ms())
+    /// Replaces a topic's options if its `config_index` is still the expected one.
+    fn configure_topic(
+        &mut self,
+        index: u64,
+        id: TopicId,
+        config_index: u64,
+        options: &[u8],
+        retention: Retention,
+        events: &mut Vec<OrderEvent>,
+    ) -> ApplyResult {
+        let Some(topic) = self.topics.get_mut(id) else { return ApplyResult::TopicNotFound };
+        let accepted = topic.config_index == config_index;
+        if accepted && (&*topic.options, topic.retention) != (options, retention) {
+            (topic.options, topic.retention, topic.config_index) = (options.into(), retention, index);
+            events.push(OrderEvent::TopicConfigured { topic: id, options: options.to_vec(), retention });
+        }
+        ApplyResult::Configured { id, options: topic.options.to_vec(), accepted }
+    }
+
+    fn trim(&mut self, trim: &Trim, events: &mut Vec<OrderEvent>) -> ApplyResult {
+        self.time = self.time.advanced_to(trim.time);
+        for &part in &trim.topics {
+            if self.topics.trim(part, self.time.retention_ms) {
+                events.push(OrderEvent::Trimmed { topic: part.topic, below: part.below });
+            }
+        }
+        let index = trim.durable_everywhere;
+        if index <= self.applied && self.discards.advance_durable_everywhere(index) {
+            events.push(OrderEvent::DurableEverywhere { index });
+        }
+        ApplyResult::Changed(events.len() as u64)
     }
 
     fn forget_producers(
@@ -455,7 +454,7 @@ impl GroupState {
         producers: &[(u32, u64)],
         events: &mut Vec<OrderEvent>,
     ) -> ApplyResult {
-        let (now, age_ms) = (self.time.retention_ms, self.max_age_ms(topic));
+        let (now, age_ms) = (self.time.retention_ms, self.topics.max_age_ms(topic));
         let forgotten = producers
             .iter()
             .filter_map(|&(number, index)| self.producers.forget(topic, number, index, now, age_ms));
@@ -478,16 +477,22 @@ impl SequencedRuns {
     }
 
     /// Appends a run, merging it into the previous one if possible. Returns `count`.
-    fn push(&mut self, topic: TopicId, first_id: u64, count: u64, producer_seq: Option<ProducerSeq>) -> u64 {
+    fn push(
+        &mut self,
+        topic: TopicId,
+        first_id: MessageId,
+        count: u64,
+        producer_seq: Option<ProducerSeq>,
+    ) -> u64 {
         match self.runs.last_mut() {
             Some(last)
                 if last.topic == topic
-                    && (last.first_id == 0) == (first_id == 0)
+                    && last.is_discarded() == (first_id == DISCARDED)
                     && last.producer_seq.map(|first| first.plus(last.count)) == producer_seq =>
             {
                 last.count += count;
             }
-            _ => self.runs.push(OrderedRun { topic, first_id, count, producer_seq }),
+            _ => self.runs.push(OrderedRun { topic, first_id: first_id.0, count, producer_seq }),
         }
         count
     }

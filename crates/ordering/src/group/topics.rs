@@ -5,8 +5,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use trunkline_types::limits::TOPICS_PER_GROUP_MAX;
-use trunkline_types::{Bucket, TopicId};
+use trunkline_types::{Bucket, MessageId, TopicId};
 
+use super::entry::TrimPart;
 use super::retention::{AgeIndex, Retention};
 
 /// The group's state for a topic that exists.
@@ -19,28 +20,59 @@ pub struct Topic {
     /// The encoded topic options. This crate only compares them bytewise.
     pub options: Arc<[u8]>,
     /// The message ID that the next record gets.
-    pub next_id: u64,
+    pub next_id: MessageId,
     /// The retention settings from the options.
     pub retention: Retention,
     /// The Raft index at which the options were last set. Updates and trims proposed under an earlier value
     /// are rejected.
     pub config_index: u64,
     /// The first message ID that has not been trimmed.
-    pub earliest_id: u64,
+    pub earliest_id: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
-    pub last_assigned_ms: u64,
+    pub(super) last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
-    pub ages: AgeIndex,
+    pub(super) ages: AgeIndex,
 }
 
 impl Topic {
     /// Returns an ID below which all messages are at least `age_ms` old at retention time `retention_ms`.
-    pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> u64 {
+    pub fn older_than(&self, age_ms: u64, retention_ms: u64) -> MessageId {
         match retention_ms.checked_sub(age_ms) {
             Some(cutoff_ms) if cutoff_ms >= self.last_assigned_ms => self.next_id,
             Some(cutoff_ms) => self.ages.assigned_by(cutoff_ms),
-            None => 1,
+            None => MessageId::FIRST,
         }
+    }
+
+    /// Returns the ID below which messages may be trimmed by age at retention time `retention_ms`.
+    ///
+    /// `acknowledged` is the ID below which every subscription has acknowledged all messages, or `None` if
+    /// that is unknown.
+    pub(super) fn expired_below(&self, retention_ms: u64, acknowledged: Option<MessageId>) -> MessageId {
+        let by_age = self.older_than(self.retention.age_ms, retention_ms);
+        self.retain_unacknowledged(by_age, retention_ms, acknowledged)
+    }
+
+    /// Adjusts the trim point `below` for a topic that retains unacknowledged messages. It is lowered to
+    /// `acknowledged` (1 if unknown), but not below the messages that exceed the maximum age. For other
+    /// topics, returns `below`.
+    pub(super) fn retain_unacknowledged(
+        &self,
+        below: MessageId,
+        retention_ms: u64,
+        acknowledged: Option<MessageId>,
+    ) -> MessageId {
+        if self.retention.until_acknowledged_ms == 0 {
+            return below;
+        }
+        let by_max_age = self.older_than(self.retention.max_age_ms(), retention_ms);
+        below.min(acknowledged.unwrap_or(MessageId::FIRST)).max(by_max_age)
+    }
+
+    /// Returns `true` if a trim below this ID is consistent with the topic's state and options.
+    fn may_trim(&self, below: MessageId, retention_ms: u64) -> bool {
+        let by_age = || below <= self.older_than(self.retention.age_ms, retention_ms);
+        below > self.earliest_id && below <= self.next_id && (self.retention.bytes > 0 || by_age())
     }
 }
 
@@ -69,11 +101,11 @@ pub enum TopicStatus {
 
 /// The group has reached its limit of topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooManyTopics;
+pub(super) struct TooManyTopics;
 
 impl TopicTable {
     /// Returns the counter of the most recently created topic, or 0 if none was ever created.
-    pub fn counter(&self) -> u64 {
+    pub(super) fn counter(&self) -> u64 {
         self.counter
     }
 
@@ -150,10 +182,10 @@ impl TopicTable {
             id,
             name,
             options: options.into(),
-            next_id: 1,
+            next_id: MessageId::FIRST,
             retention,
             config_index: index,
-            earliest_id: 1,
+            earliest_id: MessageId::FIRST,
             last_assigned_ms: 0,
             ages: AgeIndex::default(),
         };
@@ -165,8 +197,28 @@ impl TopicTable {
     }
 
     /// Returns the topics whose IDs are at least `id`, in ID order.
-    pub fn iter_from(&self, id: TopicId) -> impl Iterator<Item = &Topic> + '_ {
+    pub(super) fn iter_from(&self, id: TopicId) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.range(id..).map(|(_, topic)| topic)
+    }
+
+    /// Returns the longest time for which the topic retains a message, or 0 if it does not exist.
+    pub(super) fn max_age_ms(&self, id: TopicId) -> u64 {
+        self.get(id).map_or(0, |topic| topic.retention.max_age_ms())
+    }
+
+    /// Removes a topic's oldest messages at retention time `retention_ms`. Returns `false` if the trim is
+    /// rejected.
+    ///
+    /// **Invariant** (I10): a message is trimmed by age only if it is old enough at that time. A trim is
+    /// rejected if it was proposed under other topic options or extends beyond the assigned IDs.
+    pub(super) fn trim(&mut self, part: TrimPart, retention_ms: u64) -> bool {
+        let is_valid = |topic: &&mut Topic| {
+            topic.config_index == part.config_index && topic.may_trim(part.below, retention_ms)
+        };
+        let Some(topic) = self.by_id.get_mut(&part.topic).filter(is_valid) else { return false };
+        topic.earliest_id = part.below;
+        topic.ages.forget_below(part.below);
+        true
     }
 
     /// Deletes a topic. Returns `false` if it did not exist.
@@ -178,7 +230,7 @@ impl TopicTable {
 
     /// Assigns `count` message IDs at the given retention time and returns the first. Returns `None` if the
     /// topic does not exist.
-    pub(super) fn assign_ids(&mut self, id: TopicId, count: u64, retention_ms: u64) -> Option<u64> {
+    pub(super) fn assign_ids(&mut self, id: TopicId, count: u64, retention_ms: u64) -> Option<MessageId> {
         let topic = self.by_id.get_mut(&id)?;
         let first = topic.next_id;
         if retention_ms > topic.last_assigned_ms {

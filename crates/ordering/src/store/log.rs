@@ -8,8 +8,8 @@ use std::ops::Range;
 use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 use trunkline_types::{LogId, NodeId, TopicId};
 
-use super::runs::{Run, RunWindow};
-use crate::group::Predecessor;
+use super::runs::RunWindow;
+use crate::group::{Predecessor, Run};
 
 /// A store's local number for an origin log. It is never reused, and is unrelated to the number that the
 /// ordering group assigns.
@@ -57,16 +57,16 @@ pub struct LogState {
     /// or the log has a successor.
     pub ended: bool,
     /// The group's number for the log, from the event that opens it until the one that closes it.
-    pub(super) number: Option<u32>,
+    number: Option<u32>,
     /// The log's final, exclusive end, once an order event has closed it.
     pub closed: Option<u64>,
     accepted_end: u64,
     durable_end: u64,
-    pub(super) staged_end: u64,
-    pub(super) ordered_end: u64,
-    pub(super) runs: RunWindow,
+    staged_end: u64,
+    ordered_end: u64,
+    runs: RunWindow,
     /// The topics whose watermark is waiting for a record of this log, keyed by that record's sequence.
-    pub(super) waiting: BTreeMap<u64, TopicId>,
+    waiting: BTreeMap<u64, TopicId>,
     stores: BTreeMap<NodeId, PeerAcks>,
     datacenters: BTreeMap<u16, u64>,
 }
@@ -119,6 +119,11 @@ impl LogState {
         self.durable_end
     }
 
+    /// Returns the first sequence that no staged event has ordered. Those events may not be durable yet.
+    pub fn staged_end(&self) -> u64 {
+        self.staged_end
+    }
+
     /// Returns the exclusive end of the records that published events have sequenced.
     pub fn ordered_end(&self) -> u64 {
         self.ordered_end
@@ -139,6 +144,27 @@ impl LogState {
         let new = self.accepted_end..end;
         self.accepted_end = end;
         AcceptResult::New(new)
+    }
+
+    /// Sets the group's number for the log, and returns the previous one.
+    pub(super) fn replace_number(&mut self, number: Option<u32>) -> Option<u32> {
+        std::mem::replace(&mut self.number, number)
+    }
+
+    /// Records that staged events have sequenced the records below `end`.
+    pub(super) fn stage_ordered(&mut self, end: u64) {
+        self.staged_end = self.staged_end.max(end);
+    }
+
+    /// Records that published events have sequenced the records below `end`.
+    pub(super) fn publish_ordered(&mut self, end: u64) {
+        self.ordered_end = self.ordered_end.max(end);
+        self.runs.drop_below(self.ordered_end);
+    }
+
+    /// Registers `topic`, whose watermark waits for the record at `seq`. [`LogState::written`] returns it.
+    pub(super) fn wait_for(&mut self, seq: u64, topic: TopicId) {
+        self.waiting.insert(seq, topic);
     }
 
     /// Records the topic and producer of accepted records that start at sequence `from`.

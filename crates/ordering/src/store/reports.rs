@@ -8,8 +8,7 @@ use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 
 use super::catalog::Catalog;
 use super::log::LogNo;
-use super::runs::Run;
-use crate::group::{self, Predecessor};
+use crate::group::{self, Predecessor, Run};
 
 /// Maximum number of logs in one report.
 const LOGS_PER_REPORT_MAX: usize = 512;

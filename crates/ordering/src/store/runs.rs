@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-pub use crate::group::Run;
+use crate::group::Run;
 
 /// The topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
 #[derive(Clone, Debug)]

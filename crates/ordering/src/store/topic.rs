@@ -116,6 +116,17 @@ impl TopicIndex {
         self.earliest_id
     }
 
+    /// Returns `true` if the topic has trimmed records on disk, or is deleted and may be removed entirely. The
+    /// events up to the Raft index `durable_everywhere` are durable in every datacenter.
+    pub(super) fn may_purge(&self, durable_everywhere: u64) -> bool {
+        self.purged_below < self.earliest_id || self.may_purge_whole(durable_everywhere)
+    }
+
+    /// Returns `true` if the topic is deleted, and its deletion is durable in every datacenter.
+    pub(super) fn may_purge_whole(&self, durable_everywhere: u64) -> bool {
+        self.deleted && self.deleted_at <= durable_everywhere
+    }
+
     /// Restores the next message ID and the first unreadable ID from disk.
     pub fn recover(&mut self, next_id: u64, readable_end: u64) {
         (self.staged_next, self.next_id, self.readable_end) = (next_id, next_id, readable_end);

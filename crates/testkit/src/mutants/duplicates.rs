@@ -4,7 +4,7 @@
 use trunkline_ordering::group::{
     Entry, GroupState, LogPart, LogReference, PartRun, ProducerReference, Run, RunKind,
 };
-use trunkline_types::{Bucket, NodeId, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{Bucket, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 /// Number of entries after which [`Dedupe::Forgets`] forgets all producers.
 const FORGOTTEN_AFTER: u64 = 200;
@@ -39,7 +39,7 @@ impl Dedupe {
             },
             LogReference::Id { log_id: name, .. } => (state.logs().find(&name), name),
         };
-        let ordered = open.map_or(1, |open| open.ordered);
+        let ordered = open.map_or(Sequence::FIRST, |open| open.ordered);
         if part.from > ordered {
             return;
         }

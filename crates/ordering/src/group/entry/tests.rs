@@ -1,6 +1,9 @@
 use proptest::prelude::*;
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, Ordinal, ProducerId};
 
 use super::*;
+use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
+use crate::group::predecessor::Predecessor;
 
 const RETENTION: Retention = Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0 };
 const PRODUCER: ProducerId = ProducerId([7; 16]);
@@ -26,17 +29,18 @@ fn golden_bytes() {
             log_id: log(5),
             predecessor: Some(Predecessor { ordinal: 4, end: 300, overtaking: false }),
         },
-        from: 1,
+        from: Sequence(1),
         runs: vec![run(7, 2)],
     };
-    let numbered = LogPart { log: LogReference::Number(6), from: 300, runs: vec![run(7, 1), run(200, 3)] };
+    let numbered =
+        LogPart { log: LogReference::Number(6), from: Sequence(300), runs: vec![run(7, 1), run(200, 3)] };
     let assign = Assignment {
         map_version: 1,
         time: Some(EntryTime::at(2)),
         events_trim: 3,
         logs: vec![named, numbered],
     };
-    let opening = LogPart { log: LogReference::Number(5), from: 9, runs: Vec::new() };
+    let opening = LogPart { log: LogReference::Number(5), from: Sequence(9), runs: Vec::new() };
     let opening = Assignment { map_version: 1, logs: vec![opening], ..Assignment::default() };
     let runs = vec![
         PartRun { kind: RunKind::Continuation, count: 1 },
@@ -45,7 +49,7 @@ fn golden_bytes() {
         producer_run(7, ProducerReference::Number(9), 6, 2),
         producer_run(7, ProducerReference::Id(PRODUCER), 300, 1),
     ];
-    let with_producers = LogPart { log: LogReference::Number(5), from: 9, runs };
+    let with_producers = LogPart { log: LogReference::Number(5), from: Sequence(9), runs };
     let with_producers = Assignment { map_version: 1, logs: vec![with_producers], ..Assignment::default() };
     let producer_bytes: Vec<u8> =
         [&[4, 2, 36, 4, 5, 9][..], &[0, 2, 4, 30, 0, 18, 5, 30, 0, 19, 6, 2, 31, 0, 0], &[7; 16], &[0xac, 2]]
@@ -63,7 +67,7 @@ fn golden_bytes() {
         ),
         (Entry::Assign(opening), &[4, 2, 5, 4, 5, 9, 3, 0]),
         (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[4, 3, 2, 4]),
-        (Entry::CloseLogs { logs: vec![(6, 301)] }, &[4, 4, 1, 6, 0xad, 2]),
+        (Entry::CloseLogs { logs: vec![(6, Sequence(301))] }, &[4, 4, 1, 6, 0xad, 2]),
         (Entry::Assign(with_producers), &producer_bytes),
         (forget, &[4, 5, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
         (
@@ -79,7 +83,7 @@ fn golden_bytes() {
             Entry::Trim(Trim {
                 time: EntryTime::at(2),
                 durable_everywhere: 3,
-                topics: vec![TrimPart { topic: TopicId(7), config_index: 8, below: 300 }],
+                topics: vec![TrimPart { topic: TopicId(7), config_index: 8, below: MessageId(300) }],
             }),
             &[4, 7, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
@@ -155,7 +159,7 @@ fn bytes_per_message_stay_small() {
         let producer_run = RunKind::WithProducer { topic_counter, producer: numbered, sequence: 20_000 };
         for kind in [plain, if workload.single_topic { RunKind::Continuation } else { producer_run }] {
             let run = PartRun { kind, count: (messages / logs) as u64 };
-            let part = LogPart { log: LogReference::Number(number), from, runs: vec![run] };
+            let part = LogPart { log: LogReference::Number(number), from: Sequence(from), runs: vec![run] };
             let entry = |time| {
                 let logs = vec![part.clone(); logs];
                 let assignment = Assignment { map_version: 3, time, events_trim: 0, logs };
@@ -186,10 +190,10 @@ proptest! {
         let runs: Vec<PartRun> = runs.collect();
         let predecessor = Some(Predecessor { ordinal, end, overtaking });
         let mut logs = vec![LogPart {
-            log: LogReference::Id { log_id: log(ordinal), predecessor }, from: end, runs: runs.clone(),
+            log: LogReference::Id { log_id: log(ordinal), predecessor }, from: Sequence(end), runs: runs.clone(),
         }];
         for (number, from) in numbers {
-            logs.push(LogPart { log: LogReference::Number(number), from, runs: runs.clone() });
+            logs.push(LogPart { log: LogReference::Number(number), from: Sequence(from), runs: runs.clone() });
         }
         let entry = Entry::Assign(Assignment {
             map_version: times.0, time: times.1.map(EntryTime::at), events_trim: times.2, logs,

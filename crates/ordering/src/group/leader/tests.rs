@@ -9,14 +9,14 @@ mod proposals;
 mod reports;
 mod trims;
 
-use trunkline_types::{Bucket, Incarnation, Lane, Ordinal, TopicId};
+use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
 
-use super::super::digest::digest;
-use super::super::replicas::Replica;
-use super::super::retention::Retention;
-use super::super::sessions::IDLE_TICKS_MAX;
-use super::super::state::{ApplyResult, GroupLayout};
+use super::sessions::IDLE_TICKS_MAX;
 use super::*;
+use crate::group::{
+    ApplyResult, GroupLayout, LogPart, LogReference, LogReport, PartRun, Predecessor, Replica, Retention,
+    Run, digest,
+};
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 1 };
 
@@ -36,7 +36,7 @@ fn run(topic: u64, count: u64) -> Run {
 
 fn log_report(log: LogId, from: u64, durable_end: u64, runs: &[(u64, u64)]) -> LogReport {
     let runs = runs.iter().map(|&(topic, count)| run(topic, count)).collect();
-    LogReport { log, predecessor: None, from, durable_end, runs }
+    LogReport { log, predecessor: None, from: Sequence(from), durable_end: Sequence(durable_end), runs }
 }
 
 fn source(store: u64) -> ReportSource {
@@ -109,7 +109,7 @@ impl Group {
     }
 
     fn ordered(&self, log: LogId) -> u64 {
-        self.state.logs().ordered(&log).unwrap_or(0)
+        self.state.logs().ordered(&log).unwrap_or_default().0
     }
 
     fn progress(&mut self, store: u64, event_index: u64, ended: &[(LogId, u64)]) {
@@ -123,7 +123,10 @@ impl Group {
         ended: &[(LogId, u64)],
         incomplete: &[LogId],
     ) {
-        let (ended, incomplete) = (ended.iter().copied().collect(), incomplete.iter().copied().collect());
+        let (ended, incomplete) = (
+            ended.iter().map(|&(log, end)| (log, Sequence(end))).collect(),
+            incomplete.iter().copied().collect(),
+        );
         let progress = StoreProgress { event_index, ended, incomplete, topics: Vec::new() };
         assert_eq!(self.leader.progress(source(store), progress), ReportOutcome::Accepted);
     }
@@ -133,5 +136,5 @@ impl Group {
 fn parts(proposal: &Option<Proposal>) -> Vec<(u64, u64)> {
     let Some(Proposal { entry: Entry::Assign(assignment), .. }) = proposal else { return Vec::new() };
     let records = |part: &LogPart| part.runs.iter().map(|run| run.count).sum();
-    assignment.logs.iter().map(|part| (part.from, records(part))).collect()
+    assignment.logs.iter().map(|part| (part.from.0, records(part))).collect()
 }

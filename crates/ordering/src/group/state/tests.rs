@@ -1,10 +1,11 @@
 use proptest::prelude::*;
-use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal};
+use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
 mod producers;
+mod snapshots;
 
-use super::super::entry::{LogReference, Predecessor};
 use super::*;
+use crate::group::{InvalidApplyResult, Predecessor};
 
 mod fence;
 
@@ -32,7 +33,7 @@ fn part_by_number(number: u32, from: u64, runs: &[(u64, u64)]) -> LogPart {
 fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
     let runs =
         runs.iter().map(|&(counter, count)| PartRun { kind: RunKind::Topic(counter), count }).collect();
-    LogPart { log, from, runs }
+    LogPart { log, from: Sequence(from), runs }
 }
 
 fn assign(logs: Vec<LogPart>) -> Entry {
@@ -92,7 +93,7 @@ impl Group {
     }
 
     fn next_id(&self, counter: u64) -> u64 {
-        self.state.topics().get(TopicId::new(counter, Bucket(0))).unwrap().next_id
+        self.state.topics().get(TopicId::new(counter, Bucket(0))).unwrap().next_id.0
     }
 }
 
@@ -220,12 +221,12 @@ fn lost_predecessor_can_be_closed() {
     assert_eq!(opened, [3, 2]);
     assert_eq!(group.assign(part_by_number(2, 1, &[(1, 1)])), 0, "its own predecessor is still unknown");
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(2, 1)] }),
+        group.apply(&Entry::CloseLogs { logs: vec![(2, Sequence(1))] }),
         ApplyResult::Changed(0),
         "its incarnation is live"
     );
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(2, 1)] }), ApplyResult::Changed(1));
+    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(2, Sequence(1))] }), ApplyResult::Changed(1));
     assert_eq!(group.assign(part_by_number(1, 1, &[(1, 1)])), 1, "its predecessor is closed");
 }
 
@@ -265,20 +266,27 @@ fn closed_log_rejects_assignments() {
     let mut group = Group::new();
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 3)]));
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }),
+        group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }),
         ApplyResult::Changed(0),
         "its incarnation is live"
     );
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
     assert_eq!(group.last_events(), [OrderEvent::IncarnationsEnded { node: NodeId(1), counter: 2 }]);
     assert_eq!(
-        group.apply(&Entry::CloseLogs { logs: vec![(1, 3)] }),
+        group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(3))] }),
         ApplyResult::Changed(0),
         "it is ordered beyond that"
     );
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }), ApplyResult::Changed(1));
-    assert_eq!(group.last_events(), [OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: 4 }]);
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 4)] }), ApplyResult::Changed(0), "once");
+    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }), ApplyResult::Changed(1));
+    assert_eq!(
+        group.last_events(),
+        [OrderEvent::LogClosed { number: 1, log: log(1, 1, 1), end: Sequence(4) }]
+    );
+    assert_eq!(
+        group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }),
+        ApplyResult::Changed(0),
+        "once"
+    );
     assert_eq!(group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 3)])), 0, "reported by a lagging store");
     assert_eq!(group.assign(part_by_number(1, 4, &[(1, 3)])), 0);
     assert_eq!(group.assign(part_by_id(log(1, 1, 2), 1, &[(1, 3)])), 0);
@@ -301,12 +309,15 @@ fn successor_makes_ordered_log_closable() {
         }
         let number = group.state.logs().number(&log(1, 1, 1)).unwrap();
         assert_eq!(
-            group.apply(&Entry::CloseLogs { logs: vec![(number, 2)] }),
+            group.apply(&Entry::CloseLogs { logs: vec![(number, Sequence(2))] }),
             ApplyResult::Changed(0),
             "one record is not ordered yet"
         );
         group.assign(part_by_number(number, 2, &[(1, 1)]));
-        assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(number, 3)] }), ApplyResult::Changed(1));
+        assert_eq!(
+            group.apply(&Entry::CloseLogs { logs: vec![(number, Sequence(3))] }),
+            ApplyResult::Changed(1)
+        );
     }
 }
 
@@ -316,7 +327,7 @@ fn opened_events_include_recently_closed_logs() {
     group.assign(part_by_id(log(1, 1, 1), 1, &[(1, 1)]));
     group.assign(part_by_id(log(2, 1, 1), 1, &[(1, 1)]));
     group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
-    group.apply(&Entry::CloseLogs { logs: vec![(1, 2)] });
+    group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(2))] });
     let numbers = |from| -> Vec<u32> {
         let number = |event| match event {
             OrderEvent::LogOpened { number, .. } => number,
@@ -425,7 +436,7 @@ proptest! {
                 OrderEvent::LogOpened { number, log, .. } => { names.insert(number, log); }
                 OrderEvent::Ordered { number, from, runs, .. } => {
                     let at = ordered.entry(number).or_insert(1);
-                    prop_assert_eq!(*at, from, "records are sequenced once, in log order");
+                    prop_assert_eq!(*at, from.0, "records are sequenced once, in log order");
                     for run in runs {
                         let said: Vec<(u64, u64)> = (0..run.count).map(|_| (run.topic.counter(), 1)).collect();
                         prop_assert_eq!(said, content(names[&number].node.0, *at, *at + run.count));

@@ -68,7 +68,7 @@ fn closing_requires_all_replicas_to_match() {
         let (mut group, index) = ended(by_successor);
         STORES.into_iter().for_each(|store| group.progress(store, index, &[(log_id, 4)]));
         step(&mut group, index, log_id);
-        let closed = group.periodic_tasks().contains(&Entry::CloseLogs { logs: vec![(1, 4)] });
+        let closed = group.periodic_tasks().contains(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] });
         let is_closed = group.state.logs().is_closed(&log_id);
         assert_eq!((closed, is_closed), (closes, closes), "{name}, by a successor: {by_successor}");
     }
@@ -92,16 +92,22 @@ fn leader_drops_closed_log_state() {
     group.periodic_tasks();
     assert!(group.state.logs().is_closed(&log_id));
     for store in [1, 3] {
-        let removal = LogReport { log: log_id, predecessor: None, from: 0, durable_end: 0, runs: Vec::new() };
+        let removal = LogReport {
+            log: log_id,
+            predecessor: None,
+            from: Sequence(0),
+            durable_end: Sequence(0),
+            runs: Vec::new(),
+        };
         assert_eq!(group.next_report(store, 1, vec![removal]), ReportOutcome::Accepted);
         let store_digest = digest([(other_log, 2)]);
         assert_eq!(
             group.leader.digest(&group.state, source(store), 1, store_digest),
             ReportOutcome::Accepted
         );
-        assert_eq!(group.leader.sessions.logs(NodeId(store)).collect::<Vec<_>>(), [(other_log, 2)]);
+        assert_eq!(group.leader.sessions.logs(NodeId(store)).collect::<Vec<_>>(), [(other_log, Sequence(2))]);
     }
-    assert_eq!(group.leader.logs.keys().copied().collect::<Vec<_>>(), [other_log]);
+    assert_eq!(group.leader.assigner.log_ids(), [other_log]);
 }
 
 #[test]
@@ -120,7 +126,7 @@ fn unordered_record_keeps_log_open() {
     assert_eq!(group.ordered(log_id), 3, "one record's topic is not known yet, and the log is open");
     group.create("three");
     group.assign_all();
-    assert!(group.periodic_tasks().contains(&Entry::CloseLogs { logs: vec![(1, 4)] }));
+    assert!(group.periodic_tasks().contains(&Entry::CloseLogs { logs: vec![(1, Sequence(4))] }));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of dropping events from the history once stores have them.
 
+use trunkline_types::limits::EVENT_RUNS_KEPT;
+
 use super::*;
 
 #[test]

@@ -3,8 +3,8 @@
 use trunkline_types::limits::PRODUCER_KEPT_MIN;
 use trunkline_types::{ProducerId, ProducerSeq};
 
-use super::super::super::entry::{ProducerReference, RunKind};
 use super::*;
+use crate::group::{ProducerReference, RunKind};
 
 const TOPIC: TopicId = TopicId(1 << 16);
 
@@ -15,7 +15,13 @@ fn producer_run(sequence: u64, count: u64) -> Run {
 
 fn log_report_of(log: LogId, from: u64, runs: &[Run]) -> LogReport {
     let durable_end = from + runs.iter().map(|run| run.count).sum::<u64>();
-    LogReport { log, predecessor: None, from, durable_end, runs: runs.to_vec() }
+    LogReport {
+        log,
+        predecessor: None,
+        from: Sequence(from),
+        durable_end: Sequence(durable_end),
+        runs: runs.to_vec(),
+    }
 }
 
 /// Returns the run kinds of the assignment's first part.
@@ -91,7 +97,7 @@ fn lost_run_is_proposed_in_full() {
     assert_eq!(group.ordered(log), 1, "it continues a lost proposal");
     group.assign_all();
     group.apply(&second.entry);
-    assert_eq!((group.ordered(log), group.state.topics().get(TOPIC).unwrap().next_id), (5, 5));
+    assert_eq!((group.ordered(log), group.state.topics().get(TOPIC).unwrap().next_id), (5, MessageId(5)));
 }
 
 /// Returns a group with an expired producer, in which all four stores are up to date.
@@ -149,7 +155,7 @@ fn possible_stragglers_keep_producer() {
             group.next_report(
                 4,
                 1,
-                vec![LogReport { durable_end: 9, ..log_report_of(log(4, 1, 1), 1, &[run(1, 1)]) }],
+                vec![LogReport { durable_end: Sequence(9), ..log_report_of(log(4, 1, 1), 1, &[run(1, 1)]) }],
             );
         }),
     ];

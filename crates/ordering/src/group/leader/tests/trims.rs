@@ -22,7 +22,7 @@ fn assign_ten(group: &mut Group, now_ms: u64) {
 }
 
 fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
-    let from = group.state.logs().ordered(&log(1, 1, 1)).unwrap_or(1);
+    let from = group.state.logs().ordered(&log(1, 1, 1)).unwrap_or(Sequence(1));
     let part = LogPart {
         log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None },
         from,
@@ -47,7 +47,7 @@ fn report_topic(group: &mut Group, store: u64, topic: TopicId, readable_end: u64
 fn trimmed(group: &mut Group, now_ms: u64) -> Option<u64> {
     let proposal = group.leader.propose_trim(&group.state, EntryTime::at(now_ms))?;
     group.commit(&proposal);
-    group.state.topics().get(TopicId::new(2, BUCKET)).map(|topic| topic.earliest_id)
+    group.state.topics().get(TopicId::new(2, BUCKET)).map(|topic| topic.earliest_id.0)
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn age_trim_requires_every_datacenter() {
         assert_eq!(trimmed(&mut group, START + hours * HOUR), expected, "{name}");
         let events = group.state.history().iter().flat_map(|at| at.events.iter());
         let trim_points = events.filter_map(|event| match event {
-            OrderEvent::Trimmed { below, .. } => Some(*below),
+            OrderEvent::Trimmed { below, .. } => Some(below.0),
             _ => None,
         });
         assert_eq!(trim_points.last(), expected, "{name}");
@@ -163,8 +163,8 @@ fn position_queries_rotate() {
     assert_eq!((one.len(), one[0]), (POSITION_QUERIES_MAX, first));
     assert_eq!((two.len(), two[9].counter(), two[10]), (POSITION_QUERIES_MAX, last, first));
     // The positions of the first topics stay valid while the others are queried.
-    group.leader.record_acknowledged([(first, 5)].into());
-    group.leader.record_acknowledged([(two[0], 5)].into());
+    group.leader.record_acknowledged([(first, MessageId(5))].into());
+    group.leader.record_acknowledged([(two[0], MessageId(5))].into());
     STORES.iter().for_each(|&store| report_topic(&mut group, store, first, 11, 1));
     assert_eq!(trimmed(&mut group, START + 2 * HOUR), Some(5));
 }
@@ -178,15 +178,15 @@ fn unacknowledged_messages_are_retained() {
     assert_eq!(trimmed(&mut group, now), Some(31), "the positions are unknown");
     assert_eq!(
         group.leader.topics_awaiting_acks(&group.state, now),
-        [(topic, 91)],
+        [(topic, MessageId(91))],
         "a position is valid only below the next ID"
     );
-    group.leader.record_acknowledged([(topic, 45)].into());
+    group.leader.record_acknowledged([(topic, MessageId(45))].into());
     assert_eq!(trimmed(&mut group, now), Some(45));
-    group.leader.record_acknowledged([(topic, 91)].into());
+    group.leader.record_acknowledged([(topic, MessageId(91))].into());
     assert_eq!(trimmed(&mut group, now), Some(81), "there is no subscription");
     assert_eq!(group.leader.topics_awaiting_acks(&group.state, now), []);
-    group.leader.record_acknowledged([(topic, 200)].into());
+    group.leader.record_acknowledged([(topic, MessageId(200))].into());
     for _ in 0..20 {
         assert_eq!(group.leader.propose_trim(&group.state, EntryTime::at(now)), None);
     }
@@ -202,21 +202,20 @@ fn state_rejects_invalid_trims() {
     let (then, later) = (START + 7 * HOUR, START + 99 * HOUR);
     let other = TopicId::new(3, BUCKET);
     for (name, part, now_ms, accepted) in [
-        ("old enough", part(41), then, true),
-        ("younger", part(42), then, false),
-        ("too young, with a stale entry time", part(91), 1, false),
-        ("beyond the assigned IDs", part(92), later, false),
+        ("old enough", part(MessageId(41)), then, true),
+        ("younger", part(MessageId(42)), then, false),
+        ("too young, with a stale entry time", part(MessageId(91)), 1, false),
+        ("beyond the assigned IDs", part(MessageId(92)), later, false),
         (
             "proposed under other options",
-            TrimPart { config_index: config_index + 1, ..part(31) },
+            TrimPart { config_index: config_index + 1, ..part(MessageId(31)) },
             then,
             false,
         ),
-        ("unknown topic", TrimPart { topic: other, ..part(31) }, then, false),
+        ("unknown topic", TrimPart { topic: other, ..part(MessageId(31)) }, then, false),
     ] {
         let mut state = group.state.clone();
-        let trim =
-            crate::group::Trim { time: EntryTime::at(now_ms), durable_everywhere: 0, topics: vec![part] };
+        let trim = Trim { time: EntryTime::at(now_ms), durable_everywhere: 0, topics: vec![part] };
         let result = state.apply(group.index + 1, &Entry::Trim(trim));
         assert_eq!(result, ApplyResult::Changed(accepted.into()), "{name}");
         let restored = GroupState::restore(LAYOUT, &state.snapshot());
@@ -273,10 +272,7 @@ fn discards_wait_for_every_datacenter() {
         None,
         "the update is in flight"
     );
-    group.apply(&Entry::Trim(crate::group::Trim {
-        durable_everywhere: deleted,
-        ..crate::group::Trim::default()
-    }));
+    group.apply(&Entry::Trim(Trim { durable_everywhere: deleted, ..Trim::default() }));
     assert_eq!(
         (group.state.discards().durable_everywhere(), group.state.discards().pending_index()),
         (deleted, None)

@@ -70,7 +70,7 @@ fn fence_ends_all_incarnations_once() {
     group.apply(&fence(1, 5));
     assert_eq!(group.last_events(), [OrderEvent::IncarnationsEnded { node: NodeId(1), counter: u32::MAX }]);
     assert_eq!(group.state.logs().closable_from(&log(1, 3, 1)), Some(group.index));
-    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, 3)] }), ApplyResult::Changed(1));
+    assert_eq!(group.apply(&Entry::CloseLogs { logs: vec![(1, Sequence(3))] }), ApplyResult::Changed(1));
     assert_eq!(group.apply(&fence(1, 5)), ApplyResult::Changed(0), "again");
     assert_eq!(group.last_events(), []);
     assert_eq!(group.apply(&fence(1, 4)), ApplyResult::Changed(0), "a late one");

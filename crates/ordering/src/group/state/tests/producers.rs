@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
 
-use super::super::super::entry::ProducerReference;
 use super::*;
+use crate::group::assignment::ProducerReference;
 
 fn id(producer: u8) -> ProducerId {
     ProducerId([producer; 16])
@@ -34,7 +34,7 @@ fn plain(topic_counter: u64, count: u64) -> PartRun {
 
 fn log_part(node: u64, from: u64, runs: &[PartRun]) -> LogPart {
     let log = LogReference::Id { log_id: log(node, 1, 1), predecessor: None };
-    LogPart { log, from, runs: runs.to_vec() }
+    LogPart { log, from: Sequence(from), runs: runs.to_vec() }
 }
 
 impl Group {
@@ -285,7 +285,7 @@ proptest! {
             let mut position = from;
             for run in runs {
                 for nth in 0..run.count {
-                    let record = content(names[&number], position);
+                    let record = content(names[&number], position.0);
                     prop_assert_eq!((run.topic, run.producer_seq.map(|p| p.plus(nth))), (record.topic, record.producer_seq));
                     let is_new = record.producer_seq.is_none_or(|of| with_id.insert((record.topic, of)));
                     prop_assert_eq!(run.is_duplicate(), !is_new, "{:?}", record);

@@ -1,66 +1,33 @@
 //! The leader's view of each store's report session and latest progress report. This is soft state, and a new
 //! leader starts without it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use trunkline_types::limits::{OPEN_LOGS_PER_GROUP_MAX, TOPICS_PER_GROUP_MAX};
-use trunkline_types::{Incarnation, LogId, NodeId, TopicId};
+use trunkline_types::{Incarnation, LogId, NodeId, Sequence, TopicId};
 
-use super::digest::digest;
+use crate::group::digest::digest;
+use crate::group::report::{ReportSource, StoreProgress, TopicProgress};
 
 /// Ticks (seconds) without a message after which a session expires. Stores send a digest every tick.
-pub const IDLE_TICKS_MAX: u64 = 5;
-
-/// The store and incarnation that sent a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReportSource {
-    /// The store's node ID.
-    pub store: NodeId,
-    /// The store's incarnation.
-    pub incarnation: Incarnation,
-}
+pub(super) const IDLE_TICKS_MAX: u64 = 5;
 
 /// A store's current report session.
 #[derive(Clone, Debug)]
-pub struct Session {
+struct Session {
     /// The incarnation that started the session.
-    pub incarnation: Incarnation,
+    incarnation: Incarnation,
     /// The session number, which increases within an incarnation.
-    pub number: u64,
+    number: u64,
     /// The tick of the last report or digest.
     last_tick: u64,
     /// The exclusive durable end of each log that the session has reported and not removed.
-    durable_ends: BTreeMap<LogId, u64>,
+    durable_ends: BTreeMap<LogId, Sequence>,
     /// Whether a digest has matched, which proves that the leader has received the store's full state.
     is_synced: bool,
     /// A log and its first unordered sequence, if the last digest found the store to have that record but no
     /// run describes it.
-    missing_runs: Option<(LogId, u64)>,
-}
-
-/// A store's once-per-second progress report for one group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreProgress {
-    /// The events up to and including this Raft index are durable in the store. The other fields are as of
-    /// this index.
-    pub event_index: u64,
-    /// The exact, exclusive durable end of each log that has ended but is not closed.
-    pub ended: BTreeMap<LogId, u64>,
-    /// Closed logs of which the store is missing records.
-    pub incomplete: BTreeSet<LogId>,
-    /// Updates for some topics. Earlier values stay valid for the topics that are not listed.
-    pub topics: Vec<(TopicId, TopicProgress)>,
-}
-
-/// A store's progress for one topic, which the leader uses for retention.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TopicProgress {
-    /// The store can read all IDs below this one, except trimmed ones.
-    pub readable_end: u64,
-    /// The IDs below this one exceed the topic's retention size.
-    pub excess_below: u64,
-    /// The retention size from which the store computed `excess_below`. 0 means no limit.
-    pub bytes_limit: u64,
+    missing_runs: Option<(LogId, Sequence)>,
 }
 
 /// A store's latest progress report, and the accumulated progress of its topics.
@@ -74,7 +41,7 @@ struct LatestProgress {
 
 /// The report sessions and progress reports of all stores.
 #[derive(Clone, Debug, Default)]
-pub struct Sessions {
+pub(super) struct Sessions {
     sessions: BTreeMap<NodeId, Session>,
     progress: BTreeMap<NodeId, LatestProgress>,
     /// For each store, the last session whose restart was requested.
@@ -84,7 +51,7 @@ pub struct Sessions {
 
 /// How a message's session relates to the leader's current session for that store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SessionMatch {
+pub(super) enum SessionMatch {
     /// The message belongs to the current session, or starts a new one that replaces it.
     Live,
     /// The message is from an older incarnation or session, or from a copied data directory with the same
@@ -107,7 +74,7 @@ fn is_superseded(incarnation: Incarnation, current: Incarnation) -> bool {
 impl Sessions {
     /// Checks a report's session number against the store's current session. A report with `first` set starts
     /// a new session unless it is stale.
-    pub fn admit(&mut self, source: ReportSource, number: u64, first: bool) -> SessionMatch {
+    pub(super) fn admit(&mut self, source: ReportSource, number: u64, first: bool) -> SessionMatch {
         let current = self.sessions.get_mut(&source.store);
         if let Some(current) = current {
             if is_superseded(source.incarnation, current.incarnation)
@@ -141,15 +108,15 @@ impl Sessions {
 
     /// Records a restart request, and returns `true` if it should be sent. It is sent once per session unless
     /// `force` is set.
-    pub fn request_restart(&mut self, source: ReportSource, number: u64, force: bool) -> bool {
+    pub(super) fn request_restart(&mut self, source: ReportSource, number: u64, force: bool) -> bool {
         let before = self.restart_requested.insert(source.store, (source.incarnation, number));
         force || before != Some((source.incarnation, number))
     }
 
     /// Sets a log's durable end in the store's session. 0 removes the log, because it is closed.
-    pub fn set_durable_end(&mut self, store: NodeId, log: LogId, durable_end: u64) {
+    pub(super) fn set_durable_end(&mut self, store: NodeId, log: LogId, durable_end: Sequence) {
         let Some(session) = self.sessions.get_mut(&store) else { return };
-        if durable_end == 0 {
+        if durable_end == Sequence(0) {
             session.durable_ends.remove(&log);
         } else if session.durable_ends.len() < OPEN_LOGS_PER_GROUP_MAX
             || session.durable_ends.contains_key(&log)
@@ -159,26 +126,31 @@ impl Sessions {
     }
 
     /// Returns the exclusive durable end that `store` has reported for `log`, if any.
-    pub fn durable_end(&self, store: NodeId, log: &LogId) -> Option<u64> {
+    pub(super) fn durable_end(&self, store: NodeId, log: &LogId) -> Option<Sequence> {
         self.sessions.get(&store)?.durable_ends.get(log).copied()
     }
 
     /// Returns the logs of a store's session with their durable ends, sorted by log ID.
-    pub fn logs(&self, store: NodeId) -> impl Iterator<Item = (LogId, u64)> + '_ {
+    pub(super) fn logs(&self, store: NodeId) -> impl Iterator<Item = (LogId, Sequence)> + '_ {
         self.sessions
             .get(&store)
             .into_iter()
             .flat_map(|session| session.durable_ends.iter().map(|(&log, &end)| (log, end)))
     }
 
-    /// Returns each store that has a live session, with that session.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Session)> + '_ {
-        self.sessions.iter().map(|(&store, session)| (store, session))
+    /// Returns each store that has a live session, with the incarnation that started it.
+    pub(super) fn incarnations(&self) -> impl Iterator<Item = (NodeId, Incarnation)> + '_ {
+        self.sessions.iter().map(|(&store, session)| (store, session.incarnation))
     }
 
     /// Compares a store's digest with the leader's view of its session. On a mismatch, drops the session and
     /// returns `Unknown`.
-    pub fn check_digest(&mut self, source: ReportSource, number: u64, store_digest: u64) -> SessionMatch {
+    pub(super) fn check_digest(
+        &mut self,
+        source: ReportSource,
+        number: u64,
+        store_digest: u64,
+    ) -> SessionMatch {
         let now = self.now;
         let Some(session) = self.sessions.get_mut(&source.store) else { return SessionMatch::Unknown };
         if is_superseded(source.incarnation, session.incarnation)
@@ -187,7 +159,7 @@ impl Sessions {
             return SessionMatch::Stale;
         }
         let same = (session.incarnation, session.number) == (source.incarnation, number);
-        if !same || digest(session.durable_ends.iter().map(|(&log, &end)| (log, end))) != store_digest {
+        if !same || digest(session.durable_ends.iter().map(|(&log, &end)| (log, end.0))) != store_digest {
             self.sessions.remove(&source.store);
             return SessionMatch::Unknown;
         }
@@ -196,25 +168,29 @@ impl Sessions {
     }
 
     /// Returns `true` if a digest has confirmed that the leader knows all of the store's unordered records.
-    pub fn is_synced(&self, store: NodeId) -> bool {
+    pub(super) fn is_synced(&self, store: NodeId) -> bool {
         self.sessions.get(&store).is_some_and(|session| session.is_synced)
     }
 
     /// Records a log and sequence for which no run has been reported. Returns `true` if the previous digest
     /// found the same gap.
-    pub fn record_missing_runs(&mut self, store: NodeId, missing_runs: Option<(LogId, u64)>) -> bool {
+    pub(super) fn record_missing_runs(
+        &mut self,
+        store: NodeId,
+        missing_runs: Option<(LogId, Sequence)>,
+    ) -> bool {
         let Some(session) = self.sessions.get_mut(&store) else { return false };
         let before = std::mem::replace(&mut session.missing_runs, missing_runs);
         missing_runs.is_some() && before == missing_runs
     }
 
     /// Drops the store's report session, but keeps its progress report.
-    pub fn drop_session(&mut self, store: NodeId) {
+    pub(super) fn drop_session(&mut self, store: NodeId) {
         self.sessions.remove(&store);
     }
 
     /// Records a progress report. Returns `false`, and ignores it, if its incarnation is superseded.
-    pub fn record_progress(&mut self, source: ReportSource, mut progress: StoreProgress) -> bool {
+    pub(super) fn record_progress(&mut self, source: ReportSource, mut progress: StoreProgress) -> bool {
         let superseded = |current: Incarnation| is_superseded(source.incarnation, current);
         if self.progress.get(&source.store).is_some_and(|latest| superseded(latest.incarnation))
             || self.sessions.get(&source.store).is_some_and(|session| superseded(session.incarnation))
@@ -236,17 +212,17 @@ impl Sessions {
     }
 
     /// Returns the progress that `store` last reported for `topic`, if any.
-    pub fn topic(&self, store: NodeId, topic: TopicId) -> Option<TopicProgress> {
+    pub(super) fn topic(&self, store: NodeId, topic: TopicId) -> Option<TopicProgress> {
         self.progress.get(&store)?.topics.get(&topic).copied()
     }
 
     /// Drops the progress of all topics for which `is_needed` returns `false`.
-    pub fn forget_topics(&mut self, is_needed: impl Fn(TopicId) -> bool) {
+    pub(super) fn forget_topics(&mut self, is_needed: impl Fn(TopicId) -> bool) {
         self.progress.values_mut().for_each(|latest| latest.topics.retain(|topic, _| is_needed(*topic)));
     }
 
     /// Returns the Raft index up to which `store` has reported durable events, if any.
-    pub fn event_index(&self, store: NodeId) -> Option<u64> {
+    pub(super) fn event_index(&self, store: NodeId) -> Option<u64> {
         self.progress.get(&store).map(|latest| latest.report.event_index)
     }
 
@@ -254,7 +230,7 @@ impl Sessions {
     ///
     /// Returns `None` if the store's event index is below `index`, if it has not listed the log, or if it
     /// lists the log as incomplete.
-    pub fn exact_end(&self, store: NodeId, log: &LogId, index: u64) -> Option<u64> {
+    pub(super) fn exact_end(&self, store: NodeId, log: &LogId, index: u64) -> Option<Sequence> {
         let progress = self
             .progress
             .get(&store)
@@ -264,13 +240,13 @@ impl Sessions {
     }
 
     /// Returns the number of (store, closed log) pairs for which the store reports missing records.
-    pub fn incomplete_logs(&self) -> usize {
+    pub(super) fn incomplete_logs(&self) -> usize {
         self.progress.values().map(|latest| latest.report.incomplete.len()).sum()
     }
 
     /// Drops a store's session and progress report after it has disconnected from the forwarding voter. A
     /// different session of the store is not affected.
-    pub fn disconnected(&mut self, source: ReportSource, number: u64) {
+    pub(super) fn disconnected(&mut self, source: ReportSource, number: u64) {
         let is_same_session =
             |session: &Session| session.incarnation == source.incarnation && session.number == number;
         if self.sessions.get(&source.store).is_some_and(is_same_session) {
@@ -281,7 +257,7 @@ impl Sessions {
 
     /// Advances time by one tick, and drops the sessions and progress reports that have been idle for too
     /// long.
-    pub fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.now += 1;
         let now = self.now;
         self.sessions.retain(|_, session| session.last_tick + IDLE_TICKS_MAX >= now);

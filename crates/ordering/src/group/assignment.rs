@@ -1,5 +1,7 @@
-//! The compact encoding of an assignment, in which all numbers are varints. Most entries assign only a few
-//! messages, so every byte adds to the cost per message.
+//! The assignment, which is the Raft entry that gives records their message IDs, and its compact encoding.
+//!
+//! Most assignments cover only a few messages, so every byte adds to the cost per message. A single message
+//! costs about 12 bytes, and a message in a long run less than one. All numbers are varints:
 //!
 //! ```text
 //! assignment  map version << 2 | 2 if a time follows | 1 if a trim follows, [time], [trim], part…
@@ -13,9 +15,91 @@
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use trunkline_types::LogId;
+use trunkline_types::{LogId, ProducerId, Sequence};
 
-use super::{Assignment, LogPart, LogReference, PartRun, Predecessor, ProducerReference, RunKind, log_name};
+use super::commit_time::EntryTime;
+use super::encoding::log_id;
+use super::predecessor::Predecessor;
+
+/// Lists records that are durable in two datacenters, in the order in which they get message IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Assignment {
+    /// The map version under which the leader counted the reports. The whole assignment is rejected if this
+    /// is below the group's fence.
+    pub map_version: u64,
+    /// The group's new time, or `None` to keep the time of the previous entry.
+    pub time: Option<EntryTime>,
+    /// Events up to and including this Raft index are durable in two datacenters and are dropped from the
+    /// history. 0 drops nothing.
+    pub events_trim: u64,
+    /// The records to order, grouped by origin log.
+    pub logs: Vec<LogPart>,
+}
+
+/// The part of an assignment that covers consecutive records of one origin log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogPart {
+    /// The origin log.
+    pub log: LogReference,
+    /// The sequence at which `runs` starts. Records that are already ordered are skipped. A part that would
+    /// leave a gap is rejected.
+    pub from: Sequence,
+    /// The records. Empty if the part only opens the log.
+    pub runs: Vec<PartRun>,
+}
+
+/// Refers to an origin log in an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogReference {
+    /// The number that the group assigned when it opened the log, starting at 1.
+    Number(u32),
+    /// The full ID, for a log that has no number yet. Applying it opens the log.
+    Id {
+        /// The log's ID.
+        log_id: LogId,
+        /// The preceding log. It is `None` exactly if this is the incarnation's first log for the bucket and
+        /// lane.
+        predecessor: Option<Predecessor>,
+    },
+}
+
+/// A run of consecutive records in the compact form that entries use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartRun {
+    /// The topic and producer of the records.
+    pub kind: RunKind,
+    /// The number of records, at least 1.
+    pub count: u64,
+}
+
+/// The topic and producer of a [`PartRun`]. Topics are identified by their counter alone, because the log
+/// determines the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunKind {
+    /// The run continues the log's previous record: it has the same topic and producer, and the next sequence
+    /// numbers. Records are immutable, so the meaning does not depend on when the entry is applied.
+    Continuation,
+    /// Records without a producer, for the topic with this counter.
+    Topic(u64),
+    /// Records of one producer, with consecutive sequence numbers.
+    WithProducer {
+        /// The counter part of the topic's ID.
+        topic_counter: u64,
+        /// The producer of the records.
+        producer: ProducerReference,
+        /// The producer's sequence number of the first record.
+        sequence: u64,
+    },
+}
+
+/// Refers to a producer in an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProducerReference {
+    /// The number that the group assigned to the producer within the topic, starting at 1.
+    Number(u32),
+    /// The full ID, for a producer that has no number yet.
+    Id(ProducerId),
+}
 
 const WITH_TIME: u64 = 2;
 const WITH_TRIM: u64 = 1;
@@ -25,7 +109,7 @@ const LAST: u64 = 1;
 /// The encoded reference to a log that has no number yet.
 #[derive(Serialize, Deserialize)]
 struct UnnumberedLog {
-    #[serde(with = "log_name")]
+    #[serde(with = "log_id")]
     log_id: LogId,
     predecessor: Option<Predecessor>,
 }

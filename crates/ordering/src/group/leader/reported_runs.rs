@@ -3,79 +3,34 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use trunkline_types::{ProducerSeq, TopicId};
+use trunkline_types::Sequence;
 
-/// Consecutive records of one topic that have either no producer, or one producer and consecutive sequence
-/// numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
-    /// The topic of the records.
-    pub topic: TopicId,
-    /// The number of records.
-    pub count: u64,
-    /// The first record's deduplication key, if the records have a producer.
-    pub producer_seq: Option<ProducerSeq>,
-}
-
-impl Run {
-    /// Returns a run of one record.
-    pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
-        Self { topic, count: 1, producer_seq }
-    }
-
-    /// Returns the deduplication key that a record needs to extend this run, or `None` if the run has no
-    /// producer.
-    pub fn next_producer_seq(&self) -> Option<ProducerSeq> {
-        self.producer_seq.map(|first| first.plus(self.count))
-    }
-
-    /// Returns `true` if `other`, which directly follows this run in the log, can be merged into it.
-    pub fn continues_with(&self, other: &Self) -> bool {
-        self.topic == other.topic && self.next_producer_seq() == other.producer_seq
-    }
-
-    /// Returns the run without its `first` leading records. `first` must be less than the run's count.
-    #[must_use]
-    pub fn skip(self, first: u64) -> Self {
-        let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(first));
-        Self { count: self.count - first, producer_seq, ..self }
-    }
-}
+use crate::group::run::Run;
 
 /// The runs that stores have reported for one log, merged into contiguous pieces.
 ///
 /// There is normally one piece. Gaps occur briefly when stores with different event indexes start reporting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReportedRuns {
+pub(super) struct ReportedRuns {
     /// The pieces, keyed by their first sequence.
-    pieces: BTreeMap<u64, Piece>,
+    pieces: BTreeMap<Sequence, Piece>,
 }
 
 /// Runs that cover the sequences `from..end` without a gap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Piece {
-    from: u64,
-    end: u64,
+    from: Sequence,
+    end: Sequence,
     runs: VecDeque<Run>,
 }
 
 impl ReportedRuns {
     /// Returns `true` if a run covers the record at `sequence`.
-    pub fn covers(&self, sequence: u64) -> bool {
+    pub(super) fn covers(&self, sequence: Sequence) -> bool {
         self.piece_at(sequence).is_some()
     }
 
-    /// Returns the number of stored runs.
-    pub fn len(&self) -> usize {
-        self.pieces.values().map(|piece| piece.runs.len()).sum()
-    }
-
-    /// Returns `true` if no runs are stored.
-    pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty()
-    }
-
-    fn piece_at(&self, sequence: u64) -> Option<&Piece> {
+    fn piece_at(&self, sequence: Sequence) -> Option<&Piece> {
         self.pieces
             .range(..=sequence)
             .next_back()
@@ -84,7 +39,7 @@ impl ReportedRuns {
     }
 
     /// Drops the records below `sequence`.
-    pub fn drop_below(&mut self, sequence: u64) {
+    pub(super) fn drop_below(&mut self, sequence: Sequence) {
         while let Some(mut first) = self.pieces.first_entry().filter(|first| *first.key() < sequence) {
             if first.get().end <= sequence {
                 first.remove();
@@ -98,7 +53,7 @@ impl ReportedRuns {
     }
 
     /// Merges reported runs that start at sequence `from`. Records that are already covered are ignored.
-    pub fn add(&mut self, from: u64, runs: &[Run]) {
+    pub(super) fn add(&mut self, from: Sequence, runs: &[Run]) {
         let count = runs.iter().fold(0, |sum: u64, run| sum.saturating_add(run.count));
         if count == 0 {
             return;
@@ -120,7 +75,7 @@ impl ReportedRuns {
     }
 
     /// Merges the later pieces that touch or overlap the piece starting at `from`.
-    fn join(&mut self, from: u64) {
+    fn join(&mut self, from: Sequence) {
         while let Some(next) = self.pieces.range(from + 1..).next().map(|(&next, _)| next) {
             if self.pieces[&from].end < next {
                 return;
@@ -131,19 +86,14 @@ impl ReportedRuns {
         }
     }
 
-    /// Returns the record at `sequence` as a run of length 1.
-    pub fn at(&self, sequence: u64) -> Option<Run> {
-        self.between(sequence, sequence + 1, 1).pop()
-    }
-
     /// Returns at most `runs_max` runs that cover `from..upto`, stopping at the first gap.
-    pub fn between(&self, from: u64, upto: u64, runs_max: usize) -> Vec<Run> {
+    pub(super) fn between(&self, from: Sequence, upto: Sequence, runs_max: usize) -> Vec<Run> {
         self.piece_at(from).map(|piece| piece.between(from, upto, runs_max)).unwrap_or_default()
     }
 }
 
 impl Piece {
-    fn drop_below(&mut self, sequence: u64) {
+    fn drop_below(&mut self, sequence: Sequence) {
         while self.from < sequence
             && let Some(first) = self.runs.front_mut()
         {
@@ -158,7 +108,7 @@ impl Piece {
     }
 
     /// Appends the records beyond the piece's end. `from` must not exceed `self.end`.
-    fn append(&mut self, from: u64, runs: &[Run]) {
+    fn append(&mut self, from: Sequence, runs: &[Run]) {
         let mut at = from;
         for run in runs {
             let next = at.saturating_add(run.count);
@@ -174,12 +124,12 @@ impl Piece {
         }
     }
 
-    fn between(&self, from: u64, upto: u64, runs_max: usize) -> Vec<Run> {
+    fn between(&self, from: Sequence, upto: Sequence, runs_max: usize) -> Vec<Run> {
         let mut between = Vec::new();
         let mut at = self.from;
         for run in &self.runs {
             let end = at + run.count;
-            let count = end.min(upto).saturating_sub(at.max(from));
+            let count = end.min(upto).saturating_since(at.max(from));
             if count > 0 {
                 if between.len() == runs_max {
                     break;
@@ -198,7 +148,7 @@ impl Piece {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use trunkline_types::ProducerId;
+    use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 
     use super::*;
 
@@ -221,33 +171,42 @@ mod tests {
             producer_run(8, 6, 1),
             runs(&[(1, 1)])[0],
         ];
-        log.add(1, &reported);
-        assert_eq!(log.between(1, 9, 9), [producer_run(7, 1, 3), reported[2], reported[3], reported[4]]);
-        assert_eq!(log.between(2, 4, 9), [producer_run(7, 2, 2)]);
-        log.drop_below(3);
-        assert_eq!((log.between(1, 9, 1), log.at(3)), (vec![], Some(producer_run(7, 3, 1))));
-        assert_eq!(log.between(3, 5, 9), [producer_run(7, 3, 1), reported[2]]);
+        log.add(Sequence(1), &reported);
+        assert_eq!(
+            log.between(Sequence(1), Sequence(9), 9),
+            [producer_run(7, 1, 3), reported[2], reported[3], reported[4]]
+        );
+        assert_eq!(log.between(Sequence(2), Sequence(4), 9), [producer_run(7, 2, 2)]);
+        log.drop_below(Sequence(3));
+        assert_eq!(
+            (log.between(Sequence(1), Sequence(9), 1), log.between(Sequence(3), Sequence(4), 1).pop()),
+            (vec![], Some(producer_run(7, 3, 1)))
+        );
+        assert_eq!(log.between(Sequence(3), Sequence(5), 9), [producer_run(7, 3, 1), reported[2]]);
     }
 
     #[test]
     fn merges_overlaps_and_preserves_gaps() {
         let mut log = ReportedRuns::default();
-        log.add(4, &runs(&[(1, 2), (2, 2)]));
-        log.add(6, &runs(&[(2, 2), (3, 1)]));
-        assert_eq!(log.between(4, 100, 9), runs(&[(1, 2), (2, 2), (3, 1)]));
-        log.add(1, &runs(&[(7, 2)]));
-        log.add(3, &[]);
-        assert_eq!(log.between(1, 100, 9), runs(&[(7, 2)]), "3 is not known");
-        assert!(log.covers(8), "runs beyond the gap are kept");
-        log.add(3, &runs(&[(7, 1)]));
-        assert_eq!(log.between(1, 100, 9), runs(&[(7, 3), (1, 2), (2, 2), (3, 1)]));
-        assert_eq!(log.between(2, 5, 9), runs(&[(7, 2), (1, 1)]));
-        assert_eq!(log.between(2, 100, 2), runs(&[(7, 2), (1, 2)]));
-        log.drop_below(5);
-        assert_eq!((log.between(5, 6, 9), log.len()), (runs(&[(1, 1)]), 3));
-        assert!(!log.covers(4) && log.covers(5));
-        log.drop_below(50);
-        assert!(log.is_empty());
+        log.add(Sequence(4), &runs(&[(1, 2), (2, 2)]));
+        log.add(Sequence(6), &runs(&[(2, 2), (3, 1)]));
+        assert_eq!(log.between(Sequence(4), Sequence(100), 9), runs(&[(1, 2), (2, 2), (3, 1)]));
+        log.add(Sequence(1), &runs(&[(7, 2)]));
+        log.add(Sequence(3), &[]);
+        assert_eq!(log.between(Sequence(1), Sequence(100), 9), runs(&[(7, 2)]), "3 is not known");
+        assert!(log.covers(Sequence(8)), "runs beyond the gap are kept");
+        log.add(Sequence(3), &runs(&[(7, 1)]));
+        assert_eq!(log.between(Sequence(1), Sequence(100), 9), runs(&[(7, 3), (1, 2), (2, 2), (3, 1)]));
+        assert_eq!(log.between(Sequence(2), Sequence(5), 9), runs(&[(7, 2), (1, 1)]));
+        assert_eq!(log.between(Sequence(2), Sequence(100), 2), runs(&[(7, 2), (1, 2)]));
+        log.drop_below(Sequence(5));
+        assert_eq!(
+            (log.between(Sequence(5), Sequence(6), 9), log.between(Sequence(5), Sequence(100), 9).len()),
+            (runs(&[(1, 1)]), 3)
+        );
+        assert!(!log.covers(Sequence(4)) && log.covers(Sequence(5)));
+        log.drop_below(Sequence(50));
+        assert!(log.pieces.is_empty());
     }
 
     proptest! {
@@ -271,17 +230,17 @@ mod tests {
                         _ => piece.push(one),
                     }
                 }
-                log.add(start, &piece);
+                log.add(Sequence(start), &piece);
             }
-            log.drop_below(below);
+            log.drop_below(Sequence(below));
             let mut at = from;
-            for run in log.between(from, 60, 100) {
+            for run in log.between(Sequence(from), Sequence(60), 100) {
                 for nth in 0..run.count {
                     prop_assert_eq!(Run { count: 1, ..run.skip(nth) }, kind(at + nth));
                 }
                 at += run.count;
             }
-            prop_assert!(!log.covers(at), "all contiguous runs are returned");
+            prop_assert!(!log.covers(Sequence(at)), "all contiguous runs are returned");
         }
     }
 }

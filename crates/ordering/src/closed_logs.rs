@@ -1,32 +1,42 @@
-//! The set of logs that are closed and complete in this store. Nothing else about them stays in memory.
+//! A compact set of closed origin logs. Groups and stores remember nothing else about such logs.
 
 use std::collections::BTreeMap;
 
 use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId};
 
 /// An exact set of logs, stored as intervals of `incarnation counter << 32 | ordinal`.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ClosedLogs {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClosedLogs {
     ranges: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>,
 }
 
 impl ClosedLogs {
-    pub(super) fn insert(&mut self, log: &LogId) {
+    pub(crate) fn insert(&mut self, log: &LogId) {
         let key = closed_key(log);
         self.ranges.entry((log.bucket, log.node, log.lane)).or_default().insert(key..key + 1);
     }
 
-    pub(super) fn contains(&self, log: &LogId) -> bool {
+    pub(crate) fn contains(&self, log: &LogId) -> bool {
         self.ranges
             .get(&(log.bucket, log.node, log.lane))
             .is_some_and(|closed| closed.contains(closed_key(log)))
     }
 
     /// Returns `true` if the set contains a later log of the same incarnation, bucket and lane.
-    pub(super) fn contains_later(&self, log: &LogId) -> bool {
+    pub(crate) fn contains_later(&self, log: &LogId) -> bool {
         let later = closed_key(log) + 1..(u64::from(log.incarnation.counter) + 1) << 32;
         let closed = self.ranges.get(&(log.bucket, log.node, log.lane));
         closed.is_some_and(|closed| closed.missing(later.clone()) != [later])
+    }
+
+    /// Returns the intervals of each bucket, node and lane, for a snapshot.
+    pub(crate) fn intervals(&self) -> impl Iterator<Item = ((Bucket, NodeId, Lane), &IntervalSet)> + '_ {
+        self.ranges.iter().map(|(&key, intervals)| (key, intervals))
+    }
+
+    /// Rebuilds the set from the result of [`ClosedLogs::intervals`].
+    pub(crate) fn from_intervals(ranges: BTreeMap<(Bucket, NodeId, Lane), IntervalSet>) -> Self {
+        Self { ranges }
     }
 }
 

@@ -1,0 +1,29 @@
+//! The division of buckets among ordering groups.
+
+use serde::{Deserialize, Serialize};
+use trunkline_types::Bucket;
+
+/// Determines which buckets an ordering group orders: bucket `b` belongs to group `b % groups`. It is fixed
+/// when the cluster is initialized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupLayout {
+    /// This group's number.
+    pub group: u16,
+    /// The number of ordering groups in the cluster.
+    pub groups: u16,
+    /// The number of buckets in the cluster.
+    pub buckets: u32,
+}
+
+impl GroupLayout {
+    /// Returns `true` if this group orders `bucket`.
+    pub fn owns(&self, bucket: Bucket) -> bool {
+        bucket.0 % self.groups == self.group && u32::from(bucket.0) < self.buckets
+    }
+
+    /// Returns this group's buckets in ascending order.
+    pub fn own_buckets(&self) -> impl Iterator<Item = Bucket> + '_ {
+        let last = u16::try_from(self.buckets - 1).unwrap_or(u16::MAX);
+        (self.group..=last).step_by(usize::from(self.groups)).map(Bucket)
+    }
+}

@@ -1,0 +1,283 @@
+//! Decides which records get message IDs next: those that are durable in two datacenters, taken from the
+//! reported logs in rotation.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use trunkline_types::limits::{ASSIGNMENT_RUNS_MAX, OPEN_LOGS_PER_GROUP_MAX, PEER_NUMBER_MAX};
+use trunkline_types::{LogId, Sequence};
+
+use super::reported_runs::ReportedRuns;
+use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
+use crate::group::logs::{LogDependency, dependency_of};
+use crate::group::predecessor::Predecessor;
+use crate::group::report::LogReport;
+use crate::group::run::Run;
+use crate::group::state::GroupState;
+use crate::group::topics::TopicStatus;
+
+/// Maximum number of runs that one log adds to an assignment before the next log's turn, so that a backlog
+/// does not delay other logs.
+const PART_RUNS_MAX: usize = 1_024;
+
+/// The leader's state for one reported log.
+#[derive(Clone, Debug, Default)]
+struct PendingLog {
+    runs: ReportedRuns,
+    predecessor: Option<Predecessor>,
+    /// The exclusive end of the records proposed in this leadership. It is at most the ordered end when
+    /// nothing is in flight.
+    proposed: Sequence,
+    /// The end of the last proposal, and its last record.
+    last: Option<(Sequence, Run)>,
+    /// Whether an empty part has been proposed to open the log while it waits for its predecessor.
+    opening: bool,
+    queued: bool,
+    /// The sequence from which the log was proposed again after a lost proposal.
+    retried_from: Option<Sequence>,
+    /// The sequence at which a retry was committed but rejected. The leader waits for the next digest or map
+    /// before it tries again.
+    rejected_at: Option<Sequence>,
+}
+
+/// The records that stores have reported and that are not ordered yet, and how far they have been proposed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Assigner {
+    logs: BTreeMap<LogId, PendingLog>,
+    /// A round-robin queue of the logs that may have records to assign. Each log appears at most once.
+    queue: VecDeque<LogId>,
+    /// Logs that wait for a topic's creation or for their predecessor.
+    blocked: BTreeSet<LogId>,
+}
+
+impl Assigner {
+    pub(super) fn has_queued_logs(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Returns the reported runs that cover `from..upto` of a log, stopping at the first gap.
+    pub(super) fn reported_runs(&self, log_id: &LogId, from: Sequence, upto: Sequence) -> Vec<Run> {
+        self.logs.get(log_id).map(|log| log.runs.between(from, upto, usize::MAX)).unwrap_or_default()
+    }
+
+    /// Records the runs that a store has reported for one log, and queues the log.
+    pub(super) fn report(&mut self, state: &GroupState, report: &LogReport) {
+        let log_id = report.log;
+        let Some(ordered) = self.ordered_end(state, &log_id) else { return };
+        let is_valid = state.layout().owns(log_id.bucket)
+            && dependency_of(&log_id, report.predecessor).is_some()
+            && (1..=PEER_NUMBER_MAX).contains(&report.durable_end.0);
+        if !is_valid || (self.logs.len() >= OPEN_LOGS_PER_GROUP_MAX && !self.logs.contains_key(&log_id)) {
+            return;
+        }
+        let log = self.logs.entry(log_id).or_default();
+        log.predecessor = report.predecessor;
+        log.runs.drop_below(ordered);
+        log.runs.add(report.from, valid_runs(report, log_id));
+        log.runs.drop_below(ordered);
+        self.enqueue(log_id);
+    }
+
+    /// Queues all logs again, including those whose assignments were rejected.
+    pub(super) fn retry_all(&mut self) {
+        self.logs.values_mut().for_each(|log| (log.rejected_at, log.retried_from) = (None, None));
+        let all: Vec<LogId> = self.logs.keys().copied().collect();
+        all.into_iter().for_each(|log| self.enqueue(log));
+    }
+
+    /// Queues again the logs of which a store has unordered records. `durable_ends` lists the store's logs.
+    ///
+    /// Returns the first such log, with its first unordered sequence, for which no reported run describes that
+    /// record.
+    pub(super) fn retry_unordered(
+        &mut self,
+        state: &GroupState,
+        durable_ends: impl Iterator<Item = (LogId, Sequence)>,
+    ) -> Option<(LogId, Sequence)> {
+        let mut missing_runs = None;
+        for (log_id, durable_end) in durable_ends {
+            let Some(ordered) = self.ordered_end(state, &log_id) else { continue };
+            if durable_end <= ordered {
+                continue;
+            }
+            if let Some(log) = self.logs.get_mut(&log_id) {
+                (log.rejected_at, log.retried_from) = (None, None);
+                log.opening = false;
+                if log.runs.covers(ordered) {
+                    self.enqueue(log_id);
+                    continue;
+                }
+            }
+            missing_runs = missing_runs.or(Some((log_id, ordered)));
+        }
+        missing_runs
+    }
+
+    /// Queues the logs that were waiting for a topic or a predecessor.
+    pub(super) fn unblock(&mut self) {
+        for log in std::mem::take(&mut self.blocked) {
+            self.enqueue(log);
+        }
+    }
+
+    /// Returns the parts of the next assignment, and the exclusive end up to which it orders each log.
+    /// `orderable_end` returns the end below which a log's records are durable in two datacenters.
+    pub(super) fn next_parts(
+        &mut self,
+        state: &GroupState,
+        orderable_end: impl Fn(&LogId) -> Sequence,
+    ) -> (Vec<LogPart>, Vec<(LogId, Sequence)>) {
+        let (mut parts, mut ends) = (Vec::new(), Vec::new());
+        let mut budget = ASSIGNMENT_RUNS_MAX;
+        while budget > 0
+            && let Some(log_id) = self.queue.pop_front()
+        {
+            let runs_max = budget.min(PART_RUNS_MAX);
+            let Some((part, end)) = self.next_part(state, log_id, orderable_end(&log_id), runs_max) else {
+                continue;
+            };
+            budget -= part.runs.len().clamp(1, budget);
+            parts.push(part);
+            ends.push((log_id, end));
+        }
+        (parts, ends)
+    }
+
+    /// Returns the part that orders one log's next records below `upto`, and the part's exclusive end.
+    fn next_part(
+        &mut self,
+        state: &GroupState,
+        log_id: LogId,
+        upto: Sequence,
+        runs_max: usize,
+    ) -> Option<(LogPart, Sequence)> {
+        let ordered = self.ordered_end(state, &log_id)?;
+        let log = self.logs.get_mut(&log_id)?;
+        log.queued = false;
+        log.runs.drop_below(ordered);
+        let from = log.proposed.max(ordered);
+        if upto <= from || log.rejected_at == Some(from) {
+            return None;
+        }
+        let dependency = dependency_of(&log_id, log.predecessor)?;
+        let (reference, is_open) = reference(state, log_id, log.predecessor);
+        if !state.logs().may_order(&log_id, dependency) {
+            self.blocked.insert(log_id);
+            let open = !is_open && !std::mem::replace(&mut log.opening, true);
+            return open.then_some((LogPart { log: reference, from, runs: Vec::new() }, from));
+        }
+        let reported = log.runs.between(from, upto, runs_max);
+        let topic_known = |run: &&Run| state.topics().status(run.topic) != TopicStatus::Unknown;
+        let known_topics = reported.iter().take_while(topic_known).count();
+        if known_topics < reported.len() {
+            self.blocked.insert(log_id);
+        }
+        let last = reported[..known_topics].last()?;
+        let runs = part_runs(state, log.previous_record(state, &log_id, from), &reported[..known_topics]);
+        log.proposed = from + runs.iter().map(|run| run.count).sum::<u64>();
+        let end = log.proposed;
+        log.last = Some((end, Run { count: 1, ..last.skip(last.count - 1) }));
+        if runs.len() == runs_max {
+            self.enqueue(log_id);
+        }
+        Some((LogPart { log: reference, from, runs }, end))
+    }
+
+    /// Handles the outcome of an assignment that should have ordered a log up to `upto`. `applied` is `false`
+    /// if the proposal failed or its outcome is unknown.
+    pub(super) fn completed(&mut self, state: &GroupState, log_id: LogId, upto: Sequence, applied: bool) {
+        let Some(ordered) = self.ordered_end(state, &log_id) else { return };
+        let Some(log) = self.logs.get_mut(&log_id) else { return };
+        let was_rejected = log.rejected_at.is_some();
+        if ordered >= upto {
+            (log.rejected_at, log.retried_from) = (None, None);
+        } else {
+            // This proposal or an earlier one was lost, so retry from the ordered end. If the retry is
+            // rejected too, wait for the next digest.
+            log.proposed = Sequence::default();
+            match log.retried_from {
+                Some(from) if applied && from == ordered => log.rejected_at = Some(ordered),
+                _ => log.retried_from = Some(ordered),
+            }
+        }
+        if ordered < upto || was_rejected {
+            self.enqueue(log_id);
+        }
+    }
+
+    /// Returns the log's first unordered sequence. If the log is closed, drops its state and returns `None`.
+    fn ordered_end(&mut self, state: &GroupState, log_id: &LogId) -> Option<Sequence> {
+        let ordered = state.logs().ordered(log_id);
+        if ordered.is_none() {
+            self.logs.remove(log_id);
+        }
+        ordered
+    }
+
+    fn enqueue(&mut self, log_id: LogId) {
+        if let Some(log) = self.logs.get_mut(&log_id)
+            && !log.queued
+        {
+            log.queued = true;
+            self.queue.push_back(log_id);
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn log_ids(&self) -> Vec<LogId> {
+        self.logs.keys().copied().collect()
+    }
+}
+
+impl PendingLog {
+    /// Returns the record just before `from`, if it is the last one proposed or the last one ordered.
+    fn previous_record(&self, state: &GroupState, log_id: &LogId, from: Sequence) -> Option<Run> {
+        let proposed = self.last.filter(|(end, _)| *end == from).map(|(_, run)| run);
+        let ordered = || state.logs().find(log_id).filter(|open| open.ordered == from)?.last;
+        proposed.or_else(ordered)
+    }
+}
+
+/// Converts runs to their form in an entry. The first becomes a continuation if it continues the previous
+/// record.
+fn part_runs(state: &GroupState, previous: Option<Run>, runs: &[Run]) -> Vec<PartRun> {
+    let mut parts: Vec<PartRun> =
+        runs.iter().map(|run| PartRun { kind: run_kind(state, run), count: run.count }).collect();
+    if let (Some(previous), Some(first), Some(part)) = (previous, runs.first(), parts.first_mut())
+        && previous.continues_with(first)
+    {
+        part.kind = RunKind::Continuation;
+    }
+    parts
+}
+
+fn run_kind(state: &GroupState, run: &Run) -> RunKind {
+    let topic_counter = run.topic.counter();
+    let Some(producer_seq) = run.producer_seq else { return RunKind::Topic(topic_counter) };
+    let number = state.producers().number(run.topic, &producer_seq.producer);
+    let producer = number.map_or(ProducerReference::Id(producer_seq.producer), ProducerReference::Number);
+    RunKind::WithProducer { topic_counter, producer, sequence: producer_seq.sequence }
+}
+
+/// Returns the leading runs of a report that belong to the log's bucket and end within its durable end.
+fn valid_runs(report: &LogReport, log_id: LogId) -> &[Run] {
+    let mut at = report.from;
+    let fit = report.runs.iter().take_while(|run| {
+        at = at.saturating_add(run.count);
+        run.topic.bucket() == log_id.bucket && at <= report.durable_end
+    });
+    let fit = fit.count();
+    &report.runs[..fit]
+}
+
+/// Returns the reference to use for a log in an entry, and whether the log is already open with a known
+/// dependency.
+fn reference(state: &GroupState, log_id: LogId, predecessor: Option<Predecessor>) -> (LogReference, bool) {
+    match state.logs().number(&log_id) {
+        Some(number)
+            if state.logs().get(number).is_some_and(|log| log.dependency != LogDependency::Unknown) =>
+        {
+            (LogReference::Number(number), true)
+        }
+        _ => (LogReference::Id { log_id, predecessor }, false),
+    }
+}

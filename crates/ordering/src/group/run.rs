@@ -1,0 +1,43 @@
+//! The run-length encoding in which stores and groups describe records without their payloads.
+
+use trunkline_types::{ProducerSeq, TopicId};
+
+/// A run-length encoded description of consecutive records in an origin log. It has all that ordering needs
+/// to know about them.
+///
+/// The records belong to one topic. They have either no producer, or one producer and consecutive producer
+/// sequence numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Run {
+    /// The topic of the records.
+    pub topic: TopicId,
+    /// The number of records.
+    pub count: u64,
+    /// The first record's deduplication key, if the records have a producer.
+    pub producer_seq: Option<ProducerSeq>,
+}
+
+impl Run {
+    /// Returns a run of one record.
+    pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
+        Self { topic, count: 1, producer_seq }
+    }
+
+    /// Returns the deduplication key that a record needs to extend this run, or `None` if the run has no
+    /// producer.
+    pub fn next_producer_seq(&self) -> Option<ProducerSeq> {
+        self.producer_seq.map(|first| first.plus(self.count))
+    }
+
+    /// Returns `true` if `other`, which directly follows this run in the log, can be merged into it.
+    pub fn continues_with(&self, other: &Self) -> bool {
+        self.topic == other.topic && self.next_producer_seq() == other.producer_seq
+    }
+
+    /// Returns the run without its `first` leading records. `first` must be less than the run's count.
+    #[must_use]
+    pub fn skip(self, first: u64) -> Self {
+        let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(first));
+        Self { count: self.count - first, producer_seq, ..self }
+    }
+}

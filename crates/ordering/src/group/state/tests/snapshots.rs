@@ -1,0 +1,44 @@
+//! Tests of the snapshot format.
+
+use super::*;
+
+const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
+const FORMAT: u8 = 4;
+
+#[test]
+fn golden_bytes() {
+    let mut state = GroupState::new(LAYOUT);
+    let retention = Retention { age_ms: 7, bytes: 6, until_acknowledged_ms: 0 };
+    state.apply(3, &Entry::CreateTopic { name: "a".to_owned(), options: vec![8], retention });
+    state.apply(4, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
+    state.apply(5, &Entry::Fence { store: NodeId(7), map_version: 6 });
+    let bucket = u8::try_from(hash64(b"a") % 4).unwrap();
+    let expected: Vec<u8> = [
+        vec![FORMAT, 0, 1, 4, 5, 0, 0, 0, 1, 1],
+        vec![0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 1, 7, 6, 0, 3, 1, 0, 0],
+        vec![0, 0, 0, 2, 7, 0xff, 0xff, 0xff, 0xff, 15, 5, 9, 2, 4, 0, 3],
+        vec![3, 0, 1, 0, 0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 7, 6, 0, 4, 0, 1, 4, 9, 2],
+        vec![5, 0, 1, 4, 7, 0xff, 0xff, 0xff, 0xff, 15, 0, 0, 0, 1, 7, 6],
+    ]
+    .concat();
+    assert_eq!(state.snapshot(), expected);
+    assert_eq!(GroupState::restore(LAYOUT, &expected), Ok(state));
+}
+
+#[test]
+fn restore_rejects_foreign_snapshots() {
+    let mut snapshot = GroupState::new(LAYOUT).snapshot();
+    let other = GroupLayout { groups: 2, ..LAYOUT };
+    assert_eq!(GroupState::restore(other, &snapshot), Err(InvalidSnapshot::OtherGroup(LAYOUT, other)));
+    snapshot[0] = FORMAT + 1;
+    assert_eq!(GroupState::restore(LAYOUT, &snapshot), Err(InvalidSnapshot::Format(FORMAT + 1)));
+    assert!(matches!(GroupState::restore(LAYOUT, &[FORMAT, 7]), Err(InvalidSnapshot::Malformed(_))));
+}
+
+#[test]
+fn index_that_would_overflow_is_refused() {
+    let mut state = GroupState::new(LAYOUT);
+    state.apply(u64::MAX, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
+    let restored = GroupState::restore(LAYOUT, &state.snapshot());
+    assert_eq!(restored, Err(InvalidSnapshot::Malformed("history.index is out of range".to_owned())));
+}

@@ -1,0 +1,152 @@
+//! The catalog's ordering groups: how far each group's events have been processed, and the purges that wait
+//! for them.
+
+use std::collections::BTreeMap;
+
+use trunkline_types::{Bucket, TopicId};
+
+use crate::store::effects::{CatalogEffect, RowWrite, StagedChange};
+
+/// Maps buckets to ordering groups. The field is the number of groups.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct GroupCount(pub(super) u16);
+
+impl GroupCount {
+    pub(super) fn group_of(self, bucket: Bucket) -> u16 {
+        bucket.0 % self.0
+    }
+}
+
+/// A store's progress in the events of one ordering group. All numbers are Raft indexes.
+#[derive(Clone, Debug, Default)]
+struct GroupProgress {
+    /// The events up to this index have been staged.
+    staged_index: u64,
+    /// The events up to this index are durable.
+    durable_index: u64,
+    /// The events up to this index are durable in every datacenter.
+    durable_everywhere: u64,
+    /// Topics to purge, each once the events up to the given index are durable.
+    pending_purges: BTreeMap<TopicId, u64>,
+    /// The index whose events must be durable before discarded records are purged.
+    pending_discard_purge: Option<u64>,
+}
+
+/// A store's progress in the order events of each ordering group. Methods identify a group by its number.
+#[derive(Clone, Debug)]
+pub struct GroupCatalog {
+    count: GroupCount,
+    groups: BTreeMap<u16, GroupProgress>,
+}
+
+impl GroupCatalog {
+    pub(super) fn new(count: GroupCount) -> Self {
+        Self { count, groups: BTreeMap::new() }
+    }
+
+    /// Returns the number of the ordering group that orders `bucket`.
+    pub fn group_of(&self, bucket: Bucket) -> u16 {
+        self.count.group_of(bucket)
+    }
+
+    /// Returns the first Raft index whose events have not been staged yet.
+    pub fn events_from(&self, group: u16) -> u64 {
+        self.groups.get(&group).map_or(0, |group| group.staged_index) + 1
+    }
+
+    /// Returns the Raft index up to which the group's events are durable in this store, or 0 if none are.
+    pub fn event_index(&self, group: u16) -> u64 {
+        self.groups.get(&group).map_or(0, |group| group.durable_index)
+    }
+
+    /// Returns the Raft index up to which the group's events are durable in every datacenter.
+    pub fn durable_everywhere(&self, group: u16) -> u64 {
+        self.groups.get(&group).map_or(0, |group| group.durable_everywhere)
+    }
+
+    /// Advances the group's staged event index to `index`. All events up to there must have been staged.
+    pub fn stage_index(
+        &mut self,
+        group: u16,
+        index: u64,
+        rows: &mut Vec<RowWrite>,
+        changes: &mut Vec<StagedChange>,
+    ) {
+        let state = self.group_mut(group);
+        if index > state.staged_index {
+            state.staged_index = index;
+            rows.push(RowWrite::EventIndex { group, index });
+            changes.push(StagedChange::EventIndex { group, index });
+        }
+    }
+
+    /// Restores the Raft index up to which a group's events are durable.
+    pub fn recover_event_index(&mut self, group: u16, event_index: u64) {
+        let group = self.group_mut(group);
+        (group.staged_index, group.durable_index) = (event_index, event_index);
+    }
+
+    /// Restores the Raft index up to which a group's events are durable in every datacenter.
+    pub fn recover_durable_everywhere(&mut self, group: u16, index: u64) {
+        self.group_mut(group).durable_everywhere = index;
+    }
+
+    /// Adds a group without any progress, unless it is known.
+    pub(super) fn add(&mut self, group: u16) {
+        self.group_mut(group);
+    }
+
+    /// Returns the numbers of the known groups.
+    pub(super) fn numbers(&self) -> impl Iterator<Item = u16> + '_ {
+        self.groups.keys().copied()
+    }
+
+    /// Returns the index up to which the events of the topic's group are durable in every datacenter.
+    pub(super) fn durable_everywhere_of(&self, topic: TopicId) -> u64 {
+        self.durable_everywhere(self.group_of(topic.bucket()))
+    }
+
+    /// Stages the event at `index`, which announces that the events up to `durable_index` are durable in
+    /// every datacenter. Returns `true` if that is new.
+    pub(super) fn stage_durable_everywhere(
+        &mut self,
+        group: u16,
+        index: u64,
+        durable_index: u64,
+        rows: &mut Vec<RowWrite>,
+    ) -> bool {
+        let state = self.group_mut(group);
+        let is_new = durable_index > state.durable_everywhere;
+        if is_new {
+            (state.durable_everywhere, state.pending_discard_purge) = (durable_index, Some(index));
+            rows.push(RowWrite::DurableEverywhere { group, index: durable_index });
+        }
+        is_new
+    }
+
+    /// Schedules a purge of `topic` for when the group's events up to `index` are durable.
+    pub(super) fn schedule_purge(&mut self, group: u16, topic: TopicId, index: u64) {
+        self.group_mut(group).pending_purges.insert(topic, index);
+    }
+
+    /// Returns `true` if the topic's group is known, and no purge of the topic waits for its events.
+    pub(super) fn may_begin_purge(&self, topic: TopicId) -> bool {
+        let group = self.groups.get(&self.group_of(topic.bucket()));
+        group.is_some_and(|group| !group.pending_purges.contains_key(&topic))
+    }
+
+    /// Records that the events up to `index` are durable, and requests the purges that were waiting for them.
+    pub(super) fn publish_index(&mut self, group: u16, index: u64, effects: &mut Vec<CatalogEffect>) {
+        let state = self.group_mut(group);
+        state.durable_index = state.durable_index.max(index);
+        let durable_index = state.durable_index;
+        let due = state.pending_purges.extract_if(.., |_, index| *index <= durable_index);
+        effects.extend(due.map(|(topic, _)| CatalogEffect::Purge(topic)));
+        let discard_purge = state.pending_discard_purge.take_if(|index| *index <= durable_index);
+        effects.extend(discard_purge.map(|_| CatalogEffect::PurgeDiscarded(group)));
+    }
+
+    fn group_mut(&mut self, group: u16) -> &mut GroupProgress {
+        self.groups.entry(group).or_default()
+    }
+}

@@ -1,0 +1,540 @@
+//! The catalog's origin logs: those that are open or incomplete in this store, and the set of all others.
+//!
+//! A log has two numbers besides its ID. Its [`LogNo`] is local to this store and appears in the keys on disk.
+//! The ordering group assigns another number, by which its events refer to the log until it is closed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Range};
+
+use trunkline_types::{EXPANSION_FENCE, Lane, LogId, NodeId, Ordinal, TopicId};
+
+use super::groups::GroupCount;
+use crate::closed_logs::ClosedLogs;
+use crate::group::{Predecessor, Run};
+use crate::store::copy::CopiedLog;
+use crate::store::effects::{CatalogEffect, RowWrite};
+use crate::store::events::InconsistentEvent;
+use crate::store::log::{AcceptResult, LogNo, LogState};
+use crate::store::progress::{LogProgress, StoreProgress};
+use crate::store::purge::DurableEnds;
+
+/// The logs of one ordering group.
+#[derive(Clone, Debug, Default)]
+struct GroupLogs {
+    /// Maps the group's numbers of open logs to local ones. `None` marks a log that this store does not
+    /// track.
+    numbers: BTreeMap<u32, Option<LogNo>>,
+    /// For each node, the counter below which its incarnations have ended.
+    incarnations_ended: BTreeMap<NodeId, u32>,
+    /// The logs that are open, or closed but incomplete in this store.
+    open: BTreeSet<LogNo>,
+}
+
+/// The origin logs that a store writes or replicates.
+///
+/// A log has a [`LogState`] until it is closed and *complete*, which means that all its records are durable in
+/// this store. The driver then *forgets* it, and only its ID is remembered.
+#[derive(Clone, Debug)]
+pub struct LogCatalog {
+    group_count: GroupCount,
+    /// The logs that have not been forgotten.
+    logs: BTreeMap<LogNo, LogState>,
+    log_numbers: BTreeMap<LogId, LogNo>,
+    groups: BTreeMap<u16, GroupLogs>,
+    /// The logs that have been forgotten.
+    closed: ClosedLogs,
+    /// Logs that have become closed and complete since the last `take_complete`.
+    complete: Vec<LogNo>,
+    /// The next local log number to assign.
+    next_log: LogNo,
+    /// Logs for which a [`CatalogEffect::LoadRuns`] is in flight.
+    runs_loading: BTreeSet<LogNo>,
+}
+
+/// Queries.
+impl LogCatalog {
+    /// Returns the state of a log.
+    ///
+    /// # Panics
+    /// Panics if this catalog did not assign `no`, or has forgotten the log.
+    pub fn log(&self, no: LogNo) -> &LogState {
+        self.get(no).expect("a log is not referenced after it is forgotten")
+    }
+
+    /// Returns the state of a log, or `None` if it has been forgotten. Use this after an asynchronous
+    /// operation, during which the log may have been closed.
+    pub fn get(&self, no: LogNo) -> Option<&LogState> {
+        self.logs.get(&no)
+    }
+
+    /// Returns the local number of a log, unless the log is unknown or has been forgotten.
+    pub fn find(&self, log_id: &LogId) -> Option<LogNo> {
+        self.log_numbers.get(log_id).copied()
+    }
+
+    /// Returns `true` if an order event has closed the log. This store may still be missing some of its
+    /// records.
+    pub fn is_closed(&self, log_id: &LogId) -> bool {
+        let closed = |no| self.log(no).closed.is_some();
+        self.find(log_id).map_or_else(|| self.closed.contains(log_id), closed)
+    }
+
+    /// Returns `true` if the log is closed, is complete in this store and has been forgotten.
+    pub fn is_closed_and_complete(&self, log_id: &LogId) -> bool {
+        self.closed.contains(log_id)
+    }
+
+    /// Returns the exclusive end of the log's durable records, or `u64::MAX` for a forgotten log, which is
+    /// complete.
+    pub fn durable_end(&self, no: LogNo) -> u64 {
+        self.get(no).map_or(u64::MAX, LogState::durable_end)
+    }
+
+    /// Returns the next local log number. All assigned numbers are below it.
+    pub fn next_log(&self) -> LogNo {
+        self.next_log
+    }
+
+    /// Returns the group's logs that are open, or closed but incomplete in this store.
+    pub fn open_in(&self, group: u16) -> impl Iterator<Item = LogNo> + '_ {
+        self.groups.get(&group).into_iter().flat_map(|group| group.open.iter().copied())
+    }
+
+    /// Returns the logs of all groups that are open, or closed but incomplete in this store.
+    pub fn all_open(&self) -> impl Iterator<Item = LogNo> + '_ {
+        self.groups.values().flat_map(|group| group.open.iter().copied())
+    }
+
+    /// Returns (node, counter) pairs from the group's events. A node's incarnations below its counter have
+    /// ended.
+    pub fn incarnations_ended(&self, group: u16) -> impl Iterator<Item = (NodeId, u32)> + '_ {
+        self.groups
+            .get(&group)
+            .into_iter()
+            .flat_map(|group| group.incarnations_ended.iter().map(|(&node, &end)| (node, end)))
+    }
+
+    /// Returns the counter below which the incarnations of `node` have ended, according to any group. Returns
+    /// 0 if none have.
+    pub fn incarnations_ended_below(&self, node: NodeId) -> u32 {
+        self.groups
+            .values()
+            .filter_map(|group| group.incarnations_ended.get(&node))
+            .copied()
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the map version of the group's latest expansion fence, since which the newest datacenters
+    /// count toward durability. Returns 0 if the store has seen no such fence.
+    pub fn expansion_version(&self, group: u16) -> u32 {
+        let fence = self.groups.get(&group).and_then(|group| group.incarnations_ended.get(&EXPANSION_FENCE));
+        fence.copied().unwrap_or(0)
+    }
+
+    /// Returns the number of closed logs that are not yet fully durable in this store, even if the remaining
+    /// records have been received.
+    pub fn incomplete_count(&self) -> usize {
+        let is_incomplete = |log: &LogState| log.closed.is_some_and(|end| log.durable_end() < end);
+        self.all_open().filter(|no| is_incomplete(self.log(*no))).count()
+    }
+
+    /// Returns the closed logs of which this store has not received all records.
+    pub fn missing_records(&self) -> impl Iterator<Item = LogNo> + '_ {
+        let is_short = |log: &LogState| log.closed.is_some_and(|end| log.accepted_end() < end);
+        self.all_open().filter(move |no| is_short(self.log(*no)))
+    }
+
+    /// Returns the number of the group's ordered records that are not durable in this store.
+    pub fn missing_record_count(&self, group: u16) -> u64 {
+        let lacks = |log: &LogState| log.closed.unwrap_or(log.staged_end()).saturating_sub(log.durable_end());
+        self.open_in(group).map(|no| lacks(self.log(no))).sum()
+    }
+
+    /// Returns a snapshot of the current durable ends of the large-payload logs.
+    pub fn snapshot_durable_ends(&self) -> DurableEnds {
+        let large = self.all_open().filter(|log| self.log(*log).log_id.lane == Lane::LARGE);
+        DurableEnds::new(large.map(|log| (log, self.durable_end(log))).collect())
+    }
+
+    /// Returns `true` if `log` is durable below `end`. For a large-payload log, that must already have been
+    /// true when `snapshot` was taken.
+    pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: u64) -> bool {
+        let is_large = self.get(log).is_some_and(|log| log.log_id.lane == Lane::LARGE);
+        let snapshot_end = snapshot.get(log).unwrap_or(if is_large { 1 } else { u64::MAX });
+        end <= snapshot_end.min(self.durable_end(log))
+    }
+
+    /// Returns the progress report for a group whose events are durable up to `event_index`.
+    pub(super) fn progress(&self, group: u16, event_index: u64) -> StoreProgress {
+        let mut progress = StoreProgress { event_index, ..StoreProgress::default() };
+        for no in self.open_in(group) {
+            let log = self.log(no);
+            let entry = LogProgress { log: log.log_id, durable_end: log.durable_end() };
+            match log.closed {
+                Some(end) if log.durable_end() < end => progress.incomplete.push(entry),
+                None if log.ended => progress.ended.push(entry),
+                _ => {}
+            }
+        }
+        progress
+    }
+
+    /// Returns the numbers of the groups that have logs or ended incarnations.
+    pub(super) fn group_numbers(&self) -> impl Iterator<Item = u16> + '_ {
+        self.groups.keys().copied()
+    }
+
+    /// Returns `true` if no group has an open or incomplete log.
+    #[cfg(test)]
+    pub(in crate::store) fn has_no_open_logs(&self) -> bool {
+        self.groups.values().all(|group| group.numbers.is_empty() && group.open.is_empty())
+    }
+}
+
+/// Changes that come from the driver: new records, and completed disk operations.
+impl LogCatalog {
+    pub(super) fn new(group_count: GroupCount) -> Self {
+        Self {
+            group_count,
+            logs: BTreeMap::new(),
+            log_numbers: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            closed: ClosedLogs::default(),
+            complete: Vec::new(),
+            next_log: LogNo(0),
+            runs_loading: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the mutable state of a log.
+    ///
+    /// # Panics
+    /// Panics in the same cases as [`LogCatalog::log`].
+    pub fn log_mut(&mut self, no: LogNo) -> &mut LogState {
+        self.logs.get_mut(&no).expect("a log is not referenced after it is forgotten")
+    }
+
+    /// Returns the local number of a log, adding the log if it is new. Appends any resulting write to `rows`.
+    pub fn open(
+        &mut self,
+        log_id: LogId,
+        predecessor: Option<Predecessor>,
+        rows: &mut Vec<RowWrite>,
+    ) -> LogNo {
+        if let Some(no) = self.find(&log_id) {
+            let log = self.log_mut(no);
+            if log.predecessor.is_none() && predecessor.is_some() {
+                log.predecessor = predecessor;
+                rows.push(RowWrite::Log(no));
+            }
+            return no;
+        }
+        let no = self.add(LogState::new(log_id, predecessor));
+        rows.push(RowWrite::Log(no));
+        no
+    }
+
+    /// Accepts the records that continue the log. `records` has one run of length 1 for each record, starting
+    /// at sequence `from`.
+    pub fn accept(&mut self, no: LogNo, from: u64, records: &[Run]) -> AcceptResult {
+        let log = self.log_mut(no);
+        let accepted = log.accept(from, records.len() as u64);
+        if let AcceptResult::New(range) = &accepted {
+            for seq in range.clone() {
+                let at = usize::try_from(seq - from).expect("the offset is within `records`");
+                log.describe(seq, records[at]);
+            }
+        }
+        accepted
+    }
+
+    /// Skips the log's records below `end`, which the source has deleted, but never beyond the ordered end.
+    /// Returns the skipped sequences for the driver to write, or `None` if there are none.
+    ///
+    /// The caller must have confirmed the deletion with [`Catalog::trimmed_until`](crate::store::Catalog::trimmed_until).
+    pub fn skip(&mut self, no: LogNo, end: u64) -> Option<Range<u64>> {
+        let log = self.logs.get_mut(&no)?;
+        let (from, end) = (log.accepted_end(), end.min(log.ordered_end()));
+        (end > from).then(|| {
+            log.accept(from, end - from);
+            from..end
+        })
+    }
+
+    /// Completes [`CatalogEffect::LoadRuns`]. `runs` are consecutive, and each comes with its first sequence.
+    pub fn runs_loaded(&mut self, no: LogNo, runs: &[(u64, Run)], effects: &mut Vec<CatalogEffect>) {
+        self.runs_loading.remove(&no);
+        let Some(log) = self.logs.get_mut(&no) else { return };
+        let before = log.runs().end();
+        for &(from, run) in runs {
+            log.describe(from, run);
+        }
+        if log.runs().end() > before {
+            self.load_runs_if_needed(no, effects);
+            effects.push(CatalogEffect::Reportable(no));
+        }
+    }
+
+    /// Returns the logs that have become closed and complete since the last call. The driver must call
+    /// [`LogCatalog::forget`] for each, after it has submitted the log's row and dropped all references to the
+    /// log.
+    pub fn take_complete(&mut self) -> Vec<LogNo> {
+        std::mem::take(&mut self.complete)
+    }
+
+    /// Drops the state of a closed and complete log. The catalog remembers only that it is closed.
+    pub fn forget(&mut self, no: LogNo) {
+        if let Some(log) = self.logs.remove(&no) {
+            self.log_numbers.remove(&log.log_id);
+            self.closed.insert(&log.log_id);
+        }
+    }
+
+    /// Records that the log is durable below `end`. Returns the topics whose watermark was waiting for one of
+    /// those records, or `None` if the log has been forgotten.
+    pub(super) fn written(&mut self, no: LogNo, end: u64) -> Option<Vec<TopicId>> {
+        Some(self.logs.get_mut(&no)?.written(end))
+    }
+
+    /// Requests the actions that follow when a log's durable end has changed.
+    pub(super) fn durable_end_changed(&mut self, no: LogNo, effects: &mut Vec<CatalogEffect>) {
+        if self.mark_if_complete(no) {
+            effects.push(CatalogEffect::Complete(no));
+        }
+        self.load_runs_if_needed(no, effects);
+    }
+
+    fn add(&mut self, mut log: LogState) -> LogNo {
+        let no = self.take_number();
+        let group = self.group_count.group_of(log.log_id.bucket);
+        self.log_numbers.insert(log.log_id, no);
+        let ended = self.group_mut(group).incarnations_ended.get(&log.log_id.node).copied().unwrap_or(0);
+        log.ended |= log.log_id.incarnation.counter < ended;
+        self.logs.insert(no, log);
+        self.group_mut(group).open.insert(no);
+        no
+    }
+
+    fn take_number(&mut self) -> LogNo {
+        let no = self.next_log;
+        self.next_log = LogNo(no.0.checked_add(1).expect("a store assigns fewer than 2^32 log numbers"));
+        no
+    }
+
+    /// Queues a closed and complete log for [`LogCatalog::take_complete`]. Returns `true` if it was not queued
+    /// before.
+    fn mark_if_complete(&mut self, no: LogNo) -> bool {
+        let log = self.log(no);
+        let group = self.group_count.group_of(log.log_id.bucket);
+        let is_new = log.is_complete() && self.group_mut(group).open.remove(&no);
+        self.complete.extend(is_new.then_some(no));
+        is_new
+    }
+
+    /// Requests a disk read if the log's run window has space and ends before the durable end.
+    fn load_runs_if_needed(&mut self, no: LogNo, effects: &mut Vec<CatalogEffect>) {
+        let log = self.log(no);
+        let (from, has_space) = (log.runs().end(), log.runs().needs_refill());
+        if from < log.durable_end() && has_space && self.runs_loading.insert(no) {
+            effects.push(CatalogEffect::LoadRuns { log: no, from });
+        }
+    }
+
+    fn group_mut(&mut self, group: u16) -> &mut GroupLogs {
+        self.groups.entry(group).or_default()
+    }
+}
+
+/// Changes that come from order events.
+impl LogCatalog {
+    /// Returns the local number of the log that the group calls `number`, or `None` if this store does not
+    /// track the log.
+    pub(super) fn resolve_number(&self, group: u16, number: u32) -> Result<Option<LogNo>, InconsistentEvent> {
+        let log = self.groups.get(&group).and_then(|group| group.numbers.get(&number));
+        log.copied().ok_or(InconsistentEvent::UnknownNumber(number))
+    }
+
+    /// Stages the group's number for a log, and adds the log if this store `is_replica` of its bucket.
+    pub(super) fn stage_opened(
+        &mut self,
+        group: u16,
+        number: u32,
+        log_id: LogId,
+        predecessor: Option<Predecessor>,
+        is_replica: bool,
+        rows: &mut Vec<RowWrite>,
+    ) {
+        if self.group_mut(group).numbers.contains_key(&number) {
+            return;
+        }
+        // Staged events may be received again, and must not reopen a log that has been closed since.
+        let log = (is_replica && !self.is_closed(&log_id)).then(|| self.open(log_id, predecessor, rows));
+        rows.push(RowWrite::LogNumber { group, number, log });
+        self.set_number(group, number, log);
+    }
+
+    /// Stages the closing of the log that the group calls `number`.
+    pub(super) fn stage_closed(
+        &mut self,
+        group: u16,
+        number: u32,
+        end: u64,
+        rows: &mut Vec<RowWrite>,
+    ) -> Result<(), InconsistentEvent> {
+        let log = self.resolve_number(group, number)?;
+        self.remove_number(group, number, rows);
+        if let Some(log) = log {
+            self.close_log(log, end, rows);
+        }
+        Ok(())
+    }
+
+    pub(super) fn stage_ended_incarnations(
+        &mut self,
+        group: u16,
+        node: NodeId,
+        counter: u32,
+        rows: &mut Vec<RowWrite>,
+    ) {
+        let ended_below = self.group_mut(group).incarnations_ended.entry(node).or_insert(0);
+        if counter > *ended_below {
+            *ended_below = counter;
+            rows.push(RowWrite::IncarnationsEnded { group, node, counter });
+            self.end_incarnations(group, node, counter);
+        }
+    }
+
+    /// Stages another store's state of a log. Returns `false` if this store has forgotten the log.
+    pub(super) fn stage_copy(&mut self, group: u16, source: CopiedLog, rows: &mut Vec<RowWrite>) -> bool {
+        let Some(log) = self.logs.get_mut(&source.log) else { return false };
+        log.stage_ordered(source.ordered);
+        let before = log.replace_number(source.number);
+        if let Some(number) = source.number {
+            self.group_mut(group).numbers.insert(number, Some(source.log));
+            rows.extend([
+                RowWrite::Log(source.log),
+                RowWrite::LogNumber { group, number, log: Some(source.log) },
+            ]);
+        } else {
+            if let Some(number) = before {
+                self.remove_number(group, number, rows);
+            }
+            self.close_log(source.log, source.ordered, rows);
+        }
+        self.log_registered(source.log);
+        true
+    }
+
+    /// Publishes that the log's records below `end` are sequenced.
+    pub(super) fn publish_ordered(&mut self, no: LogNo, end: u64, effects: &mut Vec<CatalogEffect>) {
+        let Some(log) = self.logs.get_mut(&no) else { return };
+        log.publish_ordered(end);
+        self.load_runs_if_needed(no, effects);
+        effects.push(CatalogEffect::Reportable(no));
+    }
+
+    fn set_number(&mut self, group: u16, number: u32, log: Option<LogNo>) {
+        self.group_mut(group).numbers.insert(number, log);
+        if let Some(log) = log {
+            self.log_mut(log).replace_number(Some(number));
+            self.log_registered(log);
+        }
+    }
+
+    fn remove_number(&mut self, group: u16, number: u32, rows: &mut Vec<RowWrite>) {
+        self.group_mut(group).numbers.remove(&number);
+        rows.push(RowWrite::RemoveLogNumber { group, number });
+    }
+
+    fn close_log(&mut self, no: LogNo, end: u64, rows: &mut Vec<RowWrite>) {
+        let log = self.log_mut(no);
+        log.replace_number(None);
+        if log.close(end) {
+            rows.push(RowWrite::DropBeyond { log: no, end });
+        }
+        rows.push(RowWrite::Log(no));
+        self.mark_if_complete(no);
+    }
+
+    /// Handles an event that refers to the log: marks its predecessor as ended, and the log itself if it has
+    /// a successor. The events may open the two in either order.
+    fn log_registered(&mut self, no: LogNo) {
+        let (log_id, predecessor) = (self.log(no).log_id, self.log(no).predecessor);
+        if let Some(before) = predecessor {
+            let before = LogId { ordinal: Ordinal(before.ordinal), ..log_id };
+            if let Some(before) = self.find(&before) {
+                self.log_mut(before).ended = true;
+            }
+        }
+        if self.has_successor(&log_id) {
+            self.log_mut(no).ended = true;
+        }
+    }
+
+    /// Returns `true` if the events have opened a later log of the same incarnation, bucket and lane.
+    fn has_successor(&self, log_id: &LogId) -> bool {
+        let last = LogId { ordinal: Ordinal(u32::MAX), ..*log_id };
+        let mut later = self.log_numbers.range((Bound::Excluded(*log_id), Bound::Included(last)));
+        later.any(|(_, &later)| self.log(later).is_registered()) || self.closed.contains_later(log_id)
+    }
+
+    fn end_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
+        let open: Vec<LogNo> = self.open_in(group).collect();
+        for no in open {
+            let log = self.log_mut(no);
+            log.ended |= log.log_id.node == node && log.log_id.incarnation.counter < counter;
+        }
+    }
+}
+
+/// Recovery from the rows on disk. Restore the logs first, and then their numbers and ended incarnations.
+impl LogCatalog {
+    /// Restores a log and returns its local number. `closed` is its final end if it is closed. All ends are
+    /// exclusive.
+    ///
+    /// Every log must be restored, by this method or [`LogCatalog::recover_closed`], in the order of the local
+    /// numbers, because each call assigns the next one.
+    pub fn recover_log(
+        &mut self,
+        log_id: LogId,
+        predecessor: Option<Predecessor>,
+        closed: Option<u64>,
+        durable: u64,
+        ordered: u64,
+    ) -> LogNo {
+        let mut log = LogState::new(log_id, predecessor);
+        log.recover(durable, ordered);
+        if let Some(end) = closed {
+            log.close(end);
+        }
+        self.add(log)
+    }
+
+    /// Restores a log that is closed and complete in this store.
+    pub fn recover_closed(&mut self, log_id: &LogId) {
+        self.closed.insert(log_id);
+        self.take_number();
+    }
+
+    /// Restores the group's number for an open log. `log` is `None` if this store does not track the log.
+    pub fn recover_number(&mut self, group: u16, number: u32, log: Option<LogNo>) {
+        self.set_number(group, number, log);
+    }
+
+    /// Restores the counter below which the incarnations of `node` have ended.
+    pub fn recover_ended_incarnations(&mut self, group: u16, node: NodeId, counter: u32) {
+        self.group_mut(group).incarnations_ended.insert(node, counter);
+        self.end_incarnations(group, node, counter);
+    }
+
+    /// Finishes recovery, and appends the actions that the driver must start.
+    pub(super) fn recovered(&mut self, effects: &mut Vec<CatalogEffect>) {
+        let open: Vec<LogNo> = self.all_open().collect();
+        for no in open {
+            let ended = self.has_successor(&self.log(no).log_id);
+            self.log_mut(no).ended |= ended;
+            self.durable_end_changed(no, effects);
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! The catalog's topics: their metadata, their indexes and the advance of their watermarks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trunkline_types::TopicId;
+
+use super::logs::LogCatalog;
+use crate::group::OrderedRun;
+use crate::store::copy::CopiedTopic;
+use crate::store::effects::{CatalogEffect, RowWrite};
+use crate::store::events::InconsistentEvent;
+use crate::store::log::LogNo;
+use crate::store::topic::{IndexRun, TopicIndex, WatermarkStop};
+
+/// The topics of the buckets that a store replicates.
+///
+/// A deleted topic keeps its [`TopicIndex`] until its records have been purged from disk. After that, only its
+/// ID is remembered.
+#[derive(Clone, Debug, Default)]
+pub struct TopicCatalog {
+    topics: BTreeMap<TopicId, TopicIndex>,
+    /// The topics that are not deleted, by name.
+    topic_names: BTreeMap<String, TopicId>,
+    /// Deleted topics that have been purged completely.
+    purged_topics: BTreeSet<TopicId>,
+    /// Topics with an index read in flight. The flag is set if index rows have become durable since, which
+    /// the read may have missed.
+    index_loading: BTreeMap<TopicId, bool>,
+    /// Topics whose index runs were not on disk yet when they were read. They are read again after the next
+    /// write.
+    index_late: BTreeSet<TopicId>,
+}
+
+/// Queries.
+impl TopicCatalog {
+    /// Returns the state of a topic. A deleted topic is returned until it has been purged.
+    pub fn get(&self, id: TopicId) -> Option<&TopicIndex> {
+        self.topics.get(&id)
+    }
+
+    /// Returns the ID of the existing topic with this name.
+    pub fn find(&self, name: &str) -> Option<TopicId> {
+        self.topic_names.get(name).copied()
+    }
+
+    /// Returns all topics in ID order, including deleted ones that have not been purged.
+    pub fn iter(&self) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
+        self.topics.iter().map(|(&id, topic)| (id, topic))
+    }
+
+    /// Returns the topics whose IDs are at least `id`, in ID order.
+    pub fn iter_from(&self, id: TopicId) -> impl Iterator<Item = (TopicId, &TopicIndex)> + '_ {
+        self.topics.range(id..).map(|(&id, topic)| (id, topic))
+    }
+
+    /// Returns `true` if an order event has deleted the topic.
+    pub fn is_deleted(&self, id: TopicId) -> bool {
+        self.purged_topics.contains(&id) || self.topics.get(&id).is_some_and(|topic| topic.deleted)
+    }
+
+    /// Returns the deleted topics that have been purged completely.
+    pub fn purged(&self) -> impl Iterator<Item = TopicId> + '_ {
+        self.purged_topics.iter().copied()
+    }
+
+    pub(super) fn is_purged(&self, id: TopicId) -> bool {
+        self.purged_topics.contains(&id)
+    }
+
+    /// Checks that the runs' IDs continue their topics without a gap.
+    pub(super) fn check_ids(&self, runs: &[OrderedRun]) -> Result<(), InconsistentEvent> {
+        let mut next = BTreeMap::new();
+        for run in runs.iter().filter(|run| !run.is_discarded()) {
+            let staged_next = self.topics.get(&run.topic).map_or(1, |topic| topic.staged_next);
+            let next = next.entry(run.topic).or_insert(staged_next);
+            if run.first_id != *next {
+                return Err(InconsistentEvent::TopicGap {
+                    topic: run.topic,
+                    first: run.first_id,
+                    next: *next,
+                });
+            }
+            *next += run.count;
+        }
+        Ok(())
+    }
+}
+
+/// Changes that come from order events.
+impl TopicCatalog {
+    /// Stages the creation of a topic, unless it is already known.
+    pub(super) fn stage_created(
+        &mut self,
+        id: TopicId,
+        name: String,
+        options: Vec<u8>,
+        rows: &mut Vec<RowWrite>,
+    ) {
+        if self.topics.contains_key(&id) || self.is_purged(id) {
+            return;
+        }
+        self.topic_names.insert(name.clone(), id);
+        self.topics.insert(id, TopicIndex::new(name, options));
+        rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id)]);
+    }
+
+    /// Stages the deletion of a topic by the event at `index`. Returns `false` if the topic is unknown or
+    /// already deleted.
+    pub(super) fn stage_deleted(&mut self, id: TopicId, index: u64, rows: &mut Vec<RowWrite>) -> bool {
+        let Some(topic) = self.topics.get_mut(&id).filter(|topic| !topic.deleted) else { return false };
+        (topic.deleted, topic.deleted_at) = (true, index);
+        if self.topic_names.get(&topic.name) == Some(&id) {
+            self.topic_names.remove(&topic.name);
+        }
+        rows.push(RowWrite::Topic(id));
+        true
+    }
+
+    pub(super) fn stage_options(&mut self, id: TopicId, options: Vec<u8>, rows: &mut Vec<RowWrite>) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.options = options;
+            rows.push(RowWrite::Topic(id));
+        }
+    }
+
+    /// Stages a trim of the IDs below `below`. Returns `false` if it removes nothing.
+    pub(super) fn stage_trim(&mut self, id: TopicId, below: u64, rows: &mut Vec<RowWrite>) -> bool {
+        let Some(topic) = self.topics.get_mut(&id).filter(|topic| below > topic.earliest()) else {
+            return false;
+        };
+        topic.trim(below);
+        rows.push(RowWrite::Trim(id));
+        true
+    }
+
+    /// Stages new message IDs, which [`TopicCatalog::check_ids`] has accepted.
+    pub(super) fn stage_run(
+        &mut self,
+        id: TopicId,
+        run: IndexRun,
+        commit_time_ms: u64,
+        rows: &mut Vec<RowWrite>,
+    ) {
+        let topic = self.get_or_insert(id);
+        topic.staged_next = run.end();
+        rows.extend([RowWrite::Index { topic: id, run }, RowWrite::Watermark(id)]);
+        if topic.record_commit_time(run.first, commit_time_ms) {
+            rows.push(RowWrite::CommitTime { topic: id, id: run.first, ms: commit_time_ms });
+        }
+    }
+
+    /// Stages another store's state of a topic.
+    pub(super) fn stage_copy(&mut self, source: CopiedTopic, rows: &mut Vec<RowWrite>) {
+        let id = source.topic;
+        if source.deleted_at == 0 && !source.name.is_empty() {
+            self.topic_names.insert(source.name.clone(), id);
+        } else if self.topic_names.get(&source.name) == Some(&id) {
+            self.topic_names.remove(&source.name);
+        }
+        self.purged_topics.remove(&id);
+        let topic = self.get_or_insert(id);
+        (topic.name, topic.options) = (source.name, source.options);
+        (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
+        topic.trim(source.trimmed);
+        // The copied rows may cover records that this store has already purged, so purge again from the start.
+        topic.purged_below = 1;
+        topic.staged_next = topic.staged_next.max(source.next);
+        topic.forget_commit_time();
+        rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id), RowWrite::Trim(id)]);
+    }
+
+    /// Returns the topic. If its creation has not been seen, adds it without a name or options.
+    fn get_or_insert(&mut self, id: TopicId) -> &mut TopicIndex {
+        self.topics.entry(id).or_insert_with(|| TopicIndex::new(String::new(), Vec::new()))
+    }
+}
+
+/// Watermarks. A watermark that cannot advance waits for a record in `logs`, or for a read of the index.
+impl TopicCatalog {
+    /// Makes staged message IDs visible to readers.
+    pub(super) fn publish_run(
+        &mut self,
+        id: TopicId,
+        run: IndexRun,
+        logs: &mut LogCatalog,
+        effects: &mut Vec<CatalogEffect>,
+    ) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.append_run(run);
+            self.advance(id, logs, effects);
+        }
+    }
+
+    /// Makes the message IDs below `next`, whose index rows were copied from another store, visible to readers.
+    pub(super) fn publish_copy(
+        &mut self,
+        id: TopicId,
+        next: u64,
+        logs: &mut LogCatalog,
+        effects: &mut Vec<CatalogEffect>,
+    ) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.skip_to(next);
+            self.advance(id, logs, effects);
+        }
+    }
+
+    /// Advances a topic's watermark as far as possible, and registers the record or index read that it then
+    /// waits for.
+    pub(super) fn advance(&mut self, id: TopicId, logs: &mut LogCatalog, effects: &mut Vec<CatalogEffect>) {
+        let Some(topic) = self.topics.get_mut(&id) else { return };
+        let (moved, halt) = topic.advance(|no| logs.durable_end(no));
+        if moved {
+            effects.push(CatalogEffect::Readable(id));
+        }
+        match halt {
+            WatermarkStop::AtEnd => {}
+            WatermarkStop::Record(no, seq) => logs.log_mut(no).wait_for(seq, id),
+            WatermarkStop::Index(from) => {
+                if self.index_loading.insert(id, false).is_none() {
+                    effects.push(CatalogEffect::LoadIndex { topic: id, from });
+                }
+            }
+        }
+    }
+
+    /// Completes [`CatalogEffect::LoadIndex`]. `runs` are consecutive and start with the run that contains
+    /// the requested ID.
+    pub(super) fn index_loaded(
+        &mut self,
+        id: TopicId,
+        runs: Vec<IndexRun>,
+        logs: &mut LogCatalog,
+        effects: &mut Vec<CatalogEffect>,
+    ) {
+        let written_since = self.index_loading.remove(&id).unwrap_or(false);
+        let Some(topic) = self.topics.get_mut(&id) else { return };
+        topic.loaded(runs);
+        if written_since || topic.find(topic.watermark() + 1).is_some() {
+            self.advance(id, logs, effects);
+        } else {
+            self.index_late.insert(id);
+        }
+    }
+
+    /// Resumes the topics that were waiting for index rows to become durable.
+    pub(super) fn index_written(&mut self, logs: &mut LogCatalog, effects: &mut Vec<CatalogEffect>) {
+        self.index_loading.values_mut().for_each(|written_since| *written_since = true);
+        for id in std::mem::take(&mut self.index_late) {
+            self.advance(id, logs, effects);
+        }
+    }
+}
+
+/// Release of memory and disk space.
+impl TopicCatalog {
+    /// Evicts the topic's index runs whose records are no longer cached. `is_in_memory` returns whether the
+    /// record at a log and sequence is cached.
+    pub fn evict_cold_runs(&mut self, id: TopicId, is_in_memory: impl Fn(LogNo, u64) -> bool) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.evict_cold_runs(is_in_memory);
+        }
+    }
+
+    /// Records that the topic's records below `purged_below` are deleted from disk. If `whole_topic` is set,
+    /// nothing of it is left.
+    pub(super) fn record_purged(&mut self, id: TopicId, purged_below: u64, whole_topic: bool) {
+        if whole_topic {
+            self.topics.remove(&id);
+            self.purged_topics.insert(id);
+        } else if let Some(topic) = self.topics.get_mut(&id) {
+            topic.purged_below = purged_below;
+        }
+    }
+}
+
+/// Recovery from the rows on disk. Call these methods in the order in which they are listed.
+impl TopicCatalog {
+    /// Restores a topic. `deleted_at` is the event index of its deletion, if it is deleted.
+    pub fn recover_topic(&mut self, id: TopicId, name: String, options: Vec<u8>, deleted_at: Option<u64>) {
+        let mut topic = TopicIndex::new(name.clone(), options);
+        let deleted = deleted_at.is_some();
+        (topic.deleted, topic.deleted_at) = (deleted, deleted_at.unwrap_or(0));
+        if !deleted && !name.is_empty() {
+            self.topic_names.insert(name, id);
+        }
+        self.topics.insert(id, topic);
+    }
+
+    /// Restores a deleted topic that has been purged completely.
+    pub fn recover_purged_topic(&mut self, id: TopicId) {
+        self.purged_topics.insert(id);
+    }
+
+    /// Restores a topic's next message ID and its first unreadable ID.
+    pub fn recover_watermark(&mut self, id: TopicId, next: u64, readable: u64) {
+        self.get_or_insert(id).recover(next, readable);
+    }
+
+    /// Restores a topic's first untrimmed ID, and the ID below which its records have been deleted from disk.
+    pub fn recover_trim(&mut self, id: TopicId, trimmed: u64, purged: u64) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.trim(trimmed);
+            topic.purged_below = purged;
+        }
+    }
+}

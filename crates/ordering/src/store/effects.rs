@@ -1,0 +1,222 @@
+//! The outputs of the catalog: rows to write, changes to publish, and actions for the driver to take.
+
+use trunkline_types::{NodeId, ProducerId, ProducerSeq, TopicId};
+
+use super::log::LogNo;
+use super::topic::IndexRun;
+use crate::group::OrderedRun;
+
+/// An action that the driver must take after a change to the [`Catalog`](super::Catalog).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CatalogEffect {
+    /// The topic's watermark has advanced, so waiting reads may proceed.
+    Readable(TopicId),
+    /// Read the topic's index runs from disk and pass them to [`Catalog::index_loaded`](super::Catalog::index_loaded).
+    LoadIndex {
+        /// The topic whose index is needed.
+        topic: TopicId,
+        /// The first message ID that is needed.
+        from: u64,
+    },
+    /// Read the topics and producers of the log's records from disk and pass them to [`Catalog::runs_loaded`](super::Catalog::runs_loaded).
+    LoadRuns {
+        /// The log to read.
+        log: LogNo,
+        /// The first sequence that is needed.
+        from: u64,
+    },
+    /// The log may have changed in a way that must be reported to its ordering group.
+    Reportable(LogNo),
+    /// The closed log is now complete in this store. Rewrite its row.
+    Complete(LogNo),
+    /// Delete the topic's trimmed records from disk, page by page, with [`Catalog::purge`](super::Catalog::purge).
+    Purge(TopicId),
+    /// Delete the discarded records of the ordering group with this number from disk.
+    PurgeDiscarded(u16),
+}
+
+/// A change that the driver must write to disk, in one batch with all other changes from the same events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RowWrite {
+    /// Write the log's current ID, predecessor and end from the catalog.
+    Log(LogNo),
+    /// Delete a closed log's records beyond its end.
+    DropBeyond {
+        /// The closed log.
+        log: LogNo,
+        /// The first sequence to delete.
+        end: u64,
+    },
+    /// Write the mapping from a group's log number to the local one.
+    LogNumber {
+        /// The ordering group's number.
+        group: u16,
+        /// The group's number for the log.
+        number: u32,
+        /// The local number, or `None` if this store does not track the log.
+        log: Option<LogNo>,
+    },
+    /// Delete the mapping of a log that has been closed.
+    RemoveLogNumber {
+        /// The ordering group's number.
+        group: u16,
+        /// The group's number for the log.
+        number: u32,
+    },
+    /// Write the topic's current name, options and deletion status from the catalog.
+    Topic(TopicId),
+    /// Write the topic's current next ID and watermark from the catalog.
+    Watermark(TopicId),
+    /// Write an index row, which maps message IDs to records.
+    Index {
+        /// The topic of the messages.
+        topic: TopicId,
+        /// The message IDs and their records.
+        run: IndexRun,
+    },
+    /// Write a reverse index row, which maps records to message IDs.
+    Order {
+        /// The log of the records.
+        log: LogNo,
+        /// The sequence of the first record.
+        seq: u64,
+        /// The records' topic and IDs.
+        run: OrderedRun,
+    },
+    /// Write a row that maps a producer's consecutive sequence numbers to message IDs.
+    Sequences {
+        /// The topic of the messages.
+        topic: TopicId,
+        /// The first message's deduplication key.
+        first: ProducerSeq,
+        /// The first message's ID.
+        first_id: u64,
+        /// The number of messages.
+        count: u64,
+    },
+    /// Write a producer's current set of sequence numbers from the catalog.
+    Producer {
+        /// The topic of the producer.
+        topic: TopicId,
+        /// The producer.
+        producer: ProducerId,
+    },
+    /// Delete all rows of one producer in a topic.
+    ForgetProducer {
+        /// The topic of the producer.
+        topic: TopicId,
+        /// The producer.
+        producer: ProducerId,
+    },
+    /// Delete the rows of all producers in a topic.
+    ForgetProducers(TopicId),
+    /// Write the counter below which a node's incarnations have ended.
+    IncarnationsEnded {
+        /// The number of the ordering group that committed it.
+        group: u16,
+        /// The node.
+        node: NodeId,
+        /// All incarnations with a lower counter have ended.
+        counter: u32,
+    },
+    /// Write a group's event index.
+    EventIndex {
+        /// The ordering group's number.
+        group: u16,
+        /// The Raft index up to which all events have been written.
+        index: u64,
+    },
+    /// Set or clear the marker of an index copy in progress. While it is set, the group's rows may reflect
+    /// different event indexes.
+    Copying {
+        /// The ordering group's number.
+        group: u16,
+        /// The event index of the source stores, or `None` to clear the marker.
+        upto: Option<u64>,
+    },
+    /// Write the commit time of a topic's messages from `id` up to the next such row.
+    CommitTime {
+        /// The topic of the messages.
+        topic: TopicId,
+        /// The first message ID with this time.
+        id: u64,
+        /// The commit time, in milliseconds since the Unix epoch.
+        ms: u64,
+    },
+    /// Write the topic's current first untrimmed ID and purge position from the catalog.
+    Trim(TopicId),
+    /// Write a marker for discarded records, so that they can be purged later.
+    Discarded {
+        /// The log of the records.
+        log: LogNo,
+        /// The sequence of the first record.
+        seq: u64,
+        /// The number of records and the event that discarded them.
+        discarded: Discarded,
+    },
+    /// Write the index up to which a group's events are durable in every datacenter.
+    DurableEverywhere {
+        /// The ordering group's number.
+        group: u16,
+        /// The last Raft index whose events are durable everywhere.
+        index: u64,
+    },
+}
+
+/// A change that has been staged and must be passed, in order, to [`Catalog::publish`](super::Catalog::publish).
+///
+/// Some changes must wait until their rows are durable (see [`StagedChange::needs_disk`]). The others may be
+/// published at once, because they are committed and would be received again after a crash.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StagedChange {
+    /// Records were sequenced.
+    Ordered {
+        /// The log of the records.
+        log: LogNo,
+        /// The sequence of the first record.
+        from: u64,
+        /// The records and their IDs, in log order.
+        runs: Vec<OrderedRun>,
+    },
+    /// A group's event index has advanced.
+    EventIndex {
+        /// The ordering group's number.
+        group: u16,
+        /// The new event index.
+        index: u64,
+    },
+    /// A topic was trimmed.
+    Trimmed {
+        /// The trimmed topic.
+        topic: TopicId,
+    },
+    /// An index was copied from another store.
+    Copied {
+        /// The first unordered sequence of each copied log.
+        logs: Vec<(LogNo, u64)>,
+        /// The next message ID of each copied topic.
+        topics: Vec<(TopicId, u64)>,
+    },
+}
+
+impl StagedChange {
+    /// Returns `true` if the change may be published only after its rows are durable.
+    pub fn needs_disk(&self) -> bool {
+        match self {
+            Self::Ordered { .. } | Self::Trimmed { .. } => false,
+            Self::EventIndex { .. } | Self::Copied { .. } => true,
+        }
+    }
+}
+
+/// Consecutive records that got no message ID, because they are duplicates or their topic is deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Discarded {
+    /// The number of records.
+    pub count: u64,
+    /// The number of the ordering group that discarded them.
+    pub group: u16,
+    /// The event index at which they were discarded, or a later one. They may be purged once it is durable in
+    /// every datacenter.
+    pub index: u64,
+}

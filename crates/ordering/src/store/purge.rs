@@ -1,0 +1,125 @@
+//! Decides which records a store deletes from disk: trimmed messages, and, once every datacenter has the
+//! event, discarded records and deleted topics. Readers see a trim at once, and the disk is purged later,
+//! page by page.
+//!
+//! **Invariant** (I10): only a committed event removes a record. Any other missing record must be replicated.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use trunkline_types::TopicId;
+
+use super::log::LogNo;
+use super::topic::{IndexRun, TopicIndex};
+
+/// The placeholder topic of an ordered run whose records have been deleted for any reason.
+pub const TRIMMED_TOPIC: TopicId = TopicId(0);
+
+/// A snapshot of the durable ends of the large-payload logs, taken before a purge reads from disk. Records
+/// written later must not be purged yet, because that read did not see their payloads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DurableEnds(BTreeMap<LogNo, u64>);
+
+impl DurableEnds {
+    pub(super) fn new(ends: BTreeMap<LogNo, u64>) -> Self {
+        Self(ends)
+    }
+
+    pub(super) fn get(&self, log: LogNo) -> Option<u64> {
+        self.0.get(&log).copied()
+    }
+}
+
+/// A purge of one topic that has been started by [`Catalog::begin_purge`](super::Catalog::begin_purge).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PurgePlan {
+    /// The topic to purge.
+    pub topic: TopicId,
+    /// The message ID from which the driver must read the topic's index.
+    pub from: u64,
+    until: u64,
+    whole_topic: bool,
+    snapshot: DurableEnds,
+}
+
+/// One page of records and index rows that the driver must delete from disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PurgeBatch {
+    /// The records to delete, as non-overlapping sequence ranges of each log.
+    pub records: Vec<(LogNo, Range<u64>)>,
+    /// The topic's index rows that start below this ID must be deleted.
+    pub index_below: u64,
+    /// Whether another page follows.
+    pub more: bool,
+    /// Whether the purge stopped at records that have not arrived yet. It must be retried later, or they
+    /// would never be deleted.
+    pub must_retry: bool,
+    /// Whether the topic is deleted and this page removes the last of it.
+    pub whole_topic: bool,
+}
+
+impl PurgePlan {
+    /// Starts a purge of the topic, or returns `None` if it has nothing to purge. The events up to the Raft
+    /// index `durable_everywhere` are durable in every datacenter.
+    pub(super) fn new(
+        id: TopicId,
+        topic: &TopicIndex,
+        durable_everywhere: u64,
+        snapshot: impl FnOnce() -> DurableEnds,
+    ) -> Option<Self> {
+        let whole_topic = topic.may_purge_whole(durable_everywhere);
+        let until = if whole_topic { u64::MAX } else { topic.earliest() };
+        topic.may_purge(durable_everywhere).then(|| Self {
+            topic: id,
+            from: topic.purged_below,
+            until,
+            whole_topic,
+            snapshot: snapshot(),
+        })
+    }
+
+    /// Returns the next page to delete, and the ID below which the topic is purged afterwards.
+    ///
+    /// `runs` are the topic's consecutive index runs from [`PurgePlan::from`] on. `all` is set if the index
+    /// has no further runs. `was_durable` returns whether a log's records below an end may be deleted.
+    pub(super) fn next_page(
+        &self,
+        runs: &[IndexRun],
+        all: bool,
+        was_durable: impl Fn(&DurableEnds, LogNo, u64) -> bool,
+    ) -> (PurgeBatch, u64) {
+        let Self { from, until, whole_topic, .. } = *self;
+        let mut page = PurgeBatch::default();
+        let mut upto = from;
+        for run in runs.iter().filter(|run| run.end() > from).take_while(|run| run.first < until) {
+            let (first, end) = (run.first.max(from), run.end().min(until));
+            let records = run.seq_of(first)..run.seq_of(first) + (end - first);
+            if !was_durable(&self.snapshot, run.log, records.end) {
+                page.must_retry = true;
+                break;
+            }
+            page.records.push((run.log, records));
+            // A row that extends beyond the trim point stays, because the remaining messages need it.
+            page.index_below = if run.end() <= until { run.end() } else { run.first };
+            upto = end;
+        }
+        page.more = upto < until && !all && !page.must_retry;
+        let is_last = !page.more && !page.must_retry;
+        page.records = merge_ranges(page.records);
+        page.whole_topic = whole_topic && is_last;
+        (page, if is_last && !whole_topic { until.max(upto) } else { upto })
+    }
+}
+
+/// Sorts the ranges and merges adjacent ones.
+fn merge_ranges(mut ranges: Vec<(LogNo, Range<u64>)>) -> Vec<(LogNo, Range<u64>)> {
+    ranges.sort_unstable_by_key(|(log, range)| (*log, range.start));
+    let mut merged: Vec<(LogNo, Range<u64>)> = Vec::new();
+    for (log, range) in ranges {
+        match merged.last_mut() {
+            Some((last, before)) if *last == log && before.end == range.start => before.end = range.end,
+            _ => merged.push((log, range)),
+        }
+    }
+    merged
+}
