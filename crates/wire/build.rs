@@ -1,97 +1,95 @@
-//! Compiles proto/ without protoc, and generates a typed constant for each method, such as
-//! `push_service::PUSH`.
+//! Generates the messages and method constants of the protocol between nodes, and a server trait for every
+//! service.
 
-use std::error::Error;
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
-use std::{env, fs};
+#[path = "../api/codegen.rs"]
+mod codegen;
 
+use std::fmt::{self, Write as _};
+
+use codegen::{Method, PROTO_ROOT, PUBLIC, Service, constant_name, proto_files, snake_case, write_doc};
 use prost_types::FileDescriptorSet;
 
-const PACKAGES: [(&str, &str); 2] = [("trunkline.v1", "v1"), ("trunkline.internal.v1", "internal")];
+const INTERNAL: &str = "trunkline.internal.v1";
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let root = Path::new("../../proto");
-    println!("cargo:rerun-if-changed={}", root.display());
-    let mut files = Vec::new();
-    for (package, _) in PACKAGES {
-        let folder = root.join(package.replace('.', "/"));
-        for entry in fs::read_dir(folder)? {
-            files.push(entry?.path());
-        }
-    }
-    files.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
-    files.sort();
-    let descriptors = protox::compile(&files, [root])?;
-    let out = PathBuf::from(env::var("OUT_DIR")?);
-    fs::write(out.join("descriptors.bin"), prost::Message::encode_to_vec(&public(&descriptors)))?;
-    fs::write(out.join("all.bin"), prost::Message::encode_to_vec(&descriptors))?;
-    for (package, module) in PACKAGES {
-        fs::write(out.join(format!("{module}_methods.rs")), methods(&descriptors, package)?)?;
-    }
-    tonic_prost_build::configure()
-        .build_client(false)
-        .build_server(false)
-        .bytes(".")
-        .btree_map(".")
-        .extern_path(".google.rpc.Status", "::tonic_types::Status")
-        .emit_rerun_if_changed(false)
-        .compile_fds(descriptors)?;
-    Ok(())
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let descriptors = protox::compile(proto_files(&[PUBLIC, INTERNAL])?, [PROTO_ROOT])?;
+    codegen::write("service_traits.rs", service_traits(&descriptors)?)?;
+    let builder = tonic_prost_build::configure().extern_path(".trunkline.v1", "::trunkline_api::v1");
+    codegen::generate(builder, descriptors, INTERNAL)
 }
 
-/// Returns the descriptors for server reflection: the public API and its imports, without the internal
-/// protocol.
-fn public(all: &FileDescriptorSet) -> FileDescriptorSet {
-    let file = all.file.iter().filter(|file| file.package() != "trunkline.internal.v1").cloned().collect();
-    FileDescriptorSet { file }
-}
-
-/// Generates a module for each service of `package`, with a constant for each method.
-fn methods(descriptors: &FileDescriptorSet, package: &str) -> Result<String, Box<dyn Error>> {
-    let mut code = String::new();
-    for file in descriptors.file.iter().filter(|file| file.package() == package) {
-        for service in &file.service {
-            writeln!(
-                code,
-                "/// Methods of `{package}.{}`.\npub mod {} {{",
-                service.name(),
-                snake_case(service.name())
-            )?;
-            for method in &service.method {
-                let kind = if method.client_streaming() || method.server_streaming() {
-                    "Streaming"
-                } else {
-                    "Unary"
-                };
-                writeln!(
-                    code,
-                    "    pub const {}: crate::method::{kind}<super::{}, super::{}> =\n        \
-                     crate::method::{kind}::new(\"/{package}.{}/{}\");",
-                    snake_case(method.name()).to_uppercase(),
-                    unqualified(method.input_type()),
-                    unqualified(method.output_type()),
-                    service.name(),
-                    method.name(),
-                )?;
-            }
-            writeln!(code, "}}")?;
+/// Renders a macro that defines a trait for each service. It is a macro because the traits use `Router`, on
+/// which this crate does not depend.
+fn service_traits(descriptors: &FileDescriptorSet) -> Result<String, fmt::Error> {
+    let mut code = String::from(
+        "/// Defines a server trait for each service. Only `trunkline_ports::services` calls this.
+#[macro_export]
+macro_rules! define_service_traits { () => {\n",
+    );
+    for (package, module) in [(PUBLIC, "$crate::v1"), (INTERNAL, "$crate::internal")] {
+        for service in codegen::services(descriptors, package) {
+            write_trait(&mut code, module, &service)?;
         }
     }
+    writeln!(code, "}}}}")?;
     Ok(code)
 }
 
-fn unqualified(name: &str) -> &str {
-    name.rsplit('.').next().unwrap_or(name)
+fn write_trait(code: &mut String, module: &str, service: &Service) -> fmt::Result {
+    write_doc(code, "", &service.comment)?;
+    writeln!(
+        code,
+        "pub trait {}: Send + Sync + Sized + 'static {{
+    /// The error of the handlers. The router converts it to the status of the call.
+    type Error: Into<$crate::Status>;\n",
+        service.name
+    )?;
+    for method in &service.methods {
+        write_handler(code, module, method)?;
+    }
+    write_into_router(code, module, service)?;
+    writeln!(code, "}}\n")
 }
 
-fn snake_case(camel: &str) -> String {
-    let mut snake = String::new();
-    for (index, c) in camel.char_indices() {
-        if c.is_ascii_uppercase() && index > 0 {
-            snake.push('_');
-        }
-        snake.push(c.to_ascii_lowercase());
+fn write_handler(code: &mut String, module: &str, method: &Method) -> fmt::Result {
+    let (request, response) =
+        (format!("{module}::{}", method.request), format!("{module}::{}", method.response));
+    let (parameters, output) = if method.is_streaming {
+        (format!("requests: Receiver<{request}>, responses: Responder<{response}>"), "()")
+    } else {
+        (format!("request: {request}"), response.as_str())
+    };
+    write_doc(code, "    ", &method.comment)?;
+    writeln!(
+        code,
+        "    fn {}(&self, context: CallContext, {parameters})
+        -> impl Future<Output = Result<{output}, Self::Error>> + Send;\n",
+        snake_case(&method.name)
+    )
+}
+
+fn write_into_router(code: &mut String, module: &str, service: &Service) -> fmt::Result {
+    let constants = format!("{module}::{}", snake_case(&service.name));
+    writeln!(
+        code,
+        "    /// Returns a router that serves every method of this service.
+    fn into_router(self: Arc<Self>) -> Router {{
+        Router::new()"
+    )?;
+    for method in &service.methods {
+        let (register, arguments) =
+            if method.is_streaming { ("streaming", "requests, responses") } else { ("unary", "request") };
+        let (constant, handler) = (constant_name(&method.name), snake_case(&method.name));
+        writeln!(
+            code,
+            "            .{register}({constants}::{constant}, {{
+                let service = self.clone();
+                move |context, {arguments}| {{
+                    let service = service.clone();
+                    async move {{ Self::{handler}(&service, context, {arguments}).await.map_err(Into::into) }}
+                }}
+            }})"
+        )?;
     }
-    snake
+    writeln!(code, "    }}")
 }

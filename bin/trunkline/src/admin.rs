@@ -11,15 +11,17 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ports::{Network, Router};
+use trunkline_ports::services::AdminService;
+use trunkline_ports::{CallContext, Network};
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{BindError, BoundSocket, Listener, ListenerKind, Routes, Wan};
 use trunkline_types::{ClusterMap, DatacenterName};
 use trunkline_wire::Status;
 use trunkline_wire::internal::{
-    AdminConfirmCommitTimeRequest, CutRequest, CutResponse, DeclareDatacenterRequest, HealRequest,
-    HealResponse, ReplaceRequest, StartNodeRequest, StartNodeResponse, StatusRequest, StopNodeRequest,
-    StopNodeResponse, admin_service,
+    AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CutRequest, CutResponse,
+    DeclareDatacenterRequest, DeclareDatacenterResponse, HealRequest, HealResponse, ReplaceRequest,
+    ReplaceResponse, StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest,
+    StopNodeResponse,
 };
 use trunkline_wire::status::failed_precondition;
 
@@ -75,7 +77,7 @@ impl AdminListener {
         let routes = Routes::default();
         let healthy = state.healthy.clone();
         let kind = ListenerKind::Admin(pages::pages(&state));
-        routes.replace(router(state));
+        routes.replace(Arc::new(state).into_router());
         let listener = Listener::serve(bound, kind, routes, healthy, &os_process.process());
         Ok(Self { listener, os_process })
     }
@@ -86,43 +88,56 @@ impl AdminListener {
     }
 }
 
-pub(crate) fn router(state: AdminState) -> Router {
-    let (status, cut, heal, stop, start) =
-        (state.clone(), state.clone(), state.clone(), state.clone(), state.clone());
-    let (confirm, declare) = (state.clone(), state.clone());
-    Router::new()
-        .unary(admin_service::REPLACE, move |context, request: ReplaceRequest| {
-            let state = state.clone();
-            async move { replace::replace(&state, &request, context.deadline).await }
-        })
-        .unary(admin_service::STATUS, move |context, _: StatusRequest| {
-            let state = status.clone();
-            async move { Ok(fan_out::status(&state, context.deadline).await) }
-        })
-        .unary(admin_service::CUT, move |_, request: CutRequest| {
-            let done = change_link(&cut, request.datacenter, Wan::cut);
-            async move { done.map(|()| CutResponse {}) }
-        })
-        .unary(admin_service::HEAL, move |_, request: HealRequest| {
-            let done = change_link(&heal, request.datacenter, Wan::heal);
-            async move { done.map(|()| HealResponse {}) }
-        })
-        .unary(admin_service::STOP_NODE, move |_, request: StopNodeRequest| {
-            let controls = controls(&stop);
-            async move { controls?.stop(request.node).await.map(|()| StopNodeResponse {}).map_err(rejected) }
-        })
-        .unary(admin_service::START_NODE, move |_, request: StartNodeRequest| {
-            let controls = controls(&start);
-            async move { controls?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(rejected) }
-        })
-        .unary(admin_service::CONFIRM_COMMIT_TIME, move |_, _: AdminConfirmCommitTimeRequest| {
-            let state = confirm.clone();
-            async move { Ok(operator::confirm_commit_time(&state).await) }
-        })
-        .unary(admin_service::DECLARE_DATACENTER, move |_, request: DeclareDatacenterRequest| {
-            let state = declare.clone();
-            async move { operator::declare_datacenter(&state, request).await }
-        })
+impl AdminService for AdminState {
+    type Error = Status;
+
+    async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
+        Ok(fan_out::status(self, context.deadline).await)
+    }
+
+    async fn cut(&self, _: CallContext, request: CutRequest) -> Result<CutResponse, Status> {
+        change_link(self, request.datacenter, Wan::cut).map(|()| CutResponse {})
+    }
+
+    async fn heal(&self, _: CallContext, request: HealRequest) -> Result<HealResponse, Status> {
+        change_link(self, request.datacenter, Wan::heal).map(|()| HealResponse {})
+    }
+
+    async fn stop_node(&self, _: CallContext, request: StopNodeRequest) -> Result<StopNodeResponse, Status> {
+        controls(self)?.stop(request.node).await.map(|()| StopNodeResponse {}).map_err(rejected)
+    }
+
+    async fn start_node(
+        &self,
+        _: CallContext,
+        request: StartNodeRequest,
+    ) -> Result<StartNodeResponse, Status> {
+        controls(self)?.start(request.node).await.map(|()| StartNodeResponse {}).map_err(rejected)
+    }
+
+    async fn confirm_commit_time(
+        &self,
+        _: CallContext,
+        _: AdminConfirmCommitTimeRequest,
+    ) -> Result<AdminConfirmCommitTimeResponse, Status> {
+        Ok(operator::confirm_commit_time(self).await)
+    }
+
+    async fn declare_datacenter(
+        &self,
+        _: CallContext,
+        request: DeclareDatacenterRequest,
+    ) -> Result<DeclareDatacenterResponse, Status> {
+        operator::declare_datacenter(self, request).await
+    }
+
+    async fn replace(
+        &self,
+        context: CallContext,
+        request: ReplaceRequest,
+    ) -> Result<ReplaceResponse, Status> {
+        replace::replace(self, &request, context.deadline).await
+    }
 }
 
 /// Applies `change` (cut or heal) to the simulated WAN links of `datacenter`.

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_ports::services::AdminService as _;
 use trunkline_ports::{NodeContext, Router};
 use trunkline_transport::Wan;
 
-use crate::admin::{self, AdminState};
+use crate::admin::AdminState;
 use crate::map_cache::MapCache;
 use crate::node_service;
 use crate::startup_error::StartupError;
@@ -37,5 +38,5 @@ pub async fn router(ctx: &NodeContext, cluster_name: &str) -> Result<Router, Sta
         controls: None,
     };
     let node_routes = node_service::router(ctx, &cache, cluster_name, Arc::new(Default::default));
-    Ok(node_routes.merge(admin::router(state)))
+    Ok(node_routes.merge(Arc::new(state).into_router()))
 }

@@ -6,36 +6,57 @@ mod request;
 
 use std::sync::Arc;
 
-use trunkline_ports::{NodeContext, Router};
+use trunkline_ports::services::RaftService;
+use trunkline_ports::{CallContext, NodeContext, Receiver, Responder, Router};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::{Envelope, RaftGetMembershipRequest, RaftGetMembershipResponse, raft_service};
+use trunkline_wire::internal::{
+    Envelope, RaftFrames, RaftGetMembershipRequest, RaftGetMembershipResponse, SnapshotChunk,
+    SnapshotInstalled,
+};
 
 use crate::members::MemberRegistry;
 use crate::rollback::RollbackGuard;
 
 /// Returns the router with all methods of `RaftService`.
 pub(crate) fn router(ctx: &NodeContext, members: &Arc<MemberRegistry>, guard: &Arc<RollbackGuard>) -> Router {
-    let guard = guard.clone();
-    let (exchange_ctx, exchange_members) = (ctx.clone(), members.clone());
-    let (install_ctx, install_members) = (ctx.clone(), members.clone());
-    let (knows_ctx, knows_members) = (ctx.clone(), members.clone());
-    Router::new()
-        .streaming(raft_service::EXCHANGE, move |_, requests, responses| {
-            exchange::serve(
-                exchange_ctx.clone(),
-                exchange_members.clone(),
-                guard.clone(),
-                requests,
-                responses,
-            )
-        })
-        .streaming(raft_service::INSTALL_SNAPSHOT, move |_, chunks, responses| {
-            install::serve(install_ctx.clone(), install_members.clone(), chunks, responses)
-        })
-        .unary(raft_service::GET_MEMBERSHIP, move |_, request: RaftGetMembershipRequest| {
-            std::future::ready(group_status(&knows_ctx, &knows_members, &request))
-        })
+    Arc::new(RaftServer { ctx: ctx.clone(), members: members.clone(), guard: guard.clone() }).into_router()
+}
+
+struct RaftServer {
+    ctx: NodeContext,
+    members: Arc<MemberRegistry>,
+    guard: Arc<RollbackGuard>,
+}
+
+impl RaftService for RaftServer {
+    type Error = Status;
+
+    async fn exchange(
+        &self,
+        _: CallContext,
+        requests: Receiver<RaftFrames>,
+        responses: Responder<RaftFrames>,
+    ) -> Result<(), Status> {
+        exchange::serve(self.ctx.clone(), self.members.clone(), self.guard.clone(), requests, responses).await
+    }
+
+    async fn install_snapshot(
+        &self,
+        _: CallContext,
+        chunks: Receiver<SnapshotChunk>,
+        responses: Responder<SnapshotInstalled>,
+    ) -> Result<(), Status> {
+        install::serve(self.ctx.clone(), self.members.clone(), chunks, responses).await
+    }
+
+    async fn get_membership(
+        &self,
+        _: CallContext,
+        request: RaftGetMembershipRequest,
+    ) -> Result<RaftGetMembershipResponse, Status> {
+        group_status(&self.ctx, &self.members, &request)
+    }
 }
 
 /// Reports whether a group is initialized, and its committed voters.

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use trunkline_rpc::{Network, Process};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, NodeStatus, Role};
 use trunkline_wire::Status;
 use trunkline_wire::internal::Envelope;
 use trunkline_wire::status::{self, reason};
 
-use crate::network::Network;
-use crate::process::Process;
 use crate::traces::Traces;
 
 /// Identifies a node and its current incarnation.

@@ -2,7 +2,7 @@
 //!
 //! - [`service`]: the handle that a started service returns to its node.
 //! - [`shutdown`]: graceful shutdown in two phases, drain and stop.
-//! - [`backoff`]: delays between retries.
+//! - [`Backoff`]: delays between retries, re-exported from `trunkline_rpc`.
 //! - [`deadline`]: the time by which a server must respond.
 //! - [`replaced`]: stops a node that has been replaced.
 //! - [`ticks`]: shared timer ticks, which let several senders batch their messages.
@@ -10,7 +10,6 @@
 //!   subscriptions.
 //! - [`os_process`]: [`trunkline_ports::Process`] on top of Tokio and the operating system.
 
-pub mod backoff;
 pub mod cache;
 pub mod deadline;
 pub mod metadata;
@@ -20,10 +19,10 @@ pub mod service;
 pub mod shutdown;
 pub mod ticks;
 
-pub use backoff::Backoff;
 pub use cache::Cache;
 pub use deadline::respond_by;
 pub use os_process::{KillOnDrop, OsProcess};
 pub use service::Service;
 pub use shutdown::Shutdown;
 pub use ticks::Ticks;
+pub use trunkline_rpc::Backoff;

@@ -52,9 +52,9 @@ const OWNERS: [(&str, &[&str]); 10] = [
     ("rocksdb", &["trunkline-storage"]),
     ("librocksdb", &["trunkline-storage"]),
     ("openraft", &["trunkline-consensus"]),
-    ("prost-build", &["trunkline-wire"]),
-    ("tonic-prost-build", &["trunkline-wire"]),
-    ("protox", &["trunkline-wire"]),
+    ("prost-build", &["trunkline-api", "trunkline-wire"]),
+    ("tonic-prost-build", &["trunkline-api", "trunkline-wire"]),
+    ("protox", &["trunkline-api", "trunkline-wire"]),
     // Only the binary plugs these into the ports.
     ("trunkline-storage", &["trunkline-node", "trunkline-fuzz"]),
     ("trunkline-consensus", &["trunkline-node", "trunkline-simulation", "trunkline-fuzz"]),

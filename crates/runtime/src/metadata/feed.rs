@@ -5,10 +5,10 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_ports::services::MetadataService;
 use trunkline_ports::{CallContext, Group, NodeContext, Router};
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::Status;
-use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
 use trunkline_wire::internal::{
     AwaitVisibleRequest, AwaitVisibleResponse, GroupChanges, MetadataChange, WatchChangesRequest,
     WatchChangesResponse, WatchCursor,
@@ -71,23 +71,7 @@ impl Feed {
 
     /// The handlers of `MetadataService`.
     pub fn router(&self, ctx: &NodeContext) -> Router {
-        let (watching, awaiting) = ((self.clone(), ctx.clone()), (self.clone(), ctx.clone()));
-        Router::new()
-            .unary(WATCH_CHANGES, move |_, request: WatchChangesRequest| {
-                let (feed, ctx) = watching.clone();
-                async move {
-                    ctx.check_envelope(request.envelope.as_ref())?;
-                    Ok(feed.watch(request).await)
-                }
-            })
-            .unary(AWAIT_VISIBLE, move |context: CallContext, request: AwaitVisibleRequest| {
-                let (feed, ctx) = awaiting.clone();
-                async move {
-                    ctx.check_envelope(request.envelope.as_ref())?;
-                    let visible = timeout_at(context.deadline, feed.await_visible(&request)).await;
-                    visible.ok().flatten().ok_or_else(|| not_visible(&request))
-                }
-            })
+        Arc::new(FeedServer { feed: self.clone(), ctx: ctx.clone() }).into_router()
     }
 
     fn update(&self, group: GroupId, change: impl FnOnce(&mut GroupFeed)) {
@@ -157,6 +141,34 @@ impl Feed {
                 None => return Some(AwaitVisibleResponse {}),
             }
         }
+    }
+}
+
+struct FeedServer {
+    feed: Feed,
+    ctx: NodeContext,
+}
+
+impl MetadataService for FeedServer {
+    type Error = Status;
+
+    async fn watch_changes(
+        &self,
+        _: CallContext,
+        request: WatchChangesRequest,
+    ) -> Result<WatchChangesResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.feed.watch(request).await)
+    }
+
+    async fn await_visible(
+        &self,
+        context: CallContext,
+        request: AwaitVisibleRequest,
+    ) -> Result<AwaitVisibleResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let visible = timeout_at(context.deadline, self.feed.await_visible(&request)).await;
+        visible.ok().flatten().ok_or_else(|| not_visible(&request))
     }
 }
 

@@ -1,11 +1,11 @@
 //! The description of a large payload in a record. All chunks except the last have the same size.
 
+use trunkline_api::v1::LargePayload;
 use trunkline_types::checksum;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_CHUNKS_MAX};
 
-use super::Malformed;
+use super::malformed::Malformed;
 use crate::internal::{ChunkedPayload, RecordBody};
-use crate::v1::LargePayload;
 
 impl ChunkedPayload {
     /// Decodes and validates the description of the large payload in an encoded `RecordBody`.

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use trunkline_types::ProducerSeq;
 use trunkline_types::limits::DELIVERY_COUNTS_MAX;
 
-use super::{Malformed, from_producer_seq, producer_seq};
+use super::malformed::Malformed;
+use super::producer_seq::{from_producer_seq, producer_seq};
 use crate::internal::DeadLetterDedupKey;
 
 /// Converts deduplication keys from their wire form to a map by message ID.

@@ -1,6 +1,6 @@
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal};
 
-use super::Malformed;
+use super::malformed::Malformed;
 use crate::internal;
 
 impl From<Incarnation> for internal::Incarnation {

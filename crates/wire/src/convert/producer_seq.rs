@@ -4,7 +4,7 @@ use bytes::Bytes;
 use trunkline_types::limits::{PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::{ProducerId, ProducerSeq};
 
-use super::Malformed;
+use super::malformed::Malformed;
 
 /// Converts a producer ID and a sequence number. Returns `None` if both are empty.
 ///

@@ -105,6 +105,11 @@ pub fn already_exists(message: impl Into<String>) -> Status {
     with_info(Code::AlreadyExists, message, reason::OPTIONS_DIFFER)
 }
 
+/// Returns `DEADLINE_EXCEEDED` for a call that has timed out. The call may have taken effect.
+pub fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("no response before the deadline")
+}
+
 /// Returns `NOT_FOUND`.
 pub fn not_found(message: impl Into<String>) -> Status {
     with_info(Code::NotFound, message, reason::NOT_FOUND)

@@ -12,11 +12,12 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use trunkline_wire::Status;
-use trunkline_wire::method::{Streaming, Unary};
+use trunkline_api::Status;
+use trunkline_api::method::{Streaming, Unary};
 
 use crate::budget::ResponseMeter;
 use crate::network::{CallOptions, Receiver, StreamClosed};
+use crate::trace;
 
 /// The metadata of an incoming call.
 #[derive(Clone, Debug)]
@@ -133,7 +134,10 @@ impl<A: Message> Responder<A> {
 }
 
 /// Maps gRPC method paths to handlers. Each service builds one router, and a listener merges the routers of
-/// the services that it hosts.
+/// the services that it hosts. Handlers run with their call's [trace context](crate::trace).
+///
+/// A service gets its router from its generated trait in `trunkline_ports::services`. Registering single
+/// methods is for tests and fakes.
 #[derive(Clone, Debug, Default)]
 pub struct Router {
     handlers: BTreeMap<&'static str, Handler>,
@@ -159,7 +163,8 @@ impl Router {
             let handler = handler.clone();
             Box::pin(async move {
                 let request = decode::<Q>(bytes)?;
-                handler(context, request).await.map(|response| Bytes::from(response.encode_to_vec()))
+                let response = trace::scope(context.trace.clone(), handler(context, request)).await?;
+                Ok(Bytes::from(response.encode_to_vec()))
             })
         });
         self.handlers.insert(method.path(), Handler::Unary(raw));
@@ -178,7 +183,8 @@ impl Router {
         let raw: StreamingHandler = Arc::new(move |context, requests, responses| {
             let responder =
                 Responder { raw: responses, meter: context.meter.clone(), message: std::marker::PhantomData };
-            Box::pin(handler(context, Receiver::new(requests), responder))
+            let traceparent = context.trace.clone();
+            Box::pin(trace::scope(traceparent, handler(context, Receiver::new(requests), responder)))
         });
         self.handlers.insert(method.path(), Handler::Streaming(raw));
         self

@@ -13,8 +13,8 @@ use prost::Message;
 use thiserror::Error;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use trunkline_wire::Status;
-use trunkline_wire::method::{Streaming, Unary};
+use trunkline_api::Status;
+use trunkline_api::method::{Streaming, Unary};
 
 /// The kind of traffic that a call belongs to. Each class has its own connection to a peer, so that bulk
 /// transfers do not delay latency-sensitive calls.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_ports::Process;
+use crate::process::Process;
 
 /// A connection that lasts this long counts as a success.
 const STABLE_AFTER: Duration = Duration::from_secs(1);

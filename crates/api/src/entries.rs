@@ -13,6 +13,7 @@ use prost_types::{DescriptorProto, FileDescriptorSet};
 use tonic::Status;
 use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
+use crate::descriptors::DESCRIPTORS;
 use crate::status::invalid;
 
 // Upper estimates of the decoded size of one entry, in bytes. They allow for the spare capacity of the collection.
@@ -56,7 +57,7 @@ pub fn check(path: &str, request: &[u8]) -> Result<usize, Status> {
 
 impl Schema {
     fn load() -> Self {
-        let files = FileDescriptorSet::decode(crate::DESCRIPTORS).expect("the build script encoded them");
+        let files = FileDescriptorSet::decode(DESCRIPTORS).expect("the build script encoded them");
         let mut schema = Self::default();
         for file in &files.file {
             let package = file.package();

@@ -1,0 +1,162 @@
+//! Code generation from proto/, without `protoc`. The build scripts of `api` and `wire` share this module.
+//!
+//! It is not a crate, because a build of the workspace would then compile its dependencies a second time, for
+//! the target.
+
+use std::error::Error;
+use std::fmt::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use prost::Message as _;
+use prost_types::{FileDescriptorProto, FileDescriptorSet};
+
+/// The location of proto/, relative to the crate that is being built.
+pub(crate) const PROTO_ROOT: &str = "../../proto";
+/// The package of the public API.
+pub(crate) const PUBLIC: &str = "trunkline.v1";
+
+/// The field numbers of `FileDescriptorProto.service` and `ServiceDescriptorProto.method`. Paths of source
+/// locations consist of field numbers and indexes.
+const SERVICE_FIELD: i32 = 6;
+const METHOD_FIELD: i32 = 2;
+
+/// Returns the files of `packages`, and makes Cargo watch their directories.
+pub(crate) fn proto_files(packages: &[&str]) -> io::Result<Vec<PathBuf>> {
+    let root = Path::new(PROTO_ROOT);
+    println!("cargo:rerun-if-changed={}", root.join("google").display());
+    let mut files = Vec::new();
+    for package in packages {
+        let directory = root.join(package.replace('.', "/"));
+        println!("cargo:rerun-if-changed={}", directory.display());
+        for entry in fs::read_dir(directory)? {
+            files.push(entry?.path());
+        }
+    }
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
+    files.sort();
+    Ok(files)
+}
+
+/// Writes the following files to `OUT_DIR`:
+///
+/// - `PACKAGE.rs`, such as `trunkline.v1.rs`: the messages of `package`.
+/// - `methods.rs`: a module for each service of `package`, with a typed constant for each method.
+/// - `descriptors.bin`: the encoded `descriptors`.
+pub(crate) fn generate(
+    builder: tonic_prost_build::Builder,
+    descriptors: FileDescriptorSet,
+    package: &str,
+) -> Result<(), Box<dyn Error>> {
+    write("descriptors.bin", descriptors.encode_to_vec())?;
+    write("methods.rs", method_constants(package, &services(&descriptors, package))?)?;
+    builder
+        .build_client(false)
+        .build_server(false)
+        .bytes(".")
+        .btree_map(".")
+        .extern_path(".google.rpc.Status", "::tonic_types::Status")
+        .emit_rerun_if_changed(false)
+        .compile_fds(descriptors)?;
+    Ok(())
+}
+
+/// Writes a file to `OUT_DIR`.
+pub(crate) fn write(name: &str, content: impl AsRef<[u8]>) -> Result<(), Box<dyn Error>> {
+    Ok(fs::write(PathBuf::from(env::var("OUT_DIR")?).join(name), content)?)
+}
+
+pub(crate) struct Service {
+    pub(crate) name: String,
+    pub(crate) comment: String,
+    pub(crate) methods: Vec<Method>,
+}
+
+/// One `rpc`. Its request and response are messages of the service's own package.
+pub(crate) struct Method {
+    pub(crate) name: String,
+    pub(crate) comment: String,
+    pub(crate) request: String,
+    pub(crate) response: String,
+    /// Whether the method streams in at least one direction.
+    pub(crate) is_streaming: bool,
+}
+
+/// Returns the services that `package` declares.
+///
+/// # Panics
+/// If a method takes or returns a message of another package.
+pub(crate) fn services(descriptors: &FileDescriptorSet, package: &str) -> Vec<Service> {
+    let prefix = format!(".{package}.");
+    let local = |name: &str| match name.strip_prefix(&prefix) {
+        Some(local) => local.to_owned(),
+        None => panic!("a method in {package} uses {name}, which is in another package"),
+    };
+    let mut services = Vec::new();
+    for file in descriptors.file.iter().filter(|file| file.package() == package) {
+        for (service, service_index) in file.service.iter().zip(0..) {
+            let methods = service.method.iter().zip(0..).map(|(method, index)| Method {
+                name: method.name().to_owned(),
+                comment: comment(file, &[SERVICE_FIELD, service_index, METHOD_FIELD, index]),
+                request: local(method.input_type()),
+                response: local(method.output_type()),
+                is_streaming: method.client_streaming() || method.server_streaming(),
+            });
+            services.push(Service {
+                name: service.name().to_owned(),
+                comment: comment(file, &[SERVICE_FIELD, service_index]),
+                methods: methods.collect(),
+            });
+        }
+    }
+    services
+}
+
+/// Returns the comment above the declaration at `path`, or an empty string.
+fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
+    let mut locations = file.source_code_info.iter().flat_map(|info| &info.location);
+    let location = locations.find(|location| location.path == path);
+    location.map(|location| location.leading_comments().to_owned()).unwrap_or_default()
+}
+
+/// Renders a module for each service, with a constant for each method, such as `push_service::PUSH`.
+fn method_constants(package: &str, services: &[Service]) -> Result<String, fmt::Error> {
+    let mut code = String::new();
+    for service in services {
+        let full_name = format!("{package}.{}", service.name);
+        writeln!(code, "/// The methods of `{full_name}`.\n///")?;
+        write_doc(&mut code, "", &service.comment)?;
+        writeln!(code, "pub mod {} {{", snake_case(&service.name))?;
+        for Method { name, comment, request, response, is_streaming } in &service.methods {
+            let (constant, kind) = (constant_name(name), if *is_streaming { "Streaming" } else { "Unary" });
+            write_doc(&mut code, "    ", comment)?;
+            writeln!(
+                code,
+                r#"    pub const {constant}: crate::method::{kind}<super::{request}, super::{response}> =
+        crate::method::{kind}::new("/{full_name}/{name}");"#
+            )?;
+        }
+        writeln!(code, "}}")?;
+    }
+    Ok(code)
+}
+
+/// Writes a proto comment as a doc comment. Removes its indentation, which rustdoc would take for code.
+pub(crate) fn write_doc(code: &mut String, indent: &str, comment: &str) -> fmt::Result {
+    comment.lines().try_for_each(|line| writeln!(code, "{indent}/// {}", line.trim()))
+}
+
+pub(crate) fn constant_name(camel: &str) -> String {
+    snake_case(camel).to_uppercase()
+}
+
+pub(crate) fn snake_case(camel: &str) -> String {
+    let mut snake = String::new();
+    for (index, c) in camel.char_indices() {
+        if c.is_ascii_uppercase() && index > 0 {
+            snake.push('_');
+        }
+        snake.push(c.to_ascii_lowercase());
+    }
+    snake
+}

@@ -1,0 +1,21 @@
+//! Trunkline's public gRPC API, shared by clients and servers. It contains nothing of the protocol between
+//! nodes, which is in `trunkline-wire`.
+//!
+//! - [`v1`]: the messages and methods, generated from `proto/trunkline/v1`.
+//! - [`method`]: the type of method constants such as [`v1::push_service::PUSH`].
+//! - [`status`]: gRPC errors with `google.rpc` details.
+//! - [`check`]: validation of pushed messages and topic options.
+//! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
+//! - [`convert`]: conversions of durations and timestamps.
+
+pub mod check;
+pub mod convert;
+mod descriptors;
+pub mod entries;
+pub mod method;
+pub mod status;
+pub mod v1;
+
+pub use descriptors::DESCRIPTORS;
+pub use prost::Message;
+pub use tonic::{Code, Status};

@@ -1,0 +1,24 @@
+//! Typed calls over a replaceable transport, and the tasks that run them. Clients and servers share this
+//! crate. It performs no I/O itself, so the code above it runs both over gRPC and in the simulator.
+//!
+//! - [`network`]: outgoing calls and streams, on top of a [`Transport`] that carries bytes.
+//! - [`router`]: the handlers for incoming calls.
+//! - [`trace`]: the trace context of the call that is being handled.
+//! - [`budget`]: limits on the memory that callers can make a server hold.
+//! - [`process`]: tasks, the wall clock, random numbers and process exit.
+//! - [`backoff`]: delays between retries.
+
+pub mod backoff;
+pub mod budget;
+pub mod network;
+pub mod process;
+pub mod router;
+pub mod trace;
+
+pub use backoff::Backoff;
+pub use budget::{Budget, Reservation, ResponseMeter};
+pub use network::{
+    CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
+};
+pub use process::{Process, ProcessPort, Task};
+pub use router::{CallContext, Handler, Responder, Router};
