@@ -8,11 +8,13 @@
 //! - [`ticks`]: shared timer ticks, which let several senders batch their messages.
 //! - [`cache`], [`metadata`]: a bounded cache, and the protocol that invalidates cached topics and
 //!   subscriptions.
+//! - [`metrics`]: computed metrics, and the current values of a registry.
 //! - [`os_process`]: [`trunkline_ports::Process`] on top of Tokio and the operating system.
 
 pub mod cache;
 pub mod deadline;
 pub mod metadata;
+pub mod metrics;
 pub mod os_process;
 pub mod replaced;
 pub mod service;

@@ -14,8 +14,8 @@ pub struct Service {
     pub internal: Router,
     /// The handlers for the client listener. Empty if the service has no public API.
     pub public: Router,
-    /// Returns the service's Raft groups, replication state and statistics. The node adds its identity and
-    /// map version.
+    /// Returns the service's Raft groups and replication state. The node adds its identity, its map version
+    /// and the values of its metrics.
     pub status: Arc<dyn Fn() -> GetStatusResponse + Send + Sync>,
     /// Returns whether the service is ready to serve requests. Backs the readiness check.
     pub ready: Arc<dyn Fn() -> bool + Send + Sync>,

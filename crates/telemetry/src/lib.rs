@@ -1,21 +1,18 @@
-//! Logs, metrics and traces, which are set up once per process.
+//! Logs and traces, which are set up once per process.
 //!
 //! - [`options`]: the `[telemetry]` section of the configuration file.
 //! - [`setup`]: [`init`] installs logging and tracing, and its [`Guard`] flushes traces at exit.
 //! - [`trace`]: propagates W3C trace context between nodes.
-//! - [`metrics`]: encodes a metrics registry for Prometheus.
 //! - [`panics`]: [`abort_on_panic`] logs a panic and aborts the process.
 //!
 //! Logs go to standard error, which leaves standard output to commands. Tracing is off unless an endpoint is
 //! configured. While it is off, no spans are created and no trace context is sent.
 
-pub mod metrics;
 pub mod options;
 pub mod panics;
 pub mod setup;
 pub mod trace;
 
-pub use metrics::encode;
 pub use options::{LogFormat, Options};
 pub use panics::abort_on_panic;
 pub use setup::{Guard, init};

@@ -36,8 +36,8 @@ pub struct Options {
     /// Filter directives in the syntax of `tracing_subscriber::EnvFilter`, such as
     /// `info,trunkline_push=debug`. The environment variable `RUST_LOG` overrides this option.
     pub log_filter: String,
-    /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. Default: none, which turns
-    /// tracing off.
+    /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. Tracing is off if this is not
+    /// set.
     pub otlp_endpoint: Option<String>,
     /// The fraction of traces started on this node that are sampled, from 0 to 1. Traces started elsewhere
     /// keep their sampling decision. Default: 1.
