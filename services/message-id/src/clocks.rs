@@ -1,38 +1,38 @@
-//! Tracks the wall clocks of the other voters. The lock is held only briefly, and no other lock is taken
-//! under it.
+//! The wall clock on which the voters agree.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use trunkline_ordering::group::{VoterClocks as Heard, agreed_clock};
+use trunkline_ordering::group::{VoterClocks, agreed_clock};
+use trunkline_ports::Process;
+use trunkline_runtime::Shutdown;
 use trunkline_types::NodeId;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
-use crate::voter::Voter;
-
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the gauge `message_id_clock_offset_seconds` up to date until the node stops.
-pub(crate) async fn report_offset(voter: Arc<Voter>) {
-    while timeout(REPORT_INTERVAL, voter.shutdown.stopped()).await.is_err() {
-        let own_ms = voter.ctx.process.wall_clock_ms();
-        let offset_ms = own_ms.wrapping_sub(agreed_clock(voter.clocks.estimates(own_ms))).cast_signed();
-        voter.metrics.clock_offset_seconds.set(offset_ms / 1_000);
-    }
-}
-
-/// The latest wall clock reading of each other voter.
-#[derive(Debug)]
-pub(crate) struct VoterClocks {
+/// This node's clocks, and the latest wall clock reading of each other voter.
+pub(crate) struct Clocks {
+    process: Process,
     /// The origin of [`Self::elapsed`].
     started_at: Instant,
-    readings: Mutex<Heard>,
+    /// The lock is held only briefly, and no other lock is taken under it.
+    readings: Mutex<VoterClocks>,
+    /// Changes whenever an operator confirms the clocks.
+    confirmations: watch::Sender<()>,
 }
 
-impl VoterClocks {
-    pub(crate) fn new() -> Self {
-        Self { started_at: Instant::now(), readings: Mutex::default() }
+impl Clocks {
+    pub(crate) fn new(process: Process) -> Self {
+        Self {
+            process,
+            started_at: Instant::now(),
+            readings: Mutex::default(),
+            confirmations: watch::Sender::default(),
+        }
     }
 
     /// Returns the monotonic time since this value was created.
@@ -48,14 +48,36 @@ impl VoterClocks {
         }
     }
 
-    /// Returns the estimated current readings of the other voters' clocks, followed by `own_ms`.
-    pub(crate) fn estimates(&self, own_ms: u64) -> Vec<u64> {
-        let mut clocks = self.readings().now(self.elapsed());
-        clocks.push(own_ms);
-        clocks
+    /// Returns the wall clock on which the voters agree, in milliseconds since the Unix epoch.
+    pub(crate) fn agreed_ms(&self) -> u64 {
+        self.agreed_with(self.process.wall_clock_ms())
     }
 
-    fn readings(&self) -> MutexGuard<'_, Heard> {
+    /// Announces that an operator has confirmed the clocks, so that the groups led here accept a jump.
+    pub(crate) fn confirm(&self) {
+        self.confirmations.send_replace(());
+    }
+
+    /// Returns a receiver that is notified of each later call of [`Self::confirm`].
+    pub(crate) fn confirmations(&self) -> watch::Receiver<()> {
+        self.confirmations.subscribe()
+    }
+
+    /// Keeps `offset_seconds` at this node's wall clock minus the agreed one, until the node stops.
+    pub(crate) async fn report_offset(self: Arc<Self>, offset_seconds: Gauge, shutdown: Shutdown) {
+        while timeout(REPORT_INTERVAL, shutdown.stopped()).await.is_err() {
+            let own_ms = self.process.wall_clock_ms();
+            offset_seconds.set(own_ms.wrapping_sub(self.agreed_with(own_ms)).cast_signed() / 1_000);
+        }
+    }
+
+    fn agreed_with(&self, own_ms: u64) -> u64 {
+        let mut clocks = self.readings().now(self.elapsed());
+        clocks.push(own_ms);
+        agreed_clock(clocks)
+    }
+
+    fn readings(&self) -> MutexGuard<'_, VoterClocks> {
         self.readings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,10 +1,18 @@
-//! Startup errors of the service.
+//! The errors of the service, and the gRPC status that each request error becomes.
+
+use std::time::Duration;
 
 use thiserror::Error;
-use trunkline_ports::ConsensusError;
-use trunkline_types::GroupId;
+use trunkline_ports::{ConsensusError, ProposeError};
+use trunkline_types::limits::OVERLOAD_RETRY;
+use trunkline_types::{ClusterId, GroupId};
+use trunkline_wire::Status;
+use trunkline_wire::status::{self, reason};
 
-/// The reason why [`start`](crate::start()) failed.
+/// The delay after which a client may retry a creation that exceeded the topic limit.
+const TOO_MANY_TOPICS_RETRY: Duration = Duration::from_secs(60);
+
+/// The reason why `start` failed.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// An option is invalid. The message names the key and its allowed range.
@@ -13,4 +21,147 @@ pub enum StartError {
     /// This Raft group could not be started, for example because its log cannot be read.
     #[error("{0} failed to start: {1}")]
     Group(GroupId, #[source] ConsensusError),
+}
+
+/// A field of a request has an invalid value.
+#[derive(Debug, Error)]
+#[error("{field} {problem}")]
+pub(crate) struct InvalidField {
+    field: &'static str,
+    problem: String,
+}
+
+impl InvalidField {
+    /// `problem` continues a sentence that starts with the field's name.
+    pub(crate) fn new(field: &'static str, problem: impl Into<String>) -> Self {
+        Self { field, problem: problem.into() }
+    }
+}
+
+impl From<InvalidField> for Status {
+    fn from(InvalidField { field, problem }: InvalidField) -> Self {
+        status::invalid(field, problem)
+    }
+}
+
+/// The reason why this voter cannot read or change the state of a Raft group.
+#[derive(Debug, Error)]
+pub(crate) enum GroupError {
+    #[error(transparent)]
+    Invalid(#[from] InvalidField),
+    #[error("{node} is not a voter of {group}")]
+    NotAVoter { node: String, group: GroupId },
+    #[error("this voter's state of {0} differs from that of the other voters")]
+    Diverged(GroupId),
+    /// A proposal or a read index request has failed.
+    #[error(transparent)]
+    Raft(#[from] ProposeError),
+    #[error("{group} has not reached index {index}")]
+    NotApplied { group: GroupId, index: u64 },
+    /// The result of a committed entry is malformed, or does not belong to that kind of entry.
+    #[error("unexpected result of an entry: {0}")]
+    UnexpectedResult(String),
+}
+
+impl From<GroupError> for Status {
+    fn from(error: GroupError) -> Self {
+        let message = error.to_string();
+        match error {
+            GroupError::Invalid(invalid) => invalid.into(),
+            GroupError::NotAVoter { .. } => stale(message),
+            GroupError::Diverged(group) => status::diverged(group),
+            GroupError::Raft(error) => raft_status(&error),
+            GroupError::NotApplied { .. } => status::unavailable(reason::NO_QUORUM, message),
+            GroupError::UnexpectedResult(_) => Self::internal(message),
+        }
+    }
+}
+
+/// The reason why a request about a topic has failed.
+#[derive(Debug, Error)]
+pub(crate) enum TopicError {
+    #[error(transparent)]
+    Invalid(#[from] InvalidField),
+    /// The options have failed the validation that all services share.
+    #[error(transparent)]
+    InvalidOptions(Status),
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    #[error("there is no topic {0}")]
+    NotFound(String),
+    #[error("topic {0:?} exists with other options")]
+    ExistsWithOtherOptions(String),
+    #[error("the maximum number of topics is reached")]
+    TooManyTopics,
+    #[error("topic {0:?} is being changed concurrently; try again")]
+    Conflict(String),
+}
+
+impl From<TopicError> for Status {
+    fn from(error: TopicError) -> Self {
+        let message = error.to_string();
+        match error {
+            TopicError::Invalid(invalid) => invalid.into(),
+            TopicError::InvalidOptions(status) => status,
+            TopicError::Group(error) => error.into(),
+            TopicError::NotFound(_) => status::not_found(message),
+            TopicError::ExistsWithOtherOptions(_) => status::already_exists(message),
+            TopicError::TooManyTopics => status::overloaded(message, TOO_MANY_TOPICS_RETRY),
+            TopicError::Conflict(_) => status::unavailable(reason::STALE, message),
+        }
+    }
+}
+
+/// The reason why a change of the cluster map has failed.
+#[derive(Debug, Error)]
+pub(crate) enum MapError {
+    #[error(transparent)]
+    Invalid(#[from] InvalidField),
+    #[error("this node is not a voter of group 0")]
+    NotAVoter,
+    #[error("group 0 has no map yet")]
+    NoMap,
+    #[error("this node belongs to cluster {0}")]
+    WrongCluster(ClusterId),
+    /// The current map does not allow the change, for this reason.
+    #[error("{0}")]
+    NotAllowed(String),
+    #[error("the cluster map is being changed concurrently; try again")]
+    Conflict,
+    #[error(transparent)]
+    Raft(#[from] ProposeError),
+}
+
+impl From<MapError> for Status {
+    fn from(error: MapError) -> Self {
+        match error {
+            MapError::Invalid(invalid) => invalid.into(),
+            MapError::NotAVoter | MapError::NoMap | MapError::WrongCluster(_) | MapError::Conflict => {
+                stale(error.to_string())
+            }
+            MapError::NotAllowed(message) => status::failed_precondition("REFUSED", message),
+            MapError::Raft(error) => raft_status(&error),
+        }
+    }
+}
+
+/// Returns the status of a request that had no effect, and that may succeed later or on another node.
+fn stale(message: String) -> Status {
+    status::not_stored(&status::failed_precondition(reason::STALE, message))
+}
+
+/// Converts a failed proposal to a gRPC status. A failure that is known to have had no effect is marked as
+/// such.
+fn raft_status(error: &ProposeError) -> Status {
+    match error {
+        ProposeError::NoQuorum(_) => {
+            status::not_stored(&status::unavailable(reason::NO_QUORUM, error.to_string()))
+        }
+        ProposeError::Unknown(_) => status::unavailable(reason::NO_QUORUM, error.to_string()),
+        ProposeError::Overloaded(_) => status::overloaded(error.to_string(), OVERLOAD_RETRY),
+        ProposeError::Invalid(..) => status::not_stored(&Status::internal(error.to_string())),
+        ProposeError::ShuttingDown => {
+            status::not_stored(&status::unavailable(reason::DRAINING, error.to_string()))
+        }
+    }
 }

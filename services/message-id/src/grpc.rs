@@ -1,111 +1,168 @@
-//! The gRPC handlers of `OrderService` and `MapService`.
+//! The gRPC services `OrderService` and `MapService`. Each handler rejects requests from another cluster or with
+//! an outdated cluster map, calls the component that serves the request, and converts its error to a status.
 
 use std::sync::Arc;
 
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
-use trunkline_ports::{CallContext, Router};
+use trunkline_ports::services::{MapService, OrderService};
+use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
 use trunkline_types::NodeId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::Status;
-use trunkline_wire::internal::map_service::{ADD_DATACENTERS, GET_FENCES, REPLACE_NODE};
-use trunkline_wire::internal::order_service::{
-    CONFIRM_COMMIT_TIME, CREATE_TOPIC, DECLARE_DATACENTER, DELETE_TOPIC, FIND_TOPIC, FORWARD_REPORTS,
-    LIST_TOPICS, SESSION, UPDATE_TOPIC,
-};
 use trunkline_wire::internal::{
-    AddDatacentersRequest, ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, Fence, GetFencesRequest,
-    GetFencesResponse, OrderCreateTopicRequest, OrderDeclareDatacenterRequest, OrderDeleteTopicRequest,
-    OrderFindTopicRequest, OrderListTopicsRequest, OrderUpdateTopicRequest, ReplaceNodeRequest,
+    AddDatacentersRequest, AddDatacentersResponse, ConfirmCommitTimeRequest, ConfirmCommitTimeResponse,
+    Fence, ForwardReportsRequest, ForwardReportsResponse, GetFencesRequest, GetFencesResponse,
+    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
+    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
+    OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest,
+    OrderUpdateTopicResponse, ReplaceNodeRequest, ReplaceNodeResponse, SessionRequests, SessionResponses,
 };
-use trunkline_wire::status::{self, reason};
 
-use crate::map_group::{self, MapGroup};
-use crate::voter::Voter;
-use crate::{forward, growth, replacement, session, topics};
+use crate::clocks::Clocks;
+use crate::error::MapError;
+use crate::forward::ForwardServer;
+use crate::map::{MapGroup, growth, lost, replacement};
+use crate::member::Members;
+use crate::session::SessionServer;
+use crate::topics::Topics;
 
-/// Wraps a handler so that it rejects requests from another cluster or with an outdated cluster map.
-macro_rules! checked {
-    ($voter:expr, $request:ty, $handle:path) => {{
-        let voter = $voter.clone();
-        move |context: CallContext, request: $request| {
-            let voter = voter.clone();
-            async move {
-                voter.ctx.check_envelope(request.envelope.as_ref())?;
-                $handle(voter, response_deadline(&context), request).await
-            }
-        }
-    }};
+/// The components that serve requests. Only the handlers in this file use the fields.
+pub(crate) struct Server {
+    pub(crate) ctx: NodeContext,
+    pub(crate) sessions: SessionServer,
+    pub(crate) forwards: ForwardServer,
+    pub(crate) topics: Topics,
+    pub(crate) members: Arc<Members>,
+    /// `None` if this node is not a voter of group 0.
+    pub(crate) map_group: Option<MapGroup>,
+    pub(crate) clocks: Arc<Clocks>,
+    /// The number of groups led here whose clocks have jumped.
+    pub(crate) stalled_groups: Gauge,
 }
 
-/// Returns the router of both services. `map_group` is `None` if this node is not a voter of group 0.
-pub(crate) fn router(voter: &Arc<Voter>, map_group: Option<&MapGroup>) -> Router {
-    let (sessions, forwards, replace_group) = (voter.clone(), voter.clone(), map_group.cloned());
-    let (declare_group, add_group, add_voter) = (map_group.cloned(), map_group.cloned(), voter.clone());
-    Router::new()
-        .unary(REPLACE_NODE, move |context: CallContext, request: ReplaceNodeRequest| {
-            let map_group = replace_group.clone();
-            async move {
-                let group = map_group.ok_or_else(not_a_map_voter)?;
-                replacement::replace(&group, &request, response_deadline(&context)).await
-            }
-        })
-        .unary(ADD_DATACENTERS, move |context: CallContext, request: AddDatacentersRequest| {
-            let (voter, map_group) = (add_voter.clone(), add_group.clone());
-            async move {
-                let group = map_group.ok_or_else(not_a_map_voter)?;
-                growth::add(&voter, &group, &request, response_deadline(&context)).await
-            }
-        })
-        .unary(GET_FENCES, checked!(voter, GetFencesRequest, fences))
-        .streaming(SESSION, move |_, requests, responses| {
-            session::serve(sessions.clone(), requests, responses)
-        })
-        .streaming(FORWARD_REPORTS, move |_, requests, responses| {
-            forward::serve(forwards.clone(), requests, responses)
-        })
-        .unary(CREATE_TOPIC, checked!(voter, OrderCreateTopicRequest, topics::create))
-        .unary(UPDATE_TOPIC, checked!(voter, OrderUpdateTopicRequest, topics::update))
-        .unary(DELETE_TOPIC, checked!(voter, OrderDeleteTopicRequest, topics::delete))
-        .unary(FIND_TOPIC, checked!(voter, OrderFindTopicRequest, topics::find))
-        .unary(LIST_TOPICS, checked!(voter, OrderListTopicsRequest, topics::list))
-        .unary(CONFIRM_COMMIT_TIME, checked!(voter, ConfirmCommitTimeRequest, confirm_commit_time))
-        .unary(DECLARE_DATACENTER, {
-            let voter = voter.clone();
-            move |context: CallContext, request: OrderDeclareDatacenterRequest| {
-                let (voter, map_group) = (voter.clone(), declare_group.clone());
-                async move {
-                    voter.ctx.check_envelope(request.envelope.as_ref())?;
-                    map_group::declare(map_group, response_deadline(&context), request).await
-                }
-            }
-        })
+impl Server {
+    fn map_group(&self) -> Result<&MapGroup, MapError> {
+        self.map_group.as_ref().ok_or(MapError::NotAVoter)
+    }
 }
 
-/// Accepts a clock jump on behalf of an operator. The response counts the groups led here whose commit clock
-/// was stalled.
-async fn confirm_commit_time(
-    voter: Arc<Voter>,
-    _: Instant,
-    _: ConfirmCommitTimeRequest,
-) -> Result<ConfirmCommitTimeResponse, Status> {
-    let groups = u32::try_from(voter.metrics.commit_clock_stalled.get()).unwrap_or(0);
-    voter.confirmations.send_modify(|count| *count += 1);
-    Ok(ConfirmCommitTimeResponse { groups })
+impl OrderService for Server {
+    type Error = Status;
+
+    async fn session(
+        &self,
+        _: CallContext,
+        requests: Receiver<SessionRequests>,
+        responses: Responder<SessionResponses>,
+    ) -> Result<(), Status> {
+        self.sessions.serve(requests, responses).await
+    }
+
+    async fn forward_reports(
+        &self,
+        _: CallContext,
+        requests: Receiver<ForwardReportsRequest>,
+        responses: Responder<ForwardReportsResponse>,
+    ) -> Result<(), Status> {
+        self.forwards.serve(requests, responses).await
+    }
+
+    async fn create_topic(
+        &self,
+        context: CallContext,
+        request: OrderCreateTopicRequest,
+    ) -> Result<OrderCreateTopicResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.create(response_deadline(&context), request).await?)
+    }
+
+    async fn update_topic(
+        &self,
+        context: CallContext,
+        request: OrderUpdateTopicRequest,
+    ) -> Result<OrderUpdateTopicResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.update(response_deadline(&context), request).await?)
+    }
+
+    async fn delete_topic(
+        &self,
+        context: CallContext,
+        request: OrderDeleteTopicRequest,
+    ) -> Result<OrderDeleteTopicResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.delete(response_deadline(&context), request).await?)
+    }
+
+    async fn find_topic(
+        &self,
+        context: CallContext,
+        request: OrderFindTopicRequest,
+    ) -> Result<OrderFindTopicResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.find(response_deadline(&context), request).await?)
+    }
+
+    async fn list_topics(
+        &self,
+        context: CallContext,
+        request: OrderListTopicsRequest,
+    ) -> Result<OrderListTopicsResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(self.topics.list(response_deadline(&context), request).await?)
+    }
+
+    async fn confirm_commit_time(
+        &self,
+        _: CallContext,
+        request: ConfirmCommitTimeRequest,
+    ) -> Result<ConfirmCommitTimeResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let groups = u32::try_from(self.stalled_groups.get()).unwrap_or(0);
+        self.clocks.confirm();
+        Ok(ConfirmCommitTimeResponse { groups })
+    }
+
+    async fn declare_datacenter(
+        &self,
+        context: CallContext,
+        request: OrderDeclareDatacenterRequest,
+    ) -> Result<OrderDeclareDatacenterResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        Ok(lost::declare(self.map_group()?, response_deadline(&context), request).await?)
+    }
 }
 
-/// Returns the fences in this voter's state of an ordering group.
-async fn fences(
-    voter: Arc<Voter>,
-    _: Instant,
-    request: GetFencesRequest,
-) -> Result<GetFencesResponse, Status> {
-    let fences = voter.member_packed(request.group)?.read(|state| state.fences().clone());
-    let fence = |(store, map_version): (NodeId, u64)| Fence { store: store.0, map_version };
-    Ok(GetFencesResponse { fences: fences.into_iter().map(fence).collect() })
-}
+impl MapService for Server {
+    type Error = Status;
 
-fn not_a_map_voter() -> Status {
-    status::not_stored(&status::failed_precondition(reason::STALE, "this node is not a voter of group 0"))
+    async fn replace_node(
+        &self,
+        context: CallContext,
+        request: ReplaceNodeRequest,
+    ) -> Result<ReplaceNodeResponse, Status> {
+        Ok(replacement::replace(self.map_group()?, &request, response_deadline(&context)).await?)
+    }
+
+    async fn add_datacenters(
+        &self,
+        context: CallContext,
+        request: AddDatacentersRequest,
+    ) -> Result<AddDatacentersResponse, Status> {
+        Ok(growth::add(&self.ctx, self.map_group()?, &request, response_deadline(&context)).await?)
+    }
+
+    async fn get_fences(
+        &self,
+        _: CallContext,
+        request: GetFencesRequest,
+    ) -> Result<GetFencesResponse, Status> {
+        self.ctx.check_envelope(request.envelope.as_ref())?;
+        let fences = self.members.healthy_packed(request.group)?.read(|state| state.fences().clone());
+        let fence = |(store, map_version): (NodeId, u64)| Fence { store: store.0, map_version };
+        Ok(GetFencesResponse { fences: fences.into_iter().map(fence).collect() })
+    }
 }
 
 /// Returns the time by which the response must be sent in order to arrive before the caller's deadline.

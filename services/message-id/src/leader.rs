@@ -1,6 +1,9 @@
 //! Drives the leader logic of one ordering group while this node leads it: feeds it the stores' reports, and
 //! proposes the resulting entries.
 
+mod commit_clock;
+mod positions;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +16,21 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_ordering::group::{
     GroupLayout, GroupState, Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
 };
-use trunkline_ports::{Committed, Leadership, ProposeError};
+use trunkline_ports::{Committed, Leadership, NodeContext, ProposeError};
+use trunkline_runtime::{Shutdown, Ticks};
 use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, PROGRESS_INTERVAL};
 use trunkline_types::{ClusterMap, Incarnation, MessageId, NodeId, TopicId};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
 
-use crate::commit_clock::GroupClock;
+use self::commit_clock::GroupClock;
+use crate::clocks::Clocks;
 use crate::convert;
-use crate::forward::{RestartRequest, RoutedReport};
 use crate::member::Member;
-use crate::metrics::GaugeContribution;
-use crate::positions;
-use crate::voter::{Voter, replicas};
+use crate::metrics::{GaugeContribution, Metrics};
+use crate::options::Options;
+use crate::routing::{RestartRequest, RoutedReport};
+use crate::topology::replicas;
 
 /// Timeout of a proposal, after which it is proposed again. A late commit of the original is harmless,
 /// because entries are idempotent.
@@ -39,9 +44,21 @@ const REPORT_BATCH_MAX: usize = 256;
 /// The result of a proposal, with the term in which it was made and its ID.
 type ProposalResult = (u64, ProposalId, Result<Committed, ProposeError>);
 
-/// Runs the driver of one group until shutdown. It runs on every voter, but only proposes on the leader.
-pub(crate) async fn run(voter: Arc<Voter>, member: Arc<Member>, reports: mpsc::Receiver<RoutedReport>) {
-    LeaderDriver::new(voter, member).run(reports).await;
+/// The settings that the drivers of all groups on a node share.
+#[derive(Clone, Copy)]
+pub(crate) struct LeaderSettings {
+    /// The ticks at which all groups propose, so that their appends share packets and fsyncs.
+    ticks: Ticks,
+    event_history_max: usize,
+}
+
+impl LeaderSettings {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            ticks: Ticks::every(options.assignment_interval),
+            event_history_max: options.event_history_max,
+        }
+    }
 }
 
 /// An input that wakes up the driver.
@@ -60,9 +77,12 @@ enum Event {
 }
 
 /// Connects the pure [`Leader`] state machine to reports, timers and Raft.
-struct LeaderDriver {
+pub(crate) struct LeaderDriver {
+    ctx: NodeContext,
+    settings: LeaderSettings,
+    metrics: Metrics,
+    shutdown: Shutdown,
     layout: GroupLayout,
-    voter: Arc<Voter>,
     member: Arc<Member>,
     leadership: watch::Receiver<Leadership>,
     applied: watch::Receiver<u64>,
@@ -79,26 +99,36 @@ struct LeaderDriver {
     /// The tick at which the next assignment is proposed, if records are waiting.
     propose_at: Option<Instant>,
     periodic_tasks_at: Instant,
-    confirmations: watch::Receiver<u64>,
+    confirmations: watch::Receiver<()>,
     /// The query of subscription positions that is in flight, if any.
     position_query: Option<BoxFuture<'static, BTreeMap<TopicId, MessageId>>>,
     position_query_at: Instant,
 }
 
 impl LeaderDriver {
-    fn new(voter: Arc<Voter>, member: Arc<Member>) -> Self {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        member: Arc<Member>,
+        clocks: Arc<Clocks>,
+        settings: LeaderSettings,
+        metrics: Metrics,
+        shutdown: Shutdown,
+    ) -> Self {
         Self {
             layout: member.read(GroupState::layout),
-            leadership: member.group.leadership(),
-            applied: member.view.applied.clone(),
-            map: voter.ctx.map.clone(),
+            leadership: member.raft().leadership(),
+            applied: member.view().applied(),
+            map: ctx.map.clone(),
             map_version: 0,
-            clock: GroupClock::new(voter.clone(), member.id()),
-            confirmations: voter.confirmations.subscribe(),
+            confirmations: clocks.confirmations(),
+            clock: GroupClock::new(clocks, member.id(), &metrics),
             position_query: None,
             position_query_at: Instant::now(),
-            incomplete_logs: GaugeContribution::new(&voter.metrics.incomplete_logs),
-            voter,
+            incomplete_logs: GaugeContribution::new(&metrics.incomplete_logs),
+            ctx,
+            settings,
+            metrics,
+            shutdown,
             member,
             leading: None,
             in_flight: FuturesUnordered::new(),
@@ -107,7 +137,8 @@ impl LeaderDriver {
         }
     }
 
-    async fn run(mut self, mut reports: mpsc::Receiver<RoutedReport>) {
+    /// Runs until shutdown. The driver runs on every voter, but proposes only on the leader.
+    pub(crate) async fn run(mut self, mut reports: mpsc::Receiver<RoutedReport>) {
         self.on_applied();
         self.leadership_changed();
         while let Some(event) = self.next_event(&mut reports).await {
@@ -144,7 +175,7 @@ impl LeaderDriver {
     async fn next_event(&mut self, reports: &mut mpsc::Receiver<RoutedReport>) -> Option<Event> {
         tokio::select! {
             biased;
-            () = self.voter.shutdown.stopped() => None,
+            () = self.shutdown.stopped() => None,
             changed = self.leadership.changed() => changed.is_ok().then_some(Event::LeadershipChanged),
             () = sleep_until(self.periodic_tasks_at), if self.leading.is_some() => Some(Event::PeriodicTasksDue),
             Some(completion) = self.in_flight.next() => Some(Event::ProposalCompleted(completion)),
@@ -161,7 +192,7 @@ impl LeaderDriver {
     /// be committed.
     fn leadership_changed(&mut self) {
         let Leadership { term, leader, .. } = *self.leadership.borrow_and_update();
-        let is_leader = leader == Some(self.voter.ctx.identity.node);
+        let is_leader = leader == Some(self.ctx.identity.node);
         if let Some((leader_term, _)) =
             self.leading.as_ref().filter(|(leader_term, _)| !is_leader || *leader_term != term)
         {
@@ -173,10 +204,10 @@ impl LeaderDriver {
             self.clock.resign();
             self.incomplete_logs.set(0);
         } else if self.leading.as_ref().is_none_or(|(leader_term, _)| *leader_term != term) {
-            let map = self.voter.ctx.map();
+            let map = self.ctx.map();
             self.map_version = map.version;
             let leader = Leader::new(replicas(&map, self.layout))
-                .with_event_runs_kept(self.voter.options.event_history_max);
+                .with_event_runs_kept(self.settings.event_history_max);
             self.leading = Some((term, leader));
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
@@ -223,7 +254,7 @@ impl LeaderDriver {
 
     fn on_proposal_completed(&mut self, (term, id, outcome): ProposalResult) {
         if let Err(error) = &outcome {
-            self.voter.metrics.proposals_failed.inc();
+            self.metrics.proposals_failed.inc();
             self.clock.forget();
             tracing::debug!(group = %self.member.id(), %error, "a proposal failed or its outcome is unknown");
         }
@@ -245,7 +276,7 @@ impl LeaderDriver {
         let now = Instant::now();
         while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.has_queued_logs())
         {
-            if now < *self.propose_at.get_or_insert_with(|| self.voter.ticks.after(now)) {
+            if now < *self.propose_at.get_or_insert_with(|| self.settings.ticks.after(now)) {
                 return;
             }
             self.propose_at = None;
@@ -253,7 +284,7 @@ impl LeaderDriver {
             let Some((_, leader)) = &mut self.leading else { return };
             let proposal = self.member.read(|state| leader.assign(state, version, || self.clock.propose()));
             let Some(proposal) = proposal else { return };
-            self.voter.metrics.assignments.inc();
+            self.metrics.assignments.inc();
             self.submit(proposal);
         }
         self.propose_at = None;
@@ -288,7 +319,7 @@ impl LeaderDriver {
         self.position_query_at = Instant::now() + POSITION_QUERY_INTERVAL;
         let topics = self.member.read(|state| leader.topics_awaiting_acks(state, now_ms));
         if !topics.is_empty() {
-            self.position_query = Some(positions::acknowledged(self.voter.ctx.clone(), topics).boxed());
+            self.position_query = Some(positions::acknowledged(self.ctx.clone(), topics).boxed());
         }
     }
 
@@ -297,8 +328,8 @@ impl LeaderDriver {
     fn submit(&mut self, Proposal { id, entry }: Proposal) {
         let Some((term, _)) = self.leading else { return };
         let entry = entry.encode();
-        self.voter.metrics.entry_bytes.inc_by(entry.len() as u64);
-        let proposed = self.member.group.propose(entry.into(), Instant::now() + PROPOSAL_DEADLINE);
+        self.metrics.entry_bytes.inc_by(entry.len() as u64);
+        let proposed = self.member.raft().propose(entry.into(), Instant::now() + PROPOSAL_DEADLINE);
         let mut completion = proposed.map(move |outcome| (term, id, outcome)).boxed();
         match (&mut completion).now_or_never() {
             Some(completion) => self.on_proposal_completed(completion),
@@ -323,8 +354,8 @@ fn apply_message(
         Kind::Digest(digest) => {
             member.read(|state| leader.digest(state, source, digest.session, digest.digest))
         }
-        Kind::Disconnected(gone) => {
-            leader.disconnected(source, gone.session);
+        Kind::Disconnected(ended) => {
+            leader.disconnected(source, ended.session);
             ReportOutcome::Accepted
         }
     })

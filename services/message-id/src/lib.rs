@@ -6,42 +6,35 @@
 //!
 //! # How a record gets its ID
 //! 1. `session` receives a store's report that the record is durable.
-//! 2. `route` selects the next hop towards the group's leader, and `link` and `forward` carry the report
-//!    through other voters.
+//! 2. `routing` selects the next hop towards the group's leader. `link` (client) and `forward` (server) carry
+//!    the report to other voters.
 //! 3. `leader` proposes an assignment.
 //! 4. `machine` applies the committed assignment.
-//! 5. `events` streams the resulting order events to every store, and `responses` batches them.
+//! 5. `session` streams the resulting order events to every store.
 //!
 //! # Other modules
-//! - `topics` creates, updates, deletes, finds and lists topics, and `grpc` routes the RPCs.
-//! - `map_group` is group 0. `replacement` and `growth` change the cluster map to replace nodes and to add
-//!   datacenters.
+//! - `grpc` receives all requests. `topics` creates, updates, deletes, finds and lists topics.
+//! - `map` is group 0, with the changes that replace a node, add datacenters or declare one lost.
+//! - `member` holds this node's ordering groups, and `clocks` the wall clock on which the voters agree.
 
 mod clocks;
-mod commit_clock;
 mod convert;
 mod error;
-mod events;
 mod forward;
-mod growth;
 mod grpc;
 mod leader;
 mod link;
 mod machine;
-mod map_group;
+mod map;
 mod member;
 mod metrics;
 mod options;
-mod positions;
-mod replacement;
-mod responses;
-mod route;
+mod routing;
 mod session;
-mod shared_state;
 mod start;
 mod status;
 mod topics;
-mod voter;
+mod topology;
 
 pub use error::StartError;
 pub use options::Options;

@@ -1,7 +1,7 @@
 //! Adapts the ordering state machine to the consensus port.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -15,21 +15,48 @@ use trunkline_wire::internal::MetadataChange;
 use trunkline_wire::{Message as _, v1};
 
 use crate::metrics::Metrics;
-use crate::shared_state::SharedState;
+
+/// A group's applied state, which its state machine writes and other tasks read. Clones share it. The lock is
+/// held only briefly, and never across an `await`.
+#[derive(Clone, Debug)]
+struct SharedState(Arc<RwLock<GroupState>>);
+
+impl SharedState {
+    fn read<R>(&self, f: impl FnOnce(&GroupState) -> R) -> R {
+        f(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn write<R>(&self, f: impl FnOnce(&mut GroupState) -> R) -> R {
+        f(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
+    }
+}
 
 /// Read access to an [`OrderingMachine`], which the consensus layer owns.
 #[derive(Clone, Debug)]
 pub(crate) struct MachineView {
-    pub(crate) state: SharedState,
-    /// The last applied index. When it is published, `state` already includes that entry.
-    pub(crate) applied: watch::Receiver<u64>,
-    /// This node's wall clock when an entry was last applied, in milliseconds since the Unix epoch.
-    pub(crate) applied_at_ms: Arc<AtomicU64>,
+    state: SharedState,
+    applied: watch::Receiver<u64>,
+    applied_at_ms: Arc<AtomicU64>,
     /// The committed retention time in milliseconds, and when this voter applied it.
     retention: watch::Receiver<(u64, Instant)>,
 }
 
 impl MachineView {
+    /// Calls `f` with the applied state, under a read lock.
+    pub(crate) fn read<R>(&self, f: impl FnOnce(&GroupState) -> R) -> R {
+        self.state.read(f)
+    }
+
+    /// Watches the last applied index. When an index is published, the state already includes that entry.
+    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.clone()
+    }
+
+    /// Returns this node's wall clock when an entry was last applied, in milliseconds since the Unix epoch.
+    pub(crate) fn applied_at_ms(&self) -> u64 {
+        self.applied_at_ms.load(Ordering::Relaxed)
+    }
+
     /// Estimates the leader's retention time in milliseconds. It must not be used to decide a deletion.
     pub(crate) fn retention_ms(&self) -> u64 {
         let (committed_ms, at) = *self.retention.borrow();
@@ -56,7 +83,7 @@ impl OrderingMachine {
         metrics: Metrics,
         feed: Feed,
     ) -> (Self, MachineView) {
-        let state = SharedState::new(GroupState::new(layout));
+        let state = SharedState(Arc::new(RwLock::new(GroupState::new(layout))));
         let (applied, applied_receiver) = watch::channel(0);
         let applied_at_ms = Arc::new(AtomicU64::new(0));
         let retention = watch::Sender::new((0, Instant::now()));

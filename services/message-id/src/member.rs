@@ -1,113 +1,123 @@
-//! This node's member of one ordering group.
+//! This node's members of the ordering groups.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use trunkline_ordering::group::{ApplyResult, Entry, GroupState};
-use trunkline_ports::{Group, Leadership, ProposeError};
+use trunkline_ports::{Group, Leadership};
 use trunkline_types::GroupId;
-use trunkline_wire::Status;
-use trunkline_wire::status::{self, reason};
 
-use crate::forward::RoutedReport;
+use crate::error::{GroupError, InvalidField};
 use crate::machine::MachineView;
 
-/// One ordering group on this voter: its Raft handle, its applied state and its leader task's queue.
+/// One ordering group on this voter: its Raft handle and its applied state.
 pub(crate) struct Member {
-    /// The number of the ordering group.
-    pub(crate) number: u16,
-    pub(crate) group: Arc<dyn Group>,
-    pub(crate) view: MachineView,
-    /// The queue of the task that processes reports while this node leads the group.
-    pub(crate) reports: mpsc::Sender<RoutedReport>,
-}
-
-impl fmt::Debug for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member").field("number", &self.number).finish_non_exhaustive()
-    }
+    number: u16,
+    raft: Arc<dyn Group>,
+    view: MachineView,
 }
 
 impl Member {
+    pub(crate) fn new(number: u16, raft: Arc<dyn Group>, view: MachineView) -> Self {
+        Self { number, raft, view }
+    }
+
+    /// Returns the number of the ordering group.
+    pub(crate) fn number(&self) -> u16 {
+        self.number
+    }
+
     pub(crate) fn id(&self) -> GroupId {
         GroupId::ordering(self.number)
     }
 
+    pub(crate) fn raft(&self) -> &dyn Group {
+        self.raft.as_ref()
+    }
+
+    pub(crate) fn view(&self) -> &MachineView {
+        &self.view
+    }
+
     /// Calls `f` with the applied state, under a read lock.
     pub(crate) fn read<R>(&self, f: impl FnOnce(&GroupState) -> R) -> R {
-        self.view.state.read(f)
+        self.view.read(f)
     }
 
     pub(crate) fn leadership(&self) -> Leadership {
-        *self.group.leadership().borrow()
+        *self.raft.leadership().borrow()
     }
 
     /// Returns whether this voter has a leader and is applying that leader's commits.
     pub(crate) fn keeps_up(&self) -> bool {
-        self.leadership().leader.is_some() && !self.group.is_behind()
+        self.leadership().leader.is_some() && !self.raft.is_behind()
     }
 
-    /// Waits until entry `index` has been applied on this voter.
-    ///
-    /// # Errors
-    /// `UNAVAILABLE` if that does not happen before `deadline`.
-    pub(crate) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), Status> {
-        let mut applied: watch::Receiver<u64> = self.view.applied.clone();
-        let reached = applied.wait_for(|applied| *applied >= index);
-        match tokio::time::timeout_at(deadline, reached).await {
+    /// Waits until entry `index` has been applied on this voter, but at most until `deadline`.
+    pub(crate) async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), GroupError> {
+        let mut applied = self.view.applied();
+        match timeout_at(deadline, applied.wait_for(|applied| *applied >= index)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(status::unavailable(
-                reason::NO_QUORUM,
-                format!("{} has not reached index {index}", self.id()),
-            )),
+            Ok(Err(_)) | Err(_) => Err(GroupError::NotApplied { group: self.id(), index }),
         }
     }
 
     /// Commits `entry`, and returns its index and the result of applying it.
-    ///
-    /// # Errors
-    /// The failure of the proposal, converted by [`propose_status`].
     pub(crate) async fn commit(
         &self,
         entry: &Entry,
         deadline: Instant,
-    ) -> Result<(u64, ApplyResult), Status> {
-        let committed = self
-            .group
-            .propose(entry.encode().into(), deadline)
-            .await
-            .map_err(|error| propose_status(&error))?;
-        let result =
-            ApplyResult::decode(&committed.result).map_err(|error| Status::internal(error.to_string()))?;
+    ) -> Result<(u64, ApplyResult), GroupError> {
+        let committed = self.raft.propose(entry.encode().into(), deadline).await?;
+        let result = ApplyResult::decode(&committed.result)
+            .map_err(|error| GroupError::UnexpectedResult(error.to_string()))?;
         Ok((committed.index, result))
     }
 
     /// Waits until this voter has applied everything that was committed before the call, and returns the
     /// applied index.
-    ///
-    /// # Errors
-    /// The failure of the read index request, converted by [`propose_status`].
-    pub(crate) async fn confirm(&self, deadline: Instant) -> Result<u64, Status> {
-        self.group.confirm(deadline).await.map_err(|error| propose_status(&error))
+    pub(crate) async fn confirm(&self, deadline: Instant) -> Result<u64, GroupError> {
+        Ok(self.raft.confirm(deadline).await?)
     }
 }
 
-/// Converts a failed proposal to a gRPC status. A failure that is known to have had no effect is marked as
-/// such.
-pub(crate) fn propose_status(error: &ProposeError) -> Status {
-    match error {
-        ProposeError::NoQuorum(_) => {
-            status::not_stored(&status::unavailable(reason::NO_QUORUM, error.to_string()))
-        }
-        ProposeError::Unknown(_) => status::unavailable(reason::NO_QUORUM, error.to_string()),
-        ProposeError::Overloaded(_) => {
-            status::overloaded(error.to_string(), trunkline_types::limits::OVERLOAD_RETRY)
-        }
-        ProposeError::Invalid(..) => status::not_stored(&Status::internal(error.to_string())),
-        ProposeError::ShuttingDown => {
-            status::not_stored(&status::unavailable(reason::DRAINING, error.to_string()))
-        }
+/// The ordering groups of which this node is a voter. The set is fixed when the node starts.
+pub(crate) struct Members {
+    /// This node's name, for error messages.
+    node: String,
+    members: BTreeMap<u16, Arc<Member>>,
+}
+
+impl Members {
+    pub(crate) fn new(node: String, members: impl IntoIterator<Item = Arc<Member>>) -> Self {
+        Self { node, members: members.into_iter().map(|member| (member.number, member)).collect() }
     }
+
+    /// Returns the members in the order of their group numbers.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Member>> {
+        self.members.values()
+    }
+
+    /// Returns the member of `group`, even if its state has diverged from that of the other voters.
+    pub(crate) fn get(&self, group: GroupId) -> Result<&Arc<Member>, GroupError> {
+        let member = self.members.get(&group.number).filter(|member| member.id() == group);
+        member.ok_or_else(|| GroupError::NotAVoter { node: self.node.clone(), group })
+    }
+
+    /// Returns the member of `group`, unless its state has diverged.
+    pub(crate) fn healthy(&self, group: GroupId) -> Result<&Arc<Member>, GroupError> {
+        let member = self.get(group)?;
+        if member.raft.has_diverged() { Err(GroupError::Diverged(group)) } else { Ok(member) }
+    }
+
+    /// Like [`Members::healthy`], but takes the packed group ID that messages carry.
+    pub(crate) fn healthy_packed(&self, group: u32) -> Result<&Arc<Member>, GroupError> {
+        self.healthy(unpack(group)?)
+    }
+}
+
+/// Decodes a packed group ID.
+pub(crate) fn unpack(group: u32) -> Result<GroupId, InvalidField> {
+    GroupId::from_u32(group).ok_or_else(|| InvalidField::new("group", "is of an unknown kind"))
 }

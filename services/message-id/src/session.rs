@@ -1,6 +1,9 @@
 //! The session between a store and a voter. The store's reports travel towards the leaders of its groups, and
 //! order events flow back.
 
+mod events;
+mod responses;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,7 +12,8 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{Receiver, Responder};
+use trunkline_ports::{NodeContext, Receiver, Responder};
+use trunkline_runtime::Shutdown;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::Status;
@@ -21,76 +25,98 @@ use trunkline_wire::internal::{
 };
 use trunkline_wire::status::{self, reason};
 
-use crate::events;
-use crate::forward::{RestartRequest, ReturnPath, RoutedReport, requires_restart, session_ended_frame};
-use crate::member::Member;
-use crate::responses::ResponseBatcher;
-use crate::route::Route;
-use crate::voter::{Voter, unpack};
+use self::responses::{ResponseBatcher, timed_out};
+use crate::error::{GroupError, InvalidField};
+use crate::member::{Member, Members, unpack};
+use crate::routing::{
+    ReportRouter, RestartRequest, ReturnPath, Route, RoutedReport, Routes, session_ended_frame,
+};
+use crate::topology::check_role;
 
-/// Serves one store's session.
-///
-/// # Errors
-/// Returns the reason why the session ended. The store then opens a new one.
-pub(crate) async fn serve(
-    voter: Arc<Voter>,
-    mut requests: Receiver<SessionRequests>,
-    responses: Responder<SessionResponses>,
-) -> Result<(), Status> {
-    let first =
-        timeout_at(Instant::now() + failure_timeout(), requests.next()).await.map_err(|_| timed_out())??;
-    let mut first = first.unwrap_or_default().requests.into_iter();
-    let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
-        return Err(Status::invalid_argument("malformed message: the first message must be a hello"));
-    };
-    voter.ctx.check_envelope(hello.envelope.as_ref())?;
-    let map = voter.ctx.map();
-    if hello.envelope.as_ref().is_some_and(|envelope| envelope.map_version != map.version) {
-        // This voter would filter events by an older map than the one that the store uses.
-        return Err(status::unavailable(reason::STALE, "the store knows a newer cluster map"));
+/// Serves the sessions of stores.
+pub(crate) struct SessionServer {
+    ctx: NodeContext,
+    members: Arc<Members>,
+    router: Arc<ReportRouter>,
+    shutdown: Shutdown,
+}
+
+impl SessionServer {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        members: Arc<Members>,
+        router: Arc<ReportRouter>,
+        shutdown: Shutdown,
+    ) -> Self {
+        Self { ctx, members, router, shutdown }
     }
-    let envelope = hello.envelope.unwrap_or_default();
-    let store = NodeId(envelope.node);
-    voter.check_role(store, Role::MessageStore)?;
-    let requested = requested_groups(&voter, &hello)?;
-    let welcome = SessionWelcome { envelope: Some(voter.ctx.envelope()) };
-    let (sender, sending) = ResponseBatcher::new(responses);
-    sender.send(session_response::Kind::Welcome(welcome)).await?;
-    let (path, restarts) = voter.new_path();
-    let groups = requested.iter().map(|(member, _)| (member.number, GroupReporting::default())).collect();
-    let reports = ReportReceiver {
-        voter: voter.clone(),
-        store,
-        incarnation: envelope.incarnation(),
-        path,
-        groups,
-        sender: sender.clone(),
-    };
-    let streams: FuturesUnordered<_> = requested
-        .into_iter()
-        .map(|(member, cursor)| events::stream(member, map.clone(), store, cursor, sender.clone()))
-        .collect();
-    let mut map_changes = voter.ctx.map.clone();
-    let changed = map_changes.wait_for(|current| current.version != map.version);
-    tokio::select! {
-        biased;
-        () = voter.shutdown.draining() => Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
-        Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
-        ended = reports.run(first, requests, restarts) => ended,
-        ended = first_stream_error(streams) => ended,
-        // Polled last, so that one batch includes all output of the other branches.
-        ended = sending => ended,
+
+    /// Serves one store's session, and returns the reason why it has ended. The store then opens a new one.
+    pub(crate) async fn serve(
+        &self,
+        mut requests: Receiver<SessionRequests>,
+        responses: Responder<SessionResponses>,
+    ) -> Result<(), Status> {
+        let first = timeout_at(Instant::now() + failure_timeout(), requests.next())
+            .await
+            .map_err(|_| timed_out())??;
+        let mut first = first.unwrap_or_default().requests.into_iter();
+        let Some(session_request::Kind::Hello(hello)) = first.next().and_then(|request| request.kind) else {
+            return Err(Status::invalid_argument("malformed message: the first message must be a hello"));
+        };
+        self.ctx.check_envelope(hello.envelope.as_ref())?;
+        let map = self.ctx.map();
+        if hello.envelope.as_ref().is_some_and(|envelope| envelope.map_version != map.version) {
+            // This voter would filter events by an older map than the one that the store uses.
+            return Err(status::unavailable(reason::STALE, "the store knows a newer cluster map"));
+        }
+        let envelope = hello.envelope.unwrap_or_default();
+        let store = NodeId(envelope.node);
+        check_role(&map, store, Role::MessageStore)?;
+        let requested = requested_groups(&self.members, &hello)?;
+        let welcome = SessionWelcome { envelope: Some(self.ctx.envelope()) };
+        let (sender, sending) = ResponseBatcher::new(responses);
+        sender.send(session_response::Kind::Welcome(welcome)).await?;
+        let (path, restarts) = self.router.new_path();
+        let groups =
+            requested.iter().map(|(member, _)| (member.number(), GroupReporting::default())).collect();
+        let reports = ReportReceiver {
+            server: self,
+            store,
+            incarnation: envelope.incarnation(),
+            path,
+            groups,
+            sender: sender.clone(),
+        };
+        let streams: FuturesUnordered<_> = requested
+            .into_iter()
+            .map(|(member, cursor)| events::stream(member, map.clone(), store, cursor, sender.clone()))
+            .collect();
+        let mut map_changes = self.ctx.map.clone();
+        let changed = map_changes.wait_for(|current| current.version != map.version);
+        tokio::select! {
+            biased;
+            () = self.shutdown.draining() => Err(status::unavailable(reason::DRAINING, "the voter is shutting down")),
+            Ok(_) = changed => Err(status::failed_precondition(reason::STALE, "the cluster map has changed")),
+            ended = reports.run(first, requests, restarts) => ended,
+            ended = first_stream_error(streams) => ended,
+            // Polled last, so that one batch includes all output of the other branches.
+            ended = sending => ended,
+        }
     }
 }
 
 /// Returns the members of the groups that `hello` lists, each with the store's cursor.
-fn requested_groups(voter: &Voter, hello: &SessionHello) -> Result<Vec<(Arc<Member>, GroupCursor)>, Status> {
+fn requested_groups(
+    members: &Members,
+    hello: &SessionHello,
+) -> Result<Vec<(Arc<Member>, GroupCursor)>, GroupError> {
     let mut requested: Vec<(Arc<Member>, GroupCursor)> = Vec::new();
     for cursor in &hello.groups {
         // A diverged group must not end the session for the store's other groups.
-        let member = voter.any_member(unpack(cursor.group)?)?;
-        if requested.iter().any(|(other, _)| other.number == member.number) {
-            return Err(status::invalid("groups", "names a group twice"));
+        let member = members.get(unpack(cursor.group)?)?;
+        if requested.iter().any(|(other, _)| other.id() == member.id()) {
+            return Err(InvalidField::new("groups", "names a group twice").into());
         }
         requested.push((member.clone(), *cursor));
     }
@@ -107,14 +133,10 @@ async fn first_stream_error<F: Future<Output = Result<(), Status>>>(
     }
 }
 
-pub(crate) fn timed_out() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the session timed out")
-}
-
 /// The half of a session that receives the store's reports. Dropping it notifies the leaders that these
 /// report sessions have ended.
-struct ReportReceiver {
-    voter: Arc<Voter>,
+struct ReportReceiver<'a> {
+    server: &'a SessionServer,
     store: NodeId,
     incarnation: Incarnation,
     path: ReturnPath,
@@ -133,14 +155,14 @@ struct GroupReporting {
     restart_requested: bool,
 }
 
-impl ReportReceiver {
+impl ReportReceiver<'_> {
     async fn run(
         mut self,
         first: impl Iterator<Item = SessionRequest>,
         mut requests: Receiver<SessionRequests>,
         mut restarts: mpsc::Receiver<RestartRequest>,
     ) -> Result<(), Status> {
-        let mut routes = self.voter.routes.subscribe();
+        let mut routes = self.server.router.routes();
         self.update_routes(&routes.borrow_and_update().clone());
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -159,7 +181,7 @@ impl ReportReceiver {
                 }
                 Some(restart) = restarts.recv() => self.request_restart(restart.group).await?,
                 _ = heartbeat.tick() => {
-                    let mut members = self.groups.keys().filter_map(|group| self.voter.members.get(group));
+                    let mut members = self.server.members.iter().filter(|member| self.groups.contains_key(&member.number()));
                     let is_stalled = members.any(|member| !member.keeps_up());
                     // Report a stall only at the second consecutive heartbeat, so that an election does not
                     // make the store switch voters.
@@ -182,12 +204,12 @@ impl ReportReceiver {
     }
 
     /// Stores the new routes, and returns the groups whose reports must restart.
-    fn update_routes(&mut self, current: &BTreeMap<u16, Route>) -> Vec<u16> {
+    fn update_routes(&mut self, current: &Routes) -> Vec<u16> {
         let mut to_restart = Vec::new();
         for (&number, group) in &mut self.groups {
             let route = current.get(&number).copied().unwrap_or_default();
             let before = std::mem::replace(&mut group.route, route);
-            if requires_restart(before, route) {
+            if route.requires_restart(before) {
                 to_restart.push(number);
             }
         }
@@ -263,7 +285,7 @@ impl ReportReceiver {
     }
 
     fn forward(&self, packed: u32, kind: forwarded_report::Kind) {
-        let Ok(member) = self.voter.member_packed(packed) else { return };
+        let Ok(member) = self.server.members.healthy_packed(packed) else { return };
         let frame = ForwardedReport {
             store: self.store.0,
             incarnation: Some(self.incarnation.into()),
@@ -271,17 +293,21 @@ impl ReportReceiver {
             hops: 0,
             alias: 0,
         };
-        self.voter.forward(member, RoutedReport { path: self.path.clone(), frame });
+        self.server.router.forward(member.number(), RoutedReport { path: self.path.clone(), frame });
     }
 }
 
-impl Drop for ReportReceiver {
+impl Drop for ReportReceiver<'_> {
     fn drop(&mut self) {
-        for (number, group) in self.groups.iter().filter(|(_, group)| group.session > 0) {
-            let Some(member) = self.voter.members.get(number) else { continue };
-            let frame =
-                session_ended_frame(member.id().to_u32(), self.store, self.incarnation, group.session, 0);
-            self.voter.forward(member, RoutedReport { path: self.path.clone(), frame });
+        for (&number, group) in self.groups.iter().filter(|(_, group)| group.session > 0) {
+            let frame = session_ended_frame(
+                GroupId::ordering(number).to_u32(),
+                self.store,
+                self.incarnation,
+                group.session,
+                0,
+            );
+            self.server.router.forward(number, RoutedReport { path: self.path.clone(), frame });
         }
     }
 }

@@ -1,27 +1,30 @@
 //! Starts the groups and the background tasks of a message-id node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use prometheus_client::registry::Registry;
-use tokio::sync::{mpsc, watch};
-use trunkline_ports::{Consensus, Group, NodeContext, Router};
+use tokio::sync::watch;
+use trunkline_ports::services::{MapService, OrderService};
+use trunkline_ports::{Consensus, Group, NodeContext, Router, StateMachine};
 use trunkline_runtime::metadata::Feed;
-use trunkline_runtime::{Service, Shutdown, Ticks, replaced};
-use trunkline_types::limits::FORWARD_QUEUE_MAX;
-use trunkline_types::{ClusterMap, GroupId, NodeId};
+use trunkline_runtime::{Service, Shutdown, replaced};
+use trunkline_types::{ClusterMap, GroupId};
 
-use crate::clocks::VoterClocks;
+use crate::clocks::Clocks;
 use crate::error::StartError;
-use crate::forward::RoutedReport;
+use crate::forward::ForwardServer;
+use crate::grpc::Server;
+use crate::leader::{LeaderDriver, LeaderSettings};
 use crate::machine::OrderingMachine;
-use crate::map_group::{MapGroup, MapMachine};
-use crate::member::Member;
+use crate::map::{MapGroup, MapMachine};
+use crate::member::{Member, Members};
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::voter::{Voter, layout};
-use crate::{clocks, grpc, leader, link, map_group, replacement, route, status};
+use crate::routing::ReportRouter;
+use crate::session::SessionServer;
+use crate::topics::Topics;
+use crate::topology::{current_and_future_voters, layout};
+use crate::{link, map, status};
 
 /// A running message-id service.
 #[derive(Debug)]
@@ -48,109 +51,116 @@ pub async fn start(
 ) -> Result<RunningService, StartError> {
     options.validate().map_err(StartError::Options)?;
     let metrics = Metrics::register(registry);
-    let map = ctx.map();
-    let (machine, committed_map) = MapMachine::new(ctx.process.clone());
+    let (map, feed) = (ctx.map(), Feed::default());
+    let (map_machine, committed_map) = MapMachine::new(ctx.process.clone());
     let mut map_group = None;
-    if is_voter(&map, GroupId::MAP, ctx.identity.node) {
-        let group = start_group(consensus.as_ref(), GroupId::MAP, Box::new(machine)).await?;
-        map_group = Some(MapGroup { group, committed_map: committed_map.clone() });
+    if is_voter(&ctx, &map, GroupId::MAP) {
+        let raft = start_group(consensus.as_ref(), GroupId::MAP, Box::new(map_machine)).await?;
+        map_group = Some(MapGroup::new(raft, committed_map.clone()));
     }
-    let mut members = BTreeMap::new();
-    let mut reports = Vec::new();
-    let feed = Feed::default();
-    for number in
-        (0..map.ordering_groups).filter(|n| is_voter(&map, GroupId::ordering(*n), ctx.identity.node))
-    {
-        let (member, queue) = start_member(&ctx, consensus.as_ref(), &map, number, &metrics, &feed).await?;
-        members.insert(number, member.clone());
-        reports.push((member, queue));
-    }
-    let ticks = Ticks::every(options.assignment_interval);
-    let voter = Arc::new(Voter {
-        ctx,
-        options,
-        shutdown,
-        metrics,
-        clocks: VoterClocks::new(),
-        members,
-        routes: watch::Sender::default(),
-        links: watch::Sender::default(),
-        outgoing: watch::Sender::default(),
-        last_path_id: AtomicU64::new(0),
-        confirmations: watch::Sender::default(),
-        ticks,
-    });
-    spawn_tasks(&voter, reports);
+    let members = Arc::new(start_members(&ctx, &map, consensus.as_ref(), &metrics, &feed).await?);
+    let clocks = Arc::new(Clocks::new(ctx.process.clone()));
+
+    ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
+    let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
+    ctx.process.spawn("clock-offset", offset);
+    let router = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
     if let Some(group) = &map_group {
-        spawn_map_tasks(&voter, group);
+        ctx.process.spawn("seed", group.clone().seed(ctx.clone(), shutdown.clone()));
+        ctx.process.spawn("replacement", map::drive(ctx.clone(), group.clone(), shutdown.clone()));
     }
-    Ok(RunningService { service: service(voter, map_group, consensus, &feed), map: committed_map })
+
+    let server = Arc::new(Server {
+        ctx: ctx.clone(),
+        sessions: SessionServer::new(ctx.clone(), members.clone(), router.clone(), shutdown.clone()),
+        forwards: ForwardServer::new(
+            ctx.clone(),
+            members.clone(),
+            router.clone(),
+            clocks.clone(),
+            shutdown.clone(),
+        ),
+        topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
+        members: members.clone(),
+        map_group: map_group.clone(),
+        clocks,
+        stalled_groups: metrics.commit_clock_stalled.clone(),
+    });
+    let status_members = members.clone();
+    let service = Service {
+        internal: OrderService::into_router(server.clone())
+            .merge(MapService::into_router(server))
+            .merge(feed.router(&ctx)),
+        public: Router::new(),
+        status: Arc::new(move || status::status(&status_members, map_group.as_ref(), &router, &metrics)),
+        ready: Arc::new(move || status::is_ready(&members, &shutdown)),
+        drained: Box::pin(async move { consensus.transfer_all().await }),
+    };
+    Ok(RunningService { service, map: committed_map })
 }
 
-/// Returns whether `node` is a voter of `group` now, or will be once the pending map change completes.
-fn is_voter(map: &ClusterMap, group: GroupId, node: NodeId) -> bool {
-    [map, &map.target()]
-        .into_iter()
-        .any(|map| trunkline_placement::voters(map, group).iter().any(|voter| voter.id == node))
+fn is_voter(ctx: &NodeContext, map: &ClusterMap, group: GroupId) -> bool {
+    current_and_future_voters(map, group).contains(&ctx.identity.node)
 }
 
 async fn start_group(
     consensus: &dyn Consensus,
     group: GroupId,
-    machine: Box<dyn trunkline_ports::StateMachine>,
+    machine: Box<dyn StateMachine>,
 ) -> Result<Arc<dyn Group>, StartError> {
     consensus.start(group, machine).await.map_err(|error| StartError::Group(group, error))
 }
 
-async fn start_member(
+/// Starts the ordering groups of which this node is a voter.
+async fn start_members(
     ctx: &NodeContext,
-    consensus: &dyn Consensus,
     map: &ClusterMap,
-    number: u16,
+    consensus: &dyn Consensus,
     metrics: &Metrics,
     feed: &Feed,
-) -> Result<(Arc<Member>, mpsc::Receiver<RoutedReport>), StartError> {
-    let (machine, view) =
-        OrderingMachine::new(layout(map, number), ctx.process.clone(), metrics.clone(), feed.clone());
-    let group = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
-    feed.attach(&group);
-    let (reports, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
-    Ok((Arc::new(Member { number, group, view, reports }), queue))
-}
-
-/// Spawns the background tasks of a voter and its ordering groups.
-fn spawn_tasks(voter: &Arc<Voter>, reports: Vec<(Arc<Member>, mpsc::Receiver<RoutedReport>)>) {
-    let process = voter.ctx.process.clone();
-    process.spawn("replaced", replaced::stop_when_replaced(voter.ctx.clone()));
-    process.spawn("clock-offset", clocks::report_offset(voter.clone()));
-    process.spawn("relays", link::maintain_all(voter.clone()));
-    for (member, queue) in reports {
-        process.spawn("route", route::maintain(voter.clone(), member.clone()));
-        process.spawn("leader", leader::run(voter.clone(), member, queue));
+) -> Result<Members, StartError> {
+    let mut members = Vec::new();
+    for number in (0..map.ordering_groups).filter(|&number| is_voter(ctx, map, GroupId::ordering(number))) {
+        let (machine, view) =
+            OrderingMachine::new(layout(map, number), ctx.process.clone(), metrics.clone(), feed.clone());
+        let raft = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
+        feed.attach(&raft);
+        members.push(Arc::new(Member::new(number, raft, view)));
     }
+    Ok(Members::new(ctx.identity.name.clone(), members))
 }
 
-fn spawn_map_tasks(voter: &Arc<Voter>, group: &MapGroup) {
-    let (ctx, shutdown) = (voter.ctx.clone(), voter.shutdown.clone());
-    let process = voter.ctx.process.clone();
-    process.spawn("seed", map_group::seed(ctx, group.group.clone(), group.committed_map.clone(), shutdown));
-    process.spawn("replacement", replacement::drive(voter.clone(), group.clone()));
-}
-
-fn service(
-    voter: Arc<Voter>,
-    map_group: Option<MapGroup>,
-    consensus: Arc<dyn Consensus>,
-    feed: &Feed,
-) -> Service {
-    let internal = grpc::router(&voter, map_group.as_ref()).merge(feed.router(&voter.ctx));
-    let map_group = map_group.map(|map_group| map_group.group);
-    let (status_voter, ready_voter) = (voter.clone(), voter);
-    Service {
-        internal,
-        public: Router::new(),
-        status: Arc::new(move || status::status(&status_voter, map_group.as_ref())),
-        ready: Arc::new(move || status::is_ready(&ready_voter)),
-        drained: Box::pin(async move { consensus.transfer_all().await }),
+/// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router
+/// through which reports enter.
+fn spawn_ordering_tasks(
+    ctx: &NodeContext,
+    members: &Members,
+    clocks: &Arc<Clocks>,
+    options: &Options,
+    metrics: &Metrics,
+    shutdown: &Shutdown,
+) -> Arc<ReportRouter> {
+    let mut router = ReportRouter::new(metrics.reports_dropped.clone());
+    let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
+    let router = Arc::new(router);
+    let groups = members.iter().map(|member| member.id()).collect();
+    ctx.process.spawn("relays", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
+    let settings = LeaderSettings::new(options);
+    for (member, reports) in members.iter().zip(queues) {
+        let leadership = member.raft().leadership();
+        ctx.process.spawn(
+            "route",
+            router.clone().maintain_route(ctx.clone(), member.id(), leadership, shutdown.clone()),
+        );
+        let driver = LeaderDriver::new(
+            ctx.clone(),
+            member.clone(),
+            clocks.clone(),
+            settings,
+            metrics.clone(),
+            shutdown.clone(),
+        );
+        ctx.process.spawn("leader", driver.run(reports));
     }
+    router
 }

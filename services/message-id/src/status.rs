@@ -1,27 +1,33 @@
 //! The node's status report and readiness check.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use trunkline_ordering::group::GroupState;
 use trunkline_ports::Group;
+use trunkline_runtime::Shutdown;
 use trunkline_wire::internal::{GetStatusResponse, GroupStatus};
 
-use crate::voter::Voter;
+use crate::map::MapGroup;
+use crate::member::Members;
+use crate::metrics::Metrics;
+use crate::routing::ReportRouter;
 
 /// Returns the status of this voter's groups, and its metrics. The caller fills in the node's identity and
 /// the map version.
-pub(crate) fn status(voter: &Voter, map_group: Option<&Arc<dyn Group>>) -> GetStatusResponse {
-    let groups = map_group.into_iter().chain(voter.members.values().map(|member| &member.group));
-    let led = voter.members.values().filter(|member| member.leadership().is_leader).count();
-    let up = voter.links.borrow().values().filter(|link| link.is_up).count();
-    let mut metrics: BTreeMap<String, f64> = voter.metrics.values().collect();
-    let total = |count: fn(&GroupState) -> usize| {
-        voter.members.values().map(|member| member.read(count)).sum::<usize>()
-    };
+pub(crate) fn status(
+    members: &Members,
+    map_group: Option<&MapGroup>,
+    router: &ReportRouter,
+    metrics: &Metrics,
+) -> GetStatusResponse {
+    let groups = map_group.map(MapGroup::raft).into_iter().chain(members.iter().map(|member| member.raft()));
+    let led = members.iter().filter(|member| member.leadership().is_leader).count();
+    let mut metrics: BTreeMap<String, f64> = metrics.values().collect();
+    let total =
+        |count: fn(&GroupState) -> usize| members.iter().map(|member| member.read(count)).sum::<usize>();
     let counts = [
         ("message_id_groups_led", led),
-        ("message_id_relay_streams_up", up),
+        ("message_id_relay_streams_up", router.links_up()),
         ("message_id_topics", total(|state| state.topics().len())),
         ("message_id_logs_open", total(|state| state.logs().open_count())),
         ("message_id_event_history_runs", total(|state| state.history().runs())),
@@ -29,11 +35,11 @@ pub(crate) fn status(voter: &Voter, map_group: Option<&Arc<dyn Group>>) -> GetSt
     for (name, count) in counts {
         metrics.insert(name.to_owned(), f64::from(u32::try_from(count).unwrap_or(u32::MAX)));
     }
-    let commit_time_ms = voter.members.values().map(|member| member.read(GroupState::time).commit_ms).max();
+    let commit_time_ms = members.iter().map(|member| member.read(GroupState::time).commit_ms).max();
     #[allow(clippy::cast_precision_loss, reason = "exact for some 280,000 years")]
     metrics.insert("message_id_commit_time_ms".to_owned(), commit_time_ms.unwrap_or(0) as f64);
     GetStatusResponse {
-        groups: groups.map(|group| group_status(group.as_ref())).collect(),
+        groups: groups.map(group_status).collect(),
         stats: metrics,
         ..GetStatusResponse::default()
     }
@@ -51,6 +57,6 @@ fn group_status(group: &dyn Group) -> GroupStatus {
 }
 
 /// Returns whether the node is not draining, and keeps up with a leader in each of its ordering groups.
-pub(crate) fn is_ready(voter: &Voter) -> bool {
-    !voter.shutdown.is_draining() && voter.members.values().all(|member| member.keeps_up())
+pub(crate) fn is_ready(members: &Members, shutdown: &Shutdown) -> bool {
+    !shutdown.is_draining() && members.iter().all(|member| member.keeps_up())
 }

@@ -1,8 +1,4 @@
-use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
-
 use trunkline_ports::Consensus as _;
-use trunkline_runtime::{Shutdown, Ticks};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork};
 use trunkline_types::limits::FORWARD_QUEUE_MAX;
@@ -10,11 +6,9 @@ use trunkline_types::{GroupId, Role};
 use trunkline_wire::internal::ForwardedReport;
 
 use super::*;
-use crate::clocks::VoterClocks;
-use crate::forward::ReturnPath;
 use crate::machine::OrderingMachine;
-use crate::metrics::Metrics;
-use crate::options::Options;
+use crate::routing::ReturnPath;
+use crate::topology::layout;
 
 /// Returns the driver of a single-voter group whose report queue is full.
 async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::Receiver<RoutedReport>) {
@@ -23,33 +17,17 @@ async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::
     let own = node(Role::MessageId, &"nyc".into(), 1);
     let ctx = SimulatedNode::start(&network, &map, &own, 1).ctx;
     let metrics = Metrics::default();
-    let (machine, view) = OrderingMachine::new(
-        crate::voter::layout(&map, 0),
-        ctx.process.clone(),
-        metrics.clone(),
-        Default::default(),
-    );
+    let (machine, view) =
+        OrderingMachine::new(layout(&map, 0), ctx.process.clone(), metrics.clone(), Default::default());
     let consensus = MemoryCluster::new(&map).consensus(own.id);
     let group = consensus.start(GroupId::ordering(0), Box::new(machine)).await.unwrap();
     let (reports, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
-    let member = Arc::new(Member { number: 0, group, view, reports: reports.clone() });
-    let voter = Voter {
-        ctx,
-        options: Options::default(),
-        shutdown: Shutdown::new(),
-        metrics,
-        clocks: VoterClocks::new(),
-        members: BTreeMap::new(),
-        routes: watch::Sender::default(),
-        links: watch::Sender::default(),
-        outgoing: watch::Sender::default(),
-        last_path_id: AtomicU64::new(0),
-        confirmations: watch::Sender::default(),
-        ticks: Ticks::every(Options::default().assignment_interval),
-    };
+    let member = Arc::new(Member::new(0, group, view));
+    let (clocks, settings) =
+        (Arc::new(Clocks::new(ctx.process.clone())), LeaderSettings::new(&Options::default()));
     let frame = ForwardedReport::default();
     while reports.try_send(RoutedReport { path: ReturnPath::new(1).0, frame: frame.clone() }).is_ok() {}
-    (LeaderDriver::new(Arc::new(voter), member), reports, queue)
+    (LeaderDriver::new(ctx, member, clocks, settings, metrics, Shutdown::new()), reports, queue)
 }
 
 #[tokio::test(start_paused = true)]

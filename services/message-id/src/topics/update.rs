@@ -1,18 +1,18 @@
 //! Applies an update mask to topic options.
 
-use trunkline_wire::Status;
-use trunkline_wire::status::invalid;
 use trunkline_wire::v1::TopicOptions;
+
+use crate::error::InvalidField;
 
 /// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` if `mask` has a name that is not a topic option.
+/// Fails if `mask` has a name that is not a topic option.
 pub(super) fn merge(
     current: TopicOptions,
     requested: &TopicOptions,
     mask: &[String],
-) -> Result<TopicOptions, Status> {
+) -> Result<TopicOptions, InvalidField> {
     if mask.is_empty() {
         return Ok(requested.clone());
     }
@@ -28,7 +28,12 @@ pub(super) fn merge(
                 merged.retain_until_acknowledged = requested.retain_until_acknowledged;
             }
             "declared_lost_below" => merged.declared_lost_below = requested.declared_lost_below,
-            other => return Err(invalid("update_mask", format!("names {other:?}, which is not an option"))),
+            other => {
+                return Err(InvalidField::new(
+                    "update_mask",
+                    format!("names {other:?}, which is not an option"),
+                ));
+            }
         }
     }
     Ok(merged)
@@ -58,6 +63,6 @@ mod tests {
         let lost = TopicOptions { declared_lost_below: 9, ..current.clone() };
         assert_eq!(merge(current.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
         let error = merged(&["retention"]).expect_err("no such option");
-        assert_eq!(error.message(), "update_mask names \"retention\", which is not an option");
+        assert_eq!(error.to_string(), "update_mask names \"retention\", which is not an option");
     }
 }

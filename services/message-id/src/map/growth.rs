@@ -1,21 +1,18 @@
 //! Adds datacenters to the cluster.
 //!
 //! First the map lists the new datacenters, and their stores copy the data. Then their voters join the
-//! groups. Finally the map counts them towards durability. The leader of group 0 polls the progress, as it
-//! does for a [`replacement`](crate::replacement).
+//! groups. Finally the map counts them towards durability.
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, Role};
-use trunkline_wire::Status;
 use trunkline_wire::internal::node_service::GET_STATUS;
 use trunkline_wire::internal::{AddDatacentersRequest, AddDatacentersResponse, GetStatusRequest};
-use trunkline_wire::status;
 
-use crate::map_group::{MapGroup, check_cluster};
-use crate::replacement::{QUERY_TIMEOUT, has_joined};
-use crate::voter::Voter;
+use super::group::{MapGroup, check_cluster};
+use super::membership::{QUERY_TIMEOUT, has_joined};
+use crate::error::{InvalidField, MapError};
 
 /// Maximum number of records that a new store may lack and still count as caught up. Ordering waits for these
 /// records once.
@@ -24,53 +21,53 @@ const LAG_RECORDS_MAX: f64 = 10_000.0;
 /// Handles `AddDatacenters`: starts the expansion unless it has already started, and reports whether it is
 /// complete.
 pub(crate) async fn add(
-    voter: &Voter,
+    ctx: &NodeContext,
     group: &MapGroup,
     request: &AddDatacentersRequest,
     deadline: Instant,
-) -> Result<AddDatacentersResponse, Status> {
+) -> Result<AddDatacentersResponse, MapError> {
     let desired: ClusterMap =
-        serde_json::from_slice(&request.map).map_err(|error| status::invalid("map", error.to_string()))?;
+        serde_json::from_slice(&request.map).map_err(|error| InvalidField::new("map", error.to_string()))?;
     let next = |map: &ClusterMap| {
         check_cluster(map, request.cluster)?;
-        map.grow(&desired).map_err(|reason| status::failed_precondition("REFUSED", reason.to_string()))
+        map.grow(&desired).map_err(|reason| MapError::NotAllowed(reason.to_string()))
     };
     let (map, started) = group.change(deadline, next).await?;
     if started {
         tracing::info!(version = map.version, "started adding datacenters");
     }
-    let done = !map.is_growing() && have_copied(voter, &map, map.grown_since().unwrap_or(0), 0.0).await;
+    let done = !map.is_growing() && have_copied(ctx, &map, map.grown_since().unwrap_or(0), 0.0).await;
     Ok(AddDatacentersResponse { map_version: map.version, done })
 }
 
 /// Returns whether the expansion can advance to its next step: the new stores have caught up, and every group
 /// has the voters that `map` requires.
-pub(crate) async fn is_prepared(voter: &Voter, map: &ClusterMap) -> bool {
+pub(super) async fn is_prepared(ctx: &NodeContext, map: &ClusterMap) -> bool {
     let target = map.voting_map();
     let ordering = (0..map.ordering_groups).map(GroupId::ordering);
     let positions = (0..map.position_groups).map(GroupId::position);
     let groups = [GroupId::MAP].into_iter().chain(ordering).chain(positions);
-    let joined = join_all(groups.map(|group| has_joined(voter, &target, group))).await;
-    joined.into_iter().all(|joined| joined) && have_copied(voter, map, 0, LAG_RECORDS_MAX).await
+    let joined = join_all(groups.map(|group| has_joined(ctx, &target, group))).await;
+    joined.into_iter().all(|joined| joined) && have_copied(ctx, map, 0, LAG_RECORDS_MAX).await
 }
 
 /// Returns whether every store of an added datacenter has caught up, as defined by [`has_copied`].
-async fn have_copied(voter: &Voter, map: &ClusterMap, fence_version: u64, lag_max: f64) -> bool {
+async fn have_copied(ctx: &NodeContext, map: &ClusterMap, fence_version: u64, lag_max: f64) -> bool {
     let is_added = |node: &&Node| {
         map.datacenter(&node.datacenter).is_some_and(|datacenter| datacenter.join_stage.is_some())
     };
     let stores = map.nodes_of(Role::MessageStore).filter(is_added);
-    let copied = join_all(stores.map(|store| has_copied(voter, store, fence_version, lag_max))).await;
+    let copied = join_all(stores.map(|store| has_copied(ctx, store, fence_version, lag_max))).await;
     copied.into_iter().all(|copied| copied)
 }
 
 /// Returns whether `store` has the complete index, has seen the fence of map version `fence_version`, and
 /// lacks at most `lag_max` ordered records. Returns `false` if it does not respond.
 #[allow(clippy::cast_precision_loss, reason = "versions of a map fit a double")]
-async fn has_copied(voter: &Voter, store: &Node, fence_version: u64, lag_max: f64) -> bool {
+async fn has_copied(ctx: &NodeContext, store: &Node, fence_version: u64, lag_max: f64) -> bool {
     let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
     let options = CallOptions::until(Instant::now() + QUERY_TIMEOUT);
-    let response = voter.ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
+    let response = ctx.network.call(&peer, GET_STATUS, &GetStatusRequest {}, options).await;
     response.is_ok_and(|status| {
         let metric = |name: &str| status.stats.get(name).copied();
         let has_index = metric("indexes_missing") == Some(0.0)

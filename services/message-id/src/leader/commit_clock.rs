@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use trunkline_ordering::group::{CommitClock, EntryTime, agreed_clock};
+use trunkline_ordering::group::{CommitClock, EntryTime};
 use trunkline_types::GroupId;
 
-use crate::metrics::GaugeContribution;
-use crate::voter::Voter;
+use crate::clocks::Clocks;
+use crate::metrics::{GaugeContribution, Metrics};
 
 /// The source of the commit time and the retention time that one group's leader puts into its entries.
-pub(crate) struct GroupClock {
-    voter: Arc<Voter>,
+pub(super) struct GroupClock {
+    clocks: Arc<Clocks>,
     group: GroupId,
     clock: CommitClock,
     /// This group's contribution to the gauge `message_id_commit_clock_stalled`.
@@ -19,48 +19,44 @@ pub(crate) struct GroupClock {
 }
 
 impl GroupClock {
-    pub(crate) fn new(voter: Arc<Voter>, group: GroupId) -> Self {
-        let stalled = GaugeContribution::new(&voter.metrics.commit_clock_stalled);
-        Self { voter, group, clock: CommitClock::default(), stalled, was_stalled: false }
+    pub(super) fn new(clocks: Arc<Clocks>, group: GroupId, metrics: &Metrics) -> Self {
+        let stalled = GaugeContribution::new(&metrics.commit_clock_stalled);
+        Self { clocks, group, clock: CommitClock::default(), stalled, was_stalled: false }
     }
 
     /// Records the times in the group's applied state.
-    pub(crate) fn applied(&mut self, time: EntryTime) {
-        self.clock.applied(time, self.voter.clocks.elapsed());
+    pub(super) fn applied(&mut self, time: EntryTime) {
+        self.clock.applied(time, self.clocks.elapsed());
     }
 
     /// Makes the next assignment carry a time, because an earlier one may not take effect.
-    pub(crate) fn forget(&mut self) {
+    pub(super) fn forget(&mut self) {
         self.clock.forget_proposed();
     }
 
     /// Returns the times for an assignment, or `None` if it shares those of the previous one.
-    pub(crate) fn propose(&mut self) -> Option<EntryTime> {
-        self.clock.propose(self.clock_ms(), self.voter.clocks.elapsed())
+    pub(super) fn propose(&mut self) -> Option<EntryTime> {
+        self.clock.propose(self.clocks.agreed_ms(), self.clocks.elapsed())
     }
 
     /// Returns the current times and updates the gauge. The leader calls it once a second.
-    pub(crate) fn now(&mut self) -> EntryTime {
-        let now = self.clock.now(self.clock_ms(), self.voter.clocks.elapsed());
+    pub(super) fn now(&mut self) -> EntryTime {
+        let now = self.clock.now(self.clocks.agreed_ms(), self.clocks.elapsed());
         self.report();
         now
     }
 
     /// Accepts a jump of the clocks, because an operator has confirmed them.
-    pub(crate) fn confirm(&mut self) {
+    pub(super) fn confirm(&mut self) {
         if self.clock.confirm() {
             tracing::info!(group = %self.group, "an operator has confirmed the clocks");
         }
     }
 
     /// Resets the state that belongs to a term of leadership.
-    pub(crate) fn resign(&mut self) {
+    pub(super) fn resign(&mut self) {
         self.clock.resign();
         self.report();
-    }
-
-    fn clock_ms(&self) -> u64 {
-        agreed_clock(self.voter.clocks.estimates(self.voter.ctx.process.wall_clock_ms()))
     }
 
     fn report(&mut self) {

@@ -13,13 +13,13 @@ use trunkline_wire::internal::{
     session_response::Kind,
 };
 
+use super::responses::ResponseBatcher;
 use crate::convert::{encode_event, entry_events};
 use crate::member::Member;
-use crate::responses::ResponseBatcher;
 
 /// Sends the events of `member`'s group to `store`, starting at `cursor`. Runs for the lifetime of the
 /// session, and returns only with an error.
-pub(crate) async fn stream(
+pub(super) async fn stream(
     member: Arc<Member>,
     map: Arc<ClusterMap>,
     store: NodeId,
@@ -65,7 +65,7 @@ impl EventStream {
                 return std::future::pending().await;
             }
         }
-        let mut applied = self.member.view.applied.clone();
+        let mut applied = self.member.view().applied();
         // Wait until this voter has caught up with the store. Otherwise it would announce logs as open that
         // the store knows to be closed.
         let reached = applied.wait_for(|applied| *applied + 1 >= self.next_index).await.is_ok();
@@ -105,7 +105,7 @@ impl EventStream {
     /// Returns whether the store has the same history as this voter, or `None` if this voter cannot determine
     /// that.
     async fn compare(&self, checkpoint: AppliedHash) -> Option<bool> {
-        let group = &self.member.group;
+        let group = self.member.raft();
         while *group.applied().borrow() < checkpoint.index {
             match group.confirm(Instant::now() + failure_timeout()).await {
                 // The store has applied an entry that the whole group no longer has.
@@ -135,11 +135,11 @@ impl EventStream {
 
     /// Sends `entries` with the applied index and its hash. Never completes if this voter has diverged.
     async fn send(&mut self, entries: Vec<internal::EntryEvents>, applied: u64) -> Result<(), Status> {
-        if self.member.group.has_diverged() {
+        if self.member.raft().has_diverged() {
             return std::future::pending().await;
         }
         self.sent_at = Instant::now();
-        let hash = self.member.group.applied_hash(applied).unwrap_or(0);
+        let hash = self.member.raft().applied_hash(applied).unwrap_or(0);
         self.sender.send(Kind::Events(OrderEvents { group: self.group, entries, applied, hash })).await
     }
 

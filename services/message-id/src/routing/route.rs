@@ -1,19 +1,27 @@
 //! Chooses the route of a group's reports: directly to the leader, or through another voter if the leader is
 //! unreachable.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_ports::Leadership;
-use trunkline_types::NodeId;
+use trunkline_types::{GroupId, NodeId};
 
-use crate::link::LinkStates;
-use crate::member::Member;
-use crate::voter::{Voter, peers};
+/// The state of the forwarding stream to one voter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LinkState {
+    pub(super) is_up: bool,
+    /// Number of connections so far. A change means that reports may have been lost.
+    pub(super) epoch: u64,
+    /// The groups (packed IDs) that the peer leads or whose leader it reaches directly.
+    pub(super) reachable_groups: BTreeSet<u32>,
+}
+
+/// The state of each forwarding stream, by peer.
+pub(super) type LinkStates = BTreeMap<NodeId, LinkState>;
 
 /// The next hop of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NextHop {
+pub(super) enum NextHop {
     /// This voter is the leader.
     Local,
     /// The forwarding stream to this voter.
@@ -26,8 +34,7 @@ pub(crate) enum NextHop {
 pub(crate) struct Route {
     term: u64,
     leader: Option<NodeId>,
-    /// `None` if the leader is unreachable.
-    pub(crate) next: Option<NextHop>,
+    next: Option<NextHop>,
     /// The connection epoch of the next hop's stream.
     epoch: u64,
 }
@@ -36,14 +43,28 @@ pub(crate) struct Route {
 pub(crate) type Routes = BTreeMap<u16, Route>;
 
 impl Route {
-    /// Returns whether the route goes through a voter other than the leader.
-    fn is_indirect(&self) -> bool {
-        matches!(self.next, Some(NextHop::Link(peer)) if Some(peer) != self.leader)
+    /// Returns the next hop, or `None` if the leader is unreachable.
+    pub(super) fn next(&self) -> Option<NextHop> {
+        self.next
+    }
+
+    /// Returns the next hop if it is a voter other than the leader.
+    pub(super) fn intermediary(&self) -> Option<NodeId> {
+        match self.next {
+            Some(NextHop::Link(peer)) if Some(peer) != self.leader => Some(peer),
+            _ => None,
+        }
+    }
+
+    /// Returns whether this route is usable and differs from `before`, so that reports must be sent again from
+    /// the start.
+    pub(crate) fn requires_restart(self, before: Self) -> bool {
+        self != before && self.next.is_some()
     }
 
     /// Returns whether other voters may forward reports through this one, because it leads or reaches the
     /// leader directly.
-    pub(crate) fn is_direct(&self) -> bool {
+    pub(super) fn is_direct(&self) -> bool {
         match self.next {
             Some(NextHop::Local) => true,
             Some(NextHop::Link(peer)) => Some(peer) == self.leader,
@@ -52,41 +73,10 @@ impl Route {
     }
 }
 
-/// Returns the packed IDs of the groups for which other voters may forward reports through this one.
-pub(crate) fn reachable_groups(voter: &Voter) -> Vec<u32> {
-    let routes = voter.routes.borrow();
-    let reachable =
-        voter.members.values().filter(|member| routes.get(&member.number).is_some_and(Route::is_direct));
-    reachable.map(|member| member.id().to_u32()).collect()
-}
-
-/// Updates the route of one group whenever its leadership or a link changes. Runs until shutdown.
-pub(crate) async fn maintain(voter: Arc<Voter>, member: Arc<Member>) {
-    let mut leadership = member.group.leadership();
-    let mut links = voter.links.subscribe();
-    loop {
-        let current = *leadership.borrow_and_update();
-        let nearest = peers(&voter.ctx, member.group.as_ref());
-        let route = choose(&member, voter.ctx.identity.node, current, &links.borrow_and_update(), &nearest);
-        let changed =
-            voter.routes.send_if_modified(|routes| routes.insert(member.number, route) != Some(route));
-        if let (true, Some(NextHop::Link(via))) = (changed && route.is_indirect(), route.next) {
-            let leader = route.leader;
-            tracing::debug!(group = %member.id(), %via, ?leader, "reports go through another voter");
-        }
-        tokio::select! {
-            biased;
-            () = voter.shutdown.stopped() => return,
-            changed = leadership.changed() => if changed.is_err() { return },
-            changed = links.changed() => if changed.is_err() { return },
-        }
-    }
-}
-
 /// Returns the best route: local, else direct, else through the first voter in `nearest` that reaches the
 /// leader.
-fn choose(
-    member: &Member,
+pub(super) fn choose(
+    group: GroupId,
     node_id: NodeId,
     Leadership { term, leader, .. }: Leadership,
     links: &LinkStates,
@@ -96,7 +86,7 @@ fn choose(
     if leader == Some(node_id) {
         return Route { next: Some(NextHop::Local), ..no_route };
     }
-    let group = member.id().to_u32();
+    let group = group.to_u32();
     let direct =
         leader.and_then(|leader| links.get(&leader).filter(|link| link.is_up).map(|link| (leader, link)));
     // This also applies if this voter has no leader, because another voter may have one.

@@ -10,30 +10,41 @@ use tokio::time::Instant;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{Group, NodeContext, Process, StateMachine};
 use trunkline_runtime::{Backoff, Shutdown};
-use trunkline_types::{ClusterMap, DatacenterName};
-use trunkline_wire::Status;
-use trunkline_wire::internal::{OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse};
-use trunkline_wire::status::{self, reason};
+use trunkline_types::ClusterMap;
 
-use crate::member::propose_status;
+use crate::error::MapError;
 
 /// The committed cluster map, or `None` until group 0 has one.
-pub(crate) type CommittedMap = Option<Arc<ClusterMap>>;
+pub(super) type CommittedMap = Option<Arc<ClusterMap>>;
 
-const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
+/// Timeout of a proposal that no caller is waiting for.
+pub(super) const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 /// Number of attempts at a map change, which can lose a race against another change.
 const CHANGE_ATTEMPTS: usize = 5;
 
 /// A handle to group 0 on one of its voters.
 #[derive(Clone)]
 pub(crate) struct MapGroup {
-    pub(crate) group: Arc<dyn Group>,
-    pub(crate) committed_map: watch::Receiver<CommittedMap>,
+    raft: Arc<dyn Group>,
+    committed_map: watch::Receiver<CommittedMap>,
 }
 
 impl MapGroup {
+    /// `committed_map` comes from the [`MapMachine`] that `raft` runs.
+    pub(crate) fn new(raft: Arc<dyn Group>, committed_map: watch::Receiver<CommittedMap>) -> Self {
+        Self { raft, committed_map }
+    }
+
+    pub(crate) fn raft(&self) -> &dyn Group {
+        self.raft.as_ref()
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<CommittedMap> {
+        self.committed_map.clone()
+    }
+
     /// Returns the latest map that this voter has applied.
-    pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
+    pub(super) fn map(&self) -> Option<Arc<ClusterMap>> {
         self.committed_map.borrow().clone()
     }
 
@@ -41,48 +52,60 @@ impl MapGroup {
     /// returns `None` if no change is needed.
     ///
     /// Returns the resulting map, and whether this call changed it.
-    ///
-    /// # Errors
-    /// - Any error of `next`.
-    /// - `FAILED_PRECONDITION` with reason `STALE` if there is no map yet, or if every attempt lost against a
-    ///   concurrent change.
-    /// - `UNAVAILABLE` if there is no quorum.
-    pub(crate) async fn change(
+    pub(super) async fn change(
         &self,
         deadline: Instant,
-        next: impl Fn(&ClusterMap) -> Result<Option<ClusterMap>, Status>,
-    ) -> Result<(Arc<ClusterMap>, bool), Status> {
+        next: impl Fn(&ClusterMap) -> Result<Option<ClusterMap>, MapError>,
+    ) -> Result<(Arc<ClusterMap>, bool), MapError> {
         for _ in 0..CHANGE_ATTEMPTS {
-            self.group.confirm(deadline).await.map_err(|error| propose_status(&error))?;
-            let map = self.map().ok_or_else(|| stale("group 0 has no map yet"))?;
+            self.raft.confirm(deadline).await?;
+            let map = self.map().ok_or(MapError::NoMap)?;
             let Some(newer) = next(&map)? else { return Ok((map, false)) };
             if self.commit(&newer, deadline).await? {
                 return Ok((Arc::new(newer), true));
             }
         }
-        Err(stale("the cluster map is being changed concurrently; try again"))
+        Err(MapError::Conflict)
     }
 
     /// Commits `next`. Returns `false` if it had no effect because another map was committed first.
-    pub(crate) async fn commit(&self, next: &ClusterMap, deadline: Instant) -> Result<bool, Status> {
+    pub(super) async fn commit(&self, next: &ClusterMap, deadline: Instant) -> Result<bool, MapError> {
         let entry = serde_json::to_vec(next).expect("a cluster map always serializes");
-        let committed =
-            self.group.propose(entry.into(), deadline).await.map_err(|error| propose_status(&error))?;
+        let committed = self.raft.propose(entry.into(), deadline).await?;
         Ok(committed.result[..] == [1])
+    }
+
+    /// Proposes the map that this node was started with, whenever this node leads group 0, until the group has a
+    /// map.
+    pub(crate) async fn seed(self, ctx: NodeContext, shutdown: Shutdown) {
+        let Self { raft, mut committed_map } = self;
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+        let mut leadership = raft.leadership();
+        let seeding = async {
+            loop {
+                if leadership.wait_for(|leadership| leadership.is_leader).await.is_err() {
+                    return;
+                }
+                let map = serde_json::to_vec(ctx.map().as_ref()).expect("a cluster map always serializes");
+                if raft.propose(map.into(), Instant::now() + PROPOSAL_DEADLINE).await.is_ok() {
+                    return;
+                }
+                backoff.wait(&ctx.process).await;
+            }
+        };
+        let seeded = committed_map.wait_for(Option::is_some);
+        tokio::select! {
+            biased;
+            () = shutdown.stopped() => {}
+            _ = seeded => {}
+            () = seeding => {}
+        }
     }
 }
 
-fn stale(message: &str) -> Status {
-    status::not_stored(&status::failed_precondition(reason::STALE, message))
-}
-
 /// Checks that `map` belongs to the cluster with the ID `expected`.
-///
-/// # Errors
-/// `FAILED_PRECONDITION` with reason `STALE` if it does not.
-pub(crate) fn check_cluster(map: &ClusterMap, expected: u64) -> Result<(), Status> {
-    let wrong_cluster = || stale(&format!("this node belongs to cluster {}", map.cluster));
-    if map.cluster.0 == expected { Ok(()) } else { Err(wrong_cluster()) }
+pub(super) fn check_cluster(map: &ClusterMap, expected: u64) -> Result<(), MapError> {
+    if map.cluster.0 == expected { Ok(()) } else { Err(MapError::WrongCluster(map.cluster)) }
 }
 
 /// The Raft state machine of group 0.
@@ -143,74 +166,6 @@ impl StateMachine for MapMachine {
     }
 }
 
-/// Proposes the map that this node was started with, whenever this node leads group 0, until the group has a
-/// map.
-pub(crate) async fn seed(
-    ctx: NodeContext,
-    group: Arc<dyn Group>,
-    mut committed_map: watch::Receiver<CommittedMap>,
-    shutdown: Shutdown,
-) {
-    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-    let mut leadership = group.leadership();
-    let seeding = async {
-        loop {
-            if leadership.wait_for(|leadership| leadership.is_leader).await.is_err() {
-                return;
-            }
-            let map = serde_json::to_vec(ctx.map().as_ref()).expect("a cluster map always serializes");
-            if group.propose(map.into(), Instant::now() + PROPOSAL_DEADLINE).await.is_ok() {
-                return;
-            }
-            backoff.wait(&ctx.process).await;
-        }
-    };
-    let seeded = committed_map.wait_for(Option::is_some);
-    tokio::select! {
-        biased;
-        () = shutdown.stopped() => {}
-        _ = seeded => {}
-        () = seeding => {}
-    }
-}
-
-/// Marks a datacenter in the cluster map as lost, or as no longer lost.
-///
-/// # Errors
-/// - `FAILED_PRECONDITION` if this node is not a voter of group 0.
-/// - `INVALID_ARGUMENT` if the datacenter is not in the map, or is the last one that is not lost.
-/// - `UNAVAILABLE` if there is no quorum.
-pub(crate) async fn declare(
-    map_group: Option<MapGroup>,
-    deadline: Instant,
-    request: OrderDeclareDatacenterRequest,
-) -> Result<OrderDeclareDatacenterResponse, Status> {
-    let map_group = map_group.ok_or_else(|| stale("this node is not a voter of group 0"))?;
-    let name = DatacenterName(request.datacenter);
-    let (map, changed) = map_group.change(deadline, |map| with_lost_flag(map, &name, request.lost)).await?;
-    if changed {
-        tracing::info!(datacenter = %name, lost = request.lost, "changed whether a datacenter is declared lost");
-    }
-    Ok(OrderDeclareDatacenterResponse { map_version: map.version })
-}
-
-/// Returns the map with the datacenter's `lost` flag changed, or `None` if it already has that value.
-fn with_lost_flag(map: &ClusterMap, name: &DatacenterName, lost: bool) -> Result<Option<ClusterMap>, Status> {
-    let mut newer = map.clone();
-    let Some(datacenter) = newer.datacenters.iter_mut().find(|datacenter| datacenter.name == *name) else {
-        return Err(status::invalid("datacenter", format!("is {:?}, which is not in the map", name.0)));
-    };
-    if datacenter.lost == lost {
-        return Ok(None);
-    }
-    datacenter.lost = lost;
-    newer.version += 1;
-    if newer.datacenters.iter().all(|datacenter| datacenter.lost) {
-        return Err(status::invalid("datacenter", "is the last one that is not lost"));
-    }
-    Ok(Some(newer))
-}
-
 #[cfg(test)]
 mod tests {
     use trunkline_testkit::{MapBuilder, SimulatedProcess};
@@ -236,22 +191,6 @@ mod tests {
         restored.restore(5, &machine.snapshot()).unwrap();
         assert_eq!(restored_map.borrow().as_deref(), Some(&map(3, 7)));
         assert!(restored.restore(6, b"{\"of\": \"a later version\"}").is_err());
-    }
-
-    #[test]
-    fn last_datacenter_cannot_be_lost() {
-        let before = map(1, 7);
-        let name = |name: &str| DatacenterName(name.to_owned());
-        let lost = with_lost_flag(&before, &name("sea"), true).unwrap().unwrap();
-        assert_eq!((lost.version, lost.datacenters[2].lost), (2, true));
-        assert_eq!(with_lost_flag(&lost, &name("sea"), true).unwrap(), None, "already declared lost");
-        let found = with_lost_flag(&lost, &name("sea"), false).unwrap().unwrap();
-        assert_eq!(found, ClusterMap { version: 3, ..before });
-        let two = with_lost_flag(&lost, &name("nyc"), true).unwrap().unwrap();
-        for (name, problem) in [("mci", "the last one"), ("lax", "not in the map")] {
-            let error = with_lost_flag(&two, &DatacenterName(name.to_owned()), true).unwrap_err();
-            assert!(error.message().contains(problem), "{error}");
-        }
     }
 
     #[tokio::test]

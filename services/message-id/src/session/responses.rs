@@ -12,20 +12,19 @@ use trunkline_ports::Responder;
 use trunkline_ports::process::failure_timeout;
 use trunkline_types::limits::{SESSION_BATCH_BYTES_MAX, STREAM_QUEUE_MAX};
 use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::Kind};
+use trunkline_wire::status::{self, reason};
 use trunkline_wire::{Message as _, Status};
-
-use crate::session::timed_out;
 
 /// Minimum interval between two messages. The first response after an idle period is sent immediately.
 const LINGER: Duration = Duration::from_millis(16);
 
 /// Queues responses to a store, to be sent in batches. Clones share the queue.
 #[derive(Clone, Debug)]
-pub(crate) struct ResponseBatcher(mpsc::Sender<SessionResponse>);
+pub(super) struct ResponseBatcher(mpsc::Sender<SessionResponse>);
 
 impl ResponseBatcher {
     /// Returns the batcher, and the future that sends its batches. The future completes only with an error.
-    pub(crate) fn new(
+    pub(super) fn new(
         responses: Responder<SessionResponses>,
     ) -> (Self, impl Future<Output = Result<(), Status>>) {
         let (sender, queue) = mpsc::channel(STREAM_QUEUE_MAX);
@@ -34,11 +33,15 @@ impl ResponseBatcher {
 
     /// Queues a response. Fails if the queue stays full for a failure timeout, which means that the store has
     /// stopped reading.
-    pub(crate) async fn send(&self, kind: Kind) -> Result<(), Status> {
+    pub(super) async fn send(&self, kind: Kind) -> Result<(), Status> {
         let sent =
             timeout_at(Instant::now() + failure_timeout(), self.0.send(SessionResponse { kind: Some(kind) }));
         sent.await.map_err(|_| timed_out())?.map_err(|_| timed_out())
     }
+}
+
+pub(super) fn timed_out() -> Status {
+    status::unavailable(reason::UNREACHABLE, "the session timed out")
 }
 
 async fn send_all(
